@@ -1,10 +1,13 @@
-"""Ordered dispatch: a network serves its ready descriptors by priority, instead of in the order in
-which they became ready.
+"""Pass the events of an epoll instance to the objects that handle them, in the order in which they
+arrived or by priority.
+
+The work of one turn of the event loop is bounded, so that timers and the controller's messages are
+not kept waiting by busy ranks.
 """
 
 import asyncio
 import select
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from heapq import heappop, heappush
 from typing import Protocol
 
@@ -12,8 +15,16 @@ from emucoll.net.counters import Counters
 
 EVENTS_PER_POLL = 1024
 """The most events that one poll returns."""
+POLLS_A_TURN = 8
+"""The number of polls in one turn of the event loop, for events that arrive meanwhile. Another poll
+is cheaper than another turn.
+"""
+READS_A_TURN = 8192
+"""The number of reads after which a turn ends. To count events is not enough: when a ring starts,
+each rank finds one message more than the rank before it, and one poll's events take many seconds.
+"""
 ORDERED_BATCH = 512
-"""The number of events that are served in order before the event loop can do other work."""
+"""The most events, and reads, in one turn of serving by priority. These reads are large."""
 
 
 class Watched(Protocol):
@@ -28,56 +39,98 @@ class Watched(Protocol):
         """Close the descriptor at once, leaving no connection in TIME_WAIT."""
 
 
-class InOrder:
-    """Serves, of all descriptors that are ready, the one with the lowest `order`. It polls for new
-    events before each.
-    """
+class Dispatcher:
+    """Serves the events of one epoll instance from the running event loop."""
 
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
         epoll: select.epoll,
         channels: Mapping[int, Watched],
         counters: Counters,
-        again: Callable[[], None],
+        after_turn: Callable[[], None] | None,
     ) -> None:
-        """Serve the events of `epoll` with `channels`, by descriptor. `again` has to call
-        `dispatch`; it is called in a later turn of the event loop if events are left.
+        """Serve the events of `epoll` with `channels`, by descriptor. `after_turn`, if given, is
+        called whenever the dispatcher returns to the event loop.
         """
-        self._loop = loop
-        self._dispatch_again = again
+        self.by_priority = False
+        """True if the ready channel with the lowest `order` is served first."""
         self._epoll = epoll
         self._channels = channels
         self._counters = counters
+        self._after_turn = after_turn
+        self._postponed: list[tuple[int, int, Watched]] = []
+        """Descriptor, event and channel of what the last turn had polled and not served."""
         self._pending: dict[int, int] = {}
+        """The events of the descriptors in `_heap`."""
         self._heap: list[tuple[float, int]] = []
-        self._again: asyncio.Handle | None = None
+        self._next_turn: asyncio.Handle | None = None
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(epoll.fileno(), self._turn)
 
-    def dispatch(self) -> None:
-        """Serve up to ORDERED_BATCH events; the rest follows in the event loop's next turn."""
+    def _turn(self) -> None:
+        """Serve a bounded number of events, and ask for another turn if some are left."""
+        if self._next_turn is not None:
+            self._next_turn.cancel()
+            self._next_turn = None
+        if self.by_priority:
+            self._serve_by_priority()
+        else:
+            self._serve_as_arrived()
+        if self._heap or self._postponed:  # epoll will not report these again
+            self._next_turn = self._loop.call_soon(self._turn)
+        if self._after_turn is not None:
+            self._after_turn()
+
+    def _poll(self) -> list[tuple[int, int]]:
+        """Return the postponed events if there are any, else new ones, each with its descriptor."""
+        if self._postponed:
+            postponed, self._postponed = self._postponed, []
+            # A descriptor may have been closed meanwhile, and its number given to another socket.
+            return [(fd, event) for fd, event, was in postponed if self._channels.get(fd) is was]
+        self._counters.other += 1
+        return self._epoll.poll(0, EVENTS_PER_POLL)
+
+    def _serve_as_arrived(self) -> None:
+        """Serve events in the order of their arrival, for up to READS_A_TURN reads."""
+        channels, counters = self._channels, self._counters
+        last_read = counters.reads + READS_A_TURN
+        for _ in range(POLLS_A_TURN):
+            if not (polled := self._poll()):
+                return
+            events = iter(polled)
+            for fd, event in events:
+                channel = channels.get(fd)
+                if channel is not None:  # None if an earlier event of this batch closed it
+                    channel.ready(event)
+                    if counters.reads > last_read:
+                        self._postpone(events)
+                        return
+
+    def _postpone(self, events: Iterator[tuple[int, int]]) -> None:
+        """Keep the events for the next turn."""
+        channels = self._channels
+        self._postponed = [(fd, event, channels[fd]) for fd, event in events if fd in channels]
+
+    def _serve_by_priority(self) -> None:
+        """Serve up to ORDERED_BATCH events, the lowest `order` first, and poll before each."""
         channels, pending, heap = self._channels, self._pending, self._heap
+        last_read = self._counters.reads + ORDERED_BATCH
         for _ in range(ORDERED_BATCH):
-            self._counters.other += 1
-            for fd, event in self._epoll.poll(0, EVENTS_PER_POLL):
+            for fd, event in self._poll():
                 if fd in pending:
                     pending[fd] |= event
                 elif fd in channels:
                     pending[fd] = event
                     heappush(heap, (channels[fd].order, fd))
-            if not heap:
-                break
+            if not heap or self._counters.reads > last_read:
+                return
             _, fd = heappop(heap)
             event = pending.pop(fd)
             if fd in channels:
                 channels[fd].ready(event)
-        if heap and self._again is None:
-            self._again = self._loop.call_soon(self._dispatch_rest)
-
-    def _dispatch_rest(self) -> None:
-        self._again = None
-        self._dispatch_again()
 
     def close(self) -> None:
-        """Cancel the next turn, if one is due."""
-        if self._again is not None:
-            self._again.cancel()
+        """Serve nothing more."""
+        self._loop.remove_reader(self._epoll.fileno())
+        if self._next_turn is not None:
+            self._next_turn.cancel()

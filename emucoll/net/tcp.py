@@ -27,7 +27,7 @@ from emucoll.errors import ConnectFailed, ConnectionClosed, DeadlineExceeded, Li
 from emucoll.net.base import LISTEN_BACKLOG, Address, Buffer, Channel
 from emucoll.net.clock import TcpClock as TcpClock  # users' algorithms import it from here
 from emucoll.net.counters import Counters
-from emucoll.net.dispatch import EVENTS_PER_POLL, InOrder, Watched
+from emucoll.net.dispatch import Dispatcher, Watched
 from emucoll.net.waits import (
     READY,
     Pollable,
@@ -49,10 +49,6 @@ see docs/architecture.md.
 """
 ACKNOWLEDGED_POLL_S, ACKNOWLEDGED_POLL_MAX_S = 0.01, 0.5
 """The first and the longest pause, in seconds, between checks whether sent bytes were acknowledged.
-"""
-POLLS_A_TURN = 8
-"""The number of polls in one turn of the event loop, for events that arrive meanwhile. Another poll
-is cheaper than another turn.
 """
 
 _IP_BIND_ADDRESS_NO_PORT = 24  # from <linux/in.h>; only later versions of Python have it
@@ -482,26 +478,8 @@ class TcpNetwork:
         """The buffer into which `recv_some` of all channels reads."""
         self.peak_descriptors = 0
         """The highest number that a socket's descriptor has had."""
-        self._ordered: InOrder | None = None
         self._family = socket.AF_INET6 if ":" in source else socket.AF_INET
-        self._after_dispatch = after_dispatch
-        self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(self.epoll.fileno(), self._dispatch)
-
-    def _dispatch(self) -> None:
-        """Pass all events that have arrived to their channels."""
-        channels, poll = self.channels, self.epoll.poll
-        for _ in range(POLLS_A_TURN):
-            self.counters.other += 1
-            events = poll(0, EVENTS_PER_POLL)
-            for fd, event in events:
-                channel = channels.get(fd)
-                if channel is not None:  # None if an earlier event of this batch closed it
-                    channel.ready(event)
-            if not events:
-                break
-        if self._after_dispatch is not None:
-            self._after_dispatch()
+        self._dispatcher = Dispatcher(self.epoll, self.channels, self.counters, after_dispatch)
 
     def dispatch_in_order(self, channels: Iterable[tuple[Channel, float]]) -> None:
         """Serve the ready channel with the lowest order first from now on.
@@ -514,18 +492,7 @@ class TcpNetwork:
         for channel, order in channels:
             assert isinstance(channel, TcpChannel)
             channel.order = order
-        if self._ordered is None:
-            self._ordered = InOrder(
-                self._loop, self.epoll, self.channels, self.counters, self._dispatch_ordered
-            )
-            self._loop.add_reader(self.epoll.fileno(), self._dispatch_ordered)
-
-    def _dispatch_ordered(self) -> None:
-        """Serve a batch of events by the order of their channels."""
-        assert self._ordered is not None
-        self._ordered.dispatch()
-        if self._after_dispatch is not None:
-            self._after_dispatch()
+        self._dispatcher.by_priority = True
 
     def listen(self, backlog: int = LISTEN_BACKLOG) -> TcpListener:
         """See Network.listen."""
@@ -640,8 +607,6 @@ class TcpNetwork:
         for channel in list(self.channels.values()):
             channel.abort()
         self.channels.clear()
-        if self._ordered is not None:
-            self._ordered.close()
         if not self.epoll.closed:
-            self._loop.remove_reader(self.epoll.fileno())
+            self._dispatcher.close()
             self.epoll.close()

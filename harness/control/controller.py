@@ -411,6 +411,7 @@ class Controller:
                 self._tell_workers(m.Records(addresses=self._published()))
             case Do.BEGIN:
                 self._tell_workers(m.Begin())
+                self._on_progress(self)  # the time left is counted from here
             case Do.DUMP:
                 for server in self._servers:
                     self._reception.tell(server, m.Dump())

@@ -7,6 +7,7 @@ nothing of what the messages mean.
 import asyncio
 import os
 import socket
+from collections.abc import Awaitable
 
 import msgspec
 import zmq
@@ -49,8 +50,7 @@ class Link:
         )
         self._watch = asyncio.create_task(self._exit_when_disconnected())
         self._socket.connect(endpoint)
-        self._outbox: asyncio.Queue[bytes] = asyncio.Queue()
-        self._writer = asyncio.create_task(self._write())
+        self._last_sent: Awaitable[object]
         self._registered = False
         token = os.environ.pop(TOKEN_VARIABLE, "")
         host = socket.gethostname()
@@ -65,8 +65,8 @@ class Link:
         )
 
     def send(self, message: AnyMessage) -> None:
-        """Queue a message to the controller. Returns at once."""
-        self._outbox.put_nowait(encode(message))
+        """Hand a message to ZeroMQ, whose own thread sends it however busy the event loop is."""
+        self._last_sent = self._socket.send(encode(message))
 
     async def receive(self) -> AnyMessage:
         """Return the controller's next message.
@@ -89,14 +89,7 @@ class Link:
 
     async def flush(self) -> None:
         """Wait until ZeroMQ has taken all queued messages."""
-        await self._outbox.join()
-
-    async def _write(self) -> None:
-        """Send the queued messages, one after the other."""
-        while True:
-            data = await self._outbox.get()
-            await self._socket.send(data)
-            self._outbox.task_done()
+        await self._last_sent
 
     async def _exit_when_disconnected(self) -> None:
         """End this process when the connection to the controller breaks, or can't be opened after
@@ -112,7 +105,6 @@ class Link:
         """Send the queued messages and disconnect."""
         await self.flush()
         self._watch.cancel()
-        self._writer.cancel()
         self._socket.disable_monitor()
         self._monitor.close(linger=0)
         self._socket.close()

@@ -63,8 +63,12 @@ from emucoll.trace import IDLE, Metered, Trace, current_rank
 from emucoll.wire.address import unpack_address
 from emucoll.wire.nccl import layout_of_size, unpack_unique_ids
 
-PROGRESS_S = 0.5
-"""The seconds between two progress messages."""
+FIRST_PROGRESS_S, PROGRESS_S = 0.05, 0.5
+"""The shortest and the longest pause between two progress messages, in seconds."""
+PROGRESS_SHARE = 0.05
+"""The pause between two progress messages as a share of the time that the stage has taken so far.
+A stage of two seconds needs as many messages for its time left as one of ten.
+"""
 ADMITTED_A_TURN = 64
 """How many ranks are admitted in one turn of the event loop."""
 
@@ -301,8 +305,9 @@ class Worker:
             if progress != last:
                 self._link.send(progress)
                 last = progress
-            pause_s = 0.002 if self._setup.report_check_ins else PROGRESS_S
-            await asyncio.sleep(pause_s)
+            in_stage_s = now - (self._began or self._started)
+            pause_s = min(PROGRESS_S, max(FIRST_PROGRESS_S, PROGRESS_SHARE * in_stage_s))
+            await asyncio.sleep(0.002 if self._setup.report_check_ins else pause_s)
 
     def _progress(self) -> Progress:
         """Return how many ranks are in which phase, and the share of the AllGathers

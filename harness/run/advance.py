@@ -11,9 +11,9 @@ from emucoll.harness.time_left import TimeLeft
 
 NOT_STARTED = (ADMISSION, START_SKEW)
 """The phases of ranks that have not been let in yet."""
-SHARE_WHEN_STARTED = 0.85
-"""The share of a rank's formation that counts as done when the rank is let in. With this value the
-share grew most evenly in formations of 6,144 and 98,304 ranks.
+STARTED_SHARE, CHECKED_IN_SHARE, FORMED_SHARE = 0.4, 0.3, 0.3
+"""The shares of a rank's formation that count as done when it is let in, has checked in, and has
+formed. With these the whole grows most evenly, through a store and through a root.
 """
 
 
@@ -23,9 +23,8 @@ def formed_share(
     """Return which share of a formation's work is done. `phases` has the number of ranks in each
     phase.
 
-    A worker lets its ranks in a few at a time. When a rank has started, most of its work is done,
-    or already waits at the server: it counts as SHARE_WHEN_STARTED, and the rest is added when it
-    has formed.
+    A worker lets its ranks in a few at a time, and a rank does much of its work at once then. So a
+    rank counts in three parts: see STARTED_SHARE.
 
     With `together`, all ranks start at once, as on a cluster, or form at once, as with a root that
     answers nobody until all have checked in. Then a rank counts as one half when it has checked in,
@@ -34,7 +33,9 @@ def formed_share(
     if together:
         return (checked_in + formed) / (2 * nranks)
     started = sum(phases.values()) - sum(phases.get(phase, 0) for phase in NOT_STARTED)
-    return (SHARE_WHEN_STARTED * started + (1 - SHARE_WHEN_STARTED) * formed) / nranks
+    return (
+        STARTED_SHARE * started + CHECKED_IN_SHARE * checked_in + FORMED_SHARE * formed
+    ) / nranks
 
 
 def share_with_groups(gathered: float, done: int, nranks: int, has_groups: bool) -> float:

@@ -99,6 +99,30 @@ async def test_a_batch_leaves_the_loop_its_turn(
     assert len(seen) > 2
 
 
+async def test_channels_with_many_messages_leave_the_loop_its_turns(world: World) -> None:
+    """One poll reports them all, and each has enough for a turn of its own."""
+    network = world.network()
+    assert isinstance(network, TcpNetwork)
+    pairs = [await connected(network) for _ in range(6)]
+    served: list[int] = []
+    messages = dispatch.READS_A_TURN + 1
+
+    async def receive(number: int) -> None:
+        for _ in range(messages):
+            await pairs[number][1].recv(2)
+        served.append(number)
+
+    waits = [asyncio.ensure_future(drive(receive(number))) for number in range(6)]
+    await settle(world)
+    for near, _ in pairs:
+        near.send(bytes(2 * messages))
+    while (before := len(served)) < 6:
+        await asyncio.sleep(0)
+        assert len(served) - before <= 2
+    await asyncio.gather(*waits)
+    assert served == list(range(6))
+
+
 async def test_news_in_every_turn_leave_the_loop_its_turns(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,7 +138,7 @@ async def test_news_in_every_turn_leave_the_loop_its_turns(
             break
 
     assert isinstance(world, TcpWorld)
-    world.networks[1]._after_dispatch = more
+    world.networks[1]._dispatcher._after_turn = more
     for channel in near[:50]:
         channel.send(b"x")
     most = 0

@@ -18,7 +18,7 @@ def test_it_is_done_when_all_have_formed() -> None:
 
 def test_workers_that_have_not_told_anything_have_not_begun() -> None:
     share = formed_share(100, {"bootstrap.get_key": 50}, 50, 0, together=False)
-    assert 0.4 < share < 0.5
+    assert share == pytest.approx(0.35)
 
 
 def test_before_a_root_that_collects_check_ins_are_half_of_it() -> None:
