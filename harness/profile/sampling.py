@@ -37,7 +37,7 @@ _NO_WORK = ("<frozen importlib", "_run_module_code", "ThreadedChildWatcher._do_w
 end.
 """
 _BETWEEN_BRING_UPS = re.compile(
-    r"(^|;)_(work|prepare) \(emucoll/harness/control/worker\.py:\d+\)$|^$"
+    r"(^|;)_(serve|prepare) \(emucoll/harness/control/worker\.py:\d+\)$|^$"
 )
 """Matches a worker's stacks between two bring-ups, when it frees what the last one left."""
 _IN_EVENT_LOOP = re.compile(r"(^|;)(Runner\.run \(asyncio/|EpollSelector\.select \()[^;]*$")

@@ -12,17 +12,19 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from emucoll.harness.control import worker
 from emucoll.harness.profile import tools
 from emucoll.harness.profile.functions import hottest, own_counts, own_times
 from emucoll.harness.profile.samples import Sampled, Samples, load_samples, save_samples
 from emucoll.harness.profile.sampling import NotSampled, Sampler, during_bring_ups, without_waiting
 from emucoll.harness.profile.tools import EVERY_S, Perf, PySpy, folded_native
 
-RAW = """\
+RAW = f"""\
 main (a.py:1);serve (b.py:2);read (b.py:9) 12
 main (a.py:1);serve (b.py:2) 3
 <module> (x.py:1);_call_with_frames_removed (<frozen importlib._bootstrap>:241) 9
-main (a.py:1);_work (emucoll/harness/control/worker.py:440) 5
+main (a.py:1);{worker._serve.__name__} (emucoll/harness/control/worker.py:440) 5
+main (a.py:1);{worker._prepare.__name__} (emucoll/harness/control/worker.py:450) 4
 Thread.run (threading.py:9);ThreadedChildWatcher._do_waitpid (asyncio/unix_events.py:1) 9
  7
 not a line
