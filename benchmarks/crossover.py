@@ -14,7 +14,7 @@ import numpy as np
 from emucoll.collectives import ALLGATHERS
 from emucoll.collectives.rings import Ring
 from emucoll.collectives.schedule import NEXT, PREV, Exchange, Schedule, Transfer
-from emucoll.harness.values.clusters import find_cluster, in_order
+from emucoll.harness.values.clusters import find_cluster, sequential_hosts
 from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import play, wires
 
@@ -35,7 +35,7 @@ class Overlapped(Ring):
     def exchanges(self, n: int, step: int) -> tuple[Exchange, ...]:
         """The data of both directions at once."""
         forward = Transfer(NEXT, -step, -step - 1)
-        if self._backward(n, step + 1) <= step:
+        if self._count_backward_steps(n, step + 1) <= step:
             return ((forward,),)
         return ((forward, Transfer(PREV, step, step + 1)),)
 
@@ -51,7 +51,7 @@ PAIRS: dict[str, tuple[Schedule, Schedule]] = {
 
 def ratio(pair: str, n: int, costs: Costs, ranks_per_host: int) -> float:
     """Time of the bidirectional AllGather of `n` ranks over that of the unidirectional one."""
-    wiring = wires(in_order(n, ranks_per_host), costs)
+    wiring = wires(sequential_hosts(n, ranks_per_host), costs)
     both, one = (
         play(schedule, schedule.rounds(n), RECORD_BYTES, np.zeros(n), costs, wiring).finish.max()
         for schedule in PAIRS[pair]

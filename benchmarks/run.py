@@ -22,7 +22,7 @@ from pathlib import Path
 import numpy as np
 
 from emucoll.collectives import ALLGATHERS
-from emucoll.harness.check.cores import take_turns
+from emucoll.harness.check.cores import rotate_cores
 from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import Noise, play, wires
 
@@ -77,7 +77,7 @@ def side_by_side(nranks: int, *runs: Sequence[object]) -> list[dict]:
             subprocess.Popen([*command, "--json", "--quiet", *map(str, arguments)], stdout=file)
             for arguments, file in zip(runs, files, strict=True)
         ]
-        take_turns(processes)
+        rotate_cores(processes)
         results = []
         for process, file in zip(processes, files, strict=True):
             process.wait()

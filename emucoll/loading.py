@@ -271,8 +271,8 @@ def told(error: BaseException) -> str:
 
 
 def _is_users_file(file: str) -> bool:
-    """Return whether a file is the user's or an installed package's. In emucoll's files and
-    Python's own, a user's mistake only comes to light.
+    """Return whether a file belongs to the user or to an installed package, rather than to emucoll
+    or Python. Errors are attributed to such files.
     """
     if file.startswith(_OWN_FILES):
         return False

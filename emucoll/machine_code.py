@@ -50,7 +50,7 @@ def compile_once(
     Returns a function that binds the compiled code to given arrays, and raises TypeError for arrays
     of other types or dimensions. Raises numba's errors for what numba cannot compile.
     """
-    kinds = _kinds(arrays)
+    kinds = _array_signatures(arrays)
     if (function, kinds) not in _loaded:
         symbol, _, code = _machine_code(function, arrays).partition(b"\n")
         called = ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p, ctypes.c_int64)
@@ -58,14 +58,14 @@ def compile_once(
     loaded = _loaded[function, kinds]
 
     def bind(arrays: Sequence[Array]) -> Bound:
-        if _kinds(arrays) != kinds:
+        if _array_signatures(arrays) != kinds:
             raise TypeError(f"{function.__name__} is compiled for arrays of {kinds}")
         return _BoundFunction(loaded, arrays)
 
     return bind
 
 
-def _kinds(arrays: Sequence[Array]) -> Kinds:
+def _array_signatures(arrays: Sequence[Array]) -> Kinds:
     return tuple((array.dtype.str, array.ndim, array.flags.c_contiguous) for array in arrays)
 
 
@@ -110,13 +110,15 @@ def _machine_code(function: Callable[..., int], arrays: Sequence[Array]) -> byte
     """
     target = f"{llvmlite.__version__} {llvm.get_host_cpu_name()} {_cpu_features()}"
     source = Path(sys.modules[function.__module__].__file__ or "")
-    cache_key = hashlib.sha256(repr((target, _kinds(arrays))).encode() + source.read_bytes())
+    cache_key = hashlib.sha256(
+        repr((target, _array_signatures(arrays))).encode() + source.read_bytes()
+    )
     name = f"{source.stem}.{function.__name__}.{cache_key.hexdigest()[:16]}.machine"
     folders = [source.parent / "__pycache__", *_user_cache_folder()]
-    kept = next(filter(None, (_read(folder / name) for folder in folders)), None)
+    kept = next(filter(None, (_read_cache(folder / name) for folder in folders)), None)
     if kept is None:
         kept = _compile(function, arrays)
-        any(_write(folder / name, kept) for folder in folders)
+        any(_write_cache(folder / name, kept) for folder in folders)
     return kept
 
 
@@ -135,7 +137,7 @@ def _user_cache_folder() -> Iterator[Path]:
         yield (Path(named) if named else Path.home() / ".cache") / "emucoll"
 
 
-def _read(path: Path) -> bytes | None:
+def _read_cache(path: Path) -> bytes | None:
     """Return the cached content of a file, or None if the file is missing or damaged: LLVM would
     end the process if it were given incomplete code.
     """
@@ -147,7 +149,7 @@ def _read(path: Path) -> bytes | None:
     return kept if hashlib.sha256(kept).digest() == digest else None
 
 
-def _write(path: Path, kept: bytes) -> bool:
+def _write_cache(path: Path, kept: bytes) -> bool:
     """Write `kept` with its checksum to the cache and return whether that succeeded. The file
     appears complete or not at all, since other processes may read it meanwhile.
     """

@@ -21,7 +21,7 @@ import msgspec
 
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.check.document import CheckResult
-from emucoll.harness.check.file import baseline_of, load_baseline, read_check
+from emucoll.harness.check.file import baseline_path, load_baseline, read_check
 from emucoll.harness.check.spec import CheckSpec
 from emucoll.harness.compare.document import CompareResult
 from emucoll.harness.options.grids import specs_of
@@ -135,9 +135,9 @@ def compare(base: Operand, candidate: Operand, force: bool = False) -> CompareRe
     path where one was saved. Raises UsageError.
     """
     from emucoll.harness.compare.operands import Pair
-    from emucoll.harness.compare.runs import differences
+    from emucoll.harness.compare.runs import compare_runs
 
-    return differences(Pair(_runs(base), _runs(candidate)), force)
+    return compare_runs(Pair(_runs(base), _runs(candidate)), force)
 
 
 def _runs(operand: Operand) -> "Runs":
@@ -169,7 +169,7 @@ def check(
     from emucoll.harness.check.engine import check as run_check
 
     wanted = file if isinstance(file, CheckSpec) else read_check(str(file))
-    baseline = None if base is not None else load_baseline(wanted, baseline_of(wanted.file))
+    baseline = None if base is not None else load_baseline(wanted, baseline_path(wanted.file))
     reporter = Callback(progress)
     return run_check(
         wanted, base, baseline, force, lambda what, share: reporter.step("check", share, what, None)

@@ -44,7 +44,7 @@ class Progress:
         self._started = clock()
         self._last = float("-inf")
         self._enabled = enabled
-        self._bar = _Bar(self._out) if enabled and self._out.draws() else None
+        self._bar = _Bar(self._out) if enabled and self._out.can_redraw() else None
 
     def update(
         self,
@@ -215,7 +215,7 @@ class _Stderr(TextIOBase):
         except ValueError:  # closed
             return False
 
-    def draws(self) -> bool:
+    def can_redraw(self) -> bool:
         """Return whether a bar can be redrawn in place on this stream."""
         return self.isatty() and os.environ.get("TERM", "") not in ("", "dumb", "unknown")
 
@@ -229,7 +229,7 @@ class _Stderr(TextIOBase):
 
     def write(self, text: str) -> int:
         """Write the text, unless that would block or the stream was given up."""
-        if self._stream is not None and takes_more(self._stream):
+        if self._stream is not None and is_ready_to_write(self._stream):
             try:
                 self._stream.write(text)
             except (OSError, ValueError):
@@ -259,7 +259,7 @@ class _Stderr(TextIOBase):
                     os.close(nowhere)
 
 
-def takes_more(stream: TextIO, patience_s: float = 0.0) -> bool:
+def is_ready_to_write(stream: TextIO, patience_s: float = 0.0) -> bool:
     """Return whether a few lines can be written to `stream` within `patience_s` seconds without
     blocking. A pipe may be full, and a terminal may be stopped.
     """

@@ -11,16 +11,18 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from operator import itemgetter
 
-ENOUGH_SHARE = 0.05
+MIN_SHARE_TO_ESTIMATE = 0.05
 """The share that must be done before the time left is estimated."""
-ENOUGH_S, LEAST_SHARE = 10.0, 0.03
-"""After ENOUGH_S seconds the smaller share LEAST_SHARE suffices."""
-LONGEST_BEGINNING = 0.6
-"""A share of the time so far. The time before the first recorded step is left out of the mean pace,
-since connecting and filling buffers does not come again. If it is more than this share it is
-counted: the steps since then may have come together, one from each worker, and show no pace.
+EARLY_ESTIMATE_S, EARLY_ESTIMATE_SHARE = 10.0, 0.03
+"""After EARLY_ESTIMATE_S seconds the smaller share EARLY_ESTIMATE_SHARE suffices."""
+MAX_WARMUP_SHARE = 0.6
+"""The largest share of the elapsed time that is ignored as warm-up.
+
+The warm-up (connecting, filling buffers) lasts until the first recorded step, and is left out of
+the mean pace. A longer one is counted, because the few steps since then may have arrived in one
+burst and say nothing about the pace.
 """
-FINEST_SHARE = 0.002
+MIN_SHARE_STEP = 0.002
 """Smaller steps are not kept, because a run of hours reports a hundred thousand of them."""
 
 
@@ -37,7 +39,7 @@ class TimeLeft:
     def note(self, now_s: float, share: float) -> None:
         """Record that this share of the work, 0 to 1, is done at `now_s`."""
         before = self._steps[-1][1] if self._steps else 0.0
-        if share >= before + FINEST_SHARE and now_s > self.began_s:
+        if share >= before + MIN_SHARE_STEP and now_s > self.began_s:
             self._steps.append((now_s, share))
 
     def left_s(self, now_s: float) -> float | None:
@@ -49,11 +51,11 @@ class TimeLeft:
             return None
         at_s, share = self._steps[-1]
         passed_s = at_s - self.began_s
-        if share < (ENOUGH_SHARE if passed_s < ENOUGH_S else LEAST_SHARE):
+        if share < (MIN_SHARE_TO_ESTIMATE if passed_s < EARLY_ESTIMATE_S else EARLY_ESTIMATE_SHARE):
             return None
         to_do = max(0.0, 1.0 - share)
         first_s, first_share = self._steps[0]
-        if first_s - self.began_s > LONGEST_BEGINNING * passed_s:
+        if first_s - self.began_s > MAX_WARMUP_SHARE * passed_s:
             first_s, first_share = self.began_s, 0.0
         mean_pace = (share - first_share) / (at_s - first_s)
         late_pace = (share - self._share_at(at_s - passed_s / 2)) / (passed_s / 2)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.harness.analysis.growth import CONSTANT, TERMS, Growth, told_exponent
+from emucoll.harness.analysis.growth import CONSTANT, TERMS, Growth, effective_exponent
 
 Floats = npt.NDArray[np.float64]
 NOISE = 0.05
@@ -72,7 +72,7 @@ def _truth(
     if kind == CONSTANT:
         return np.ones_like(n), CONSTANT, 0.0
     if kind in TERMS:
-        return 1 - share + share * _term(kind, n), kind, told_exponent(kind, sizes)
+        return 1 - share + share * _term(kind, n), kind, effective_exponent(kind, sizes)
     if kind == POWER:
         return 1 - share + share * (n / n[-2]) ** 1.5, None, 1.5
     if kind == STEP:

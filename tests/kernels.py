@@ -9,7 +9,7 @@ import numpy as np
 from emucoll.harness.project.engine import setting_of, spec_of
 from emucoll.harness.project.simulate import Task, simulate
 from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.values.clusters import find_cluster, in_order
+from emucoll.harness.values.clusters import find_cluster, sequential_hosts
 from emucoll.plans import PLANS
 from emucoll.plans.local import compiled, split_sort
 from emucoll.plans.steps import Local
@@ -29,7 +29,7 @@ def use_all() -> None:
         compiled(work)
     for plan, n in PLAYED.items():
         spec, cluster = ProjectSpec(plan=(plan,), n=(n,), cluster=CLUSTER), find_cluster(CLUSTER, n)
-        simulate(Task(spec_of(plan, n, spec, cluster), setting_of(cluster, in_order(n, 8))))
+        simulate(Task(spec_of(plan, n, spec, cluster), setting_of(cluster, sequential_hosts(n, 8))))
 
 
 if __name__ == "__main__":

@@ -14,11 +14,11 @@ import numpy as np
 
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.faulttolerance.coordinator import Coordinator
-from emucoll.faulttolerance.gradients import apply, digest, first_state, gradients
-from emucoll.faulttolerance.leader import beat
+from emucoll.faulttolerance.gradients import apply_gradients, digest, gradients, initial_state
+from emucoll.faulttolerance.leader import run_heartbeats
 from emucoll.faulttolerance.manager import Manager
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.rounds import Round
+from emucoll.faulttolerance.rounds import QuorumState
 from emucoll.faulttolerance.trainer import Trainer, Training
 from emucoll.faulttolerance.views import BEGINNING, Limits, Policy, strict
 from emucoll.net.base import Address, Network
@@ -77,7 +77,7 @@ class SmallJob:
         self.on_phase: Callable[[int, int, str], None] = lambda replica, position, phase: None
         """Hears of each rank that is in another phase now."""
         limits = Limits(required, 10.0, heartbeat_timeout_s)
-        views = Round(policy, limits, BEGINNING)
+        views = QuorumState(policy, limits, BEGINNING)
         self.coordinator = Coordinator(world.clock, views, MAGIC, self._viewed)
         listener = world.network().listen()
         self.address: Address = listener.address
@@ -98,7 +98,7 @@ class SmallJob:
         life = Life(incarnation, network, asyncio.create_task(manager.run(training.steps)))
         self.lives[number] = life
         life.tasks.append(DirectTask(manager.serve()))
-        life.tasks.append(DirectTask(beat(network, world.clock, replica, 0.05)))
+        life.tasks.append(DirectTask(run_heartbeats(network, world.clock, replica, 0.05)))
         trace = Unmetered(self.ranks, world.clock.now)
 
         def moved(rank: Timed) -> None:
@@ -149,7 +149,7 @@ class SmallJob:
         """The digest of a replica that has done each step once, with the gradients of those who
         were up to date in the view in which it was kept last.
         """
-        states = [first_state(self.training.elements) for _ in range(self.ranks)]
+        states = [initial_state(self.training.elements) for _ in range(self.ranks)]
         for step in range(self.training.steps):
             epoch = max(
                 tried.attempt.epoch
@@ -161,7 +161,7 @@ class SmallJob:
             for position in range(self.ranks):
                 every = gradients(1, counted, position, step, self.training.elements)
                 total = every.sum(axis=0, dtype=np.uint64)
-                states[position] = apply(states[position], total)
+                states[position] = apply_gradients(states[position], total)
         whole = 0
         for state in states:
             whole = (whole * 31 + int.from_bytes(digest(state), "little")) % 2**64

@@ -81,15 +81,15 @@ def run(
         return _no_rounds()
     if schedule.peers(collective.n):
         assert peers is not None, "this schedule needs more lines than the ring's"
-        return _over_peers(rank, peers, collective)
+        return _run_over_peers(rank, peers, collective)
     shared = both_ways(schedule, collective.n, collective.rounds)
     for line in lines.values():
         line.both_ways = shared
     if schedule.flow == "cut-through":
-        return _drive(rank, _cut_through(rank.rank, lines[PREV], lines[NEXT], collective))
+        return _drive(rank, _run_cut_through(rank.rank, lines[PREV], lines[NEXT], collective))
     return _drive(
         rank,
-        *(_lockstep(rank.rank, lines, collective, lane) for lane in range(schedule.lanes)),
+        *(_run_lockstep(rank.rank, lines, collective, lane) for lane in range(schedule.lanes)),
     )
 
 
@@ -107,7 +107,7 @@ def _drive(rank: Rank, *loops: Coroutine[Any, Any, None]) -> Awaitable[object]:
     return drive(loops[0], resume) if len(loops) == 1 else drive_all(loops, resume)
 
 
-async def _lockstep(
+async def _run_lockstep(
     rank: int, lines: dict[Line, Channel], collective: Collective, lane: int
 ) -> None:
     """Run one lane of a lockstep schedule: in each exchange send first, then wait for everything
@@ -166,7 +166,7 @@ def _first_difference(came: bytes, expected: bytes) -> str:
     return f"data differs from byte {at} on"
 
 
-async def _cut_through(rank: int, source: Channel, to: Channel, collective: Collective) -> None:
+async def _run_cut_through(rank: int, source: Channel, to: Channel, collective: Collective) -> None:
     """Run a pipelined ring: receive one stream of blocks from `source`, the previous rank, and
     forward it to the next rank as it arrives.
     """
@@ -207,7 +207,7 @@ async def _recv_piece(source: Channel, peer: int, got: int, total: int) -> Buffe
     return data
 
 
-async def _over_peers(rank: Rank, peers: Peers, collective: Collective) -> None:
+async def _run_over_peers(rank: Rank, peers: Peers, collective: Collective) -> None:
     """Run a schedule whose ranks exchange one message of many blocks per round, over new
     connections.
 
@@ -233,12 +233,12 @@ async def _over_peers(rank: Rank, peers: Peers, collective: Collective) -> None:
     for step in range(collective.rounds):
         for exchange in collective.schedule.exchanges(collective.n, step):
             for transfer in exchange:
-                await _side_by_side(
+                await _run_concurrently(
                     send(transfer, step, came_wrong.copy()), receive(transfer, step)
                 )
 
 
-async def _side_by_side(*coroutines: Coroutine[Any, Any, None]) -> None:
+async def _run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
     """Run the coroutines in a Task each. The first error ends the others and is raised as it is."""
     try:
         async with asyncio.TaskGroup() as group:

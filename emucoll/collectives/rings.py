@@ -52,24 +52,24 @@ class Ring:
 
     def reach(self, n: int, rounds: int) -> tuple[int, int]:
         """Return how far the received blocks extend: one rank per step, in each direction."""
-        return rounds, self._backward(n, rounds)
+        return rounds, self._count_backward_steps(n, rounds)
 
     def exchanges(self, n: int, step: int) -> tuple[Exchange, ...]:
         """Return the exchanges of a step: with sizes, one exchange for the size in each direction,
         then one for the data of both; without sizes, the data's exchange alone.
         """
-        return _exchanges(self.frames, step, self._backward(n, step + 1) > step)
+        return _exchanges(self.frames, step, self._count_backward_steps(n, step + 1) > step)
 
     def traffic(self, n: int, rounds: int, block_bytes: int) -> Traffic:
         """Return one block per step and direction, together with its size where that is sent. A
         block of 0 bytes is no message.
         """
-        blocks = rounds + self._backward(n, rounds)
+        blocks = rounds + self._count_backward_steps(n, rounds)
         header_bytes = HEADER_BYTES if self.frames == "sized" else 0
         messages = (header_bytes > 0) + (block_bytes > 0)
         return Traffic(blocks * messages, blocks * (header_bytes + block_bytes), blocks)
 
-    def _backward(self, n: int, rounds: int) -> int:
+    def _count_backward_steps(self, n: int, rounds: int) -> int:
         """Return how many of the first `rounds` steps also go backward."""
         return min(rounds, (n - 1) // 2) if self.both_ways else 0
 

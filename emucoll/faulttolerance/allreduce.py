@@ -17,7 +17,7 @@ _ELEMENT_BYTES = 8
 
 
 @lru_cache(maxsize=64)
-def parts_of(elements: int, members: int) -> tuple[slice, ...]:
+def chunk_slices(elements: int, members: int) -> tuple[slice, ...]:
     """Return the parts of an array of `elements` numbers, one for each member, of sizes as equal as
     possible.
     """
@@ -34,7 +34,7 @@ async def reduce_in_ring(
     What a member sends in one turn is the result of the turn before, which is still at hand. A part
     whose sum is complete is passed on as the bytes that came.
     """
-    parts = parts_of(len(numbers), members)
+    parts = chunk_slices(len(numbers), members)
     passed_on = numbers[parts[index]].tobytes()
     for turn in range(1, members):
         to.send(passed_on)

@@ -10,7 +10,7 @@ from typing import Any
 from emucoll.errors import ConnectionClosed, ListenFailed
 from emucoll.net.base import Channel, Clock, Listener, begin_drive
 
-PAUSE_S = 0.01
+ACCEPT_RETRY_S = 0.01
 """Seconds to wait when no descriptor is left for accepting. Meanwhile the kernel keeps newcomers
 waiting.
 """
@@ -41,9 +41,9 @@ class Clients:
                 try:
                     channel = await listener.accept()
                 except ListenFailed:
-                    await self._clock.sleep(PAUSE_S)
+                    await self._clock.sleep(ACCEPT_RETRY_S)
                     continue
-                self._served[channel] = client = self._until_served(channel)
+                self._served[channel] = client = self._serve_and_close(channel)
                 begin_drive(client, self.fail)
         except ConnectionClosed:
             if self._fault is not None:
@@ -53,7 +53,7 @@ class Clients:
             for client in list(self._served.values()):
                 client.close()
 
-    async def _until_served(self, channel: Channel) -> None:
+    async def _serve_and_close(self, channel: Channel) -> None:
         try:
             await self._serve_client(channel)
         finally:

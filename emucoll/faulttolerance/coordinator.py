@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from emucoll.errors import ConnectionClosed, EmucollError, RemoteProtocolError
 from emucoll.faulttolerance.clients import Clients
-from emucoll.faulttolerance.rounds import Round
-from emucoll.faulttolerance.talk import Talk, closed_after
+from emucoll.faulttolerance.rounds import QuorumState
+from emucoll.faulttolerance.talk import MessageReader, close_on_timeout
 from emucoll.faulttolerance.views import Member, StateLost
 from emucoll.net.base import Channel, Clock, Listener
 from emucoll.trace import Strangers
@@ -25,13 +25,13 @@ TICK_S = 0.1
 """Seconds between two decisions on whether there can be a view, while a manager waits (torchft's
 default).
 """
-ALIVE_S = 1.0
+KEEPALIVE_INTERVAL_S = 1.0
 """Seconds after which a waiting manager is told again that the coordinator is alive."""
-_ALIVE = pack(Beat())
+_KEEPALIVE = pack(Beat())
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _WaitingManager:
     """A manager that has asked for a view."""
 
     channel: Channel
@@ -45,7 +45,7 @@ class Coordinator:
     def __init__(
         self,
         clock: Clock,
-        views: Round,
+        views: QuorumState,
         magic: bytes,
         on_view: Callable[[float, Issued], None],
         fresh_ids: bool = False,
@@ -66,7 +66,7 @@ class Coordinator:
         self._handshake_s = handshake_s
         self._on_state_lost = on_state_lost
         self._clients = Clients(clock, self._serve_client)
-        self._waiting: dict[str, _Waiting] = {}
+        self._waiting: dict[str, _WaitingManager] = {}
         """The managers that wait for a view, by the id of their replica."""
         self._newest: dict[int, int] = {}
         """The latest incarnation that has connected, by replica."""
@@ -95,8 +95,8 @@ class Coordinator:
         self.connections += 1
         replica = ""
         try:
-            talk = Talk(channel, FEW_BYTES)
-            with closed_after(self._handshake_s, channel):
+            talk = MessageReader(channel, FEW_BYTES)
+            with close_on_timeout(self._handshake_s, channel):
                 hello = await talk.receive(Hello)
             if hello.magic != self._magic:
                 raise RemoteProtocolError("a peer of another job")
@@ -108,9 +108,9 @@ class Coordinator:
                 if hello.incarnation < self._newest[hello.replica]:
                     raise RemoteProtocolError(f"replica {hello.replica} has been started again")
                 if isinstance(message, Beat):
-                    self._views.heard(replica, self._clock.now())
+                    self._views.on_heartbeat(replica, self._clock.now())
                 else:
-                    self._on_asking(replica, hello.incarnation, message, channel)
+                    self._on_view_request(replica, hello.incarnation, message, channel)
         except EmucollError as error:
             if not replica or not isinstance(error, ConnectionClosed):
                 self.dropped.append(str(error))
@@ -118,13 +118,15 @@ class Coordinator:
             waiting = self._waiting.get(replica)
             if waiting is not None and waiting.channel is channel:
                 del self._waiting[replica]
-                self._views.gave_up(replica)
+                self._views.cancel_request(replica)
 
     def _id_of(self, hello: Hello) -> str:
         """Return the id of a replica. Ids sort in the order of the replicas' numbers."""
         return f"{hello.replica:05}" + (f":{hello.incarnation}" if self._fresh_ids else "")
 
-    def _on_asking(self, replica: str, incarnation: int, asking: Asking, channel: Channel) -> None:
+    def _on_view_request(
+        self, replica: str, incarnation: int, asking: Asking, channel: Channel
+    ) -> None:
         """Handle a manager's request for the next view."""
         member = Member(
             replica=replica,
@@ -136,8 +138,8 @@ class Coordinator:
             epoch=asking.epoch,
         )
         now = self._clock.now()
-        self._waiting[replica] = _Waiting(channel, now)
-        self._views.asked(member, now)
+        self._waiting[replica] = _WaitingManager(channel, now)
+        self._views.on_request(member, now)
         self._has_waiting.set()
         if not self._is_decision_due:
             # Decide only after everything that has arrived is handled: a heartbeat may be among it.
@@ -156,9 +158,9 @@ class Coordinator:
             self._decide()
             now = self._clock.now()
             for waiting in list(self._waiting.values()):
-                if now >= waiting.heard_s + ALIVE_S:
+                if now >= waiting.heard_s + KEEPALIVE_INTERVAL_S:
                     waiting.heard_s = now
-                    _send(waiting.channel, _ALIVE)
+                    _send(waiting.channel, _KEEPALIVE)
 
     def _decide(self) -> None:
         """Issue a view to the waiting managers, if there can be one."""
@@ -176,14 +178,14 @@ class Coordinator:
         view = self._views.decide(now)
         if isinstance(view, StateLost):
             if self._on_state_lost is None:
-                self._views.begin_anew()
+                self._views.reset_for_restart()
                 view = self._views.decide(now)
             else:
                 self._on_state_lost(view)
         if isinstance(view, str):
             self.why_none = view
             return
-        members = tuple(_placed(member) for member in view.members)
+        members = tuple(_to_wire_member(member) for member in view.members)
         issued = Issued(view.epoch, members)
         self._on_view(now, issued)
         answer = pack(issued)
@@ -193,8 +195,8 @@ class Coordinator:
                 _send(self._waiting.pop(member.replica).channel, answer)
 
 
-def _placed(member: Member) -> Placed:
-    """Return a member of a view as the message to managers has it."""
+def _to_wire_member(member: Member) -> Placed:
+    """Convert a member of a view to the form in which it is sent to managers."""
     assert member.address is not None, "managers tell theirs"
     number = int(member.replica.partition(":")[0])
     return Placed(number, member.incarnation, member.step, pack_address(member.address))

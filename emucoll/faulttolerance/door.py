@@ -8,7 +8,7 @@ turned away at once, since it would wait in vain for a rank that has left.
 import asyncio
 
 from emucoll.errors import ConnectionClosed, EmucollError
-from emucoll.faulttolerance.talk import closed_after
+from emucoll.faulttolerance.talk import close_on_timeout
 from emucoll.net.base import Address, Channel, Listener, begin_drive
 from emucoll.net.waits import DirectTask
 from emucoll.trace import Strangers
@@ -20,7 +20,7 @@ _LAST_EPOCH = (1 << 32) - 1
 """The last possible epoch. A number that is further from the job's magic belongs to another job, or
 is no hello at all.
 """
-_MAX_EARLY = 16
+_MAX_EARLY_CONNECTIONS = 16
 """The most connections that wait for later views. When there are more, the oldest is closed."""
 
 
@@ -29,9 +29,9 @@ def hello_for(magic: int, epoch: int) -> bytes:
     return pack_hello(magic + epoch & _MASK, SocketType.BOOTSTRAP)
 
 
-class Door:
-    """A listener, and the peers that wait at it. It accepts connections from the first call of
-    `accept` on.
+class EpochListener:
+    """A listener that queues incoming connections by the epoch in their hello. It starts accepting
+    at the first call of `accept`.
     """
 
     __slots__ = (
@@ -78,15 +78,15 @@ class Door:
         ended before.
         """
         self._ended = epoch - 1
-        self._turn_away()
+        self._close_stale()
 
     def end(self, epoch: int) -> None:
         """Refuse connections for the view `epoch`, both those that wait and those still to come."""
         self._ended = epoch
-        self._open()
-        self._turn_away()
+        self._start_accepting()
+        self._close_stale()
 
-    def _turn_away(self) -> None:
+    def _close_stale(self) -> None:
         late = [channel for epoch, channel in self._early if epoch <= self._ended]
         self._early = [(epoch, channel) for epoch, channel in self._early if epoch > self._ended]
         for channel in late:
@@ -97,7 +97,7 @@ class Door:
         """Return the next connection for the view `epoch`. Raises ConnectionClosed when the view is
         over.
         """
-        self._open()
+        self._start_accepting()
         while True:
             for index, (wanted, channel) in enumerate(self._early):
                 if wanted == epoch:
@@ -114,7 +114,7 @@ class Door:
         if self._news is not None and not self._news.done():
             self._news.set_result(None)
 
-    def _open(self) -> None:
+    def _start_accepting(self) -> None:
         """Begin to accept connections, unless that is under way. This also tries again after an
         error, because descriptors may have become free.
         """
@@ -126,7 +126,7 @@ class Door:
         try:
             while True:
                 channel = await self._listener.accept()
-                begin_drive(self._greet(channel), self._fail)
+                begin_drive(self._read_hello(channel), self._fail)
         except EmucollError as error:
             self._fail(error)
 
@@ -134,12 +134,12 @@ class Door:
         self._error = error
         self._notify()
 
-    async def _greet(self, channel: Channel) -> None:
+    async def _read_hello(self, channel: Channel) -> None:
         """Read a peer's hello, and sort the connection by the view that it names. Several peers are
         greeted at the same time.
         """
         try:
-            with closed_after(self._handshake_s, channel):
+            with close_on_timeout(self._handshake_s, channel):
                 hello = await channel.recv(HELLO_BYTES)
             epoch = int.from_bytes(hello[:_MAGIC_BYTES], "little") - self._magic & _MASK
             is_ours = epoch <= _LAST_EPOCH
@@ -162,7 +162,7 @@ class Door:
         views before this rank does.
         """
         later = [each for each in self._early if each[0] > self._ended + 1]
-        if len(later) > _MAX_EARLY:
+        if len(later) > _MAX_EARLY_CONNECTIONS:
             self._early.remove(later[0])
             self._strangers.append("too many came for views that this rank has not heard of")
             later[0][1].close()

@@ -22,7 +22,7 @@ _FACTORS_64 = np.uint64(_FACTORS[0]), np.uint64(_FACTORS[1])
 _SHIFTS_64 = np.uint64(30), np.uint64(27), np.uint64(31)
 
 
-def _scrambled(numbers: Numbers) -> Numbers:
+def _splitmix64_array(numbers: Numbers) -> Numbers:
     """Return the numbers scrambled by splitmix64 (Steele, Lea and Flood): each bit of a result
     depends on all bits of its number.
     """
@@ -34,9 +34,9 @@ def _scrambled(numbers: Numbers) -> Numbers:
     return mixed
 
 
-def _scrambled_number(number: int) -> int:
-    """Scramble a single number like `_scrambled`, ten times as fast as with a numpy array of one
-    element.
+def _splitmix64(number: int) -> int:
+    """Scramble a single number like `_splitmix64_array`, ten times as fast as with a numpy array of
+    one element.
     """
     number = (number ^ number >> 30) * _FACTORS[0] & _MASK
     number = (number ^ number >> 27) * _FACTORS[1] & _MASK
@@ -44,11 +44,13 @@ def _scrambled_number(number: int) -> int:
 
 
 @lru_cache(maxsize=64)
-def _places(replicas: tuple[int, ...], elements: int) -> Numbers:
+def _element_keys(replicas: tuple[int, ...], elements: int) -> Numbers:
     """Return a number for each element of the gradient of each replica. These are the same in all
     steps.
     """
-    of_replica = _scrambled((np.array(replicas, dtype=np.uint64) + np.uint64(1)) * _GOLDEN_64)
+    of_replica = _splitmix64_array(
+        (np.array(replicas, dtype=np.uint64) + np.uint64(1)) * _GOLDEN_64
+    )
     return np.add.outer(of_replica, np.arange(elements, dtype=np.uint64))
 
 
@@ -59,15 +61,15 @@ def gradients(
     elements).
     """
     start = (seed * 0x632BE59BD9B4E019 + position * 0xD1342543DE82EF95 + step) & _MASK
-    return _scrambled(_places(replicas, elements) + np.uint64(_scrambled_number(start)))
+    return _splitmix64_array(_element_keys(replicas, elements) + np.uint64(_splitmix64(start)))
 
 
-def first_state(elements: int) -> Numbers:
+def initial_state(elements: int) -> Numbers:
     """Return the state with which every rank begins."""
     return np.zeros(elements, dtype=np.uint64)
 
 
-def apply(state: Numbers, total: Numbers) -> Numbers:
+def apply_gradients(state: Numbers, total: Numbers) -> Numbers:
     """Return the state after a step whose gradients have the sum `total`."""
     return state * _GOLDEN_64 + total
 
@@ -76,7 +78,7 @@ def digest(state: Numbers) -> bytes:
     """Return 8 bytes that identify a state. Two different states have the same digest with a
     probability of 1 in 2^64.
     """
-    return int(_scrambled(state + _salt(len(state))).sum()).to_bytes(DIGEST_BYTES, "little")
+    return int(_splitmix64_array(state + _salt(len(state))).sum()).to_bytes(DIGEST_BYTES, "little")
 
 
 @lru_cache(maxsize=4)
@@ -84,4 +86,4 @@ def _salt(elements: int) -> Numbers:
     """Return a number for each element of a state, so that the digest depends on where a number
     is.
     """
-    return _scrambled(np.arange(1, elements + 1, dtype=np.uint64))
+    return _splitmix64_array(np.arange(1, elements + 1, dtype=np.uint64))

@@ -9,46 +9,48 @@ from typing import Protocol
 
 from emucoll.errors import DeadlineExceeded, EmucollError
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.talk import Talk
+from emucoll.faulttolerance.talk import MessageReader
 from emucoll.net.base import Channel, Clock, Network, within
 from emucoll.wire.replicas import Asking, Beat, Issued, pack
 
-SILENCE_S = 10.0
+SILENCE_TIMEOUT_S = 10.0
 """Seconds of silence after which the coordinator counts as gone. While a manager waits, the
 coordinator sends it a message every second.
 """
 
 
-class Leader(Protocol):
-    """The coordinator as one process reaches it, over connections of its own."""
+class CoordinatorClient(Protocol):
+    """A client of the coordinator. Each process has its own, with its own connections."""
 
     async def next_view(self, asking: Asking) -> Issued:
         """Ask for the next view and wait for it. Raises an EmucollError when the coordinator has
         gone; the caller then asks again.
         """
 
-    async def beat(self, clock: Clock, every_s: float, sent: Callable[[], object]) -> None:
+    async def send_heartbeats(
+        self, clock: Clock, every_s: float, sent: Callable[[], object]
+    ) -> None:
         """Send a heartbeat every `every_s` seconds until that fails. `sent` is called after each
         one.
         """
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close the connections. A call that waits for the coordinator then fails with a closed
         connection.
         """
 
 
-def leader_of(network: Network, replica: Replica) -> Leader:
-    """Return the kind of leader that the replica's job has."""
+def make_coordinator_client(network: Network, replica: Replica) -> CoordinatorClient:
+    """Return a client for the job's coordinator: emucoll's own, or torchft's lighthouse."""
     if replica.lighthouse:
         # Imported here because it needs h2, which no other coordinator does.
-        from emucoll.faulttolerance.lighthouse import Lighthouse
+        from emucoll.faulttolerance.lighthouse import LighthouseClient
 
-        return Lighthouse(network, replica)
-    return Coordinator(network, replica)
+        return LighthouseClient(network, replica)
+    return BuiltinClient(network, replica)
 
 
-async def beat(
+async def run_heartbeats(
     network: Network,
     clock: Clock,
     replica: Replica,
@@ -59,28 +61,28 @@ async def beat(
     busy ranks can't delay it. `sent` is called after each heartbeat.
     """
     while True:
-        leader = leader_of(network, replica)
+        leader = make_coordinator_client(network, replica)
         try:
-            await leader.beat(clock, every_s, sent)
+            await leader.send_heartbeats(clock, every_s, sent)
         except EmucollError:  # the coordinator has gone, but another one may start
             await clock.sleep(every_s)
         finally:
-            leader.hang_up()
+            leader.disconnect()
 
 
-class Coordinator:
-    """emucoll's own coordinator (see Leader)."""
+class BuiltinClient:
+    """A client of emucoll's own coordinator (see `CoordinatorClient`)."""
 
     def __init__(self, network: Network, replica: Replica) -> None:
         """Prepare for a replica, without connecting."""
         self._network = network
         self._replica = replica
-        self._talk: Talk | None = None
+        self._talk: MessageReader | None = None
 
     async def _connect(self) -> Channel:
         replica = self._replica
         channel = await self._network.connect(replica.coordinator, replica.deadline_s)
-        self._talk = Talk(channel)
+        self._talk = MessageReader(channel)
         await channel.send(replica.hello)
         return channel
 
@@ -92,13 +94,17 @@ class Coordinator:
         assert talk is not None
         await talk.channel.send(pack(asking))
         try:
-            while isinstance(answer := await within(SILENCE_S, talk.receive(Issued, Beat)), Beat):
+            while isinstance(
+                answer := await within(SILENCE_TIMEOUT_S, talk.receive(Issued, Beat)), Beat
+            ):
                 pass  # there is no view yet, but the coordinator is alive
         except TimeoutError:
             raise DeadlineExceeded("the coordinator is silent") from None
         return answer
 
-    async def beat(self, clock: Clock, every_s: float, sent: Callable[[], object]) -> None:
+    async def send_heartbeats(
+        self, clock: Clock, every_s: float, sent: Callable[[], object]
+    ) -> None:
         """See Leader."""
         alive, channel = pack(Beat()), await self._connect()
         while True:
@@ -106,7 +112,7 @@ class Coordinator:
             sent()
             await clock.sleep(every_s)
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """See Leader."""
         if self._talk is not None:
             talk, self._talk = self._talk, None

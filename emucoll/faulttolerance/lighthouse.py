@@ -20,13 +20,13 @@ from emucoll.wire.torchft import (
     QuorumMember,
 )
 
-ANSWER_S = 600.0
+ANSWER_TIMEOUT_S = 600.0
 """Seconds that a request waits for a view before it is made again."""
 _HTTP = "http://"
 
 
-class Lighthouse:
-    """torchft's lighthouse (see Leader)."""
+class LighthouseClient:
+    """A client of torchft's lighthouse (see `CoordinatorClient`)."""
 
     def __init__(self, network: Network, replica: Replica) -> None:
         """Prepare for a replica, without connecting."""
@@ -35,15 +35,15 @@ class Lighthouse:
         self._id = f"{replica.number:05}:{replica.incarnation}"
         self._client: GrpcClient | None = None
 
-    async def _connected(self) -> GrpcClient:
+    async def _ensure_connected(self) -> GrpcClient:
         if self._client is None:
             where, limit_s = self._replica.coordinator, self._replica.deadline_s
             self._client = await GrpcClient.connect(self._network, where, limit_s)
         return self._client
 
     async def next_view(self, asking: Asking) -> Issued:
-        """See Leader."""
-        client = await self._connected()
+        """See CoordinatorClient."""
+        client = await self._ensure_connected()
         member = QuorumMember(
             replica_id=self._id,
             address=f"{_HTTP}{unpack_address(asking.address)}",
@@ -51,25 +51,27 @@ class Lighthouse:
             world_size=asking.ranks,
             commit_failures=asking.failures,
         )
-        quorum = await client.call(LIGHTHOUSE_QUORUM, member, ANSWER_S)
-        return Issued(quorum.quorum_id, tuple(map(_placed, quorum.participants)))
+        quorum = await client.call(LIGHTHOUSE_QUORUM, member, ANSWER_TIMEOUT_S)
+        return Issued(quorum.quorum_id, tuple(map(_to_wire_member, quorum.participants)))
 
-    async def beat(self, clock: Clock, every_s: float, sent: Callable[[], object]) -> None:
-        """See Leader. Like torchft's managers, it waits for each answer."""
-        client, heartbeat = await self._connected(), Heartbeat(self._id)
+    async def send_heartbeats(
+        self, clock: Clock, every_s: float, sent: Callable[[], object]
+    ) -> None:
+        """See CoordinatorClient. Like torchft's managers, it waits for each answer."""
+        client, heartbeat = await self._ensure_connected(), Heartbeat(self._id)
         while True:
             await client.call(LIGHTHOUSE_HEARTBEAT, heartbeat, self._replica.deadline_s)
             sent()
             await clock.sleep(every_s)
 
-    def hang_up(self) -> None:
-        """See Leader."""
+    def disconnect(self) -> None:
+        """See CoordinatorClient."""
         if self._client is not None:
             client, self._client = self._client, None
             client.close()
 
 
-def _placed(member: QuorumMember) -> Placed:
+def _to_wire_member(member: QuorumMember) -> Placed:
     """Return a member of a view as emucoll describes it. Raises RemoteProtocolError for a member
     that does not belong to this job.
     """

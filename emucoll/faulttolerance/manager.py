@@ -11,11 +11,11 @@ from dataclasses import replace
 from emucoll.errors import DeadlineExceeded, EmucollError, RemoteProtocolError
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.faulttolerance.clients import Clients
-from emucoll.faulttolerance.leader import leader_of
-from emucoll.faulttolerance.meeting import Meeting
+from emucoll.faulttolerance.leader import make_coordinator_client
+from emucoll.faulttolerance.meeting import ReplicaRanks
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.talk import Talk, closed_after
-from emucoll.faulttolerance.views import Member, View, healing
+from emucoll.faulttolerance.talk import MessageReader, close_on_timeout
+from emucoll.faulttolerance.views import Member, View, healing_sources
 from emucoll.net.base import Channel, Clock, Network, within
 from emucoll.trace import Strangers
 from emucoll.wire.address import ADDRESS_BYTES, pack_address, unpack_address
@@ -64,8 +64,8 @@ class Manager:
         """The address at which its ranks and other managers reach it."""
         self.dropped = Strangers()
         """Why peers were turned away."""
-        self._leader = leader_of(network, replica)
-        self._meeting = Meeting(replica.ranks, clock.now, self._leader.hang_up)
+        self._leader = make_coordinator_client(network, replica)
+        self._meeting = ReplicaRanks(replica.ranks, clock.now, self._leader.disconnect)
         self._clients = Clients(clock, self._serve_client)
         self._tables: dict[tuple[int, int], Table] = {}
         """The addresses of the last view's other members' ranks, by replica and incarnation."""
@@ -88,25 +88,25 @@ class Manager:
         """
         position: int | None = None
         try:
-            talk = Talk(channel, FEW_BYTES)
-            with closed_after(self._replica.handshake_s, channel):
+            talk = MessageReader(channel, FEW_BYTES)
+            with close_on_timeout(self._replica.handshake_s, channel):
                 first = await talk.receive(Joining, Where)
             if first.magic != self._replica.magic:
                 raise RemoteProtocolError("a peer of another job")
             if isinstance(first, Where):
-                with closed_after(self._replica.deadline_s, channel):
-                    await channel.send(pack(self._meeting.table()))
+                with close_on_timeout(self._replica.deadline_s, channel):
+                    await channel.send(pack(self._meeting.address_table()))
                     await channel.flush()
                 return
             self._meeting.join(first, channel)
             position = first.position
             while True:
-                self._meeting.hear(position, await talk.receive(Ready, Vote))
+                self._meeting.on_message(position, await talk.receive(Ready, Vote))
         except EmucollError as error:
             if position is None:
                 self.dropped.append(str(error))
             else:
-                self._meeting.lost(position, error)
+                self._meeting.mark_lost(position, error)
 
     # -- step by step
 
@@ -115,7 +115,7 @@ class Manager:
         Raises ConnectionClosed when a rank is lost.
         """
         while True:
-            readies, began_s = await self._meeting.all_say(Ready)
+            readies, began_s = await self._meeting.receive_all(Ready)
             at = {ready.step for ready in readies}
             if len(at) > 1:
                 raise RemoteProtocolError(f"its ranks are at different steps: {sorted(at)}")
@@ -153,19 +153,19 @@ class Manager:
                 heals=placed_at[self._replica.key] < step,
             )
             try:
-                plans = await self._plans(issued)
+                plans = await self._make_plans(issued)
                 break
             except EmucollError as error:  # a member has died since the view was issued
                 skip = pack(Skip(issued.epoch))
-                self._meeting.tell_all([skip] * self._replica.ranks, then=None)
+                self._meeting.send_all([skip] * self._replica.ranks, then=None)
                 self._failures += 1
                 began_s = asked_s = self._clock.now()
                 self._on_attempt(replace(attempt, voted_s=began_s, why=str(error)))
-        self._meeting.tell_all(map(pack, plans), then=Vote)
-        votes, _ = await self._meeting.all_say(Vote)
+        self._meeting.send_all(map(pack, plans), then=Vote)
+        votes, _ = await self._meeting.receive_all(Vote)
         of_this = attempt.step, attempt.epoch
         commit = all(vote.ok and (vote.step, vote.epoch) == of_this for vote in votes)
-        self._meeting.tell_all([pack(Verdict(commit))] * len(votes), then=Ready)
+        self._meeting.send_all([pack(Verdict(commit))] * len(votes), then=Ready)
         self._failures = 0 if commit else self._failures + 1
         self._on_attempt(
             replace(
@@ -187,14 +187,14 @@ class Manager:
         is no limit here: the job's deadline ends this.
         """
         while True:
-            self._meeting.check()
+            self._meeting.raise_if_lost()
             try:
-                return await self._ask(step)
+                return await self._request_view(step)
             except EmucollError:
-                self._leader.hang_up()
+                self._leader.disconnect()
                 await self._clock.sleep(RETRY_S)
 
-    async def _ask(self, step: int) -> Issued:
+    async def _request_view(self, step: int) -> Issued:
         """Ask the coordinator for the next view once. Raises an EmucollError if that fails."""
         address = pack_address(self.address)
         asking = Asking(step, self._replica.ranks, self._failures, self.epoch, address)
@@ -207,7 +207,7 @@ class Manager:
 
     # -- what a view means for each rank
 
-    async def _plans(self, issued: Issued) -> list[Plan]:
+    async def _make_plans(self, issued: Issued) -> list[Plan]:
         """Return each rank's part in the view. Raises an EmucollError when a member does not tell
         where its ranks listen.
         """
@@ -218,11 +218,11 @@ class Manager:
         me = keys.index(self._replica.key)
         contribute = self._contributors(issued, step)
         self._tables = {key: table for key, table in self._tables.items() if key in keys}
-        rings = (await self._table(members[(me + 1) % len(members)])).ring
-        sources = _sources(issued, step)
+        rings = (await self._address_table(members[(me + 1) % len(members)])).ring
+        sources = _state_sources(issued, step)
         states = {}
         for giver in {of[me] for of in sources if me in of}:
-            states[giver] = (await self._table(members[giver])).state
+            states[giver] = (await self._address_table(members[giver])).state
         plans = []
         for position in range(self._replica.ranks):
             at = slice(ADDRESS_BYTES * position, ADDRESS_BYTES * (position + 1))
@@ -252,16 +252,16 @@ class Manager:
             left -= contribute[-1]
         return tuple(contribute)
 
-    async def _table(self, member: Placed) -> Table:
+    async def _address_table(self, member: Placed) -> Table:
         """Return where another replica's ranks listen. That stays the same as long as the replica
         lives.
         """
         key = _key_of(member)
         if key == self._replica.key:
-            return self._meeting.table()
+            return self._meeting.address_table()
         if key not in self._tables:
             try:
-                table = await within(self._replica.deadline_s, self._fetch(member))
+                table = await within(self._replica.deadline_s, self._fetch_address_table(member))
             except TimeoutError:
                 raise DeadlineExceeded(f"replica {member.replica} is silent") from None
             size = ADDRESS_BYTES * self._replica.ranks
@@ -270,13 +270,13 @@ class Manager:
             self._tables[key] = table
         return self._tables[key]
 
-    async def _fetch(self, member: Placed) -> Table:
+    async def _fetch_address_table(self, member: Placed) -> Table:
         """Ask another replica's manager where its ranks listen."""
         address = unpack_address(member.address)
         channel = await self._network.connect(address, self._replica.deadline_s)
         try:
             await channel.send(pack(Where(self._replica.magic)))
-            return await Talk(channel).receive(Table)
+            return await MessageReader(channel).receive(Table)
         finally:
             channel.close()
 
@@ -286,9 +286,10 @@ def _key_of(member: Placed) -> tuple[int, int]:
     return member.replica, member.incarnation
 
 
-def _sources(issued: Issued, step: int) -> list[dict[int, int]]:
-    """Return which member takes state from which (see `healing`), for each of the first positions.
-    The assignment repeats after as many positions as there are members that can give state.
+def _state_sources(issued: Issued, step: int) -> list[dict[int, int]]:
+    """Return which member takes state from which (see `healing_sources`), for each of the first
+    positions. The assignment repeats after as many positions as there are members that can give
+    state.
     """
     givers = sum(member.step == step for member in issued.members)
     if givers == len(issued.members):
@@ -297,7 +298,7 @@ def _sources(issued: Issued, step: int) -> list[dict[int, int]]:
         Member(str(placed.replica), placed.step, placed.incarnation) for placed in issued.members
     )
     view = View(issued.epoch, members)
-    return [healing(view, position, at_first_step=False) for position in range(givers)]
+    return [healing_sources(view, position, at_first_step=False) for position in range(givers)]
 
 
 def _digest_of(readies: list[Ready]) -> bytes:

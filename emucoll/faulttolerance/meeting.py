@@ -17,8 +17,10 @@ from emucoll.wire.replicas import Joining, Ready, Table, Vote
 Said = TypeVar("Said", Ready, Vote)
 
 
-class Meeting:
-    """The ranks of one replica, which speak and listen in turns."""
+class ReplicaRanks:
+    """A manager's connections to its ranks. It receives one message from every rank, then answers
+    all of them.
+    """
 
     def __init__(self, ranks: int, now: Callable[[], float], on_loss: Callable[[], None]) -> None:
         """Wait for `ranks` ranks. `on_loss` is called when one of them is lost, so that the manager
@@ -54,7 +56,7 @@ class Meeting:
         at = slice(ADDRESS_BYTES * position, ADDRESS_BYTES * (position + 1))
         self._rings[at], self._states[at] = joining.ring, joining.state
 
-    def hear(self, position: int, message: Ready | Vote) -> None:
+    def on_message(self, position: int, message: Ready | Vote) -> None:
         """Take a message from a rank. Raises RemoteProtocolError if the rank was not asked for
         it.
         """
@@ -65,25 +67,25 @@ class Meeting:
         self._messages[position] = message
         self._missing -= 1
         if not self._missing:
-            self._tell_manager()
+            self._wake_manager()
 
-    def lost(self, position: int, error: EmucollError) -> None:
+    def mark_lost(self, position: int, error: EmucollError) -> None:
         """Note that a rank is gone, or has broken the protocol."""
         if self._loss is None:
             self._loss = ConnectionClosed(f"its rank {position} was lost: {error}")
-            self._tell_manager()
+            self._wake_manager()
             self._on_loss()
 
-    def _tell_manager(self) -> None:
+    def _wake_manager(self) -> None:
         if self._all_said is not None and not self._all_said.done():
             self._all_said.set_result(None)
 
-    def check(self) -> None:
+    def raise_if_lost(self) -> None:
         """Raise ConnectionClosed if a rank was lost."""
         if self._loss is not None:
             raise self._loss
 
-    async def all_say(self, kind: type[Said]) -> tuple[list[Said], float]:
+    async def receive_all(self, kind: type[Said]) -> tuple[list[Said], float]:
         """Wait until every rank has sent a message of this kind. Return the messages by position,
         and when the first one came.
         """
@@ -91,22 +93,22 @@ class Meeting:
         if self._missing and self._loss is None:
             self._all_said = asyncio.get_running_loop().create_future()
             await self._all_said
-        self.check()
+        self.raise_if_lost()
         said = cast("list[Said]", self._messages)
         self._messages, self._missing, self._awaited = [None] * len(said), len(said), None
         return said, self._first_said_s
 
-    def tell_all(self, messages: Iterable[bytes], then: type[Ready | Vote] | None) -> None:
+    def send_all(self, messages: Iterable[bytes], then: type[Ready | Vote] | None) -> None:
         """Send each rank its message, by position. `then` is the kind of message that the ranks are
         to send next, if any.
         """
-        self.check()
+        self.raise_if_lost()
         self._awaited = then
         for channel, message in zip(self._ranks, messages, strict=True):
             assert channel is not None, "all have joined"
             channel.send(message)
 
-    def table(self) -> Table:
+    def address_table(self) -> Table:
         """Return where all ranks listen. Raises RemoteProtocolError before all have joined."""
         if None in self._ranks:
             raise RemoteProtocolError("its ranks are not all there")

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from emucoll.errors import ConnectionClosed, DeadlineExceeded, EmucollError
 from emucoll.faulttolerance.allreduce import reduce_in_ring
-from emucoll.faulttolerance.door import Door, hello_for
+from emucoll.faulttolerance.door import EpochListener, hello_for
 from emucoll.faulttolerance.gradients import Numbers
 from emucoll.net.base import Channel, begin_drive, drive, within
 from emucoll.rank import Rank
@@ -54,8 +54,10 @@ class Peers:
         self._limit_s = limit_s
         self._ring_magic, self._state_magic = magic_of(magic, b"ring"), magic_of(magic, b"state")
         network, strangers = rank.network, rank.trace.dropped
-        self._ring_door = Door(network.listen(), self._ring_magic, strangers, handshake_s)
-        self._state_door = Door(network.listen(), self._state_magic, strangers, handshake_s)
+        self._ring_door = EpochListener(network.listen(), self._ring_magic, strangers, handshake_s)
+        self._state_door = EpochListener(
+            network.listen(), self._state_magic, strangers, handshake_s
+        )
         self._epoch = 0
         self._replicas: tuple[int, ...] = ()
         self._is_lost = False
@@ -65,7 +67,7 @@ class Peers:
         self._state_channel: Channel | None = None
         """The connection on which a state is being handed over."""
 
-    def joining(self) -> Joining:
+    def join_message(self) -> Joining:
         """Return the message with which the rank introduces itself to its manager."""
         ring, state = self._ring_door.address, self._state_door.address
         return Joining(self._magic, self._rank.rank, pack_address(ring), pack_address(state))
@@ -115,7 +117,7 @@ class Peers:
     async def _form_ring(self, plan: Plan) -> None:
         self._next = await self._connect(plan.next, self._ring_magic)
         begin_drive(self._leave_when_lost(self._next), _report_bug)
-        self._prev = await self._in_time(self._ring_door.accept(plan.epoch))
+        self._prev = await self._with_timeout(self._ring_door.accept(plan.epoch))
 
     async def _leave_when_lost(self, after: Channel) -> None:
         """Leave the view when the next rank's connection ends. Nothing is ever sent against the
@@ -130,24 +132,24 @@ class Peers:
 
     # -- the work of a view
 
-    async def take_state(self, source: bytes, size_bytes: int) -> bytes:
+    async def fetch_state(self, source: bytes, size_bytes: int) -> bytes:
         """Return the state of another rank, which listens at `source`."""
         with self._rank.span("heal"):
             self._state_channel = channel = await self._connect(source, self._state_magic)
             try:
-                return await self._in_time(_received(channel, size_bytes))
+                return await self._with_timeout(_receive(channel, size_bytes))
             finally:
                 self._state_channel = None
                 channel.close()
 
-    async def give_state(self, state: bytes, receivers: int) -> None:
+    async def send_state(self, state: bytes, receivers: int) -> None:
         """Hand the state to as many ranks as `receivers` says, one after another."""
         for _ in range(receivers):
             with self._rank.span("heal"):
-                channel = await self._in_time(self._state_door.accept(self._epoch))
+                channel = await self._with_timeout(self._state_door.accept(self._epoch))
                 self._state_channel = channel
                 try:
-                    await self._in_time(_handed_over(channel, state))
+                    await self._with_timeout(_send_and_flush(channel, state))
                 finally:
                     self._state_channel = None
                     channel.close()
@@ -162,7 +164,7 @@ class Peers:
             raise ConnectionClosed(f"the ring of view {self._epoch} was lost")
         reducing = reduce_in_ring(numbers, index, len(self._replicas), self._next, self._prev)
         resumption = self._rank.trace.resumption(self._rank.phase)
-        return await self._in_time(drive(reducing, resumption))
+        return await self._with_timeout(drive(reducing, resumption))
 
     # -- one peer
 
@@ -181,7 +183,7 @@ class Peers:
             raise
         return channel
 
-    async def _in_time(self, waiting: Coroutine[Any, Any, T]) -> T:
+    async def _with_timeout(self, waiting: Coroutine[Any, Any, T]) -> T:
         try:
             return await within(self._limit_s, waiting)
         except TimeoutError:
@@ -195,11 +197,11 @@ def magic_of(magic: bytes, what: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(magic + what, digest_size=8).digest(), "little")
 
 
-async def _received(channel: Channel, size_bytes: int) -> bytes:
+async def _receive(channel: Channel, size_bytes: int) -> bytes:
     return await channel.recv(size_bytes)
 
 
-async def _handed_over(channel: Channel, data: bytes) -> None:
+async def _send_and_flush(channel: Channel, data: bytes) -> None:
     await channel.send(data)
     await channel.flush()
 

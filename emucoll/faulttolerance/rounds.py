@@ -7,7 +7,7 @@ argument.
 
 from dataclasses import replace
 
-from emucoll.faulttolerance.views import Ask, Limits, Member, Policy, Situation, View
+from emucoll.faulttolerance.views import Limits, Member, Policy, Situation, View, ViewRequest
 
 TORCHFT_TICK_S = 0.1
 """Seconds between two decisions of torchft's lighthouse. The interval matters after an empty view,
@@ -15,12 +15,12 @@ which is issued again each time.
 """
 
 
-class Round:
+class QuorumState:
     """Rounds of requests and views: replicas ask who trains together next, and a view answers them.
 
     Times are seconds of one clock, which never goes back. Call `decide` once after each request,
-    when `heard` returns True, and at `next_look_s`. Don't call it in a loop until there is no view,
-    because torchft's rules can issue an empty one again and again.
+    when `on_heartbeat` returns True, and at `next_decision_s`. Don't call it in a loop until there
+    is no view, because torchft's rules can issue an empty one again and again.
     """
 
     def __init__(self, policy: Policy, limits: Limits, last: View | None = None) -> None:
@@ -32,10 +32,10 @@ class Round:
         self._policy = policy
         self._limits = limits
         self._heard_s: dict[str, float] = {}
-        self._asks: dict[str, Ask] = {}
+        self._asks: dict[str, ViewRequest] = {}
         self._decided_s = float("-inf")
 
-    def heard(self, replica: str, now_s: float) -> bool:
+    def on_heartbeat(self, replica: str, now_s: float) -> bool:
         """Note a heartbeat. Returns True if a decision is due, because the replica asks for a view
         and had counted as dead.
         """
@@ -45,23 +45,23 @@ class Round:
             before_s is None or now_s >= before_s + self._limits.heartbeat_timeout_s
         )
 
-    def asked(self, member: Member, now_s: float) -> None:
+    def on_request(self, member: Member, now_s: float) -> None:
         """Note that a replica asks for a view, which also counts as a heartbeat.
 
         A replica that asks again keeps its place. A late request of an earlier incarnation is
         dropped.
         """
-        ask = Ask(member, now_s)
+        ask = ViewRequest(member, now_s)
         before = self._asks.get(member.replica)
         if before is not None:
             if before.member.incarnation > member.incarnation:
                 return
             if before.member.incarnation == member.incarnation:
-                ask = Ask(member, before.since_s, again_s=now_s)
+                ask = ViewRequest(member, before.since_s, again_s=now_s)
         self._asks[member.replica] = ask
-        self.heard(member.replica, now_s)
+        self.on_heartbeat(member.replica, now_s)
 
-    def gave_up(self, replica: str) -> None:
+    def cancel_request(self, replica: str) -> None:
         """Note that a replica has stopped waiting: its deadline passed, or its connection broke."""
         ask = self._asks.get(replica)
         if ask is not None:
@@ -79,7 +79,7 @@ class Round:
             self.last = view
             answered = {member.replica for member in view.members}
             self._asks = {
-                replica: Ask(ask.member, now_s)
+                replica: ViewRequest(ask.member, now_s)
                 for replica, ask in self._asks.items()
                 if ask.waits and replica not in answered
             }
@@ -92,12 +92,12 @@ class Round:
             }
         return view
 
-    def begin_anew(self) -> None:
+    def reset_for_restart(self) -> None:
         """Prepare for replicas that start from a checkpoint. Epochs go on from the last one."""
         self.last = View(self.last.epoch if self.last is not None else 0, ())
 
     @property
-    def next_look_s(self) -> float | None:
+    def next_decision_s(self) -> float | None:
         """Return when the decision may change through the passing of time alone, which may be in
         the past; None: never.
         """

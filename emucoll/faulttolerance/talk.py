@@ -19,7 +19,7 @@ A = TypeVar("A")
 B = TypeVar("B")
 
 
-class Talk:
+class MessageReader:
     """One end of a connection, on which messages arrive."""
 
     __slots__ = ("_incoming", "channel")
@@ -50,7 +50,7 @@ class Talk:
 
 
 @contextmanager
-def closed_after(limit_s: float, channel: Channel) -> Iterator[None]:
+def close_on_timeout(limit_s: float, channel: Channel) -> Iterator[None]:
     """Limit the time that the block may work with a channel. After `limit_s` the channel is closed
     and DeadlineExceeded is raised. This works without a Task that could be cancelled.
     """

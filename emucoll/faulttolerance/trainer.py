@@ -14,9 +14,15 @@ import numpy as np
 
 from emucoll.errors import EmucollError, RemoteProtocolError
 from emucoll.faulttolerance.checkpoint import Checkpoint
-from emucoll.faulttolerance.gradients import Numbers, apply, digest, first_state, gradients
+from emucoll.faulttolerance.gradients import (
+    Numbers,
+    apply_gradients,
+    digest,
+    gradients,
+    initial_state,
+)
 from emucoll.faulttolerance.peers import Peers
-from emucoll.faulttolerance.talk import Talk
+from emucoll.faulttolerance.talk import MessageReader
 from emucoll.net.base import Address
 from emucoll.rank import Rank
 from emucoll.wire.replicas import Plan, Ready, Skip, Verdict, Vote, pack
@@ -68,7 +74,7 @@ class Trainer:
         self._training = training
         self._on_wrong = on_wrong
         self._peers = Peers(rank, training.magic, training.collective_s, training.handshake_s)
-        self.state = first_state(training.elements)
+        self.state = initial_state(training.elements)
         self._step = 0
         if checkpoint is not None:
             self.state, self._step = checkpoint.states[rank.rank], checkpoint.step
@@ -79,13 +85,13 @@ class Trainer:
         """
         leader = await self._rank.network.connect(manager, self._training.collective_s)
         try:
-            await leader.send(pack(self._peers.joining()))
-            await self._train(Talk(leader))
+            await leader.send(pack(self._peers.join_message()))
+            await self._train(MessageReader(leader))
         except BaseException:
             leader.close()  # tells the manager that a rank is lost
             raise
 
-    async def _train(self, leader: Talk) -> None:
+    async def _train(self, leader: MessageReader) -> None:
         """Do step after step as the manager `leader` says, until all are done."""
         rank, training = self._rank, self._training
         while True:
@@ -115,7 +121,7 @@ class Trainer:
             times.append(now())
             state = await self._state_before(plan)
             times.append(now())
-            new_state = apply(state, await self._reduce(plan))
+            new_state = apply_gradients(state, await self._reduce(plan))
         except EmucollError:
             self._peers.leave()
         times += [now()] * (4 - len(times))
@@ -127,14 +133,14 @@ class Trainer:
         behind.
         """
         if plan.source is not None:
-            came = await self._peers.take_state(plan.source, self.state.nbytes)
+            came = await self._peers.fetch_state(plan.source, self.state.nbytes)
             if self._training.heal_s:
                 await self._rank.clock.sleep(self._training.heal_s)
             return np.frombuffer(came, dtype=np.uint64)
         if plan.step != self._step:
             raise RemoteProtocolError(f"step {plan.step} was asked for after {self._step} steps")
         if plan.receivers:
-            await self._peers.give_state(self.state.tobytes(), plan.receivers)
+            await self._peers.send_state(self.state.tobytes(), plan.receivers)
         return self.state
 
     async def _reduce(self, plan: Plan) -> Numbers:

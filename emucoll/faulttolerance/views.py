@@ -36,7 +36,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class ViewRequest:
     """A replica's request for the next view."""
 
     member: Member
@@ -85,7 +85,7 @@ class Situation:
     now_s: float
     heard_s: Mapping[str, float]
     """When each replica was last heard of."""
-    asks: Mapping[str, Ask]
+    asks: Mapping[str, ViewRequest]
     """The requests, by replica."""
     last: View | None
     """The view issued last. None: the coordinator does not know whether there was one, because it
@@ -108,9 +108,9 @@ def torchft(situation: Situation, limits: Limits) -> View | str:
     """
     # torchft takes a restart for the beginning of a job.
     last = None if situation.last == BEGINNING else situation.last
-    living = _living(situation, limits)
+    living = _live_replicas(situation, limits)
     asking = {replica: ask for replica, ask in situation.asks.items() if replica in living}
-    candidates = _in_order(ask.member for ask in asking.values())
+    candidates = _sort_members(ask.member for ask in asking.values())
     if last is not None:
         previous = {member.replica for member in last.members}
         if any(member.shrink_only for member in candidates):
@@ -124,11 +124,11 @@ def torchft(situation: Situation, limits: Limits) -> View | str:
     late = living - asking.keys()
     first_s = min((_joined_s(ask) for ask in asking.values()), default=situation.now_s)
     if late and situation.now_s < first_s + limits.join_timeout_s:
-        return f"waiting for {_first_few(late)}, up to the join timeout"
+        return f"waiting for {_format_replicas(late)}, up to the join timeout"
     return _torchft_view(candidates, last)
 
 
-def _joined_s(ask: Ask) -> float:
+def _joined_s(ask: ViewRequest) -> float:
     """Return the time from which torchft counts the join timeout."""
     return ask.since_s if ask.again_s is None else ask.again_s
 
@@ -166,9 +166,9 @@ def strict(situation: Situation, limits: Limits) -> View | str:
     learns of it from that view's members: if none of them lives, other replicas may go on from an
     older view.
     """
-    last = _known_last(situation)
+    last = _last_view_if_current(situation)
     before = None if last is None else {m.replica: m.incarnation for m in last.members}
-    living = _living(situation, limits)
+    living = _live_replicas(situation, limits)
     waiting = {
         replica: ask.member
         for replica, ask in situation.asks.items()
@@ -192,8 +192,8 @@ def strict(situation: Situation, limits: Limits) -> View | str:
     if len(waiting) < limits.required:
         return f"{len(waiting)} of {limits.required} required replicas have asked"
     highest = max(waiting[replica].step for replica in carriers)
-    members = _in_order(
-        member if replica in carriers else _made_behind(member, highest)
+    members = _sort_members(
+        member if replica in carriers else _mark_as_behind(member, highest)
         for replica, member in waiting.items()
     )
     return View(_strict_epoch(members, situation), members)
@@ -220,18 +220,18 @@ def _reason_to_wait(
     if not has_heard and now_s < first_s + limits.heartbeat_timeout_s:
         return "waiting for heartbeats: the coordinator has just started"
 
-    late = _living(situation, limits) - waiting
+    late = _live_replicas(situation, limits) - waiting
     if before:
         late &= before.keys()
     if late and (before is None or not carriers):
-        return f"waiting for {_first_few(late)}: the job's state may be theirs alone"
+        return f"waiting for {_format_replicas(late)}: the job's state may be theirs alone"
     if before and not carriers:
         return StateLost(
-            f"nobody has the job's state any more: {_first_few(before)} died or restarted"
+            f"nobody has the job's state any more: {_format_replicas(before)} died or restarted"
         )
     first_s = min(situation.asks[replica].since_s for replica in carriers)
     if late and now_s < first_s + limits.join_timeout_s:
-        return f"waiting for {_first_few(late)}, up to the join timeout"
+        return f"waiting for {_format_replicas(late)}, up to the join timeout"
     return ""
 
 
@@ -240,7 +240,7 @@ def _is_outdated(member: Member, before: Mapping[str, int] | None) -> bool:
     return before is not None and member.incarnation < before.get(member.replica, 0)
 
 
-def _known_last(situation: Situation) -> View | None:
+def _last_view_if_current(situation: Situation) -> View | None:
     """Return the view issued last, or None if members know a later one, from another
     coordinator.
     """
@@ -253,7 +253,7 @@ def _latest_known_epoch(situation: Situation) -> int:
     return max((ask.member.epoch for ask in situation.asks.values()), default=0)
 
 
-def _made_behind(newcomer: Member, highest: int) -> Member:
+def _mark_as_behind(newcomer: Member, highest: int) -> Member:
     """Return a newcomer with its step set below `highest`, so that it takes state from the others.
 
     The newcomer may have as many steps as the others or more, but it did them apart from them. If
@@ -269,7 +269,7 @@ def _strict_epoch(members: tuple[Member, ...], situation: Situation) -> int:
     """Return the last epoch if the view has the same processes and no step failed, or else a new
     one.
     """
-    last = _known_last(situation)
+    last = _last_view_if_current(situation)
     if last is not None and not any(member.failures for member in members):
         processes = [(member.replica, member.incarnation) for member in members]
         if processes == [(member.replica, member.incarnation) for member in last.members]:
@@ -281,7 +281,7 @@ POLICIES: dict[str, Policy] = {"torchft": torchft, "strict": strict}
 """The policies by name."""
 
 
-def healing(view: View, position: int, at_first_step: bool = True) -> dict[int, int]:
+def healing_sources(view: View, position: int, at_first_step: bool = True) -> dict[int, int]:
     """Return which member takes state from which, among the ranks of one position in their
     replicas.
 
@@ -298,7 +298,7 @@ def healing(view: View, position: int, at_first_step: bool = True) -> dict[int, 
     return {taker: ahead[(i + position) % len(ahead)] for i, taker in enumerate(behind)}
 
 
-def _living(situation: Situation, limits: Limits) -> set[str]:
+def _live_replicas(situation: Situation, limits: Limits) -> set[str]:
     """Return the replicas that were heard of within the heartbeat timeout."""
     return {
         replica
@@ -307,11 +307,11 @@ def _living(situation: Situation, limits: Limits) -> set[str]:
     }
 
 
-def _in_order(members: Iterable[Member]) -> tuple[Member, ...]:
+def _sort_members(members: Iterable[Member]) -> tuple[Member, ...]:
     return tuple(sorted(members, key=lambda member: member.replica))
 
 
-def _first_few(replicas: Collection[str]) -> str:
+def _format_replicas(replicas: Collection[str]) -> str:
     """Return the first few replicas as text for a message."""
     first = ", ".join(sorted(replicas)[:3])
     return first if len(replicas) <= 3 else f"{first} and {len(replicas) - 3} more"

@@ -39,7 +39,7 @@ the kernel until the process takes some.
 """
 HELD_BYTES = 4 << 20
 """The number of received bytes above which a channel leaves further ones in the kernel."""
-_NANO = 1_000_000_000
+_NS_PER_S = 1_000_000_000
 _SO_TIMESTAMPNS = 35  # from <asm-generic/socket.h>; also the control message's type
 _TIMESPEC = struct.Struct("@qq")
 _CONTROL_BYTES = socket.CMSG_SPACE(_TIMESPEC.size)
@@ -56,9 +56,9 @@ class _Timerfd:
 
     def set(self, at_s: float) -> None:
         """Let the timer expire once at `at_s`, or at once if that time has passed."""
-        nanoseconds = max(1, round(at_s * _NANO))
+        nanoseconds = max(1, round(at_s * _NS_PER_S))
         # struct itimerspec: no interval, then the first expiry.
-        spec = (ctypes.c_long * 4)(0, 0, *divmod(nanoseconds, _NANO))
+        spec = (ctypes.c_long * 4)(0, 0, *divmod(nanoseconds, _NS_PER_S))
         if self._libc.timerfd_settime(self.fd, _ABSOLUTE, spec, None):
             raise OSError(ctypes.get_errno(), "timerfd_settime")
 
@@ -136,7 +136,7 @@ class LateChannel(TcpChannel):
         """Whether the stream's end is due, and whether the channel holds more than HELD_BYTES."""
         self._error: Exception | None = None
         sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-        self._not_readable()
+        self._mark_unreadable()
         if readable:
             self._take()
 
@@ -191,15 +191,17 @@ class LateChannel(TcpChannel):
         parts = bytearray()  # apart from `_due`, so that `n` may be more than HELD_BYTES
         try:
             while len(parts) + len(self._due) < n:
-                parts += self._give(n)
+                parts += self._pop_due_bytes(n)
                 if not self._due and (self._ended or self._fd < 0):
-                    raise self._error or self._short_of(n, len(parts))
+                    raise self._error or self._short_read_error(n, len(parts))
                 yield from self._wait()
         except BaseException:
             self._due[:0] = parts
             self._held += len(parts)
             raise
-        return bytes(parts + self._give(n - len(parts))) if parts else self._give(n)
+        return (
+            bytes(parts + self._pop_due_bytes(n - len(parts))) if parts else self._pop_due_bytes(n)
+        )
 
     @types.coroutine
     def recv_some(self, limit: int) -> Generator[object, None, Buffer]:
@@ -212,9 +214,9 @@ class LateChannel(TcpChannel):
             if self._fd < 0:
                 raise ConnectionClosed("the channel was closed")
             yield from self._wait()
-        return self._give(limit)
+        return self._pop_due_bytes(limit)
 
-    def _give(self, limit: int) -> bytes:
+    def _pop_due_bytes(self, limit: int) -> bytes:
         """Return up to `limit` bytes that are due, and read on if the channel was full."""
         data = bytes(self._due[:limit])
         del self._due[:limit]
@@ -238,7 +240,7 @@ def _age_s(stamp: bytes) -> float:
     clock was set back since then.
     """
     seconds, nanoseconds = _TIMESPEC.unpack(stamp)
-    age_s: float = time.time() - (seconds + nanoseconds / _NANO)
+    age_s: float = time.time() - (seconds + nanoseconds / _NS_PER_S)
     return max(0.0, age_s)
 
 

@@ -65,9 +65,9 @@ class Dispatcher:
         self._heap: list[tuple[float, int]] = []
         self._next_turn: asyncio.Handle | None = None
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(epoll.fileno(), self._turn)
+        self._loop.add_reader(epoll.fileno(), self._serve_batch)
 
-    def _turn(self) -> None:
+    def _serve_batch(self) -> None:
         """Serve a bounded number of events, and ask for another turn if some are left."""
         if self._next_turn is not None:
             self._next_turn.cancel()
@@ -77,7 +77,7 @@ class Dispatcher:
         else:
             self._serve_as_arrived()
         if self._heap or self._postponed:  # epoll will not report these again
-            self._next_turn = self._loop.call_soon(self._turn)
+            self._next_turn = self._loop.call_soon(self._serve_batch)
         if self._after_turn is not None:
             self._after_turn()
 

@@ -59,7 +59,7 @@ GONE = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 _DONT_WAIT = socket.MSG_DONTWAIT
 _STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 _BACKLOG_END = 28  # struct tcp_info up to tcpi_unacked: a listener's unaccepted connections
-_RESET = (errno.ECONNRESET, errno.EPIPE, errno.ETIMEDOUT, errno.ENOTCONN)
+_RESET_ERRNOS = (errno.ECONNRESET, errno.EPIPE, errno.ETIMEDOUT, errno.ENOTCONN)
 
 
 class TcpChannel(Pollable):
@@ -131,11 +131,11 @@ class TcpChannel(Pollable):
         """
         await self.flush()
         pause_s = ACKNOWLEDGED_POLL_S
-        while self._unacknowledged():
+        while self._has_unacked_bytes():
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, ACKNOWLEDGED_POLL_MAX_S)
 
-    def _unacknowledged(self) -> bool:
+    def _has_unacked_bytes(self) -> bool:
         """Return whether sent bytes are still unacknowledged. Raises ConnectionClosed if the
         connection is lost.
         """
@@ -197,7 +197,7 @@ class TcpChannel(Pollable):
                     break
                 if not self._readable:
                     if not self._registered:
-                        self._not_readable()
+                        self._mark_unreadable()
                     waits_for = begin_read_wait(self)
                     try:
                         yield waits_for
@@ -211,15 +211,15 @@ class TcpChannel(Pollable):
                 try:
                     more = self._sock.recv(want, _DONT_WAIT)
                 except BlockingIOError:
-                    self._not_readable()
+                    self._mark_unreadable()
                     continue
                 except OSError as error:
                     raise self._closed(error) from None
                 if len(more) < want:
                     if not more:
-                        raise self._short_of(n, len(data))
+                        raise self._short_read_error(n, len(data))
                     if not self._gone:
-                        self._not_readable()
+                        self._mark_unreadable()
                 data = data + more if data else more
         except BaseException:
             self._ahead = data
@@ -244,11 +244,11 @@ class TcpChannel(Pollable):
                 while have < n:
                     if not self._readable:
                         if not self._registered:
-                            self._not_readable()
+                            self._mark_unreadable()
                         yield from wait_readable(self)
                     got = self._read_into(view[have:])
                     if got == 0:
-                        raise self._short_of(n, have)
+                        raise self._short_read_error(n, have)
                     have += max(got, 0)
         except BaseException:
             self._ahead = bytes(buffer[:have])
@@ -256,7 +256,7 @@ class TcpChannel(Pollable):
         self._ahead = b""
         return bytes(buffer)
 
-    def _short_of(self, n: int, have: int) -> ConnectionClosed:
+    def _short_read_error(self, n: int, have: int) -> ConnectionClosed:
         """Return the error for a peer that closed the connection after `have` of `n` bytes."""
         return ConnectionClosed(f"the peer closed the connection {n - have} bytes short of {n}")
 
@@ -272,7 +272,7 @@ class TcpChannel(Pollable):
         while True:
             if not self._readable:
                 if not self._registered:
-                    self._not_readable()
+                    self._mark_unreadable()
                 waits_for = begin_read_wait(self)
                 try:
                     yield waits_for
@@ -290,15 +290,15 @@ class TcpChannel(Pollable):
         try:
             got = self._sock.recv_into(view, 0, _DONT_WAIT)
         except BlockingIOError:
-            self._not_readable()
+            self._mark_unreadable()
             return -1
         except OSError as error:
             raise self._closed(error) from None
         if got < len(view) and got and not self._gone:
-            self._not_readable()
+            self._mark_unreadable()
         return got
 
-    def _not_readable(self) -> None:
+    def _mark_unreadable(self) -> None:
         """Note that the socket is empty, so that the next read waits for an event."""
         self._readable = False
         if not self._registered:
@@ -327,7 +327,7 @@ class TcpChannel(Pollable):
 
     def _closed(self, error: OSError) -> Exception:
         """Return the exception for an error of the socket."""
-        if error.errno in _RESET or self._fd < 0:
+        if error.errno in _RESET_ERRNOS or self._fd < 0:
             return ConnectionClosed(f"the connection was lost: {error.strerror or error}")
         return ConnectFailed(f"the socket failed: {error.strerror or error}")
 

@@ -120,7 +120,7 @@ class _OutcomeReceiver(Protocol):
     def failed(self, error: BaseException, /) -> None: ...
 
 
-class _Drive:
+class _DrivenCoroutine:
     """A coroutine inside `drive`, which the network resumes directly."""
 
     __slots__ = ("coroutine", "resume", "send", "receiver")
@@ -305,7 +305,7 @@ def never_inside_drive(what: str) -> None:
     """Raise DriveError if called inside `drive`. Functions that may suspend and don't belong to a
     Channel call it first, so that they always fail there, not only when they have to wait.
     """
-    if type(_running) is _Drive:
+    if type(_running) is _DrivenCoroutine:
         raise _drive_error("a coroutine", what)
 
 
@@ -319,7 +319,7 @@ async def drive(coroutine: Coroutine[Any, Any, T], resume: Callable[[], object] 
     must be put around `drive`, not inside.
     """
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    _Drive(coroutine, _FutureSetter(future), resume).step()
+    _DrivenCoroutine(coroutine, _FutureSetter(future), resume).step()
     try:
         return await future
     finally:
@@ -354,7 +354,7 @@ async def drive_all(
     receivers = [_SharedFutureSetter(future, left) for _ in coroutines]
     try:
         for coroutine, receiver in zip(coroutines, receivers, strict=True):
-            _Drive(coroutine, receiver, resume).step()
+            _DrivenCoroutine(coroutine, receiver, resume).step()
         await future
     finally:
         for coroutine in coroutines:
@@ -390,7 +390,7 @@ def begin_drive(
     It runs to its first wait at once. If it raises an error, `failed` is called with it. To end it
     early, close it. It needs no Task and no Future.
     """
-    _Drive(coroutine, _ErrorReporter(failed)).step()
+    _DrivenCoroutine(coroutine, _ErrorReporter(failed)).step()
 
 
 class _ErrorReporter:
@@ -420,9 +420,9 @@ class Deadline:
         self._task = task
         self._cancels = task.cancelling()
         self._passed = False
-        self._timer = loop.call_later(limit_s, self._pass)
+        self._timer = loop.call_later(limit_s, self._expire)
 
-    def _pass(self) -> None:
+    def _expire(self) -> None:
         self._passed = True
         self._task.cancel()
 

@@ -42,7 +42,7 @@ def _ring_info(schedule: Schedule, record_bytes: int) -> Gather:
     )
 
 
-def _after_bootstrap(
+def _steps_after_bootstrap(
     schedule: Schedule,
     peer_info: int,
     topology: int,
@@ -83,7 +83,7 @@ _NCCL_2_22_3 = Plan(
         Gather("bootstrap.ring", _UNIDIRECTIONAL, 28, (Published(RING, 0),)),
         Gather("bootstrap.proxy", _UNIDIRECTIONAL, 28, (Published(_PROXY, 0),)),
         Gather("bootstrap.uds", _UNIDIRECTIONAL, 8),
-        *_after_bootstrap(
+        *_steps_after_bootstrap(
             _UNIDIRECTIONAL,
             104,
             1228,
@@ -95,7 +95,7 @@ _NCCL_2_22_3 = Plan(
 )
 
 
-def _since_2_23(
+def _plan_since_2_23(
     version: str,
     text: str,
     formation: Formation,
@@ -118,7 +118,7 @@ def _since_2_23(
         p2p=_P2P,
         steps=(
             _ring_info(schedule, ring),
-            *_after_bootstrap(
+            *_steps_after_bootstrap(
                 schedule,
                 peer_info,
                 topology,
@@ -131,7 +131,7 @@ def _since_2_23(
     )
 
 
-_NCCL_2_30_7 = _since_2_23(
+_NCCL_2_30_7 = _plan_since_2_23(
     "2.30.7",
     "NCCL 2.30.7: bidirectional rings, a bitmap for the ring check, a loop over pairs of GPUs",
     NcclRoot(CHECK_IN_2_29),
@@ -171,7 +171,7 @@ def _ncclx(
     `records` are the sizes in bytes of the ring's, the peer info's and the topology's records, and
     `of_ctran` those of the AllGathers that CTran adds.
     """
-    bootstrapped = _since_2_23(
+    bootstrapped = _plan_since_2_23(
         "", text, TcpStoreRing(), schedule, records, bitmap=True, shared_processes=shared_processes
     )
     return replace(
@@ -208,7 +208,7 @@ _NCCLX_2026 = _ncclx(
 
 NCCL_PLANS = (
     _NCCL_2_22_3,
-    _since_2_23(
+    _plan_since_2_23(
         "2.23.4",
         "NCCL 2.23.4: a root that forwards eagerly, 7,000 check-ins/s of stagger, three AllGathers",
         NcclRoot(CHECK_IN_2_23, nccl_backoff_2_23),
@@ -216,7 +216,7 @@ NCCL_PLANS = (
         (64, 104, 1260),
         bitmap=False,
     ),
-    _since_2_23(
+    _plan_since_2_23(
         "2.27.7",
         "NCCL 2.27.7: as 2.23.4, with larger records and 34 tries of a connection",
         NcclRoot(CHECK_IN_2_23),
@@ -224,7 +224,7 @@ NCCL_PLANS = (
         (120, 120, 2288),
         bitmap=False,
     ),
-    _since_2_23(
+    _plan_since_2_23(
         "2.28.9",
         "NCCL 2.28.9: bidirectional rings, a bitmap for the ring check",
         NcclRoot(CHECK_IN_2_23),

@@ -33,7 +33,7 @@ COUNT_KEY = b"init/"
 """The key under which the store counts its clients; each adds 1."""
 
 
-_FOREIGN_IDS = (
+_FOREIGN_IDS_MESSAGE = (
     "the store holds unique ids of another run: PyTorch's keys are the same in every run, so a "
     "store serves one, and has to be new"
 )
@@ -55,7 +55,7 @@ def _id_keys(attempt: int, nroots: int) -> tuple[bytes, ...]:
 
 
 @lru_cache(maxsize=1)
-def _are_equal(ids: bytes, packed_ids: bytes) -> bool:
+def _ids_match(ids: bytes, packed_ids: bytes) -> bool:
     """Return whether the ids from the store are the job's. All ranks ask this of the same long
     strings, so the result is kept.
     """
@@ -90,8 +90,8 @@ class PyTorchStart:
             if r == owner:
                 await client.set(id_key(job.attempt, iroot), job.roots[iroot].pack())
             ids = await client.multi_get(_id_keys(job.attempt, nroots), UNIQUE_ID_BYTES)
-        if not _are_equal(ids, job.packed_ids):
-            raise RemoteProtocolError(_FOREIGN_IDS)
+        if not _ids_match(ids, job.packed_ids):
+            raise RemoteProtocolError(_FOREIGN_IDS_MESSAGE)
 
     def requests(self, job: Job) -> Requests | None:
         """See `Front.requests`."""
@@ -129,7 +129,7 @@ class PyTorchStart:
             return
         its = await client.get(key, UNIQUE_ID_BYTES)
         if its != job.packed_ids:
-            raise RemoteProtocolError(_FOREIGN_IDS)
+            raise RemoteProtocolError(_FOREIGN_IDS_MESSAGE)
 
 
 _NCCL_2_28_9 = next(plan for plan in NCCL_PLANS if plan.name == "nccl-2.28.9")

@@ -64,7 +64,9 @@ class Gather:
         return rounds_run(self.schedule, n, steps if self.limited else None)
 
     def knows(self, n: int, steps: int | None) -> tuple[int, int]:
-        """Return of how many ranks below and above its own a rank has the records afterwards."""
+        """Return how many records a rank has after the AllGather: from the ranks below it, and from
+        those above it.
+        """
         return self.schedule.reach(n, self.rounds(n, steps))
 
 

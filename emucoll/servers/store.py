@@ -93,7 +93,7 @@ class StoreServer:
                     continue
                 self.connections += 1
                 self._newcomers.expect(channel)
-                self._clients[channel] = client = self._client(channel)
+                self._clients[channel] = client = self._serve_client(channel)
                 begin_drive(client, partial(self._client_failed, listener))
         except ConnectionClosed:
             if self._fault is not None:
@@ -110,7 +110,7 @@ class StoreServer:
         self._fault = error
         listener.close()
 
-    async def _client(self, channel: Channel) -> None:
+    async def _serve_client(self, channel: Channel) -> None:
         """Serve one client until it leaves or breaks the protocol."""
         parser = RequestParser()
         try:
@@ -122,7 +122,7 @@ class StoreServer:
                 except RemoteProtocolError as error:
                     breach = error  # the valid requests before the error are still handled
                 if channel in self._newcomers.since and parser.completed:
-                    self._greet(channel)
+                    self._count_valid_client(channel)
                 if self._strangers and channel in self._strangers:
                     self.stranger_requests += len(parser.completed)
                 requests, are_left = iter(parser.completed), True
@@ -138,11 +138,11 @@ class StoreServer:
                     if replies:
                         taken = channel.send(b"".join(replies), messages=len(replies))
                         if taken is not READY:
-                            await self._until_taken(channel, taken)
+                            await self._wait_replies_read(channel, taken)
                     if are_left and self.spans is not None:
                         began = self._clock.now()
                 if breach is not None:
-                    await self._until_taken(channel, channel.flush())
+                    await self._wait_replies_read(channel, channel.flush())
                     raise breach
         except EmucollError as error:
             if channel in self._newcomers.since or not isinstance(error, ConnectionClosed):
@@ -171,7 +171,7 @@ class StoreServer:
         finally:
             self._handled = None
 
-    async def _until_taken(self, channel: Channel, taken: Awaitable[None]) -> None:
+    async def _wait_replies_read(self, channel: Channel, taken: Awaitable[None]) -> None:
         """Wait until a client has read enough of its replies. It is disconnected if it takes too
         long.
         """
@@ -181,7 +181,7 @@ class StoreServer:
         finally:
             self._unread.settle(channel)
 
-    def _greet(self, channel: Channel) -> None:
+    def _count_valid_client(self, channel: Channel) -> None:
         """Count a client that has sent its first valid request."""
         self._newcomers.settle(channel)
         if self._is_stranger(channel):

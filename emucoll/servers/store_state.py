@@ -134,7 +134,7 @@ class StoreState(Generic[Client]):
         """
         self.requests += 1
         op = request[0]
-        if op in _CHANGING and not self._answered.isdisjoint(request[1]):
+        if op in _MUTATING_OPS and not self._answered.isdisjoint(request[1]):
             self._answered_keys = self._waited_keys = None
             self._answered, self._answered_reply = frozenset(), b""
         return _HANDLERS[op](self, client, request)
@@ -424,7 +424,7 @@ _BY_OP: Final[dict[Op, Callable[[Any, Any, Request], bytes]]] = {
     Op.LIST_KEYS: StoreState._list_keys,
     Op.BARRIER: StoreState._barrier,
 }
-_CHANGING: Final = frozenset(int(op) for op in Op) - {
+_MUTATING_OPS: Final = frozenset(int(op) for op in Op) - {
     int(op)
     for op in (
         Op.VALIDATE,

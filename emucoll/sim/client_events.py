@@ -121,7 +121,7 @@ def _is_event_left(world: World, events: Events) -> bool:
 
 
 @_inlined
-def _compute(world: World, machine: Record, s: float) -> float:
+def _spend_cpu(world: World, machine: Record, s: float) -> float:
     """Keep a machine's CPU busy for `s` seconds as soon as it is free, and return when that is
     done.
     """
@@ -133,7 +133,7 @@ def _compute(world: World, machine: Record, s: float) -> float:
 @_inlined
 def _send(world: World, sender: Record, size_bytes: int) -> float:
     """Write to a connection, and return when the last byte leaves the machine."""
-    leaves = _compute(world, sender, world.prices.send_s)
+    leaves = _spend_cpu(world, sender, world.prices.send_s)
     if world.prices.byte_s > 0.0:
         leaves = max(sender.wire_free_s, leaves) + world.prices.byte_s * size_bytes
         sender.wire_free_s = leaves
@@ -141,7 +141,9 @@ def _send(world: World, sender: Record, size_bytes: int) -> float:
 
 
 @_inlined
-def _send_up(world: World, events: Events, client: Record, size_bytes: int, what: int) -> None:
+def _send_to_server(
+    world: World, events: Events, client: Record, size_bytes: int, what: int
+) -> None:
     """Send from a client to the server, where the event `what` happens on arrival."""
     arrives = _send(world, client, size_bytes) + client.latency_s
     client.last_up_s = max(client.last_up_s, arrives)
@@ -149,7 +151,9 @@ def _send_up(world: World, events: Events, client: Record, size_bytes: int, what
 
 
 @_inlined
-def _send_down(world: World, events: Events, client: Record, size_bytes: int, what: int) -> None:
+def _send_to_client(
+    world: World, events: Events, client: Record, size_bytes: int, what: int
+) -> None:
     """Send from the server to a client, where the event `what` happens on arrival."""
     arrives = _send(world, world.server, size_bytes) + client.latency_s
     client.last_down_s = max(client.last_down_s, arrives)
@@ -159,12 +163,12 @@ def _send_down(world: World, events: Events, client: Record, size_bytes: int, wh
 @_inlined
 def _connect(world: World, events: Events, client: Record) -> None:
     """Let a client ask for its connection."""
-    client.began_s = _compute(world, client, world.prices.connect_s)
+    client.began_s = _spend_cpu(world, client, world.prices.connect_s)
     _schedule(world, events, client.began_s + client.handshake_latency_s, SYN, client)
 
 
 @_inlined
-def _take_syn(world: World, events: Events, syn_retries_s: Seconds, client: Record) -> bool:
+def _handle_syn(world: World, events: Events, syn_retries_s: Seconds, client: Record) -> bool:
     """Let the server answer a SYN if its backlog has room; if not, the client sends another one
     later. Returns False when the client has given up.
     """
@@ -202,7 +206,7 @@ def _accept_next(world: World, events: Events, clients: Records, established: li
         client = clients[established[server.accepted]]
         server.waiting -= 1
         server.accepted += 1
-        _schedule(world, events, _compute(world, server, world.prices.accept_s), ACCEPTED, client)
+        _schedule(world, events, _spend_cpu(world, server, world.prices.accept_s), ACCEPTED, client)
 
 
 # -- PyTorch's clients and their store
@@ -245,11 +249,11 @@ it.
 
 
 @_inlined
-def _ask(world: World, events: Events, asks: Records, client: Record) -> None:
+def _send_request(world: World, events: Events, asks: Records, client: Record) -> None:
     """Let a client make its next request, preceded by what it has to tell the store."""
     if client.request == world.server.awaiting and client.tells_bytes > 0:
-        _send_up(world, events, client, client.tells_bytes, TOLD)
-    _send_up(world, events, client, asks[client.request].request_bytes, ASKED)
+        _send_to_server(world, events, client, client.tells_bytes, TOLD)
+    _send_to_server(world, events, client, asks[client.request].request_bytes, ASKED)
 
 
 @_inlined
@@ -259,7 +263,9 @@ def _begin_read(world: World, events: Events, client: Record) -> None:
     """
     if client.is_accepted and not client.is_read and (client.has_told or client.has_asked):
         client.is_read = True
-        _schedule(world, events, _compute(world, world.server, world.prices.serve_s), READ, client)
+        _schedule(
+            world, events, _spend_cpu(world, world.server, world.prices.serve_s), READ, client
+        )
 
 
 @_inlined
@@ -288,28 +294,30 @@ def _handle(
 @_inlined
 def _answer(world: World, events: Events, asks: Records, client: Record) -> None:
     """Let the store answer a client's request."""
-    _send_down(world, events, client, asks[client.request].answer_bytes, ANSWERED)
+    _send_to_client(world, events, client, asks[client.request].answer_bytes, ANSWERED)
 
 
 @_inlined
-def _take_part(world: World, events: Events, client: Record) -> None:
+def _read_answer_part(world: World, events: Events, client: Record) -> None:
     """Let a client read one part of an answer."""
-    _schedule(world, events, _compute(world, client, world.prices.recv_s), TAKEN, client)
+    _schedule(world, events, _spend_cpu(world, client, world.prices.recv_s), TAKEN, client)
 
 
 @_inlined
-def _end_part(world: World, events: Events, asks: Records, ends: Seconds, client: Record) -> None:
+def _finish_answer_part(
+    world: World, events: Events, asks: Records, ends: Seconds, client: Record
+) -> None:
     """Continue after a client has read a part of an answer: it reads the next part, or makes its
     next request.
     """
     client.reads_left -= 1
     if client.reads_left > 0:
-        _take_part(world, events, client)
+        _read_answer_part(world, events, client)
         return
     ends[client.request, client.index] = world.clock.now_s
     client.request += 1
     if client.request < len(asks):
-        _ask(world, events, asks, client)
+        _send_request(world, events, asks, client)
 
 
 @numba.njit(cache=True)
@@ -337,12 +345,12 @@ def play(
         world.clock.first_is_past = True
         client = clients[index]
         if what == SYN:
-            if not _take_syn(world, events, syn_retries_s, client):
+            if not _handle_syn(world, events, syn_retries_s, client):
                 return False
         elif what == SYN_ACK:
             arrives = world.clock.now_s + client.handshake_latency_s
             _schedule(world, events, arrives, ESTABLISHED, client)
-            _ask(world, events, asks, client)
+            _send_request(world, events, asks, client)
         elif what == ESTABLISHED:
             _establish(world, events, clients, established, client)
         elif what == ACCEPTED:
@@ -359,7 +367,7 @@ def play(
             _handle(world, events, asks, clients, held, client)
         elif what == ANSWERED:
             client.reads_left = asks[client.request].reads
-            _take_part(world, events, client)
+            _read_answer_part(world, events, client)
         else:
-            _end_part(world, events, asks, ends, client)
+            _finish_answer_part(world, events, asks, ends, client)
     return True

@@ -306,7 +306,7 @@ _REAL_TIME_METHODS = {
 }
 
 
-def _refusal_of(name: str, what: str) -> Callable[..., object]:
+def _make_refusing_method(name: str, what: str) -> Callable[..., object]:
     """Return a method that raises NotInVirtualTime for `name`, which would wait for `what` in real
     time.
     """
@@ -322,4 +322,4 @@ def _refusal_of(name: str, what: str) -> Callable[..., object]:
 
 for _what, _names in _REAL_TIME_METHODS.items():
     for _name in _names.split():
-        setattr(VirtualLoop, _name, _refusal_of(_name, _what))
+        setattr(VirtualLoop, _name, _make_refusing_method(_name, _what))

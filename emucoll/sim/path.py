@@ -70,8 +70,8 @@ class Path:
     def goes_on(
         self, last: Piece | None, process: int, ends: tuple[tuple[float, What], ...]
     ) -> Piece | None:
-        """Return the chain `last`, extended by a piece for each of `ends`: its end in seconds, and
-        what passed its time. The pieces belong to `process`.
+        """Return the chain `last`, extended by one piece of `process` for each entry of `ends`. An
+        entry has the piece's end time in seconds and its activity.
         """
         for until, what in ends:
             last = self._extended(last, until, process, what)
@@ -91,7 +91,7 @@ class Path:
         return last
 
     def to(self, process: int) -> list[Piece]:
-        """Return the pieces that led to the present of a process, from the beginning."""
+        """Return the critical path of a process up to now, the earliest piece first."""
         return list(reversed(list(_backwards(self._last[process]))))
 
 

@@ -132,7 +132,7 @@ def play(
 
 
 @dataclass(frozen=True)
-class _Shape:
+class _RoundShape:
     """What a round consists of for every rank: a number of exchanges, in each of which it sends and
     receives messages on lines.
     """
@@ -295,7 +295,7 @@ def _window_max(values: Times, first: int, last: int, width: int) -> Times:
 
 def _shapes(
     schedule: Schedule, n: int, rounds: int, record_bytes: int, lane: int
-) -> Iterator[tuple[_Shape, int]]:
+) -> Iterator[tuple[_RoundShape, int]]:
     """Yield the shapes of the rounds in their order, each with the number of successive rounds that
     have it.
     """
@@ -310,7 +310,7 @@ def _shapes(
         yield last, times
 
 
-def _shape(exchanges: tuple[Exchange, ...], record_bytes: int, lane: int) -> _Shape:
+def _shape(exchanges: tuple[Exchange, ...], record_bytes: int, lane: int) -> _RoundShape:
     """Return the shape of a round's exchanges on one lane. A block of 0 bytes is not sent as a
     message.
     """
@@ -326,7 +326,7 @@ def _shape(exchanges: tuple[Exchange, ...], record_bytes: int, lane: int) -> _Sh
                 lines.append(transfer.to)
                 sizes.append(size)
         counts.append(len(lines) - before)
-    return _Shape(tuple(counts), tuple(lines), tuple(sizes))
+    return _RoundShape(tuple(counts), tuple(lines), tuple(sizes))
 
 
 _RANKS_PER_BLOCK = 1024

@@ -135,7 +135,7 @@ def _predict_cycles(turn: Band, times: int, starts: Floats, same: float) -> Floa
     return lower + times * pace
 
 
-def _find_longest_ways(
+def _find_longest_paths(
     times: Any, length: Any, weights: Any, reach: int, same: float, most_sweeps: int
 ) -> bool:
     """Find the longest ways of any length to each rank, and return False if they grow without end;
@@ -163,5 +163,5 @@ def _find_longest_ways(
 def _compiled_search() -> Callable[..., bool]:
     import numba  # takes 64 to 100 MiB, so only when rounds are simulated
 
-    kernel: Callable[..., bool] = numba.njit(_find_longest_ways, cache=True)
+    kernel: Callable[..., bool] = numba.njit(_find_longest_paths, cache=True)
     return kernel

@@ -138,7 +138,8 @@ def isolated_young_interval_s(job: Job, isolation: Isolation) -> float:
     most a day.
     """
     return min(
-        young_interval_s(_unconfined(job, isolation).mtbf_s, job.write_s), LONGEST_INTERVAL_S
+        young_interval_s(_unconfined_failures_job(job, isolation).mtbf_s, job.write_s),
+        LONGEST_INTERVAL_S,
     )
 
 
@@ -151,12 +152,12 @@ def isolated_first_order(job: Job, isolation: Isolation, interval_s: float) -> f
     """
     lost = isolation.stall_s + isolation.degraded_s(job) / isolation.replicas
     confined = lost / isolation.confined_mtbf_s(job)
-    whole = _unconfined(job, isolation)
+    whole = _unconfined_failures_job(job, isolation)
     writes = first_order(replace(whole, mtbf_s=math.inf), interval_s)
     return first_order(whole, interval_s) - confined * writes
 
 
-def _unconfined(job: Job, isolation: Isolation) -> Job:
+def _unconfined_failures_job(job: Job, isolation: Isolation) -> Job:
     """Return the job with only the failures that are not confined to a replica."""
     share = 1.0 - isolation.confined_share
     return replace(job, mtbf_s=job.mtbf_s / share if share > 0 else math.inf)

@@ -78,7 +78,7 @@ def parts(job: Job, interval_s: float) -> Parts:
     period = interval_s + write
     if math.isinf(mtbf):
         kept = 1.0 if math.isinf(interval_s) or not period else interval_s / period
-        return _shares(kept, 1.0 - kept)
+        return _failure_free_parts(kept, 1.0 - kept)
     cycle = mtbf + job.detection_s
     reached = mtbf * math.exp(-job.recovery_s / mtbf)  # mean work until the next failure
     restart = -mtbf * math.expm1(-job.restart_s / mtbf)
@@ -161,7 +161,7 @@ def refined_period_s(job: Job) -> float | None:
     return math.sqrt(2 * left * job.write_s) if left > 0 else None
 
 
-def _shares(kept: float, written: float) -> Parts:
+def _failure_free_parts(kept: float, written: float) -> Parts:
     """Return the parts of a job that never fails."""
     return Parts(
         productive=kept, checkpoint=written, rework=0.0, detection=0.0, restart=0.0, init=0.0

@@ -50,7 +50,7 @@ def play(job: Job, interval_s: float, failures: int, draws: np.random.Generator)
     kept_sum = time_sum = kept_squares = time_squares = products = 0.0
     for begin in range(0, failures, _BATCH):
         until_failure = draws.exponential(job.mtbf_s, min(_BATCH, failures - begin))
-        kept = _kept(until_failure - job.recovery_s, interval_s, job.write_s)
+        kept = _checkpointed_work_s(until_failure - job.recovery_s, interval_s, job.write_s)
         time = until_failure + job.detection_s
         kept_sum += float(kept.sum())
         time_sum += float(time.sum())
@@ -146,7 +146,7 @@ def jobs_effective(
         halves = split(job, isolation)
         whole, running = halves.whole, halves.running
     rates = np.ones(jobs) if not counted else draws.gamma(counted, 1.0 / counted, jobs)
-    shares = _whole_jobs(whole, interval_s, job_s, rates, draws)
+    shares = _simulate_jobs(whole, interval_s, job_s, rates, draws)
     if isolation is None or running == 1.0:
         return shares
     lost_s = isolation.stall_s + isolation.degraded_s(job) / isolation.replicas
@@ -157,7 +157,7 @@ def jobs_effective(
     return np.asarray(shares * np.clip(1.0 - lost, 0.0, 1.0))
 
 
-def _whole_jobs(
+def _simulate_jobs(
     job: Job, interval_s: float, job_s: float, rates: Floats, draws: np.random.Generator
 ) -> Floats:
     """Return the effective training time of one job for each factor in `rates`, by which its
@@ -199,9 +199,9 @@ def _play_rows(
         until_failure = draws.exponential(1.0, (len(mtbf_s), columns)) * mtbf_s[:, None]
         ends = begins + np.cumsum(until_failure + job.detection_s, axis=1)
         starts = np.concatenate((begins, ends[:, :-1]), axis=1)
-        whole = _kept(until_failure - recovery, interval_s, job.write_s)
+        whole = _checkpointed_work_s(until_failure - recovery, interval_s, job.write_s)
         left = np.minimum(job_s - starts, until_failure) - recovery
-        last = _kept(left, interval_s, job.write_s, to_the_end=True)
+        last = _checkpointed_work_s(left, interval_s, job.write_s, to_the_end=True)
         # A job that ends before its next failure keeps the work since its last write.
         fails = starts + until_failure < job_s
         kept += np.where(fails, whole, np.where(starts < job_s, last, 0.0)).sum(axis=1)
@@ -209,7 +209,7 @@ def _play_rows(
     return kept / job_s
 
 
-def _kept(
+def _checkpointed_work_s(
     worked_s: Floats, interval_s: float, write_s: float, *, to_the_end: bool = False
 ) -> Floats:
     """Return how much work is kept of periods that ran without interruption, writes included. Work

@@ -102,11 +102,11 @@ def request_headers(path: str, authority: str, deadline_s: float) -> list[tuple[
         (":authority", authority),
         ("te", "trailers"),
         ("content-type", "application/grpc"),
-        ("grpc-timeout", _timeout(deadline_s)),
+        ("grpc-timeout", _format_timeout(deadline_s)),
     ]
 
 
-def _timeout(deadline_s: float) -> str:
+def _format_timeout(deadline_s: float) -> str:
     """Return a timeout in gRPC's notation: in milliseconds if eight digits suffice, else in
     seconds, and rounded up.
     """

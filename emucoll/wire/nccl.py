@@ -245,15 +245,15 @@ class CheckInLayout:
     @property
     def has_roots(self) -> bool:
         """True if a check-in says to which of several roots the rank belongs."""
-        return self._numbers >= 4
+        return self._integer_count >= 4
 
     @property
     def has_offset(self) -> bool:
         """True if a check-in has an offset, which a growing communicator needs."""
-        return self._numbers >= 5
+        return self._integer_count >= 5
 
     @property
-    def _numbers(self) -> int:
+    def _integer_count(self) -> int:
         """The number of integers before the addresses."""
         return self.head.size // 4
 
@@ -263,13 +263,13 @@ class CheckInLayout:
         Raises LocalProtocolError if `c` has an offset or several roots and this format has no field
         for that.
         """
-        if c[self._numbers : 5] != _MISSING_VALUES[self._numbers :]:
+        if c[self._integer_count : 5] != _MISSING_VALUES[self._integer_count :]:
             what = "no offset" if self.has_roots else "neither roots nor offset"
             raise LocalProtocolError(
                 f"the check-in of NCCL {self.since} has {what}: this is for root {c.iroot} of "
                 f"{c.nroots}, offset {c.offset}"
             )
-        head = self.head.pack(*c[: self._numbers])
+        head = self.head.pack(*c[: self._integer_count])
         return head + pack_address(c.reply) + self.pack_connect_info(c.ring)
 
     def unpack(self, data: Buffer) -> CheckIn:
@@ -280,7 +280,7 @@ class CheckInLayout:
         if len(data) != self.size:
             raise RemoteProtocolError(self._describe_size(len(data)))
         said = self.head.unpack_from(data)
-        rank, nranks, iroot, nroots, offset = said + _MISSING_VALUES[self._numbers :]
+        rank, nranks, iroot, nroots, offset = said + _MISSING_VALUES[self._integer_count :]
         view = memoryview(data)
         start = self.head.size
         reply = unpack_address(view[start : start + ADDRESS_BYTES])

@@ -140,7 +140,7 @@ def set_request(key: bytes, value: bytes) -> bytes:
     """Return a SET request, which stores a value under a key. It has no reply."""
     key_bytes, value_bytes = len(key), len(value)
     if key_bytes > _KEY_BYTES or value_bytes > _VALUE_BYTES:
-        _refuse(key, value)
+        _raise_too_long(key, value)
     return _pack_op_u64(_SET, key_bytes) + key + pack_length(value_bytes) + value
 
 
@@ -150,7 +150,7 @@ def get_request(key: bytes) -> bytes:
     """
     key_bytes = len(key)
     if key_bytes > _KEY_BYTES:
-        _refuse(key)
+        _raise_too_long(key)
     return _pack_op_u64(_GET, key_bytes) + key
 
 
@@ -161,11 +161,11 @@ def wait_request(keys: Sequence[bytes]) -> bytes:
     keys per connection, so that one of the two requests would never get a reply.
     """
     if len(keys) != 1:
-        return _key_list(Op.WAIT, keys)
+        return _pack_key_list(Op.WAIT, keys)
     key = keys[0]
     key_bytes = len(key)
     if key_bytes > _KEY_BYTES:
-        _refuse(key)
+        _raise_too_long(key)
     return _pack_op_two_u64(_WAIT, 1, key_bytes) + key
 
 
@@ -173,14 +173,14 @@ def check_request(keys: Sequence[bytes]) -> bytes:
     """Return a CHECK request. The reply is READY if all keys exist, else NOT_READY, and comes at
     once.
     """
-    return _key_list(Op.CHECK, keys)
+    return _pack_key_list(Op.CHECK, keys)
 
 
 def multi_get_request(keys: Sequence[bytes]) -> bytes:
     """Return a MULTI_GET request. The reply has the keys' values, one after another, without a
     count.
     """
-    return _key_list(Op.MULTI_GET, keys)
+    return _pack_key_list(Op.MULTI_GET, keys)
 
 
 def multi_set_request(items: Sequence[tuple[bytes, bytes]]) -> bytes:
@@ -188,7 +188,7 @@ def multi_set_request(items: Sequence[tuple[bytes, bytes]]) -> bytes:
     parts = [_pack_op_u64(Op.MULTI_SET, _checked_count(items))]
     for key, value in items:
         if len(key) > _KEY_BYTES or len(value) > _VALUE_BYTES:
-            _refuse(key, value)
+            _raise_too_long(key, value)
         parts += (pack_length(len(key)), key, pack_length(len(value)), value)
     return b"".join(parts)
 
@@ -197,14 +197,14 @@ def add_request(key: bytes, delta: int) -> bytes:
     """Return an ADD request, which adds `delta` to a key's number. The reply is the new total, an
     i64.
     """
-    return _key_number(Op.ADD, key, delta)
+    return _pack_key_number(Op.ADD, key, delta)
 
 
 def barrier_request(key: bytes, nranks: int) -> bytes:
     """Return a BARRIER request. The reply is STOP_WAITING, once `nranks` such requests have arrived
     for the key. See `wait_request` for what must not be sent before that.
     """
-    return _key_number(Op.BARRIER, key, nranks)
+    return _pack_key_number(Op.BARRIER, key, nranks)
 
 
 def compare_set_request(key: bytes, expected: bytes, desired: bytes) -> bytes:
@@ -214,19 +214,19 @@ def compare_set_request(key: bytes, expected: bytes, desired: bytes) -> bytes:
     The reply is the key's value afterwards, or `expected` if the key is still absent.
     """
     if len(desired) > _VALUE_BYTES:
-        _refuse(key, desired)
-    head = _key_value(Op.COMPARE_SET, key, expected)
+        _raise_too_long(key, desired)
+    head = _pack_key_value(Op.COMPARE_SET, key, expected)
     return head + pack_length(len(desired)) + desired
 
 
 def append_request(key: bytes, value: bytes) -> bytes:
     """Return an APPEND request, which extends a key's value. It has no reply."""
-    return _key_value(Op.APPEND, key, value)
+    return _pack_key_value(Op.APPEND, key, value)
 
 
 def delete_request(key: bytes) -> bytes:
     """Return a DELETE_KEY request. The reply is the number of deleted keys, an i64 of 0 or 1."""
-    return _one_key(Op.DELETE_KEY, key)
+    return _pack_key(Op.DELETE_KEY, key)
 
 
 def num_keys_request() -> bytes:
@@ -252,49 +252,49 @@ def queue_push_request(key: bytes, value: bytes) -> bytes:
     """Return a QUEUE_PUSH request, which adds a value at a queue's end. It has no reply. PyTorch's
     older server has no queues.
     """
-    return _key_value(Op.QUEUE_PUSH, key, value)
+    return _pack_key_value(Op.QUEUE_PUSH, key, value)
 
 
 def queue_pop_request(key: bytes) -> bytes:
     """Return a QUEUE_POP request. The reply is the queue's length before it, an i64, and unless
     that is 0 the queue's first value.
     """
-    return _one_key(Op.QUEUE_POP, key)
+    return _pack_key(Op.QUEUE_POP, key)
 
 
 def queue_len_request(key: bytes) -> bytes:
     """Return a QUEUE_LEN request. The reply is the queue's length, an i64."""
-    return _one_key(Op.QUEUE_LEN, key)
+    return _pack_key(Op.QUEUE_LEN, key)
 
 
-def _one_key(op: Op, key: bytes) -> bytes:
+def _pack_key(op: Op, key: bytes) -> bytes:
     """Return a request that has one key."""
     if len(key) > _KEY_BYTES:
-        _refuse(key)
+        _raise_too_long(key)
     return _pack_op_u64(op, len(key)) + key
 
 
-def _key_value(op: Op, key: bytes, value: bytes) -> bytes:
+def _pack_key_value(op: Op, key: bytes, value: bytes) -> bytes:
     """Return a request that has a key and a value."""
     if len(value) > _VALUE_BYTES:
-        _refuse(key, value)
-    return _one_key(op, key) + pack_length(len(value)) + value
+        _raise_too_long(key, value)
+    return _pack_key(op, key) + pack_length(len(value)) + value
 
 
-def _key_number(op: Op, key: bytes, number: int) -> bytes:
+def _pack_key_number(op: Op, key: bytes, number: int) -> bytes:
     """Return a request that has a key and an i64."""
     try:
-        return _one_key(op, key) + pack_number(number)
+        return _pack_key(op, key) + pack_number(number)
     except struct.error as error:
         raise LocalProtocolError(f"{op.name}: {number} does not fit 64 signed bits") from error
 
 
-def _key_list(op: Op, keys: Sequence[bytes]) -> bytes:
+def _pack_key_list(op: Op, keys: Sequence[bytes]) -> bytes:
     """Return a request that has a list of keys."""
     parts = [_pack_op_u64(op, _checked_count(keys))]
     for key in keys:
         if len(key) > _KEY_BYTES:
-            _refuse(key)
+            _raise_too_long(key)
         parts += (pack_length(len(key)), key)
     return b"".join(parts)
 
@@ -308,7 +308,7 @@ def _checked_count(items: Sequence[object]) -> int:
     return len(items)
 
 
-def _refuse(key: bytes, value: bytes = b"") -> NoReturn:
+def _raise_too_long(key: bytes, value: bytes = b"") -> NoReturn:
     """Raise LocalProtocolError for a key or value that is too long."""
     raise LocalProtocolError(
         f"key {key[:80]!r} of {len(key)} B with a value of {len(value)} B; "
@@ -365,17 +365,17 @@ def stopped_waiting(reply: Buffer) -> bool:
     """Return whether a reply byte is STOP_WAITING (True) or WAIT_CANCELED (False). Raises
     RemoteProtocolError if it is neither.
     """
-    return _is_first(reply[0], STOP_WAITING, WAIT_CANCELED, "a wait")
+    return _decode_bool_reply(reply[0], STOP_WAITING, WAIT_CANCELED, "a wait")
 
 
 def is_ready(reply: Buffer) -> bool:
     """Return whether a reply byte is READY (True) or NOT_READY (False). Raises RemoteProtocolError
     if it is neither.
     """
-    return _is_first(reply[0], READY, NOT_READY, "CHECK")
+    return _decode_bool_reply(reply[0], READY, NOT_READY, "CHECK")
 
 
-def _is_first(reply: int, first: int, second: int, name: str) -> bool:
+def _decode_bool_reply(reply: int, first: int, second: int, name: str) -> bool:
     """Return whether a reply byte is `first` (True) or `second` (False). Raises RemoteProtocolError
     if it is neither; `name` is the request in its message.
     """

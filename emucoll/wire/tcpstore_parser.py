@@ -143,11 +143,11 @@ _LAYOUTS: Final[dict[Op, _Layout]] = {
 }
 _OPS: Final = tuple(Op)
 
-_ODD, _WHOLE_KEY_VALUE, _WHOLE_KEYS, _WHOLE_KEY, _WHOLE_U32, _WHOLE_KEY_I64, _BARE = range(7)
-"""The kinds of requests that `_read_whole` distinguishes. It leaves those of kind _ODD to
-`_resume`.
+_SLOW_PATH, _WHOLE_KEY_VALUE, _WHOLE_KEYS, _WHOLE_KEY, _WHOLE_U32, _WHOLE_KEY_I64, _BARE = range(7)
+"""The kinds of requests that `_parse_fast_path` distinguishes. It leaves those of kind _SLOW_PATH
+to `_resume`.
 """
-_WHOLE: Final = {
+_FAST_PATH_SHAPES: Final = {
     _NOTHING: _BARE,
     _KEY_VALUE: _WHOLE_KEY_VALUE,
     _KEYS: _WHOLE_KEYS,
@@ -156,7 +156,9 @@ _WHOLE: Final = {
     _U32_ONLY: _WHOLE_U32,
 }
 _SHAPES: Final = bytes(
-    _WHOLE.get(_LAYOUTS[_OPS[byte]], _ODD) if Op.VALIDATE < byte < len(_OPS) else _ODD
+    _FAST_PATH_SHAPES.get(_LAYOUTS[_OPS[byte]], _SLOW_PATH)
+    if Op.VALIDATE < byte < len(_OPS)
+    else _SLOW_PATH
     for byte in range(256)
 )
 """The kind of request for each of the 256 possible opcodes."""
@@ -172,10 +174,10 @@ _read_u64: Final = _U64.unpack_from
 _read_two_u64: Final = struct.Struct("<QQ").unpack_from
 _new_tuple: Final = tuple.__new__  # much faster than a NamedTuple's own constructor
 
-_GREETING: Final = bytes((Op.VALIDATE,)) + _U32.pack(VALIDATE_MAGIC)
-_GREETED: Final = Request(Op.VALIDATE, number=VALIDATE_MAGIC)
+_VALIDATE_BYTES: Final = bytes((Op.VALIDATE,)) + _U32.pack(VALIDATE_MAGIC)
+_VALIDATE_REQUEST: Final = Request(Op.VALIDATE, number=VALIDATE_MAGIC)
 
-_FRESH: Final = -1
+_AWAITING_VALIDATE: Final = -1
 """The value of a parser's `_op` before the first request."""
 _IDLE: Final = -2
 """The value of `_op` between requests."""
@@ -228,7 +230,7 @@ class RequestParser:
         self._value_bytes = limits.value_bytes
         self._partial = bytearray()  # the beginning of an incomplete argument
         self._need = 0  # the length that `_partial` must reach
-        self._op = _FRESH
+        self._op = _AWAITING_VALIDATE
         self._layout = _NOTHING
         self._count_due = False
         self._left = 0  # the number of strings that are missing
@@ -259,13 +261,13 @@ class RequestParser:
             self._partial.clear()
         at, end = 0, len(data)
         may_be_single = True
-        if self._op == _FRESH and data.startswith(_GREETING):
-            requests.append(_GREETED)
+        if self._op == _AWAITING_VALIDATE and data.startswith(_VALIDATE_BYTES):
+            requests.append(_VALIDATE_REQUEST)
             self._op = _IDLE
-            at = len(_GREETING)
+            at = len(_VALIDATE_BYTES)
         while at < end:
             if self._op == _IDLE:
-                at = self._read_whole(data, at, requests)
+                at = self._parse_fast_path(data, at, requests)
                 if at == end:
                     break
                 if may_be_single and end - at >= _CACHED_FROM_BYTES:
@@ -277,7 +279,7 @@ class RequestParser:
             at = self._resume(data, at)
         return requests
 
-    def _read_whole(self, data: bytes, at: int, requests: list[Request]) -> int:
+    def _parse_fast_path(self, data: bytes, at: int, requests: list[Request]) -> int:
         """Parse the complete requests of the usual kinds at the beginning of `data` and return the
         index after them.
 
@@ -348,7 +350,7 @@ class RequestParser:
         end = len(data)
         if self._count_due:
             if end - at < 8:
-                return self._keep(data, at, 8)
+                return self._buffer_rest(data, at, 8)
             self._set_count(_read_u64(data, at)[0])
             at += 8
         if self._left:
@@ -358,13 +360,13 @@ class RequestParser:
         number, trailer = 0, self._layout.trailer
         if trailer is not None:
             if end - at < trailer.size:
-                return self._keep(data, at, trailer.size)
+                return self._buffer_rest(data, at, trailer.size)
             (number,) = trailer.unpack_from(data, at)
             at += trailer.size
         self._finish(number)
         return at
 
-    def _keep(self, data: bytes, at: int, need: int) -> int:
+    def _buffer_rest(self, data: bytes, at: int, need: int) -> int:
         """Keep the rest of `data` until it has grown to `need` bytes."""
         self._need = need
         self._partial += data[at:]
@@ -377,9 +379,9 @@ class RequestParser:
         if opcode >= len(_OPS):
             self._fail(f"unknown opcode {opcode}")
         op = _OPS[opcode]
-        if self._op == _FRESH and op is not Op.VALIDATE:
+        if self._op == _AWAITING_VALIDATE and op is not Op.VALIDATE:
             self._fail(f"{op.name} before VALIDATE")
-        if self._op != _FRESH and op is Op.VALIDATE:
+        if self._op != _AWAITING_VALIDATE and op is Op.VALIDATE:
             self._fail("VALIDATE a second time")
         self._op = opcode
         self._layout = layout = _LAYOUTS[op]
@@ -416,7 +418,7 @@ class RequestParser:
         self._list_bytes += at - start - 8 * (len(strings) - before)
         if self._layout.counted and self._list_bytes > self._limits.list_bytes:
             self._fail(f"{_OPS[self._op].name} above {self._limits.list_bytes} B")
-        return self._keep(data, at, need) if left else at
+        return self._buffer_rest(data, at, need) if left else at
 
     def _finish(self, number: int) -> None:
         """Add the request to `completed`, since its last byte has arrived."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-SPEEDSCOPE = "https://www.speedscope.app/file-format-schema.json"
+SPEEDSCOPE_SCHEMA = "https://www.speedscope.app/file-format-schema.json"
 """The schema of speedscope's file format."""
 _FRAME = re.compile(r"(?P<name>.*) \((?P<file>.*):(?P<line>\d+)\)", re.DOTALL)
 """A sampled function as `name (file:line)`."""
@@ -35,7 +35,7 @@ class Flame:
     """The number of nodes above each node."""
 
 
-class Carried(NamedTuple):
+class FunctionGrowth(NamedTuple):
     """The growth of a function's own time from the largest measured size to the target."""
 
     factor: float
@@ -44,7 +44,7 @@ class Carried(NamedTuple):
     """The exponent of this growth. None: unknown."""
 
 
-UNKNOWN = Carried(1.0, None)
+UNKNOWN_GROWTH = FunctionGrowth(1.0, None)
 """The growth of a function without a known law: its time is taken to stay the same."""
 
 
@@ -52,8 +52,8 @@ def merge(
     whole: str,
     stacks: Iterable[Sequence[str]],
     seconds: Iterable[float],
-    laws: Mapping[str, Carried] | None = None,
-    other: Carried = UNKNOWN,
+    laws: Mapping[str, FunctionGrowth] | None = None,
+    other: FunctionGrowth = UNKNOWN_GROWTH,
 ) -> Flame:
     """Return the tree of `stacks`, whose outermost function comes first, with `seconds` for each
     stack.
@@ -79,8 +79,8 @@ def merge(
         if law.exponent is not None:
             known_s[at] += spent_s * law.factor
             weighed[at] += spent_s * law.factor * law.exponent
-    total_s = _summed(parents, own_s)
-    known_s, weighed = _summed(parents, known_s), _summed(parents, weighed)
+    total_s = _subtree_sums(parents, own_s)
+    known_s, weighed = _subtree_sums(parents, known_s), _subtree_sums(parents, weighed)
     exponents = [
         exponent / of_s if of_s > 0 and of_s >= spent_s / 2 else None
         for exponent, of_s, spent_s in zip(weighed, known_s, total_s, strict=True)
@@ -88,7 +88,7 @@ def merge(
     return Flame(names, parents, own_s, total_s, exponents, depths)
 
 
-def _summed(parents: Sequence[int], values: Sequence[float]) -> list[float]:
+def _subtree_sums(parents: Sequence[int], values: Sequence[float]) -> list[float]:
     """Return for each node the sum of its value and those of all nodes below it."""
     sums = list(values)
     for at in range(len(parents) - 1, 0, -1):
@@ -117,7 +117,7 @@ def prune(flame: Flame, least_share: float = 0.001, most: int = 3000) -> Flame:
 
 
 def unknown_share(
-    stacks: Iterable[Sequence[str]], counts: Iterable[float], laws: Mapping[str, Carried]
+    stacks: Iterable[Sequence[str]], counts: Iterable[float], laws: Mapping[str, FunctionGrowth]
 ) -> float:
     """Return the share of the samples whose innermost function has no law."""
     known, whole = 0.0, 0.0
@@ -160,7 +160,7 @@ def speedscope(name: str, profiles: Sequence[Profile], exporter: str) -> dict[st
             }
         )
     return {
-        "$schema": SPEEDSCOPE,
+        "$schema": SPEEDSCOPE_SCHEMA,
         "shared": {"frames": [_frame(function) for function in frames]},
         "profiles": told,
         "name": name,

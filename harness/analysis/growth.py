@@ -24,14 +24,14 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.harness.analysis.likelihood import (
-    Measured,
-    Ways,
-    evidence,
-    of_two,
-    powers,
-    range_at,
-    steps,
-    with_constant,
+    GrowthModels,
+    Measurements,
+    log_evidence,
+    mix_pairs,
+    mix_with_constant,
+    power_models,
+    predict_range,
+    step_models,
 )
 
 Floats: TypeAlias = npt.NDArray[np.float64]
@@ -46,7 +46,7 @@ TERMS: dict[str, Callable[[Floats], Floats]] = {
     "n² log n": lambda n: n**2 * np.log2(n),
 }
 """The growing term of each law, by its name."""
-FEWEST_SIZES = 5
+MIN_SIZES = 5
 """The number of sizes that a law needs."""
 SYSTEMATIC_ERROR = 0.02
 """The relative error that no repetition shows, for example since one size fits into a cache and the
@@ -121,7 +121,7 @@ class _Points(NamedTuple):
         return _Points(n, values, off, self.freedom)
 
 
-class Extrapolated(NamedTuple):
+class Extrapolation(NamedTuple):
     """A prediction for one size. With a probability of 0.9, the truth lies between `low` and
     `high`.
     """
@@ -146,7 +146,7 @@ class Growth:
     _points: _Points | None = field(default=None, repr=False, compare=False)
     """The measured values, for predictions. None: nothing can be predicted from them."""
 
-    def at(self, n: float) -> Extrapolated | None:
+    def at(self, n: float) -> Extrapolation | None:
         """Return the prediction for `n` ranks: that of the best law or, if none fits, the middle of
         the range. Return None if nothing can be predicted from the measured values.
 
@@ -156,17 +156,17 @@ class Growth:
         """
         if self._points is None:
             return None
-        measured = _measured(self._points)
-        here = _families(self._points.n, self._points.n)
-        there = _families(np.array([n], dtype=float), self._points.n)
-        low, middle, high = range_at(
+        measured = _to_measurements(self._points)
+        here = _model_families(self._points.n, self._points.n)
+        there = _model_families(np.array([n], dtype=float), self._points.n)
+        low, middle, high = predict_range(
             list(zip(here, there, strict=True)), measured, _RANGE_PROBABILITY
         )
         value = self.fits[0].at(n) if self.fits else middle
-        return Extrapolated(min(low, value), value, max(high, value))
+        return Extrapolation(min(low, value), value, max(high, value))
 
 
-def growth(
+def fit_growth(
     sizes: Sequence[int],
     samples: Sequence[Sequence[float]],
     off: Sequence[float] | None = None,
@@ -188,24 +188,24 @@ def growth(
         if off is None
         else _with_known_errors(sizes, samples, off)
     )
-    if len(points.n) < FEWEST_SIZES:
+    if len(points.n) < MIN_SIZES:
         return Growth("not enough evidence")
     if np.any(points.values <= 0):
         return Growth("none fits")
-    exponent = _exponent(points)
-    fits = _fits(points)
+    exponent = _fit_exponent(points)
+    fits = _best_fits(points)
     if not fits:
         return Growth("none fits", exponent=exponent, _points=points)
     if fits[0].law == CONSTANT:
-        exponent = _slope(points)
+        exponent = _fit_pure_power(points)
     return Growth("law", fits, exponent, points)
 
 
-def _fits(points: _Points) -> tuple[Fit, ...]:
+def _best_fits(points: _Points) -> tuple[Fit, ...]:
     """Return the best law, followed by those that are about as good. The result is empty if growth
     that is no law is likelier.
     """
-    fitting = [fit for law in TERMS if (fit := _fitting(law, points)) is not None]
+    fitting = [fit for law in TERMS if (fit := _try_fit_law(law, points)) is not None]
     if not fitting:
         return ()
     least = min(chi for _, chi in fitting)
@@ -213,11 +213,11 @@ def _fits(points: _Points) -> tuple[Fit, ...]:
     fits = [fit for fit, chi in by_error if fit is by_error[0][0] or chi <= least + _MAX_CHI_EXCESS]
     # If chance can explain the growth, there is none: the constant comes first.
     fits.sort(key=lambda fit: fit.law != CONSTANT)
-    *laws, power, step, pair = _families(points.n, points.n)
-    measured = _measured(points)
-    (likely,) = evidence(laws[list(TERMS).index(fits[0].law)], measured)
+    *laws, power, step, pair = _model_families(points.n, points.n)
+    measured = _to_measurements(points)
+    (likely,) = log_evidence(laws[list(TERMS).index(fits[0].law)], measured)
     others = zip((power, step, pair), _ODDS_OF_NO_LAW, strict=True)
-    no_law = [_mean(evidence(ways, measured)) + np.log(odds) for ways, odds in others]
+    no_law = [_log_mean_exp(log_evidence(ways, measured)) + np.log(odds) for ways, odds in others]
     return tuple(fits) if likely >= max(no_law) else ()
 
 
@@ -263,12 +263,12 @@ def _with_estimated_errors(sizes: Sequence[int], samples: Sequence[Sequence[floa
     return _Points(np.array(known, dtype=float), values, off, freedom)
 
 
-def _measured(points: _Points) -> Measured:
+def _to_measurements(points: _Points) -> Measurements:
     """Return the points in the form that `likelihood` takes."""
-    return Measured(points.values, points.off, points.freedom)
+    return Measurements(points.values, points.off, points.freedom)
 
 
-def _families(n: Floats, sizes: Floats) -> list[Ways]:
+def _model_families(n: Floats, sizes: Floats) -> list[GrowthModels]:
     """Return the ways to grow at the sizes `n`, scaled to 1 at the largest of the measured `sizes`:
     each law in the order of TERMS, powers, steps, and sums of two laws.
     """
@@ -276,25 +276,25 @@ def _families(n: Floats, sizes: Floats) -> list[Ways]:
     shapes = {law: term(n) / term(largest) for law, term in TERMS.items() if law != CONSTANT}
     laws = {CONSTANT: np.ones_like(n)} | shapes
     return [
-        *(with_constant([laws[law]]) for law in TERMS),
-        powers(n, float(largest[0])),
-        steps(n, sizes),
-        of_two(list(shapes.values())),
+        *(mix_with_constant([laws[law]]) for law in TERMS),
+        power_models(n, float(largest[0])),
+        step_models(n, sizes),
+        mix_pairs(list(shapes.values())),
     ]
 
 
-def _mean(logs: Floats) -> float:
+def _log_mean_exp(logs: Floats) -> float:
     """Return the logarithm of the mean of numbers whose logarithms are given."""
     return float(np.logaddexp.reduce(logs) - np.log(len(logs)))
 
 
-def _fitting(law: str, points: _Points) -> tuple[Fit, float] | None:
+def _try_fit_law(law: str, points: _Points) -> tuple[Fit, float] | None:
     """Return the fitted law and its χ²; None if it does not fit."""
     term = TERMS[law](points.n)
     constant, factor = (float(each) for each in _fit(term, points))
-    chi = float(_chi(constant + factor * term, points))
+    chi = float(_chi_squared(constant + factor * term, points))
     parameters = 1 if law == CONSTANT else 2
-    if chi > _most_chi(_FIT_CONFIDENCE, len(points.n) - parameters, points.freedom):
+    if chi > _chi_squared_limit(_FIT_CONFIDENCE, len(points.n) - parameters, points.freedom):
         return None
     errors = []
     for index in range(len(points.n)):
@@ -306,7 +306,7 @@ def _fitting(law: str, points: _Points) -> tuple[Fit, float] | None:
 
 
 @lru_cache(maxsize=256)
-def _most_chi(odds: float, freedom: int, of_noise: float) -> float:
+def _chi_squared_limit(odds: float, freedom: int, of_noise: float) -> float:
     """Return the limit below which χ² with `freedom` degrees of freedom lies with probability
     `odds`.
 
@@ -345,21 +345,21 @@ def _fit(terms: Floats, points: _Points) -> tuple[Floats, Floats]:
     return constant, factor / scale[..., 0]
 
 
-def _chi(told: Floats, points: _Points) -> Floats:
+def _chi_squared(told: Floats, points: _Points) -> Floats:
     """Return the χ² of predicted values."""
     return np.asarray(np.sum((np.log(points.values / told) / points.off) ** 2, axis=-1))
 
 
-def _exponent(points: _Points) -> Exponent | None:
+def _fit_exponent(points: _Points) -> Exponent | None:
     """Return the exponent p > 0 of `constant + factor nᵖ`; None if no p fits."""
     powers = _POWERS[_POWERS > 0]
     terms = (points.n / points.n[0]) ** powers[:, None]
     constant, factor = _fit(terms, points)
-    chis = _chi(constant[:, None] + factor[:, None] * terms, points)
-    return _interval(powers, chis, len(points.n) - 3, points.freedom)
+    chis = _chi_squared(constant[:, None] + factor[:, None] * terms, points)
+    return _exponent_interval(powers, chis, len(points.n) - 3, points.freedom)
 
 
-def _slope(points: _Points) -> Exponent | None:
+def _fit_pure_power(points: _Points) -> Exponent | None:
     """Return the exponent p of `factor nᵖ`, for a quantity that does not grow; None if no p
     fits.
     """
@@ -367,21 +367,23 @@ def _slope(points: _Points) -> Exponent | None:
     weights = 1 / points.off**2
     levels = np.sum(weights * ratios, axis=-1, keepdims=True) / np.sum(weights)
     chis = np.sum(weights * (ratios - levels) ** 2, axis=-1)
-    return _interval(_POWERS, chis, len(points.n) - 2, points.freedom)
+    return _exponent_interval(_POWERS, chis, len(points.n) - 2, points.freedom)
 
 
-def _interval(powers: Floats, chis: Floats, freedom: int, of_noise: float) -> Exponent | None:
+def _exponent_interval(
+    powers: Floats, chis: Floats, freedom: int, of_noise: float
+) -> Exponent | None:
     """Return the best exponent, with the interval of those that fit nearly as well; None if the
     best one does not fit.
     """
     best = int(chis.argmin())
-    if chis[best] > _most_chi(_FIT_CONFIDENCE, freedom, of_noise):
+    if chis[best] > _chi_squared_limit(_FIT_CONFIDENCE, freedom, of_noise):
         return None
-    near = powers[chis <= chis[best] + _most_chi(_EXPONENT_CONFIDENCE, 1, of_noise)]
+    near = powers[chis <= chis[best] + _chi_squared_limit(_EXPONENT_CONFIDENCE, 1, of_noise)]
     return Exponent(float(powers[best]), float(near[0]), float(near[-1]))
 
 
-def told_exponent(law: str, sizes: Sequence[int]) -> float:
+def effective_exponent(law: str, sizes: Sequence[int]) -> float:
     """Return the mean exponent of a law's growing term between the smallest and the largest of
     `sizes`.
     """

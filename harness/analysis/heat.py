@@ -14,7 +14,7 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
-NONE = 0
+NO_PHASE = 0
 """The value of a cell whose ranks are in no phase: not started, between two phases, or done."""
 
 
@@ -36,11 +36,11 @@ class Spans(Protocol):
 
 
 @dataclass(frozen=True)
-class Heat:
+class Heatmap:
     """A picture with a row for each group of ranks and a column for each period."""
 
     cells: npt.NDArray[np.int32]
-    """The phase of each cell: `NONE`, or 1 plus an index into the spans' names."""
+    """The phase of each cell: `NO_PHASE`, or 1 plus an index into the spans' names."""
     time_edges_s: npt.NDArray[np.float64]
     """The limits of the columns: one more than there are columns."""
     rank_edges: npt.NDArray[np.int64]
@@ -69,7 +69,7 @@ class Lane:
     """The number of spans that are missing, which are the shortest."""
 
 
-def heat(all_spans: Spans, columns: int = 400, rows: int = 300) -> Heat | None:
+def build_heatmap(all_spans: Spans, columns: int = 400, rows: int = 300) -> Heatmap | None:
     """Return the picture of all spans; None if there are none."""
     if not len(all_spans.rank):
         return None
@@ -91,7 +91,9 @@ def heat(all_spans: Spans, columns: int = 400, rows: int = 300) -> Heat | None:
     shares = np.zeros(values)
     for at, (low, high) in enumerate(pairwise(rank_edges)):
         spans = seen[bounds[at] : bounds[at + 1]]
-        grid = _painted(all_spans, spans, first[spans], last[spans], int(low), int(high), columns)
+        grid = _phase_grid(
+            all_spans, spans, first[spans], last[spans], int(low), int(high), columns
+        )
         counts = np.bincount(
             (grid + values * np.arange(columns)).ravel(), minlength=values * columns
         )
@@ -99,10 +101,10 @@ def heat(all_spans: Spans, columns: int = 400, rows: int = 300) -> Heat | None:
         cells[at] = by_column.argmax(axis=1)
         shares += by_column.sum(axis=0)
     edges_s = np.linspace(from_s, until_s, columns + 1)
-    return Heat(cells, edges_s, rank_edges, shares / (nranks * columns))
+    return Heatmap(cells, edges_s, rank_edges, shares / (nranks * columns))
 
 
-def _painted(
+def _phase_grid(
     all_spans: Spans,
     spans: npt.NDArray[np.int64],
     first: npt.NDArray[np.int64],
@@ -124,7 +126,7 @@ def _painted(
     return grid
 
 
-def spent_s(
+def rank_totals_s(
     all_spans: Spans, before: Collection[str] = ()
 ) -> tuple[list[int], npt.NDArray[np.float64]]:
     """Return, in ascending order, the ranks that have spans, and for each the seconds from the

@@ -25,17 +25,17 @@ TERMS: dict[str, Callable[[Array], Array]] = {
 """The terms that a law may consist of, by name."""
 TOLERANCE = 0.03
 """The largest relative error of a law that counts as right."""
-SHOWN = 0.03
+MIN_SHARE_SHOWN = 0.03
 """The smallest share of the whole, at the largest size, with which a term is named in a
 law's text.
 """
 NONE_FITS = "none fits"
 """The text where no sum of up to three terms is within TOLERANCE."""
-NOT_ENOUGH = "not enough sizes"
-"""The text where there are fewer than FEWEST_SIZES."""
-NOTHING = "0"
+NOT_ENOUGH_SIZES = "not enough sizes"
+"""The text where there are fewer than MIN_SIZES."""
+ALL_ZERO = "0"
 """The text where all values are 0."""
-FEWEST_SIZES = 4
+MIN_SIZES = 4
 """The number of sizes that a law needs."""
 
 
@@ -49,7 +49,7 @@ class Law(NamedTuple):
     shares: dict[str, float]
     """The share of each term in the whole at the largest size."""
 
-    def times(self, largest: int, n: int) -> float:
+    def growth_factor(self, largest: int, n: int) -> float:
         """Return the ratio of the value at `n` ranks to the value at the largest size."""
         ends = np.array([largest, n], dtype=float)
         at = {name: TERMS[name](ends) for name in self.shares}
@@ -60,9 +60,9 @@ def law_of(sizes: Sequence[int], values: Sequence[float]) -> Law:
     """Return the law by which `values` grow with `sizes`, which ascend."""
     n, y = np.array(sizes, dtype=float), np.array(values, dtype=float)
     if not y.any():
-        return Law(NOTHING, {})
-    if len(n) < FEWEST_SIZES:
-        return Law(NOT_ENOUGH, {})
+        return Law(ALL_ZERO, {})
+    if len(n) < MIN_SIZES:
+        return Law(NOT_ENOUGH_SIZES, {})
     if (y <= 0).any():
         return Law(NONE_FITS, {})
     for count in (1, 2, 3):
@@ -74,12 +74,14 @@ def law_of(sizes: Sequence[int], values: Sequence[float]) -> Law:
                 for name, factor in zip(names, factors, strict=True)
             }
             shares = {name: value / sum(last.values()) for name, value in last.items()}
-            shown = sorted((name for name in shares if shares[name] >= SHOWN), key=shares.get)  # type: ignore[arg-type]
+            shown = sorted(
+                (name for name in shares if shares[name] >= MIN_SHARE_SHOWN), key=shares.__getitem__
+            )
             return Law(" + ".join(reversed(shown)), shares)
     return Law(NONE_FITS, {})
 
 
-def times_more(by_size: Mapping[int, float], n: int) -> float:
+def predict_growth_factor(by_size: Mapping[int, float], n: int) -> float:
     """Return the ratio of the expected value at `n` ranks to the value at the largest size.
 
     It follows the law of the largest sizes. If there is none, it follows the power by which the
@@ -89,10 +91,10 @@ def times_more(by_size: Mapping[int, float], n: int) -> float:
     if not known_at:
         return 1.0
     largest, _ = known_at[-1]
-    sizes, values = zip(*known_at[-FEWEST_SIZES:], strict=True)
+    sizes, values = zip(*known_at[-MIN_SIZES:], strict=True)
     law = law_of(sizes, values)
     if law.shares:
-        return law.times(largest, n)
+        return law.growth_factor(largest, n)
     slope = exponent_between(*known_at[-2], *known_at[-1]) if len(known_at) > 1 else 1.0
     return float((n / largest) ** min(max(slope, 0.0), 2.0))
 

@@ -24,30 +24,34 @@ _SHARES = 1 / (1 + np.exp(-_LOG_ODDS))
 """The considered shares of the lesser shape at the largest size. Two neighbours differ by at most 5
 %.
 """
-_EVENLY = _SHARES * (1 - _SHARES)
+_UNIFORM_PRIOR = _SHARES * (1 - _SHARES)
 """Weights that make all shares between 0 and 1 equally likely."""
-_IN_LOGARITHM = 1 - _SHARES
+_LOG_UNIFORM_PRIOR = 1 - _SHARES
 """Weights that make shares equally likely on a logarithmic scale, and so prefer small ones."""
-_WEIGHTS = _EVENLY / _EVENLY.sum() / 2 + _IN_LOGARITHM / _IN_LOGARITHM.sum() / 2
+_WEIGHTS = (
+    _UNIFORM_PRIOR / _UNIFORM_PRIOR.sum() / 2 + _LOG_UNIFORM_PRIOR / _LOG_UNIFORM_PRIOR.sum() / 2
+)
 """The prior odds of each share: half of them spread evenly from 0 to 1, half on small shares,
 however small.
 """
-_NORMAL = np.array([-1.64, -0.67, 0.0, 0.67, 1.64])
+_NORMAL_QUANTILES = np.array([-1.64, -0.67, 0.0, 0.67, 1.64])
 """Five values that stand for a standard normal distribution."""
-_NEGLIGIBLE = 20.0
+_MAX_LOG_WEIGHT_GAP = 20.0
 """How far below the best a logarithmic weight may be before it is ignored. Even all ignored ways
 together would not count.
 """
-FEWEST_FREEDOM, MOST_FREEDOM = 2, 20
-"""The limits between which the noise's degrees of freedom are taken to be.
+MIN_DEGREES_OF_FREEDOM, MAX_DEGREES_OF_FREEDOM = 2, 20
+"""The bounds on the noise's degrees of freedom.
 
-The lower one lets a guess count as known from three values. The upper one applies even to noise
-that is known exactly, since the errors that no repetition shows are a guess.
+The lower one treats assumed noise as if it were estimated from three values. The upper one applies
+even to noise that is known exactly, since the systematic error is only assumed.
 """
 
 
-class Ways(NamedTuple):
-    """Ways to grow: the two shapes of each, with a row for each way and a column for each size."""
+class GrowthModels(NamedTuple):
+    """Candidate growth models ("ways"), each a mixture of two shapes. The arrays have a row for
+    each model and a column for each size.
+    """
 
     lesser: Floats
     """The shape that grows more slowly."""
@@ -55,7 +59,7 @@ class Ways(NamedTuple):
     """The shape that grows faster."""
 
 
-class Measured(NamedTuple):
+class Measurements(NamedTuple):
     """The measured values, one for each size."""
 
     values: Floats
@@ -67,7 +71,7 @@ class Measured(NamedTuple):
     """
 
 
-class _Likely(NamedTuple):
+class _Likelihoods(NamedTuple):
     """The likelihood of each way (a row) with each share (a column), given the measured values."""
 
     logs: Floats
@@ -76,42 +80,42 @@ class _Likely(NamedTuple):
     """The logarithm of the likeliest value at the largest size."""
 
 
-def with_constant(shapes: Sequence[Floats]) -> Ways:
+def mix_with_constant(shapes: Sequence[Floats]) -> GrowthModels:
     """Return the mixtures of a constant with each of `shapes`."""
     greater = np.stack(shapes)
-    return Ways(np.ones_like(greater), greater)
+    return GrowthModels(np.ones_like(greater), greater)
 
 
-def of_two(shapes: Sequence[Floats]) -> Ways:
+def mix_pairs(shapes: Sequence[Floats]) -> GrowthModels:
     """Return the mixtures of each two of `shapes`, which are ordered from slow to fast growth."""
     lesser, greater = np.triu_indices(len(shapes), 1)
     rows = np.stack(shapes)
-    return Ways(rows[lesser], rows[greater])
+    return GrowthModels(rows[lesser], rows[greater])
 
 
-def powers(n: Floats, largest: float) -> Ways:
+def power_models(n: Floats, largest: float) -> GrowthModels:
     """Return the mixtures of a constant with each power of `n`. `largest` is the largest measured
     size.
     """
-    return with_constant([(n / largest) ** power for power in POWERS])
+    return mix_with_constant([(n / largest) ** power for power in POWERS])
 
 
-def steps(n: Floats, sizes: Floats) -> Ways:
+def step_models(n: Floats, sizes: Floats) -> GrowthModels:
     """Return the ways to grow that jump up at one of `sizes`. Apart from the jump, a value is
     constant or grows as `n`.
     """
     after = np.stack([np.where(n >= size, 1.0, 0.0) for size in sizes[1:]])
     flat, rising = np.ones_like(after), np.tile(n / sizes[-1], (len(after), 1))
-    return Ways(np.concatenate([flat, rising]), np.concatenate([after, rising * after]))
+    return GrowthModels(np.concatenate([flat, rising]), np.concatenate([after, rising * after]))
 
 
-def evidence(ways: Ways, measured: Measured) -> Floats:
+def log_evidence(ways: GrowthModels, measured: Measurements) -> Floats:
     """Return the logarithm of each way's likelihood, as the mean over its shares."""
-    return np.asarray(np.logaddexp.reduce(_likely(ways, measured).logs, axis=-1))
+    return np.asarray(np.logaddexp.reduce(_compute_likelihoods(ways, measured).logs, axis=-1))
 
 
-def range_at(
-    families: Sequence[tuple[Ways, Ways]], measured: Measured, odds: float
+def predict_range(
+    families: Sequence[tuple[GrowthModels, GrowthModels]], measured: Measurements, odds: float
 ) -> tuple[float, float, float]:
     """Return the low end, the median and the high end of what all families predict for one size.
     The truth lies between the ends with probability `odds`.
@@ -121,13 +125,13 @@ def range_at(
     """
     logs, said = [], []
     for known, asked in families:
-        likely = _likely(known, measured)
-        there = _mixed(asked)[..., 0]
+        likely = _compute_likelihoods(known, measured)
+        there = _log_mixtures(asked)[..., 0]
         logs.append((likely.logs - np.log(len(likely.logs))).ravel())
         said.append((likely.levels + there).ravel())
-    off = _NORMAL / np.sqrt(np.sum(1 / measured.off**2))  # errors of the level
+    off = _NORMAL_QUANTILES / np.sqrt(np.sum(1 / measured.off**2))  # errors of the level
     weights, values = np.concatenate(logs), np.concatenate(said)
-    counts = weights > weights.max() - _NEGLIGIBLE
+    counts = weights > weights.max() - _MAX_LOG_WEIGHT_GAP
     weights = np.repeat(weights[counts], len(off))
     values = (values[counts, None] + off).ravel()
     order = np.argsort(values)
@@ -137,21 +141,21 @@ def range_at(
     return float(low), float(middle), float(high)
 
 
-def _mixed(ways: Ways) -> Floats:
+def _log_mixtures(ways: GrowthModels) -> Floats:
     """Return the logarithm of the mixtures, by way, share and size."""
     share = _SHARES[:, None]
     mixed = share * ways.lesser[:, None, :] + (1 - share) * ways.greater[:, None, :]
     return np.asarray(np.log(mixed))
 
 
-def _likely(ways: Ways, measured: Measured) -> _Likely:
+def _compute_likelihoods(ways: GrowthModels, measured: Measurements) -> _Likelihoods:
     """Compare each way and share with the measured values. Student's t distribution accounts for
     errors that are themselves only known from a few values.
     """
     precision = 1 / measured.off**2
-    apart = np.log(measured.values) - _mixed(ways)
+    apart = np.log(measured.values) - _log_mixtures(ways)
     levels = apart @ precision / precision.sum()
     chis = (apart - levels[..., None]) ** 2 @ precision
-    freedom = min(max(measured.freedom, FEWEST_FREEDOM), MOST_FREEDOM)
+    freedom = min(max(measured.freedom, MIN_DEGREES_OF_FREEDOM), MAX_DEGREES_OF_FREEDOM)
     logs = -(freedom + len(measured.values) - 1) / 2 * np.log1p(chis / freedom)
-    return _Likely(logs + np.log(_WEIGHTS), levels)
+    return _Likelihoods(logs + np.log(_WEIGHTS), levels)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Nested:
+class SpanTree:
     """A span with the spans inside it, which are in the order of time."""
 
     index: int
@@ -19,20 +19,20 @@ class Nested:
     name: str
     begin: int
     end: int
-    within: list["Nested"]
+    within: list["SpanTree"]
 
 
-def nest(spans: Iterable[tuple[str, int, int]]) -> list[list[Nested]]:
+def nest(spans: Iterable[tuple[str, int, int]]) -> list[list[SpanTree]]:
     """Return one rank's spans as lanes of trees.
 
     Spans are given as (name, begin, end), in the order of their ends. A lane lists its outermost
     spans in the order of time, and these never overlap. Where times do not decide, dotted names do:
     `a.b` belongs into `a`.
     """
-    lanes: list[list[Nested]] = []
+    lanes: list[list[SpanTree]] = []
     for index, (name, begin, end) in enumerate(spans):
         for lane in lanes:
-            count = _within(lane, name, begin)
+            count = _count_enclosed(lane, name, begin)
             if count is not None:
                 break
         else:
@@ -41,11 +41,11 @@ def nest(spans: Iterable[tuple[str, int, int]]) -> list[list[Nested]]:
         split = len(lane) - count
         within = lane[split:]
         del lane[split:]
-        lane.append(Nested(index, name, begin, end, within))
+        lane.append(SpanTree(index, name, begin, end, within))
     return lanes
 
 
-def _within(lane: list[Nested], name: str, begin: int) -> int | None:
+def _count_enclosed(lane: list[SpanTree], name: str, begin: int) -> int | None:
     """Return how many of the lane's last spans lie within a span that ends now; None if one of them
     overlaps it.
     """

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-LEADERS = 4
+MAX_LEADERS_SHOWN = 4
 """The number of hosts, counted from the first, whose leaders are shown."""
 
 
@@ -37,7 +37,7 @@ def name_ranks(
     for note, rank in extremes(ranks, totals).items():
         notes.setdefault(rank, []).append(note)
     if asked is None:
-        leaders = range(0, LEADERS * ranks_per_host, ranks_per_host)
+        leaders = range(0, MAX_LEADERS_SHOWN * ranks_per_host, ranks_per_host)
         asked = [*notes, *set(leaders).intersection(ranks)]
     names = {}
     for rank in sorted(set(asked)):
@@ -48,7 +48,7 @@ def name_ranks(
     return names
 
 
-def natural(name: str) -> list[tuple[bool, int | str]]:
+def natural_sort_key(name: str) -> list[tuple[bool, int | str]]:
     """Return a sort key that puts `worker 2` before `worker 10`, and servers before workers."""
     parts = re.split(r"(\d+)", name)
     return [(part.isdigit(), int(part) if part.isdigit() else part) for part in parts]

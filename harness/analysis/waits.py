@@ -24,14 +24,14 @@ _SERVERS = {PEER_ROOT: "root", PEER_STORE: "store"}
 """The names of the servers, by the code that stands for each as a span's peer."""
 _FIRST_SYN_RETRY_S = 1.0
 """Seconds after which the kernel first repeats an unanswered request for a connection."""
-_PAUSE_S = 0.1
-"""The longest pause of a root, in seconds, that may have been a wait for a core. In a longer one it
-had nothing to do: a rank's connection was on its way, as it is for a second after a lost SYN, or
-the rank was at another root.
+_MAX_CORE_WAIT_S = 0.1
+"""The longest pause of a root, in seconds, that is put down to waiting for a core. A longer pause
+means that the root was idle: a rank was still connecting (a lost SYN costs a second), or was
+talking to another root.
 """
 
 
-class Waited(NamedTuple):
+class PathSegment(NamedTuple):
     """One stretch of the critical path."""
 
     who: str
@@ -58,10 +58,10 @@ class Spans(heat.Spans, Protocol):
     @property
     def peer(self) -> npt.NDArray[np.int32]: ...  # noqa: D102
     @property
-    def served(self) -> "Served | None": ...  # noqa: D102
+    def served(self) -> "ServerSpans | None": ...  # noqa: D102
 
 
-class Served(Protocol):
+class ServerSpans(Protocol):
     """The recorded work of servers, by the rank that they served, as in
     `emucoll.harness.results.recording`.
     """
@@ -94,12 +94,12 @@ class _Leaf(NamedTuple):
     end: float
 
 
-def chain(
+def find_critical_path(
     spans: Spans,
     meetings: Mapping[str, str],
     together: Callable[[str, int], Sequence[int] | None] = lambda _phase, _rank: None,
     full_queues: Collection[str] = (),
-) -> list[Waited]:
+) -> list[PathSegment]:
     """Return the critical path in the order of time. It is empty if there are no spans.
 
     `meetings` are the phases that no rank leaves before all have entered them, each with what
@@ -109,9 +109,9 @@ def chain(
     """
     if not len(spans.rank):
         return []
-    index = _Index(spans, meetings, together, full_queues)
-    found: list[Waited] = []
-    rank, now = index.last()
+    index = _SpanIndex(spans, meetings, together, full_queues)
+    found: list[PathSegment] = []
+    rank, now = index.last_to_finish()
     here = set[int]()
     """The ranks that the chain has visited at this moment. A rank that is reached again in a circle
     has waited for no other.
@@ -121,7 +121,7 @@ def chain(
         leaf = index.leaf(rank, now)
         if leaf is None:  # before its first span, or it is external and has none
             phase = "admission" if index.has_spans(rank) else "external"
-            found.append(Waited(f"rank {rank}", phase, "own", 0.0, now))
+            found.append(PathSegment(f"rank {rank}", phase, "own", 0.0, now))
             break
         name = spans.names[leaf.phase]
         cause = index.cause(rank, leaf)
@@ -129,11 +129,11 @@ def chain(
             rank = cause.rank
             continue
         if cause.since >= now:
-            cause = _own(rank, leaf)
-        found.append(Waited(cause.who or f"rank {rank}", name, cause.what, cause.since, now))
+            cause = _own_work_cause(rank, leaf)
+        found.append(PathSegment(cause.who or f"rank {rank}", name, cause.what, cause.since, now))
         rank, now = cause.rank, cause.since
         here.clear()
-    return _joined(found[::-1])
+    return _merge_segments(found[::-1])
 
 
 class _Cause(NamedTuple):
@@ -144,17 +144,17 @@ class _Cause(NamedTuple):
     since: float
     """The time from which the chain continues backwards."""
     what: str
-    """The kind of work or wait since then, as in `Waited.what`."""
+    """The kind of work or wait since then, as in `PathSegment.what`."""
     who: str | None = None
     """The server whose time it was. None: it was the time of the rank that waited."""
 
 
-def _own(rank: int, leaf: _Leaf) -> _Cause:
+def _own_work_cause(rank: int, leaf: _Leaf) -> _Cause:
     """Return the cause of a stretch that is the rank's own work."""
     return _Cause(rank, leaf.since, "own")
 
 
-class _Index:
+class _SpanIndex:
     """The spans, indexed by rank and by phase."""
 
     def __init__(
@@ -164,7 +164,7 @@ class _Index:
         together: Callable[[str, int], Sequence[int] | None],
         full_queues: Collection[str],
     ) -> None:
-        """Index the spans. The other parameters are those of `chain`."""
+        """Index the spans. The other parameters are those of `find_critical_path`."""
         self._spans = spans
         self._full_queues = full_queues
         # Of spans that begin and end together the inner one ended first, and has to come last.
@@ -182,9 +182,9 @@ class _Index:
         served = spans.served
         self._roots = None
         if served is not None and (served.server >= 0).any():  # a real root records no spans
-            self._roots = _Roots(spans, served)
+            self._roots = _RootActivity(spans, served)
 
-    def last(self) -> tuple[int, float]:
+    def last_to_finish(self) -> tuple[int, float]:
         """Return the rank that finished last, and when it did."""
         at = int(self._spans.end.argmax())
         return int(self._spans.rank[at]), float(self._spans.end[at])
@@ -211,7 +211,10 @@ class _Index:
 
     def cause(self, rank: int, leaf: _Leaf) -> _Cause:
         """Return the reason why this stretch of `rank` ended when it did."""
-        if self._roots is not None and (served := self._roots.behind(rank, leaf)) is not None:
+        if (
+            self._roots is not None
+            and (served := self._roots.cause_of_wait(rank, leaf)) is not None
+        ):
             return served
         if leaf.phase in self._meetings or leaf.peer == PEER_ALL:
             last, since = self._last_to_begin(leaf.phase, rank)
@@ -219,14 +222,20 @@ class _Index:
             return _Cause(*((last, since) if last != rank else (rank, leaf.since)), what)
         if self._waits_for_accept_queue(rank, leaf):
             return _Cause(rank, leaf.since, "syn-retry", _SERVERS[leaf.peer])
-        if leaf.peer == PEER_ROOT and self._roots is not None and not self._roots.began(rank, leaf):
+        if (
+            leaf.peer == PEER_ROOT
+            and self._roots is not None
+            and not self._roots.has_begun_serving(rank, leaf)
+        ):
             return _Cause(rank, leaf.since, "message")
         if leaf.peer in _SERVERS:
             return _Cause(rank, leaf.since, "serve", _SERVERS[leaf.peer])
         if leaf.peer == NO_PEER or leaf.peer == rank or leaf.peer + 1 >= len(self._first):
-            return _own(rank, leaf)
-        sent = self._sent(leaf.peer, rank, leaf)
-        return _Cause(leaf.peer, sent, "message") if sent > leaf.since else _own(rank, leaf)
+            return _own_work_cause(rank, leaf)
+        sent = self._latest_send_time(leaf.peer, rank, leaf)
+        return (
+            _Cause(leaf.peer, sent, "message") if sent > leaf.since else _own_work_cause(rank, leaf)
+        )
 
     def _waits_for_accept_queue(self, rank: int, leaf: _Leaf) -> bool:
         """Return whether the rank spent this stretch on repeated requests for a connection to a
@@ -242,7 +251,7 @@ class _Index:
         is_first = leaf.begin <= float(with_server.min(initial=leaf.begin))
         return is_first and leaf.end - leaf.since >= _FIRST_SYN_RETRY_S
 
-    def _sent(self, peer: int, rank: int, leaf: _Leaf) -> float:
+    def _latest_send_time(self, peer: int, rank: int, leaf: _Leaf) -> float:
         """Return the latest time at which `peer` can have sent the message that ended this stretch
         of `rank`: the end of its last span with `rank` or, if there is none in the stretch, of its
         last span with any rank.
@@ -268,12 +277,12 @@ class _Index:
         return self._last_to_enter[key]
 
 
-class _Roots:
+class _RootActivity:
     """The work of the roots in the order of time, which shows for which rank a root's answer was
     delayed.
     """
 
-    def __init__(self, spans: Spans, served: Served) -> None:
+    def __init__(self, spans: Spans, served: ServerSpans) -> None:
         """Index the roots' work, and find when each root had nothing to do."""
         order = np.lexsort((served.begin, served.server))
         order = order[served.server[order] >= 0]
@@ -285,7 +294,7 @@ class _Roots:
         before = np.concatenate([[-np.inf], self._end[:-1]])
         before[np.flatnonzero(np.diff(self._root, prepend=-1))] = -np.inf
         came = _last_request_s(spans, self._peer, self._end)
-        paused = (came < before) & (self._begin - before > _PAUSE_S)
+        paused = (came < before) & (self._begin - before > _MAX_CORE_WAIT_S)
         self._last_request_s = np.where(paused, self._begin, came)
         self._idle = np.flatnonzero(~is_answer & (self._last_request_s >= before))
         """The check-ins before which a root had nothing to do."""
@@ -293,11 +302,11 @@ class _Roots:
         np.minimum.at(first, self._peer, self._begin)
         self._began = first
 
-    def began(self, rank: int, leaf: _Leaf) -> bool:
+    def has_begun_serving(self, rank: int, leaf: _Leaf) -> bool:
         """Return whether a root had begun to serve `rank` before this stretch ended."""
         return rank < len(self._began) and bool(self._began[rank] < leaf.end)
 
-    def behind(self, rank: int, leaf: _Leaf) -> _Cause | None:
+    def cause_of_wait(self, rank: int, leaf: _Leaf) -> _Cause | None:
         """Return the cause of a wait for a root's answer; None if no root's answer came in this
         stretch.
 
@@ -328,9 +337,9 @@ def _last_request_s(
     return np.where(spans.rank[at] == ranks, spans.begin[at], by)
 
 
-def _joined(found: list[Waited]) -> list[Waited]:
+def _merge_segments(found: list[PathSegment]) -> list[PathSegment]:
     """Merge consecutive stretches that differ only in their times."""
-    joined: list[Waited] = []
+    joined: list[PathSegment] = []
     for each in found:
         last = joined[-1] if joined else None
         if last is not None and last[:3] == each[:3]:

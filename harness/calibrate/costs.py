@@ -117,7 +117,7 @@ COSTS: dict[str, Cost] = {
 
 
 @dataclass(frozen=True)
-class Observed:
+class Measurements:
     """The measurements of one repeat."""
 
     connect_s: float
@@ -132,16 +132,16 @@ class Observed:
     """The seconds of one iteration, by the loop's name."""
 
 
-def costs_of(observed: Observed) -> dict[str, float]:
+def costs_of(observed: Measurements) -> dict[str, float]:
     """Return every cost that the measurements show, by name, in the order of `COSTS`."""
     runs = observed.runs
     costs = {"cpu.connect": observed.connect_s, "cpu.accept": observed.accept_s}
     costs |= _message_and_byte_costs(runs["lockstep"], runs["bytes"])
     both_ways = runs["both-ways"]
-    each_s = _cpu_s(both_ways, RING) / _gathered(both_ways).messages
+    each_s = _cpu_s(both_ways, RING) / _allgather_traffic(both_ways).messages
     costs["cpu.contention"] = max(0.0, each_s - costs["cpu.message"])
     peers = runs["peers"]
-    costs["cpu.peer"] = _cpu_s(peers, ALLGATHER) / _gathered(peers).messages
+    costs["cpu.peer"] = _cpu_s(peers, ALLGATHER) / _allgather_traffic(peers).messages
     costs |= _cut_through_costs(
         runs["cut-through-few"], runs["cut-through"], runs["cut-through-bytes"]
     )
@@ -149,7 +149,7 @@ def costs_of(observed: Observed) -> dict[str, float]:
     costs["root.check_in"] = _check_in_s(runs["root"])
     if "libnccl" in runs:
         costs["root.check_in_libnccl"] = _check_in_s(runs["libnccl"])
-    costs["cores.used_gathering"] = _gathering_share(runs["lockstep"])
+    costs["cores.used_gathering"] = _allgather_utilization(runs["lockstep"])
     costs |= {f"loop.{name}": seconds for name, seconds in observed.iterations_s.items()}
     return {name: costs[name] for name in COSTS if name in costs}
 
@@ -158,8 +158,8 @@ def _message_and_byte_costs(small: RunResult, large: RunResult) -> dict[str, flo
     """Return the cost of a message, from a run with small records, and of a byte, from one with
     large records. The 28 bytes of a small record are neglected.
     """
-    message_s = _cpu_s(small, RING) / _gathered(small).messages
-    moved = _gathered(large)
+    message_s = _cpu_s(small, RING) / _allgather_traffic(small).messages
+    moved = _allgather_traffic(large)
     byte_s = (_cpu_s(large, RING) - moved.messages * message_s) / moved.sent_bytes
     return {"cpu.message": message_s, "cpu.byte": max(0.0, byte_s)}
 
@@ -172,7 +172,9 @@ def _cut_through_costs(few: RunResult, small: RunResult, large: RunResult) -> di
     one by one. Hence the cost per block is that of blocks which enter a worker.
     """
     few_s, small_s, large_s = (_cpu_s(run, RING) for run in (few, small, large))
-    few_bytes, small_bytes, large_bytes = (_gathered(run).sent_bytes for run in (few, small, large))
+    few_bytes, small_bytes, large_bytes = (
+        _allgather_traffic(run).sent_bytes for run in (few, small, large)
+    )
     byte_s = max(0.0, (large_s - small_s) / (large_bytes - small_bytes))
     more_blocks = _blocks_entering_workers(small) - _blocks_entering_workers(few)
     more_s = small_s - few_s - (small_bytes - few_bytes) * byte_s
@@ -197,19 +199,19 @@ def _formation_costs(run: RunResult, costs: Mapping[str, float]) -> dict[str, fl
     """
     n, work, store = _nranks(run), run.work.ranks, run.work.store
     assert work is not None and store is not None and run.formation is not None
-    forming_s = _forming_s(run)
-    messages = (work.messages or 0) - _gathered(run).messages
+    forming_s = _formation_cpu_s(run)
+    messages = (work.messages or 0) - _allgather_traffic(run).messages
     known_s = (work.connections or 0) * costs["cpu.connect"] + n * costs["cpu.accept"]
     known_s += messages * costs["cpu.message"]
     all_s = forming_s + (store.cpu_s or 0.0)
     return {
         "cpu.rank": max(0.0, (forming_s - known_s) / n),
         "store.request": (store.cpu_s or 0.0) / (store.requests or 1),
-        "cores.used_forming": _share(run, all_s, run.formation.seconds or 0.0),
+        "cores.used_forming": _utilization(run, all_s, run.formation.seconds or 0.0),
     }
 
 
-def _forming_s(run: RunResult) -> float:
+def _formation_cpu_s(run: RunResult) -> float:
     """Return the CPU seconds of the ranks while they formed, including those of the event loop."""
     outside = _cpu_s(run, "bootstrap.barrier") + _cpu_s(run, RING)
     return _cpu_s(run, "bootstrap") + _cpu_s(run, "loop") - outside
@@ -221,18 +223,18 @@ def _check_in_s(run: RunResult) -> float:
     return (run.work.root.cpu_s or 0.0) / _nranks(run)
 
 
-def _gathering_share(run: RunResult) -> float:
+def _allgather_utilization(run: RunResult) -> float:
     """Return the share of the cores' time that was used during the AllGather."""
-    return _share(run, _cpu_s(run, RING), run.allgathers[0].seconds or 0.0)
+    return _utilization(run, _cpu_s(run, RING), run.allgathers[0].seconds or 0.0)
 
 
-def _share(run: RunResult, cpu_s: float, wall_s: float) -> float:
-    """Return which share of the cores' time in `wall_s` seconds `cpu_s` is, at most 1."""
+def _utilization(run: RunResult, cpu_s: float, wall_s: float) -> float:
+    """Return `cpu_s` as a share of the CPU time available in `wall_s` seconds, at most 1."""
     assert run.environment is not None
     return min(1.0, cpu_s / (wall_s * run.environment.cores)) if wall_s else 0.0
 
 
-def _gathered(run: RunResult) -> Traffic:
+def _allgather_traffic(run: RunResult) -> Traffic:
     """Return what all ranks together sent in the run's last AllGather."""
     assert run.spec is not None
     n, gather = _nranks(run), resolve(run.spec).plan.gathers[-1]
@@ -263,7 +265,7 @@ class Range(NamedTuple):
     """The largest value."""
 
 
-def over_repeats(repeats: Sequence[Mapping[str, float]]) -> dict[str, Range]:
+def cost_ranges(repeats: Sequence[Mapping[str, float]]) -> dict[str, Range]:
     """Return the range of each cost that all repeats have, by name."""
     ranges = {}
     for name in COSTS:
@@ -279,7 +281,7 @@ a cost counts as uncertain.
 """
 
 
-def widely_spread(ranges: Mapping[str, Range]) -> list[str]:
+def noisy_costs(ranges: Mapping[str, Range]) -> list[str]:
     """Return the names of the costs whose repeats differ by more than MAX_SPREAD."""
     return [
         name

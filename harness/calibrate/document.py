@@ -8,9 +8,9 @@ from typing import ClassVar
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.calibrate.hosts import DEFAULT, WRITTEN_TO
+from emucoll.harness.calibrate.hosts import DEFAULT_HOST, OUTPUT_FOLDER
 from emucoll.harness.results.schema import Document
-from emucoll.harness.spec.spec import is_text
+from emucoll.harness.spec.spec import is_utf8
 
 MAX_REPEAT = 1000
 """The largest number of repeats."""
@@ -21,7 +21,7 @@ _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,99}", re.ASCII)
 class CalibrateSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The options of a calibration."""
 
-    name: str = DEFAULT
+    name: str = DEFAULT_HOST
     repeat: int = 5
     """The number of times that everything is measured."""
     out: str | None = None
@@ -30,7 +30,7 @@ class CalibrateSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def file(self) -> str:
         """Return the path of the file that the costs are written to."""
-        return str(WRITTEN_TO / f"{self.name}.toml") if self.out is None else self.out
+        return str(OUTPUT_FOLDER / f"{self.name}.toml") if self.out is None else self.out
 
 
 class CalibratedValue(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,5 +70,5 @@ def check(spec: CalibrateSpec) -> None:
         )
     if spec.name.endswith(".toml"):
         raise UsageError(f"--name {spec.name!r}: leave .toml out, or give the file with --out")
-    if spec.out is not None and (spec.out == "" or "\0" in spec.out or not is_text(spec.out)):
+    if spec.out is not None and (spec.out == "" or "\0" in spec.out or not is_utf8(spec.out)):
         raise UsageError(f"--out {spec.out!r}: expected a file's path, in UTF-8")

@@ -16,11 +16,11 @@ from typing import NamedTuple
 from emucoll.errors import PreflightRefused, UsageError
 from emucoll.harness.calibrate.costs import (
     COSTS,
-    Observed,
+    Measurements,
     Range,
+    cost_ranges,
     costs_of,
-    over_repeats,
-    widely_spread,
+    noisy_costs,
 )
 from emucoll.harness.calibrate.document import (
     CalibratedValue,
@@ -29,13 +29,13 @@ from emucoll.harness.calibrate.document import (
     check,
 )
 from emucoll.harness.calibrate.hosts import HostMachine, as_toml, machine_of, read_host
-from emucoll.harness.calibrate.others import Others
+from emucoll.harness.calibrate.others import BackgroundLoad
 from emucoll.harness.control.helper import Helper
 from emucoll.harness.control.launch import SourceAddresses
 from emucoll.harness.control.loops import LOOP, raise_descriptor_limit
 from emucoll.harness.exits import INTERRUPTED
 from emucoll.harness.external.libnccl import find_library
-from emucoll.harness.preflight.arithmetic import refusal
+from emucoll.harness.preflight.arithmetic import refusal_message
 from emucoll.harness.preflight.case import Costs
 from emucoll.harness.progress import Progress, Silent
 from emucoll.harness.results.environment import read_environment
@@ -82,11 +82,11 @@ def calibrate(
     """
     check(spec)
     check_file_writable(spec.file)
-    measuring = Measuring(sizes or Sizes())
+    measuring = Calibrator(sizes or Sizes())
     environment = read_environment(LOOP)
-    others = Others()
-    costs = [costs_of(each) for each in measuring.repeats(spec.repeat, progress)]
-    ranges = over_repeats(costs)
+    others = BackgroundLoad()
+    costs = [costs_of(each) for each in measuring.measure_repeats(spec.repeat, progress)]
+    ranges = cost_ranges(costs)
     busy = _busy_warning(others.share(), ranges)
     warnings = [each for each in (busy, measuring.no_libnccl) if each is not None]
     sources = measuring.sources(spec.repeat)
@@ -104,11 +104,11 @@ def calibrate(
         ok=True,
         warnings=warnings,
         file=spec.file,
-        values=_as_read(spec),
+        values=_read_back_costs(spec),
     )
 
 
-def _as_read(spec: CalibrateSpec) -> list[CalibratedValue]:
+def _read_back_costs(spec: CalibrateSpec) -> list[CalibratedValue]:
     """Return the costs as they are read back from the file, rounded like there."""
     return [
         CalibratedValue(
@@ -140,7 +140,7 @@ def _busy_warning(others: float, ranges: Mapping[str, Range]) -> RunWarning | No
     found = []
     if others > MAX_SHARE_OF_OTHERS:
         found.append(f"other processes took {others:.0%} of the cores' time while it was measured")
-    if apart := widely_spread(ranges):
+    if apart := noisy_costs(ranges):
         found.append(f"repeats lie more than 30% apart: {', '.join(apart)}")
     if not found:
         return None
@@ -151,7 +151,7 @@ def _busy_warning(others: float, ranges: Mapping[str, Range]) -> RunWarning | No
 # -- what is measured
 
 
-SHOWN_AS = {
+PROGRESS_LABELS = {
     "lockstep": "messages around a ring",
     "both-ways": "messages around a ring both ways",
     "peers": "messages to many peers",
@@ -176,7 +176,7 @@ class _Repeat:
     iterations_s: dict[str, float] = field(default_factory=dict)
 
 
-class Measuring:
+class Calibrator:
     """The runs and helper processes of a calibration."""
 
     def __init__(self, sizes: Sizes) -> None:
@@ -194,7 +194,7 @@ class Measuring:
         for spec in self._specs.values():
             layout = lay_out(resolve(spec))
             if not layout.fits:
-                raise PreflightRefused(refusal(layout))
+                raise PreflightRefused(refusal_message(layout))
         # Each connection takes two descriptors: its listener and itself.
         most = (raise_descriptor_limit() - Costs().reserve_descriptors) // 2
         self._connections = max(1, min(sizes.connections, most))
@@ -204,7 +204,7 @@ class Measuring:
         """Return the seed from which the runs' records are made."""
         return self._specs["lockstep"].seed
 
-    def repeats(self, count: int, progress: Progress) -> list[Observed]:
+    def measure_repeats(self, count: int, progress: Progress) -> list[Measurements]:
         """Measure everything `count` times. Raises RunFailed and HarnessError."""
         began, observed = time.monotonic(), []
         for index in range(count):
@@ -218,7 +218,7 @@ class Measuring:
                 progress.step("calibrating", done, detail, left_s)
                 measure(repeat)
             observed.append(
-                Observed(repeat.connect_s, repeat.accept_s, repeat.runs, repeat.iterations_s)
+                Measurements(repeat.connect_s, repeat.accept_s, repeat.runs, repeat.iterations_s)
             )
         return observed
 
@@ -227,12 +227,12 @@ class Measuring:
         it.
         """
         return [
-            ("connections", self._connect),
-            *((SHOWN_AS[what], partial(self._run, what)) for what in self._specs),
-            ("loops", self._loops),
+            ("connections", self._measure_connections),
+            *((PROGRESS_LABELS[what], partial(self._run, what)) for what in self._specs),
+            ("loops", self._measure_loops),
         ]
 
-    def _connect(self, repeat: _Repeat) -> None:
+    def _measure_connections(self, repeat: _Repeat) -> None:
         """Measure the CPU time of a connection on both of its sides."""
         sources = SourceAddresses(random.Random())
         module = "emucoll.harness.control.connections"
@@ -241,9 +241,9 @@ class Measuring:
                 Helper(module, "accept", sources.take("4"), self._connections) as accepts,
                 Helper(module, "connect", sources.take("4")) as connects,
             ):
-                connects.say(accepts.hear(DEADLINE_S))
-                repeat.connect_s = float(connects.hear(DEADLINE_S))
-                repeat.accept_s = float(accepts.hear(DEADLINE_S))
+                connects.send(accepts.receive(DEADLINE_S))
+                repeat.connect_s = float(connects.receive(DEADLINE_S))
+                repeat.accept_s = float(accepts.receive(DEADLINE_S))
         finally:
             sources.release()
 
@@ -273,10 +273,10 @@ class Measuring:
         text = f"root.check_in_libnccl is left out: {why}"
         self.no_libnccl = RunWarning(code="no-libnccl", text=text)
 
-    def _loops(self, repeat: _Repeat) -> None:
+    def _measure_loops(self, repeat: _Repeat) -> None:
         """Measure the time of one iteration of each loop."""
         with Helper("emucoll.harness.control.iterations", self._sizes.loop) as helper:
-            repeat.iterations_s = helper.hear(DEADLINE_S)
+            repeat.iterations_s = helper.receive(DEADLINE_S)
 
     def sources(self, count: int) -> dict[str, str]:
         """Return a description of how each value was measured, by name. `count` is the number of

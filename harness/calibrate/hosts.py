@@ -14,20 +14,20 @@ from typing import NamedTuple
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.environment import Environment
-from emucoll.harness.spec.suggest import nearest
+from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.units import format_time
-from emucoll.harness.values.file import Kind, Profile, Value, names, names_in, read_file
+from emucoll.harness.values.file import Kind, Profile, Value, bundled_names, names_in, read_file
 
 FOLDER = "hosts"
-DEFAULT = "local"
+DEFAULT_HOST = "local"
 """The name of this machine's own host, unless the user gives another."""
-WRITTEN_TO = Path("profiles") / FOLDER
+OUTPUT_FOLDER = Path("profiles") / FOLDER
 """The folder, relative to the current one, that `emucoll calibrate` writes to. Hosts there are
 found before those that come with emucoll.
 """
-OPTIONAL = {"machine.cpu_model", "root.check_in_libnccl"}
+OPTIONAL_KEYS = {"machine.cpu_model", "root.check_in_libnccl"}
 """The values that a file may lack."""
-_MEASURED: dict[str, Kind] = {
+_MEASURED_KINDS: dict[str, Kind] = {
     "cpu.connect": "time",
     "cpu.accept": "time",
     "cpu.message": "time",
@@ -57,7 +57,7 @@ LAYOUT: dict[str, Kind] = {
     "machine.python": "text",
     "machine.loop": "text",
     "machine.emucoll": "text",
-    **_MEASURED,
+    **_MEASURED_KINDS,
 }
 """The kind of each value in a host's file, by its key."""
 
@@ -101,7 +101,7 @@ class Host:
         them.
         """
         values = self.profile.values
-        return {key: values[key] for key in _MEASURED if key in values}
+        return {key: values[key] for key in _MEASURED_KINDS if key in values}
 
     def value(self, key: str) -> Value:
         """Return one of the values with its description. Raises UsageError if it was not measured
@@ -111,7 +111,8 @@ class Host:
             return self.profile.values[key]
         except KeyError:
             raise UsageError(
-                f"{self.profile.name}: {key} was not measured; {_how_to_make(self.profile.name)} "
+                f"{self.profile.name}: {key} was not measured; "
+                f"{_calibrate_command(self.profile.name)} "
                 "says what it lacked"
             ) from None
 
@@ -121,7 +122,7 @@ class Host:
         """
         return self.value(key).value
 
-    def differs_from(self, environment: Environment) -> str | None:
+    def describe_difference(self, environment: Environment) -> str | None:
         """Return a sentence that says how this host's machine differs from the one of
         `environment`, or None if they are the same.
         """
@@ -159,20 +160,20 @@ def find_host(name: str | None) -> Host:
     machine as it was calibrated last. Hosts in the current folder come before those that come with
     emucoll. Raises UsageError, which names the command that creates the host.
     """
-    called = DEFAULT if name is None else name
-    if called in names_in(WRITTEN_TO):
-        return read_host(str(WRITTEN_TO / f"{called}.toml"), called)
-    if called in names(FOLDER):
+    called = DEFAULT_HOST if name is None else name
+    if called in names_in(OUTPUT_FOLDER):
+        return read_host(str(OUTPUT_FOLDER / f"{called}.toml"), called)
+    if called in bundled_names(FOLDER):
         shipped = files("emucoll.profiles").joinpath(FOLDER, f"{called}.toml")
-        return Host(read_file(shipped, called, LAYOUT, OPTIONAL))
+        return Host(read_file(shipped, called, LAYOUT, OPTIONAL_KEYS))
     if os.path.isfile(called):
         return read_host(called, called)
-    raise _none_such(name)
+    raise _unknown_host_error(name)
 
 
 def read_host(file: str, name: str) -> Host:
     """Return the host in `file`; error messages call it `name`. Raises UsageError."""
-    return Host(read_file(Path(file), name, LAYOUT, OPTIONAL))
+    return Host(read_file(Path(file), name, LAYOUT, OPTIONAL_KEYS))
 
 
 def _is_path(name: str) -> bool:
@@ -180,25 +181,28 @@ def _is_path(name: str) -> bool:
     return "/" in name or name.endswith(".toml")
 
 
-def _none_such(name: str | None) -> UsageError:
+def _unknown_host_error(name: str | None) -> UsageError:
     """Return the error that there is no such host."""
     if name is None:
         return UsageError(
-            f"this machine is not calibrated: there is no {WRITTEN_TO / DEFAULT}.toml under the "
-            f"current folder; {_how_to_make(DEFAULT)} measures it and makes one"
+            f"this machine is not calibrated: there is no {OUTPUT_FOLDER / DEFAULT_HOST}.toml "
+            "under the "
+            f"current folder; {_calibrate_command(DEFAULT_HOST)} measures it and makes one"
         )
     if _is_path(name):
-        return UsageError(f"there is no host {name!r}: {_how_to_make(name)} makes one")
-    known = {*names_in(WRITTEN_TO), *names(FOLDER)}
+        return UsageError(f"there is no host {name!r}: {_calibrate_command(name)} makes one")
+    known = {*names_in(OUTPUT_FOLDER), *bundled_names(FOLDER)}
     return UsageError(
-        f"there is no host {name!r}, neither {WRITTEN_TO / name}.toml under the current folder nor "
-        f"one that emucoll brings along {nearest(name, known)}; {_how_to_make(name)} makes one"
+        f"there is no host {name!r}, neither {OUTPUT_FOLDER / name}.toml under the current "
+        "folder nor "
+        f"one that emucoll brings along {suggest_name(name, known)}; "
+        f"{_calibrate_command(name)} makes one"
     )
 
 
-def _how_to_make(name: str) -> str:
+def _calibrate_command(name: str) -> str:
     """Return the command that creates a host of this name."""
-    flag = "" if name == DEFAULT else f" --out {name}" if _is_path(name) else f" --name {name}"
+    flag = "" if name == DEFAULT_HOST else f" --out {name}" if _is_path(name) else f" --name {name}"
     return f"`emucoll calibrate{flag}`"
 
 
@@ -213,7 +217,7 @@ def as_toml(text: str, machine: HostMachine, measured: Mapping[str, Value]) -> s
     lines = [f"text = {_quoted(text)}", "", "[machine]"]
     for name, entry in machine._asdict().items():
         if entry is not None:
-            lines.append(_line(name, {"value": entry, **source}))
+            lines.append(_toml_line(name, {"value": entry, **source}))
     section = ""
     for key, value in measured.items():
         before, _, name = key.partition(".")
@@ -223,7 +227,7 @@ def as_toml(text: str, machine: HostMachine, measured: Mapping[str, Value]) -> s
         write = format_time if LAYOUT[key] == "time" else _rounded
         numbers = {"value": value.value, "low": value.low, "high": value.high}
         parts: dict[str, str | float] = {part: write(each) for part, each in numbers.items()}
-        lines.append(_line(name, {**parts, "source": value.why}))
+        lines.append(_toml_line(name, {**parts, "source": value.why}))
     return "\n".join(lines) + "\n"
 
 
@@ -232,7 +236,7 @@ def _rounded(number: float) -> float:
     return float(f"{number:.6g}")
 
 
-def _line(name: str, parts: Mapping[str, str | float]) -> str:
+def _toml_line(name: str, parts: Mapping[str, str | float]) -> str:
     """Return a line of TOML that sets `name` to an inline table of these parts."""
     inside = ", ".join(
         f"{part} = {_quoted(each) if isinstance(each, str) else each}"

@@ -7,7 +7,7 @@ Everything shown is in the result; nothing is calculated here.
 from emucoll.harness.calibrate.costs import COSTS
 from emucoll.harness.calibrate.document import CalibratedValue, CalibrateResult
 from emucoll.harness.text.failure import printable
-from emucoll.harness.text.table import align, joined, of_environment, wrapped
+from emucoll.harness.text.table import align, describe_environment, join_blocks, wrap_comment
 
 _TIME_UNITS = (("s", 1.0), ("ms", 1e-3), ("us", 1e-6), ("ns", 1e-9))
 """Units of time with their length in seconds, the longest first."""
@@ -17,36 +17,40 @@ def render_calibrate(result: CalibrateResult) -> str:
     """Return the text of the whole result, for stdout; it ends with a newline."""
     blocks = [
         _head(result),
-        _values(result.values),
-        [line for each in result.warnings for line in wrapped(f"WARNING {each.code}: {each.text}")],
-        wrapped(
+        _costs_table(result.values),
+        [
+            line
+            for each in result.warnings
+            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        ],
+        wrap_comment(
             "What this cannot tell: these are costs of emucoll's ranks, in Python, on this "
             "machine's loopback; NCCL's own are others."
         ),
-        wrapped(f"Result: {printable(result.file or '')}"),
+        wrap_comment(f"Result: {printable(result.file or '')}"),
     ]
-    return joined(blocks)
+    return join_blocks(blocks)
 
 
 def _head(result: CalibrateResult) -> list[str]:
     """Return the lines about the machine and the number of repeats."""
     lines = ["# what the emulation costs on this machine: measured"]
     if result.environment is not None:
-        lines += wrapped(of_environment(result.environment))
+        lines += wrap_comment(describe_environment(result.environment))
     if result.spec is not None:
         times = "once" if result.spec.repeat == 1 else f"{result.spec.repeat} times, in turns"
-        lines += wrapped(
+        lines += wrap_comment(
             f"measured {times}; value: the median, low and high: the smallest and the largest"
         )
     return lines
 
 
-def _values(values: list[CalibratedValue]) -> list[str]:
+def _costs_table(values: list[CalibratedValue]) -> list[str]:
     """Return a table with a row for each cost."""
     head = ("# name", "value", "low", "high", "unit", "how")
     rows: list[tuple[str, ...]] = [head]
     for each in values:
-        unit, scale = _scaled(each)
+        unit, scale = _choose_unit(each)
         numbers = (f"{number / scale:.4g}" for number in (each.value, each.low, each.high))
         how = COSTS[each.name].how if each.name in COSTS else ""
         rows.append((f"  {each.name}", *numbers, unit, how))
@@ -57,7 +61,7 @@ def _values(values: list[CalibratedValue]) -> list[str]:
     )
 
 
-def _scaled(each: CalibratedValue) -> tuple[str, float]:
+def _choose_unit(each: CalibratedValue) -> tuple[str, float]:
     """Return a unit that suits the size of the value, and the number to divide the value by."""
     per = each.unit.removeprefix("s")
     if not per.startswith("/"):

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-TURN_S = 0.02
+ROTATION_INTERVAL_S = 0.02
 """The seconds until processes exchange their cores; the module's docstring has the measurements."""
 
 
@@ -28,7 +28,7 @@ class Process(Protocol):
         """Return the exit code, or None while the process runs."""
 
 
-def shares(count: int) -> list[list[int]]:
+def partition_cores(count: int) -> list[list[int]]:
     """Return the cores with which each of `count` processes begins: separate ones, or all cores for
     each process if there are fewer cores than processes.
     """
@@ -39,11 +39,11 @@ def shares(count: int) -> list[list[int]]:
     return [cores[start : start + share] for start in range(0, share * count, share)]
 
 
-def take_turns(processes: Sequence[Process]) -> None:
+def rotate_cores(processes: Sequence[Process]) -> None:
     """Exchange the processes' cores until all processes have ended. Their descendants move with
     them. Return at once if there are too few cores to separate the processes.
     """
-    core_sets = shares(len(processes))
+    core_sets = partition_cores(len(processes))
     if len(processes) < 2 or core_sets[0] == core_sets[1]:
         return
     while any(process.poll() is None for process in processes):
@@ -53,7 +53,7 @@ def take_turns(processes: Sequence[Process]) -> None:
                     os.sched_setaffinity(thread, cores)
                 except OSError:  # the thread has ended
                     continue
-        time.sleep(TURN_S)
+        time.sleep(ROTATION_INTERVAL_S)
         core_sets.append(core_sets.pop(0))
 
 

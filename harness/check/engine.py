@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
 from emucoll.errors import UsageError
-from emucoll.harness.analysis.growth import FEWEST_SIZES
+from emucoll.harness.analysis.growth import MIN_SIZES
 from emucoll.harness.check.document import (
     Baseline,
     BaselineRun,
@@ -21,24 +21,24 @@ from emucoll.harness.check.document import (
     CheckVerdict,
     GateResult,
 )
-from emucoll.harness.check.gates import Judged, Values, judge
+from emucoll.harness.check.gates import MetricSeries, Values, judge
 from emucoll.harness.check.spec import CheckSpec, Gate, Run
 from emucoll.harness.check.trees import (
     OWN_MODULES,
     SideBySide,
     Tree,
-    changed_files,
     checked_out,
+    count_changed_files,
     with_own_modules,
     working_tree,
 )
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.exits import USAGE
-from emucoll.harness.results.environment import read_environment, told_apart
+from emucoll.harness.results.environment import environment_differences, read_environment
 from emucoll.harness.results.metrics import Metric, is_count, metrics_of
 from emucoll.harness.results.schema import RunResult, RunWarning
-from emucoll.harness.spec.series import names_of, series_of
-from emucoll.harness.spec.suggest import nearest
+from emucoll.harness.spec.series import series_key, series_names
+from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.typed import quoted
 from emucoll.loading import is_path
 
@@ -82,13 +82,13 @@ def check(
             checked_out(here, revision, modules_of(spec.runs)) as base,
             SideBySide() as side_by_side,
         ):
-            checking = _Checking(spec, side_by_side, here, base, None, progress)
-            gates = checking.gates()
+            checking = _Checker(spec, side_by_side, here, base, None, progress)
+            gates = checking.evaluate_gates()
             name: str | None = base.name
     else:
         with SideBySide() as side_by_side:
-            checking = _Checking(spec, side_by_side, here, None, baseline, progress, force)
-            gates = checking.gates()
+            checking = _Checker(spec, side_by_side, here, None, baseline, progress, force)
+            gates = checking.evaluate_gates()
         name = None if baseline is None else f"the baseline of {(baseline.revision or '-')[:10]}"
     gates.sort(key=lambda gate: _VERDICT_ORDER[gate.verdict])
     return CheckResult(
@@ -111,13 +111,13 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
     UsageError if a run fails.
     """
     here = with_own_modules(working_tree(), modules_of(spec.runs))
-    compared = _compared(spec)
+    compared = _compared_metrics(spec)
     with SideBySide() as side_by_side:
-        checking = _Checking(spec, side_by_side, here, None, None, progress)
-        measured = [run for gate in spec.gates for run in checking.repeated(gate)]
+        checking = _Checker(spec, side_by_side, here, None, None, progress)
+        measured = [run for gate in spec.gates for run in checking.runs_to_repeat(gate)]
         for history in checking.histories:
             for _ in range(BASELINE_REPEATS if history in measured else 1):
-                checking.make(history)
+                checking.run_once(history)
             if history.failed is not None:
                 raise UsageError(
                     f"a baseline needs runs that end well\n{_failure_text(history.failed)}"
@@ -143,7 +143,7 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
     )
 
 
-def _compared(spec: CheckSpec) -> list[str]:
+def _compared_metrics(spec: CheckSpec) -> list[str]:
     """Return the metrics that the gates compare with a base, as the check file names them."""
     names = (name for gate in spec.gates if gate.needs_base for name in gate.metrics)
     return list(dict.fromkeys(names))
@@ -180,7 +180,7 @@ class _RunHistory:
     """The base's first result that did not end well."""
 
 
-class _Checking:
+class _Checker:
     """The state of one check: makes its runs, collects their results and judges the gates."""
 
     def __init__(
@@ -219,7 +219,9 @@ class _Checking:
         """The number of comparisons that were left out because the base lacks their metric."""
         if baseline is not None:
             if force:
-                self._machine_differences = told_apart(baseline.environment, read_environment(LOOP))
+                self._machine_differences = environment_differences(
+                    baseline.environment, read_environment(LOOP)
+                )
             self._load_baseline(baseline, force)
 
     def _load_baseline(self, baseline: Baseline, force: bool) -> None:
@@ -230,7 +232,7 @@ class _Checking:
         """
         known = {each.words: each.metrics for each in baseline.runs}
         anew = f"the file has changed\nemucoll check {self._spec.file} --update makes it anew"
-        for name in _compared(self._spec):
+        for name in _compared_metrics(self._spec):
             if name not in baseline.compared:
                 raise UsageError(f"the baseline has no metric {name}: {anew}")
         refused = set() if force else {"time", "cpu", "memory"}
@@ -249,13 +251,13 @@ class _Checking:
 
     # -- running
 
-    def make(self, *wanted: _RunHistory) -> None:
+    def run_once(self, *wanted: _RunHistory) -> None:
         """Make runs once more in both trees, all at the same time. The tree that starts first
         alternates.
         """
         # An estimate: the runs of time gates are repeated about five times.
         expected = len(self.histories) + 5 * sum(
-            len(self.repeated(each)) for each in self._spec.gates
+            len(self.runs_to_repeat(each)) for each in self._spec.gates
         )
         self._progress(wanted[0].of, min(0.99, self._done / expected))
         self._done += len(wanted)
@@ -269,7 +271,7 @@ class _Checking:
             *before, after = of_run[::-1] if turned else of_run
             _add_results(history, before[0] if before else None, after)
 
-    def gates(self) -> list[GateResult]:
+    def evaluate_gates(self) -> list[GateResult]:
         """Make all runs, and return the results of all gates. Raises UsageError for a run that
         cannot be made.
         """
@@ -277,10 +279,10 @@ class _Checking:
         # Simulated values have no noise, so several runs may share the machine.
         at_once = max(1, read_environment(LOOP).cores // len(self._trees))
         for number in range(0, len(simulated), at_once):
-            self.make(*simulated[number : number + at_once])
+            self.run_once(*simulated[number : number + at_once])
         for history in self.histories:
             if history not in simulated:
-                self.make(history)
+                self.run_once(history)
         for history in self.histories:
             if (
                 history.failed is not None
@@ -331,7 +333,7 @@ class _Checking:
 
     # -- judging
 
-    def repeated(self, gate: Gate) -> list[_RunHistory]:
+    def runs_to_repeat(self, gate: Gate) -> list[_RunHistory]:
         """Return the runs that are repeated for a time gate: the largest size of each series. Other
         gates have none.
         """
@@ -358,20 +360,20 @@ class _Checking:
 
     def _judge(self, gate: Gate) -> Iterator[GateResult]:
         """Yield the gate's result for each of its metrics and each series of runs."""
-        runs = self.repeated(gate) or self._runs_of_gate(gate)
+        runs = self.runs_to_repeat(gate) or self._runs_of_gate(gate)
         available = {name: None for history in runs for each in history.candidate for name in each}
         wanted = [
             name for pattern in gate.metrics for name in available if fnmatchcase(name, pattern)
         ]
         if available and not wanted:
             name = gate.metrics[0]
-            raise UsageError(f"no run has a metric {quoted(name)}: {nearest(name, available)}")
+            raise UsageError(f"no run has a metric {quoted(name)}: {suggest_name(name, available)}")
         groups: dict[str, list[_RunHistory]] = {}
         for history in runs:
             if history.candidate:
                 groups.setdefault(history.of, []).append(history)
         for of, group in groups.items():
-            if gate.kind == "law" and len(group) < FEWEST_SIZES:
+            if gate.kind == "law" and len(group) < MIN_SIZES:
                 continue  # another series has enough sizes, or the file would have been refused
             for metric in dict.fromkeys(wanted):
                 if not any(metric in history.candidate[0] for history in group):
@@ -407,11 +409,11 @@ class _Checking:
         while outcome.verdict == open_verdict and not _is_exhausted(group, times):
             for history in group:
                 if history.run.spec.world != "virtual":
-                    self.make(history)
+                    self.run_once(history)
             outcome = judge(gate, self._collect_values(metric, of, group))
         return outcome
 
-    def _collect_values(self, metric: str, of: str, group: Sequence[_RunHistory]) -> Judged:
+    def _collect_values(self, metric: str, of: str, group: Sequence[_RunHistory]) -> MetricSeries:
         """Return the metric's values so far, by number of ranks."""
         sizes, unit = {}, ""
         for history in group:
@@ -425,12 +427,12 @@ class _Checking:
                 ]
                 sizes[history.run.spec.nranks] = Values(base, [each.value for each in candidate])
                 unit = none.unit
-        return Judged(metric, unit, of, sizes, in_pairs=len(self._trees) == 2)
+        return MetricSeries(metric, unit, of, sizes, in_pairs=len(self._trees) == 2)
 
     def warnings(self) -> list[RunWarning]:
         """Return what a reader must know to understand the result."""
         warnings = []
-        if changed := changed_files(self._here):
+        if changed := count_changed_files(self._here):
             files = "1 file differs" if changed == 1 else f"{changed} files differ"
             text = f"{files} from the commit; what is here is checked"
             warnings.append(RunWarning(code="dirty", text=text))
@@ -468,11 +470,11 @@ def names_of_runs(spec: CheckSpec) -> list[str]:
     ranks: the name from the file, followed by what distinguishes the run from others of the same
     name.
     """
-    series = [(run.name, series_of(run.spec)) for run in spec.runs]
+    series = [(run.name, series_key(run.spec)) for run in spec.runs]
     names = []
     for name, own_series in series:
         same_name = {other: None for of_name, other in series if of_name == name}
-        difference = names_of(tuple(same_name))[own_series]
+        difference = series_names(tuple(same_name))[own_series]
         names.append(
             difference if name is None else name if len(same_name) == 1 else f"{name}, {difference}"
         )

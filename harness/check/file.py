@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from emucoll.errors import UsageError
-from emucoll.harness.analysis.growth import FEWEST_SIZES, TERMS
+from emucoll.harness.analysis.growth import MIN_SIZES, TERMS
 from emucoll.harness.check.document import Baseline
 from emucoll.harness.check.spec import KINDS, CheckSpec, Gate, GateKind, Run
-from emucoll.harness.options.grids import RUNS, Table, commands_of, tables
+from emucoll.harness.options.grids import RUNS_EXAMPLE, Table, commands_of, parse_tables
 from emucoll.harness.results.codec import decode
-from emucoll.harness.results.metrics import is_count, names_like
+from emucoll.harness.results.metrics import expand_metric_name, is_count
 from emucoll.harness.spec.files import read_toml
 from emucoll.harness.spec.numbers import parse_number, parse_share
-from emucoll.harness.spec.series import series_of
-from emucoll.harness.spec.suggest import nearest
+from emucoll.harness.spec.series import series_key
+from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.typed import quoted
 from emucoll.harness.spec.units import parse_size, parse_time
 
@@ -42,17 +42,17 @@ def read_check(name: str) -> CheckSpec:
     content = read_toml(name, name)
     for key in content:
         if key not in _FILE_KEYS:
-            raise UsageError(f"{name}: unknown key {quoted(key)}: {nearest(key, _FILE_KEYS)}")
+            raise UsageError(f"{name}: unknown key {quoted(key)}: {suggest_name(key, _FILE_KEYS)}")
     repeat = content.get("repeat", CheckSpec.__struct_defaults__[-1])
     if not isinstance(repeat, int) or isinstance(repeat, bool) or not 4 <= repeat <= 1000:
         raise UsageError(f"{name}: repeat is {repeat!r}: expected a whole number from 4 to 1000")
     runs = [
         run
-        for table in tables(name, "runs", RUNS, content.get("runs"))
+        for table in parse_tables(name, "runs", RUNS_EXAMPLE, content.get("runs"))
         for run in _parse_runs(name, table)
     ]
     gates = []
-    for table in tables(name, "gates", _GATES_EXAMPLE, content.get("gates")):
+    for table in parse_tables(name, "gates", _GATES_EXAMPLE, content.get("gates")):
         try:
             gates.append(_parse_gate(table.content, runs))
         except UsageError as error:
@@ -62,7 +62,7 @@ def read_check(name: str) -> CheckSpec:
 
 def read_runs(name: str) -> list[Run]:
     """Return only the runs of a check file or of a sweep's file. Raises UsageError."""
-    found = tables(name, "runs", RUNS, read_toml(name, name).get("runs"))
+    found = parse_tables(name, "runs", RUNS_EXAMPLE, read_toml(name, name).get("runs"))
     return [run for table in found for run in _parse_runs(name, table)]
 
 
@@ -79,7 +79,9 @@ def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:
     table = {key.replace("_", "-"): value for key, value in table.items()}
     for key in table:
         if key not in (*KINDS, *_GATE_KEYS):
-            raise UsageError(f"unknown gate {quoted(key)}: {nearest(key, (*KINDS, *_GATE_KEYS))}")
+            raise UsageError(
+                f"unknown gate {quoted(key)}: {suggest_name(key, (*KINDS, *_GATE_KEYS))}"
+            )
     kinds = [kind for kind in KINDS if kind in table]
     if len(kinds) != 1:
         raise UsageError(f"expected one of {', '.join(KINDS)}, with the metrics it is for")
@@ -87,7 +89,7 @@ def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:
     of = table.get("of")
     named = sorted({run.name for run in runs if run.name is not None})
     if of is not None and of not in named:
-        raise UsageError(f"no runs are named {of!r}: {nearest(str(of), named)}")
+        raise UsageError(f"no runs are named {of!r}: {suggest_name(str(of), named)}")
     gate_runs = [run for run in runs if of is None or run.name == of]
     gate = Gate(
         kind=kind,
@@ -107,7 +109,7 @@ def _parse_metrics(given: object) -> tuple[str, ...]:
     for name in names:
         if not isinstance(name, str):
             raise UsageError(f"{name!r} is no metric: expected a name")
-        found += names_like(name)
+        found += expand_metric_name(name)
     if not found:
         raise UsageError("expected the names of metrics")
     return tuple(dict.fromkeys(found))
@@ -130,7 +132,7 @@ def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
         grows = str(at_most).replace("^2", "²")
         if above_base is not None or grows not in TERMS:
             raise UsageError(
-                f"a law gate needs at-most with the name of a law: {nearest(grows, TERMS)}"
+                f"a law gate needs at-most with the name of a law: {suggest_name(grows, TERMS)}"
             )
         return replace(gate, grows=grows)
     if above_base is not None:
@@ -174,13 +176,13 @@ def _check_runs(gate: Gate, runs: Sequence[Run]) -> Gate:
         raise UsageError("a time gate needs runs that are measured: without world")
     if gate.kind == "exact" and (noisy := [name for name in gate.metrics if not is_count(name)]):
         raise UsageError(f"{noisy[0]} is measured: put it in a time gate")
-    series = Counter(series_of(run.spec) for run in runs)
-    if gate.kind == "law" and max(series.values()) < FEWEST_SIZES:
-        raise UsageError(f"a law needs runs of {FEWEST_SIZES} sizes or more")
+    series = Counter(series_key(run.spec) for run in runs)
+    if gate.kind == "law" and max(series.values()) < MIN_SIZES:
+        raise UsageError(f"a law needs runs of {MIN_SIZES} sizes or more")
     return gate
 
 
-def baseline_of(file: str) -> Path:
+def baseline_path(file: str) -> Path:
     """Return the path of a check file's baseline. For profiles/checks/premerge.toml it is
     profiles/baselines/premerge.json; for a file that is not in a folder named `checks`, it is in a
     folder `baselines` beside the file.

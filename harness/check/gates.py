@@ -12,8 +12,8 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from emucoll.harness.analysis.growth import TERMS, growth, told_exponent
-from emucoll.harness.analysis.laws import NOTHING, law_of
+from emucoll.harness.analysis.growth import TERMS, effective_exponent, fit_growth
+from emucoll.harness.analysis.laws import ALL_ZERO, law_of
 from emucoll.harness.check.document import GateResult
 from emucoll.harness.check.spec import Gate
 from emucoll.harness.results.metrics import COUNTS
@@ -22,7 +22,7 @@ MIN_PAIRS = 4
 """The lowest number of pairs for which a confidence interval is calculated."""
 CONFIDENCE = 0.99
 """The confidence level of the ratio's interval."""
-_ROUNDING = 1e-9
+_ROUNDING_TOLERANCE = 1e-9
 """The relative difference that rounding may cause, which is never a failure."""
 _TERM_NAMES = {"1": "constant"}
 """The names of growth terms that differ between the laws of counts (keys) and those of measured
@@ -44,7 +44,7 @@ class Values(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Judged:
+class MetricSeries:
     """One metric's values in a group of runs that differ only in their number of ranks."""
 
     metric: str
@@ -57,7 +57,7 @@ class Judged:
     """True if base and candidate ran at the same time."""
 
 
-def judge(gate: Gate, judged: Judged) -> GateResult:
+def judge(gate: Gate, judged: MetricSeries) -> GateResult:
     """Return whether `gate` passes for these values, and what decided it."""
     result = GateResult(
         name=f"{judged.metric} of {judged.of}",
@@ -101,7 +101,7 @@ def _judge_counted(gate: Gate, sizes: Mapping[int, Values], result: GateResult) 
     for n, values in sizes.items():
         base = min(values.base) if values.base else None
         candidate, bound = min(values.candidate), _highest_allowed(gate, base)
-        over = candidate - bound * (1 + _ROUNDING)
+        over = candidate - bound * (1 + _ROUNDING_TOLERANCE)
         outcomes.append((over > 0, over / (bound or 1.0), n, base, candidate, bound))
     fails, _, n, base, candidate, bound = max(outcomes, key=lambda each: each[:3])
     return replace(
@@ -129,13 +129,13 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     allowed = laws.index(gate.grows)
     if result.metric.rpartition(".")[2] in COUNTS:
         law = law_of(ranks, [min(each) for each in values])
-        if law.shares or law.text == NOTHING:
+        if law.shares or law.text == ALL_ZERO:
             fastest = max(
                 (laws.index(_TERM_NAMES.get(term, term)) for term in law.shares), default=0
             )
             note = f"grows as {law.text}"
             return replace(result, verdict="fail" if fastest > allowed else "pass", note=note)
-    grown = growth(ranks, values)
+    grown = fit_growth(ranks, values)
     if grown.answer == "nothing":
         return replace(result, verdict="pass", note="there is none")
     if grown.fits:
@@ -150,7 +150,7 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     result = replace(
         result, note=f"{result.note}; {growth_text}" if result.note else f"grows as {growth_text}"
     )
-    limit = told_exponent(gate.grows, ranks) + _EXPONENT_TOLERANCE
+    limit = effective_exponent(gate.grows, ranks) + _EXPONENT_TOLERANCE
     if exponent.high <= limit:
         return replace(result, verdict="pass")
     if exponent.low > limit or (faster and all(faster)):
@@ -182,7 +182,7 @@ def _judge_measured(
         logs, limit = [np.log(candidate), -np.log(base)], float(np.log(bound / before))
     if min(map(len, logs)) < MIN_PAIRS:
         return replace(result, note=f"at least {MIN_PAIRS} runs are needed to tell")
-    low, high = _interval(logs)
+    low, high = _confidence_interval(logs)
     if before is not None:
         middle = sum(float(np.mean(each)) for each in logs)
         ratio, lowest, highest = (float(np.exp(each)) for each in (middle, low, high))
@@ -192,7 +192,7 @@ def _judge_measured(
     return replace(result, verdict="pass" if high <= limit else "inconclusive")
 
 
-def _interval(samples: Sequence["np.typing.NDArray[np.float64]"]) -> tuple[float, float]:
+def _confidence_interval(samples: Sequence["np.typing.NDArray[np.float64]"]) -> tuple[float, float]:
     """Return the confidence interval of the sum of the samples' means, by Student's t."""
     from scipy.special import stdtrit  # takes 60 MiB: imported where needed
 

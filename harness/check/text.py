@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 from emucoll.harness.check.document import CheckResult, GateResult
 from emucoll.harness.text import markdown
 from emucoll.harness.text.failure import failure_lines, printable
-from emucoll.harness.text.table import align, joined, size, wrapped
+from emucoll.harness.text.table import align, format_bytes, join_blocks, wrap_comment
 
 _HEADINGS = ("gate", "what", "ranks", "base", "candidate", "allowed", "ratio", "verdict")
 """The headings of the table of gates."""
@@ -24,20 +24,24 @@ def render_check(result: CheckResult, everything: bool = False) -> str:
     shown = [gate for gate in result.gates if everything or gate.verdict != "pass"]
     against = "" if result.base is None else f" against {printable(result.base)}"
     blocks = [
-        wrapped(f"{printable(result.candidate or '-')}{against}"),
+        wrap_comment(f"{printable(result.candidate or '-')}{against}"),
         align([_HEADINGS, *map(_cells, shown)], left=2) if shown else [],
-        [line for gate in shown if gate.note for line in wrapped(f"{gate.name}: {gate.note}")],
-        [line for each in result.warnings for line in wrapped(f"WARNING {each.code}: {each.text}")],
-        wrapped(f"PASSED: {summary(result)}") if result.gates and result.ok else [],
+        [line for gate in shown if gate.note for line in wrap_comment(f"{gate.name}: {gate.note}")],
+        [
+            line
+            for each in result.warnings
+            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        ],
+        wrap_comment(f"PASSED: {summary(result)}") if result.gates and result.ok else [],
         failure_lines(result),
     ]
-    return joined(blocks)
+    return join_blocks(blocks)
 
 
 def render_check_markdown(result: CheckResult) -> str:
     """Return the result as Markdown for a pull request."""
     if result.error is not None and not result.gates:
-        return f"❔ **not checked**: {markdown.plain(result.error.what)}\n"
+        return f"❔ **not checked**: {markdown.escape_markdown(result.error.what)}\n"
     shown = [gate for gate in result.gates if gate.verdict != "pass"]
     mark = {"pass": "✅", "fail": "❌"}.get(result.verdict or "", "❔")
     lines = [f"{mark} **{result.verdict!s}**: {summary(result)}", ""]
@@ -71,7 +75,9 @@ def render_junit(result: CheckResult) -> bytes:
             suite, "testcase", classname=f"emucoll.{gate.kind}", name=name
         )
         if gate.verdict != "pass":
-            _add_message(case, "failure" if gate.verdict == "fail" else "skipped", sentence(gate))
+            _add_message(
+                case, "failure" if gate.verdict == "fail" else "skipped", describe_gate(gate)
+            )
     if broken:
         assert result.error is not None
         case = ElementTree.SubElement(suite, "testcase", classname="emucoll", name="the check runs")
@@ -115,11 +121,13 @@ def render_annotations(result: CheckResult) -> str:
     for gate in result.gates:
         if gate.verdict != "pass":
             level = "error" if gate.verdict == "fail" else "warning"
-            lines.append(f"::{level} title=emucoll check::{sentence(gate).replace('%', '%25')}\n")
+            lines.append(
+                f"::{level} title=emucoll check::{describe_gate(gate).replace('%', '%25')}\n"
+            )
     return "".join(lines)
 
 
-def sentence(gate: GateResult) -> str:
+def describe_gate(gate: GateResult) -> str:
     """Return a gate's result as a sentence, such as `ranks.messages of tcpstore ring, 64 ranks: 192
     → 256, …`.
     """
@@ -149,20 +157,20 @@ def _cells(gate: GateResult) -> tuple[str, ...]:
         gate.metric,
         gate.of,
         "-" if gate.nranks is None else str(gate.nranks),
-        _amount(gate.base, gate.unit),
-        _amount(gate.candidate, gate.unit),
-        gate.bound if isinstance(gate.bound, str) else _amount(gate.bound, gate.unit),
+        _format_value(gate.base, gate.unit),
+        _format_value(gate.candidate, gate.unit),
+        gate.bound if isinstance(gate.bound, str) else _format_value(gate.bound, gate.unit),
         "-" if gate.ratio is None else f"{gate.ratio:.4g}{interval}",
         gate.verdict,
     )
 
 
-def _amount(value: float | None, unit: str) -> str:
+def _format_value(value: float | None, unit: str) -> str:
     """Return a value with its unit. Counts are shown with all their digits."""
     if value is None:
         return "-"
     if unit == "B":
-        return size(value)
+        return format_bytes(value)
     text = f"{value:.0f}" if not unit and value == int(value) else f"{value:.5g}"
     return f"{text} {unit}".rstrip()
 

@@ -23,12 +23,12 @@ from pathlib import Path
 from typing import IO
 
 from emucoll.errors import HarnessError, UsageError
-from emucoll.harness.check.cores import shares, take_turns
+from emucoll.harness.check.cores import partition_cores, rotate_cores
 from emucoll.harness.check.forks import ForkedCommand, ForkServer
 from emucoll.harness.control.signals import record_signals
 from emucoll.harness.exits import HARNESS
 from emucoll.harness.results.codec import from_json
-from emucoll.harness.results.schema import RunResult, failure
+from emucoll.harness.results.schema import RunResult, failure_result
 
 OWN_MODULES = ("emucoll",)
 """The top-level modules of emucoll itself."""
@@ -98,7 +98,7 @@ class Tree:
 
 
 @dataclass(frozen=True)
-class _Running:
+class _PendingRun:
     """A run that was started and whose result has not been read yet."""
 
     tree: Tree
@@ -115,7 +115,7 @@ class _Running:
             return from_json(_read(self.out))
         except UsageError as error:
             evidence = _last_line(_read(self.err)) or str(error)
-            return failure(
+            return failure_result(
                 f"{self.tree.name} does not run emucoll", evidence=evidence, exit_code=HARNESS
             )
         finally:
@@ -131,7 +131,7 @@ class _Running:
 
 
 @contextmanager
-def _uninterrupted() -> Iterator[None]:
+def _defer_signals() -> Iterator[None]:
     """Delay a Ctrl-C or SIGTERM until the end of this block, so that a process that is being
     started is not lost.
     """
@@ -169,11 +169,13 @@ class SideBySide:
         with ExitStack() as stack:
             running = []
             servers = self._idle_servers([tree for tree, _ in runs])
-            for server, cores, (tree, words) in zip(servers, shares(len(runs)), runs, strict=True):
-                with _uninterrupted():
+            for server, cores, (tree, words) in zip(
+                servers, partition_cores(len(runs)), runs, strict=True
+            ):
+                with _defer_signals():
                     running.append(_start(server, tree, words, cores))
                     stack.callback(running[-1].end)
-            take_turns(servers)
+            rotate_cores(servers)
             return [each.result() for each in running]
 
     def _idle_servers(self, trees: Sequence[Tree]) -> list[ForkServer]:
@@ -185,21 +187,23 @@ class SideBySide:
             of_tree = self._servers.setdefault(tree, [])
             idle = [each for each in of_tree if each not in found]
             if not idle:
-                with _uninterrupted():
+                with _defer_signals():
                     idle = [ForkServer(tree.folder, tree.environment(), _PRELOADED)]
                     of_tree += idle
             found.append(idle[0])
         return found
 
 
-def _start(server: ForkServer, tree: Tree, words: Sequence[str], cores: Sequence[int]) -> _Running:
+def _start(
+    server: ForkServer, tree: Tree, words: Sequence[str], cores: Sequence[int]
+) -> _PendingRun:
     """Start `emucoll run` with these words on these cores."""
-    out = tempfile.TemporaryFile()  # noqa: SIM115  # closed by _Running.end
+    out = tempfile.TemporaryFile()  # noqa: SIM115  # closed by _PendingRun.end
     err = tempfile.TemporaryFile()  # noqa: SIM115
     out_path, err_path = (f"/proc/{os.getpid()}/fd/{file.fileno()}" for file in (out, err))
     command = ["run", *words, "--json"]
     process = server.start(command, tree.folder, tree.environment(), out_path, err_path, cores)
-    return _Running(tree, process, out, err)
+    return _PendingRun(tree, process, out, err)
 
 
 def working_tree() -> Tree:
@@ -223,7 +227,7 @@ def is_revision(name: str) -> bool:
         return False
 
 
-def changed_files(tree: Tree) -> int:
+def count_changed_files(tree: Tree) -> int:
     """Return how many files differ from the commit. Of the untracked ones only Python files and
     folders count.
     """
@@ -252,7 +256,7 @@ def checked_out(here: Tree, revision: str, modules: Sequence[str]) -> Iterator[T
             f"there is no revision {revision!r} here\n{error}; a shallow clone may lack it: git "
             "fetch it first (actions/checkout: fetch-depth: 0)"
         ) from None
-    _remove_abandoned(here)
+    _remove_stale_worktrees(here)
     with tempfile.TemporaryDirectory(prefix=f"emucoll-{os.getpid()}-") as place:
         top = Path(place).resolve() / here.top.name
         _git(here.folder, "worktree", "add", "--detach", "--force", str(top), commit)
@@ -264,12 +268,12 @@ def checked_out(here: Tree, revision: str, modules: Sequence[str]) -> Iterator[T
                     "both have one"
                 )
             name = f"{revision} ({commit[:10]})"
-            yield _with_its_modules(Tree(name, folder, top, commit), here, modules)
+            yield _with_worktree_modules(Tree(name, folder, top, commit), here, modules)
         finally:
             _git(here.folder, "worktree", "remove", "--force", str(top))
 
 
-def _remove_abandoned(here: Tree) -> None:
+def _remove_stale_worktrees(here: Tree) -> None:
     """Remove the worktrees that were left by killed processes."""
     for line in _git(here.folder, "worktree", "list", "--porcelain").splitlines():
         found = _OWN_WORKTREE.fullmatch(line)
@@ -301,7 +305,7 @@ def _module_folders(here: Tree, modules: Sequence[str]) -> dict[str, Path]:
     return found
 
 
-def _with_its_modules(tree: Tree, here: Tree, modules: Sequence[str]) -> Tree:
+def _with_worktree_modules(tree: Tree, here: Tree, modules: Sequence[str]) -> Tree:
     """Return `tree` with the folders of its own modules added to PYTHONPATH. Raises UsageError if
     one of them would still be imported from elsewhere.
     """

@@ -5,8 +5,8 @@ from typing import Any
 import click
 
 from emucoll.harness.calibrate.document import CalibrateResult, CalibrateSpec
-from emucoll.harness.cli.ending import finish, or_fail
-from emucoll.harness.cli.parting import fork_runs_from_here
+from emucoll.harness.cli.ending import exit_on_error, finish
+from emucoll.harness.cli.parting import start_fork_server
 from emucoll.harness.options.options import COUNT, defaults_of
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import RunResult
@@ -30,7 +30,7 @@ def calibrate(as_json: bool, quiet: bool, **options: Any) -> None:
     """Measure what connections, messages, bytes, ranks, servers and local loops cost on this
     machine, with at most 1,024 ranks, and write it to a file. Takes one to two minutes.
     """
-    fork_runs_from_here()
+    start_fork_server()
     # These take long to import, and --help does not need them.
     from emucoll.harness.calibrate.engine import calibrate as measure
     from emucoll.harness.calibrate.text import render_calibrate
@@ -42,6 +42,6 @@ def calibrate(as_json: bool, quiet: bool, **options: Any) -> None:
         """Return the result of a failed calibration."""
         return CalibrateResult(spec=spec, environment=run.environment, ok=False, error=run.error)
 
-    with or_fail(as_json, failed, progress):
+    with exit_on_error(as_json, failed, progress):
         result = measure(spec, progress)
     finish(result, render_calibrate(result), as_json, 0)

@@ -9,11 +9,11 @@ import click
 
 from emucoll.errors import UsageError
 from emucoll.harness.check.document import CheckResult
-from emucoll.harness.check.text import sentence, summary
-from emucoll.harness.cli.ending import complain, finish, or_fail
+from emucoll.harness.check.text import describe_gate, summary
+from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
 from emucoll.harness.exits import INTERRUPTED
 from emucoll.harness.progress import Progress
-from emucoll.harness.results.schema import RunError, RunResult, failure
+from emucoll.harness.results.schema import RunError, RunResult, failure_result
 
 _EXIT_CODES = {"pass": 0, "fail": 1, "inconclusive": 4}
 """The exit code by verdict."""
@@ -61,9 +61,9 @@ def check(
     """
     from emucoll.harness.check.engine import check as run_check
     from emucoll.harness.check.engine import make_baseline
-    from emucoll.harness.check.file import baseline_of, load_baseline, read_check
+    from emucoll.harness.check.file import baseline_path, load_baseline, read_check
     from emucoll.harness.check.text import render_annotations, render_check
-    from emucoll.harness.results.codec import to_lines
+    from emucoll.harness.results.codec import to_diffable_json
     from emucoll.harness.results.storage import check_file_writable, save_file
 
     spec = None
@@ -78,12 +78,12 @@ def check(
             _save(failed, junit, markdown)
         return failed
 
-    with or_fail(as_json, not_checked, progress):
+    with exit_on_error(as_json, not_checked, progress):
         spec = read_check(file)
         for flag, place in (("--junit", junit), ("--markdown", markdown)):
             if place is not None:
                 check_file_writable(place, flag)
-        stored = baseline_of(file)
+        stored = baseline_path(file)
         if update:
             if base is not None or force:
                 raise UsageError("--update makes a baseline of what is here: leave --base out")
@@ -91,7 +91,7 @@ def check(
             made = make_baseline(
                 spec, lambda what, share: progress.step("baseline", share, what, None)
             )
-            save_file(to_lines(made), str(stored))
+            save_file(to_diffable_json(made), str(stored))
             result = CheckResult(ok=True, spec=spec, candidate=f"a new baseline in {stored}")
         else:
             baseline = None if base is not None else load_baseline(spec, stored)
@@ -104,11 +104,11 @@ def check(
                     lambda what, share: progress.step("check", share, what, None),
                 )
             except KeyboardInterrupt:
-                not_checked(failure("the check was interrupted", exit_code=INTERRUPTED))
+                not_checked(failure_result("the check was interrupted", exit_code=INTERRUPTED))
                 raise
             _save(result, junit, markdown)
     if os.environ.get("GITHUB_ACTIONS") == "true":
-        complain(render_annotations(result))
+        write_stderr(render_annotations(result))
     verdict = result.verdict or "pass"
     if verdict == "inconclusive" and inconclusive is not None:
         verdict = inconclusive
@@ -138,4 +138,4 @@ def _error(result: CheckResult, stored: Path) -> RunError:
             then += ", and make the baseline anew with --update"
     else:
         then = "run it again on a quieter machine, or --inconclusive pass|fail"
-    return RunError(what=summary(result), evidence=sentence(result.gates[0]), next=then)
+    return RunError(what=summary(result), evidence=describe_gate(result.gates[0]), next=then)

@@ -12,11 +12,11 @@ import click
 
 from emucoll import __version__
 from emucoll.errors import EmucollError
-from emucoll.harness.cli.ending import complain, finish, stdout_lost
-from emucoll.harness.cli.parting import Parted
-from emucoll.harness.control.helper import held_back
+from emucoll.harness.cli.ending import finish, is_stdout_broken, write_stderr
+from emucoll.harness.cli.parting import UnwindAfterFork
+from emucoll.harness.control.helper import defer_signals
 from emucoll.harness.exits import exit_code_of
-from emucoll.harness.results.schema import Document, failure
+from emucoll.harness.results.schema import Document, failure_result
 from emucoll.harness.text.failure import render_failure
 
 _MODULES = {
@@ -49,7 +49,7 @@ class _Commands(click.Group):
         """Import a command and return it; None for an unknown name."""
         if cmd_name not in _MODULES:
             return None
-        with held_back():  # a signal must wait: half an import can't be done again
+        with defer_signals():  # a signal must wait: half an import can't be done again
             module = importlib.import_module(f"emucoll.harness.cli.{_MODULES[cmd_name]}")
         command: click.Command = getattr(module, cmd_name)
         return command
@@ -110,7 +110,7 @@ def run_command() -> socket.socket:
     """
     try:
         commands.main(prog_name="emucoll", standalone_mode=False)
-    except Parted as parted:
+    except UnwindAfterFork as parted:
         return parted.control
     except click.exceptions.Exit as leave:
         raise SystemExit(leave.exit_code) from None
@@ -122,7 +122,7 @@ def run_command() -> socket.socket:
         shown = io.StringIO()
         with contextlib.redirect_stderr(shown):
             error.show()
-        complain(shown.getvalue())
+        write_stderr(shown.getvalue())
         raise SystemExit(2) from None
     except EmucollError as error:
         fail(str(error), exit_code_of(error))
@@ -131,10 +131,10 @@ def run_command() -> socket.socket:
 
 def fail(what: str, exit_code: int, next: str | None = None) -> NoReturn:
     """Report an error that the command itself could not report, and end with `exit_code`."""
-    failed = failure(what, exit_code=exit_code, next=next)
+    failed = failure_result(what, exit_code=exit_code, next=next)
     as_json = "--json" in sys.argv
-    if not as_json or stdout_lost():
-        complain(render_failure(failed))
+    if not as_json or is_stdout_broken():
+        write_stderr(render_failure(failed))
     document: Document = failed
     kind = _document_of_command() if as_json else None
     if kind is not None:

@@ -5,7 +5,7 @@ import sys
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import complain, finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
 from emucoll.harness.compare.document import CompareResult
 from emucoll.harness.options.options import COUNT
 from emucoll.harness.progress import Progress
@@ -62,12 +62,14 @@ def compare(
     from emucoll.harness.compare.logs import compare as compare_operands
     from emucoll.harness.compare.logs_text import render_compare
     from emucoll.harness.compare.operands import LogOperands, Pair, classify_operands
-    from emucoll.harness.compare.runs import differences
+    from emucoll.harness.compare.runs import compare_runs
     from emucoll.harness.compare.runs_text import render_differences, render_markdown
     from emucoll.harness.results.storage import save_file
 
     progress = Progress()
-    with or_fail(as_json, lambda failed: CompareResult(ok=False, error=failed.error), progress):
+    with exit_on_error(
+        as_json, lambda failed: CompareResult(ok=False, error=failed.error), progress
+    ):
         if not 1 <= repeat <= MAX_REPEATS:
             raise UsageError(f"--repeat is {repeat}: expected 1 to {MAX_REPEATS}")
         operands = tuple("/dev/stdin" if name == "-" else name for name in operands)
@@ -95,7 +97,7 @@ def compare(
         else:
             told = classify_operands(list(operands))
         if isinstance(told, Pair):
-            result, render = differences(told, force), render_differences
+            result, render = compare_runs(told, force), render_differences
             if markdown is not None:
                 save_file(render_markdown(result).encode(), markdown)
         elif force or markdown is not None:
@@ -103,6 +105,8 @@ def compare(
         else:
             result, render = compare_operands(told), render_compare
     if result.error is not None and not as_json and not sys.stdout.isatty():
-        complain(render_failure(result))  # on a terminal the text, which ends with it, is enough
+        write_stderr(
+            render_failure(result)
+        )  # on a terminal the text, which ends with it, is enough
     code = 0 if result.error is None else UNDECIDED
     finish(result, render(result), as_json, code)

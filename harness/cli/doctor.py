@@ -6,14 +6,14 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.options.options import make_spec, spec_options
 from emucoll.harness.preflight.arithmetic import Layout
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit
-from emucoll.harness.run.layout import lay_out, past_deadline
+from emucoll.harness.run.layout import deadline_warning, lay_out
 from emucoll.harness.run.refuse import refuse_impossible, refuse_missing_worker
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
@@ -31,7 +31,9 @@ from emucoll.harness.text.doctor import render_doctor
 def doctor(as_json: bool, **options: Any) -> None:
     """Check this machine's limits for a run, without running it. Takes the options of `run`."""
     spec: Spec | None = None
-    with or_fail(as_json, lambda failed: DoctorResult(spec=spec, ok=False, error=failed.error)):
+    with exit_on_error(
+        as_json, lambda failed: DoctorResult(spec=spec, ok=False, error=failed.error)
+    ):
         spec = make_spec(options)
         resolved = resolve(spec)
         refuse_impossible(resolved)
@@ -43,7 +45,7 @@ def doctor(as_json: bool, **options: Any) -> None:
 
 def _result(spec: Spec, layout: Layout) -> DoctorResult:
     """Return the limits and estimates of a layout as a result."""
-    estimates, too_long = layout.estimates, past_deadline(spec, layout)
+    estimates, too_long = layout.estimates, deadline_warning(spec, layout)
     limits = [
         Limit(
             name=limit.name,

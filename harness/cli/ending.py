@@ -13,20 +13,26 @@ from typing import NoReturn
 from emucoll.errors import EmucollError, HarnessError, Undecided, UsageError
 from emucoll.harness.exits import INTERRUPTED, exit_code_of
 from emucoll.harness.options.remarks import add_remarks
-from emucoll.harness.progress import Progress, takes_more
+from emucoll.harness.progress import Progress, is_ready_to_write
 from emucoll.harness.results.codec import to_json
-from emucoll.harness.results.schema import Document, RunFailed, RunResult, failure, why_failed
+from emucoll.harness.results.schema import (
+    Document,
+    RunFailed,
+    RunResult,
+    error_from_exception,
+    failure_result,
+)
 from emucoll.harness.text.failure import render_failure
 
-READER_S = 1.0
+READER_GRACE_S = 1.0
 """The seconds that an interrupted command waits for the reader of its output."""
-_lost: set[int] = set()
+_broken_descriptors: set[int] = set()
 """The standard descriptors to which writing has failed."""
 
 
-def stdout_lost() -> bool:
+def is_stdout_broken() -> bool:
     """Return whether writing to stdout has failed."""
-    return 1 in _lost
+    return 1 in _broken_descriptors
 
 
 def emit(data: bytes) -> None:
@@ -38,33 +44,33 @@ def emit(data: bytes) -> None:
         while rest:  # with PYTHONUNBUFFERED, a signal or a slow reader ends a write early
             written = sys.stdout.buffer.write(rest)
             if written is None:  # the reader has made the pipe non-blocking, and it is full
-                takes_more(sys.stdout, READER_S)
+                is_ready_to_write(sys.stdout, READER_GRACE_S)
             rest = rest[written or 0 :]
         sys.stdout.buffer.flush()
     except (BrokenPipeError, ValueError):
-        _abandon(1)
+        _redirect_to_devnull(1)
     except OSError as error:
-        _abandon(1)
+        _redirect_to_devnull(1)
         raise UsageError(f"cannot write to stdout: {error.strerror}") from None
 
 
-def complain(text: str) -> None:
+def write_stderr(text: str) -> None:
     """Write to stderr. Text that its reader does not take is dropped."""
-    if not takes_more(sys.stderr, READER_S):
-        _abandon(2)
+    if not is_ready_to_write(sys.stderr, READER_GRACE_S):
+        _redirect_to_devnull(2)
         return
     try:
         sys.stderr.write(text)
         sys.stderr.flush()
     except (OSError, ValueError):
-        _abandon(2)
+        _redirect_to_devnull(2)
 
 
-def _abandon(descriptor: int) -> None:
+def _redirect_to_devnull(descriptor: int) -> None:
     """Connect a descriptor whose reader is gone to /dev/null, so that the interpreter does not fail
     when it writes there at its exit.
     """
-    _lost.add(descriptor)
+    _broken_descriptors.add(descriptor)
     with contextlib.suppress(OSError, ValueError):
         null = os.open(os.devnull, os.O_WRONLY)
         os.dup2(null, descriptor)
@@ -79,20 +85,20 @@ def finish(result: Document, text: str, as_json: bool, exit_code: int) -> NoRetu
     """
     add_remarks(result)
     document = to_json(result) if as_json else text.encode(errors="backslashreplace")
-    if not _emit_while_read(document):
-        complain(render_failure(failure("interrupted while the result was printed")))
+    if not _emit_interruptibly(document):
+        write_stderr(render_failure(failure_result("interrupted while the result was printed")))
         exit_code = INTERRUPTED
     raise SystemExit(exit_code)
 
 
-class _Unread(BaseException):
-    """Raised where the reader does not take the output and the user will not wait."""
+class _OutputNotRead(BaseException):
+    """Raised when stdout is blocked and the user interrupts the wait."""
 
 
-def _emit_while_read(document: bytes) -> bool:
+def _emit_interruptibly(document: bytes) -> bool:
     """Write to stdout, and return whether the reader has taken everything.
 
-    After a signal the reader gets READER_S more; a second signal ends the wait at once.
+    After a signal the reader gets READER_GRACE_S more; a second signal ends the wait at once.
     """
     signals = [
         number
@@ -102,13 +108,13 @@ def _emit_while_read(document: bytes) -> bool:
 
     def give_up(_number: int, _frame: object) -> None:
         """Stop waiting for the reader."""
-        raise _Unread
+        raise _OutputNotRead
 
     def wait_for_reader(_number: int, _frame: object) -> None:
-        """Give the reader READER_S more, or less if another signal comes."""
+        """Give the reader READER_GRACE_S more, or less if another signal comes."""
         for number in signals:
             signal.signal(number, give_up)
-        signal.setitimer(signal.ITIMER_REAL, READER_S)
+        signal.setitimer(signal.ITIMER_REAL, READER_GRACE_S)
 
     try:
         signal.signal(signal.SIGALRM, give_up)
@@ -120,16 +126,16 @@ def _emit_while_read(document: bytes) -> bool:
         finally:
             for number in (signal.SIGALRM, *signals):
                 signal.signal(number, signal.SIG_IGN)
-    except _Unread:
+    except _OutputNotRead:
         for number in (signal.SIGALRM, *signals):
             signal.signal(number, signal.SIG_IGN)
-        _abandon(1)
+        _redirect_to_devnull(1)
         return False
     return True
 
 
 @contextmanager
-def or_fail(
+def exit_on_error(
     as_json: bool,
     document: Callable[[RunResult], Document],
     progress: Progress | None = None,
@@ -153,12 +159,12 @@ def or_fail(
         if progress is not None:
             progress.close()
     if not as_json:
-        complain(render_failure(failed))
+        write_stderr(render_failure(failed))
     made = document(failed)
     finish(made, known(), as_json, failed.exit_code)
 
 
 def _failed_result(error: EmucollError) -> RunResult:
     """Return the failed result of a command that could not begin its work."""
-    why = why_failed(error)
-    return failure(why.what, evidence=why.evidence, exit_code=exit_code_of(error))
+    why = error_from_exception(error)
+    return failure_result(why.what, evidence=why.evidence, exit_code=exit_code_of(error))

@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
 from emucoll.harness.ett.document import EttResult
 from emucoll.harness.ett.spec import EttSpec
@@ -160,25 +160,25 @@ def ett(as_json: bool, **options: Any) -> None:
     from emucoll.harness.ett.engine import calculate
     from emucoll.harness.ett.text import render_ett
     from emucoll.harness.exits import USAGE
-    from emucoll.harness.results.keeping import claimed, keep
+    from emucoll.harness.results.keeping import lock_directory, try_save
     from emucoll.harness.results.storage import save_with_picture
 
     look_in_working_folder()  # for plans of the user's own
     spec: EttSpec | None = None
-    with or_fail(as_json, lambda failed: _failed(failed, spec)):
+    with exit_on_error(as_json, lambda failed: _failed_result(failed, spec)):
         spec = make_ett_spec(options)
-        with claimed(spec.out):
+        with lock_directory(spec.out):
             result = calculate(spec)
             add_remarks(result)
             if (out := spec.out) is not None:
                 from emucoll.harness.page.page import render_picture  # slow to import
 
                 picture = render_picture(result)
-                keep(result, lambda: save_with_picture(result, picture, out))
+                try_save(result, lambda: save_with_picture(result, picture, out))
     finish(result, render_ett(result), as_json, 0 if result.ok else USAGE)
 
 
-def _failed(failed: RunResult, spec: EttSpec | None) -> EttResult:
+def _failed_result(failed: RunResult, spec: EttSpec | None) -> EttResult:
     """Return the result of a failed calculation."""
     seed = None if spec is None else spec.seed
     return EttResult(spec=spec, seed=seed, ok=False, error=failed.error)

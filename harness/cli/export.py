@@ -7,7 +7,7 @@ import click
 
 from emucoll.collectives.schedule import rounds_run
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import emit, finish, or_fail
+from emucoll.harness.cli.ending import emit, exit_on_error, finish
 from emucoll.harness.options.options import COUNT, RANKS, SIZE
 from emucoll.harness.results.schema import ExportResult
 from emucoll.harness.results.storage import check_file_writable, save_file, save_lines
@@ -72,8 +72,8 @@ def export(as_json: bool, **options: Any) -> None:
     """Export an AllGather's messages, and what each waits for, to another simulator; or export what
     ranks and servers of a run did over time to Perfetto's UI.
     """
-    with or_fail(as_json, lambda failed: ExportResult(ok=False, error=failed.error)):
-        if refuse_mixed(options) == "goal":
+    with exit_on_error(as_json, lambda failed: ExportResult(ok=False, error=failed.error)):
+        if choose_format(options) == "goal":
             result = _export_goal(as_json, **{name: options[name] for name in _GOAL_OPTIONS})
             text = ""
         else:
@@ -82,7 +82,7 @@ def export(as_json: bool, **options: Any) -> None:
     finish(result, text, as_json, 0)
 
 
-def refuse_mixed(options: dict[str, Any]) -> str:
+def choose_format(options: dict[str, Any]) -> str:
     """Return "goal" or "perfetto", whichever is asked for.
 
     Raises UsageError for none or both, for an option of the other one, and for a missing option.
@@ -150,15 +150,15 @@ def _export_goal(
 def _export_run(file: str, directory: str, asked: tuple[int, ...] | None) -> ExportResult:
     """Write a run as a trace for Perfetto. Raises UsageError."""
     from emucoll.harness.analysis.notable import name_ranks
-    from emucoll.harness.page.perfetto import perfetto
-    from emucoll.harness.results.recorded import load_recorded, refuse_ranks
+    from emucoll.harness.page.perfetto import build_trace
+    from emucoll.harness.results.recorded import check_ranks_recorded, load_recorded
     from emucoll.harness.results.schema import ExportedRank, ExportedServer
 
     run = load_recorded(directory)
-    refuse_ranks(run, asked or ())
+    check_ranks_recorded(run, asked or ())
     names = name_ranks(run.ranks, run.totals, run.spec.ranks_per_host, asked)
     check_file_writable(file, "--perfetto")
-    trace = perfetto(run.result, run.recording, names)
+    trace = build_trace(run.result, run.recording, names)
     save_file(trace.data, file)
     return ExportResult(
         ok=True,

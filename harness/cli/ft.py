@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
 from emucoll.harness.exits import OK, WRONG
 from emucoll.harness.ft.coordination.spec import CoordinationSpec, parse_managers
@@ -22,14 +22,14 @@ from emucoll.harness.options.options import (
     START_SKEW,
     TIME,
     TIMES,
-    Parsed,
+    ParsedType,
     defaults_of,
 )
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import Document, RunResult
 from emucoll.loading import look_in_working_folder
 
-FAULT = Parsed("what", parse_fault)
+FAULT = ParsedType("what", parse_fault)
 
 
 @click.group("ft")
@@ -229,7 +229,7 @@ def run(
     look_in_working_folder()  # for a policy of the user's own
     progress = Progress(enabled=not quiet)
     result: Document
-    with or_fail(as_json, _failed, progress):
+    with exit_on_error(as_json, _failed_result, progress):
         specs = specs_of(options)
         if len(specs) == 1:
             for_several = {
@@ -245,10 +245,14 @@ def run(
             job, exit_code = run_job(specs[0], progress)
             result, text = job, render_ft(job)
         else:
-            from emucoll.harness.ft.grid import FAILURES_PER_1000_NODE_DAYS, Costs, compare
+            from emucoll.harness.ft.grid import (
+                FAILURES_PER_1000_NODE_DAYS,
+                CostAssumptions,
+                compare,
+            )
 
             rate = failures_per_1000_node_days
-            costs = Costs(gpus, FAILURES_PER_1000_NODE_DAYS if rate is None else rate)
+            costs = CostAssumptions(gpus, FAILURES_PER_1000_NODE_DAYS if rate is None else rate)
             grid = compare(specs, costs, progress)
             result, text, exit_code = grid, render_grid(grid), OK if grid.ok else WRONG
     finish(result, text, as_json, exit_code)
@@ -299,14 +303,14 @@ def fuzz(as_json: bool, quiet: bool, seeds: int, first_seed: int, **options: Any
     """Run small jobs in virtual time with one to three random faults each, and check that no step
     is lost or done twice, that states are equal, and that the job ends.
     """
-    from emucoll.harness.ft.fuzz import job_of
+    from emucoll.harness.ft.fuzz import make_fuzz_job
     from emucoll.harness.ft.fuzz_engine import fuzz as play
     from emucoll.harness.ft.text import render_fuzz
 
     look_in_working_folder()  # for a policy of the user's own
     progress = Progress(enabled=not quiet)
-    with or_fail(as_json, lambda failed: FuzzResult(ok=False, error=failed.error), progress):
-        result = play(job_of(options), seeds, first_seed, progress)
+    with exit_on_error(as_json, lambda failed: FuzzResult(ok=False, error=failed.error), progress):
+        result = play(make_fuzz_job(options), seeds, first_seed, progress)
     finish(result, render_fuzz(result), as_json, OK if result.ok else WRONG)
 
 
@@ -323,7 +327,7 @@ def fuzz(as_json: bool, quiet: bool, seeds: int, first_seed: int, **options: Any
 )
 @click.option(
     "--managers",
-    type=Parsed("managers", parse_managers),
+    type=ParsedType("managers", parse_managers),
     metavar="M|all|none",
     help="Number of replicas with a real manager and ranks; emucoll's own managers ask for the "
     "others [1].",
@@ -346,17 +350,17 @@ def torchft(as_json: bool, quiet: bool, **options: Any) -> None:
     PATH is a wheel, or the folder that `pip install --no-deps --target` has filled.
     """
     from emucoll.harness.ft.coordination.document import CoordinationResult
-    from emucoll.harness.ft.coordination.engine import coordinate
+    from emucoll.harness.ft.coordination.engine import measure_coordination
     from emucoll.harness.ft.coordination.text import render_coordination
 
     progress = Progress(enabled=not quiet)
-    with or_fail(
+    with exit_on_error(
         as_json, lambda failed: CoordinationResult(ok=False, error=failed.error), progress
     ):
-        result, exit_code = coordinate(CoordinationSpec(**options), progress)
+        result, exit_code = measure_coordination(CoordinationSpec(**options), progress)
     finish(result, render_coordination(result), as_json, exit_code)
 
 
-def _failed(failed: RunResult) -> FtResult:
+def _failed_result(failed: RunResult) -> FtResult:
     """Return the result of a failed job."""
     return FtResult(ok=False, error=failed.error)

@@ -33,7 +33,7 @@ def main() -> None:
     except SystemExit as end:
         from emucoll.harness.control import abandoned
 
-        if abandoned.is_left():
+        if abandoned.has_abandoned():
             _end_at_once(end.code if isinstance(end.code, int) else 1)
         raise
 
@@ -59,10 +59,10 @@ def _main() -> None:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # more threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
-    from emucoll.harness.control.abandoned import process_ends_when_interrupted
+    from emucoll.harness.control.abandoned import allow_abandoning
     from emucoll.harness.control.forking import serve
 
-    process_ends_when_interrupted()
+    allow_abandoning()
     gc.freeze()
     gc.enable()
     try:

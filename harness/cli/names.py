@@ -33,7 +33,7 @@ class _Named(Protocol):
 )
 def formations(as_json: bool) -> None:
     """List the ways in which a ring can form."""
-    _list(FORMATIONS.values(), as_json)
+    _print_names(FORMATIONS.values(), as_json)
 
 
 @click.command("allgathers")
@@ -45,7 +45,7 @@ def formations(as_json: bool) -> None:
 )
 def allgathers(as_json: bool) -> None:
     """List the AllGathers."""
-    _list(ALLGATHERS.values(), as_json)
+    _print_names(ALLGATHERS.values(), as_json)
 
 
 @click.command("plans")
@@ -57,7 +57,9 @@ def allgathers(as_json: bool) -> None:
 )
 def plans(as_json: bool) -> None:
     """List the whole initializations, with what each does."""
-    names = [Name(name=plan.name, text=plan.text, does=_steps(plan)) for plan in PLANS.values()]
+    names = [
+        Name(name=plan.name, text=plan.text, does=_describe_steps(plan)) for plan in PLANS.values()
+    ]
     blocks = []
     for name in names:
         blocks.append(f"{name.name}\n  {name.text}\n")
@@ -69,7 +71,7 @@ def plans(as_json: bool) -> None:
     finish(NamesResult(ok=True, names=names), "".join(blocks), as_json, 0)
 
 
-def _steps(plan: Plan) -> list[str]:
+def _describe_steps(plan: Plan) -> list[str]:
     """Return a plan's steps in words, one for each line."""
     formation = plan.formation
     lines = [f"formation {formation.name}"]
@@ -93,7 +95,7 @@ def _steps(plan: Plan) -> list[str]:
     return [*lines, f"keeps {held} descriptors a rank"]
 
 
-def _list(named: Iterable[_Named], as_json: bool) -> None:
+def _print_names(named: Iterable[_Named], as_json: bool) -> None:
     """Print the names with their descriptions, and end the command."""
     names = [Name(name=each.name, text=each.text) for each in named]
     width = max(len(name.name) for name in names)

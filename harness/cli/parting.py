@@ -1,16 +1,15 @@
-"""Separates a command from the process from which the processes of its runs are forked."""
+"""Starts the fork server: the process that forks the workers and servers of a command's runs."""
 
 import socket
 
-from emucoll.harness.control.forker import fork_here
-from emucoll.harness.control.helper import held_back
+from emucoll.harness.control.forker import start_shared_forker
+from emucoll.harness.control.helper import defer_signals
 
 
-class Parted(BaseException):
-    """Raised in the new process, to leave everything that the command was doing.
+class UnwindAfterFork(BaseException):
+    """Raised in the newly forked process to unwind the call stack that it inherited.
 
-    The new process has nothing to do with the command. Without this, profilers would show the
-    command's functions as callers of all that a worker does.
+    Otherwise profilers would show the command's functions as callers of all that a worker does.
     """
 
     def __init__(self, control: socket.socket) -> None:
@@ -19,12 +18,12 @@ class Parted(BaseException):
         self.control = control
 
 
-def fork_runs_from_here() -> None:
+def start_fork_server() -> None:
     """Fork the process that will fork the processes of runs.
 
     Call it before more modules are imported, because all those processes inherit what is loaded.
     """
-    with held_back():  # a signal must wait: half an import can't be done again
-        control = fork_here()
+    with defer_signals():  # a signal must wait: half an import can't be done again
+        control = start_shared_forker()
     if control is not None:
-        raise Parted(control)
+        raise UnwindAfterFork(control)

@@ -8,13 +8,13 @@ from typing import Any
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
-from emucoll.harness.cli.parting import fork_runs_from_here
+from emucoll.harness.cli.parting import start_fork_server
 from emucoll.harness.options.options import COUNT, COUNTS, SIZE, TIME, defaults_of
 from emucoll.harness.profile.spec import STEPS, ProfileSpec
 from emucoll.harness.progress import Progress
-from emucoll.harness.results.schema import RunFailed, RunResult, failure
+from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
 from emucoll.loading import look_in_working_folder
 
 _GROUPS: Groups = {
@@ -116,13 +116,13 @@ def profile(as_json: bool, quiet: bool, **options: Any) -> None:
 
     Exit codes: 0 ok, 1 a run's rank failed, 2 usage, 3 a run failed, 4 there is no verdict.
     """
-    fork_runs_from_here()
+    start_fork_server()
     from emucoll.harness.exits import INTERRUPTED, OK, UNDECIDED, USAGE
     from emucoll.harness.page.page import write_report
     from emucoll.harness.profile.document import ProfileResult
     from emucoll.harness.profile.engine import profile as make
     from emucoll.harness.profile.text import render_profile
-    from emucoll.harness.results.keeping import is_kept, keep
+    from emucoll.harness.results.keeping import is_saved, try_save
 
     look_in_working_folder()
     result = ProfileResult(ok=False)
@@ -140,17 +140,17 @@ def profile(as_json: bool, quiet: bool, **options: Any) -> None:
         return render_profile(result) if result.figures else ""
 
     progress = Progress(enabled=not quiet)
-    with or_fail(as_json, unfinished, progress, known):
+    with exit_on_error(as_json, unfinished, progress, known):
         spec = ProfileSpec(**options)
         try:
             make(spec, lambda stage, share: progress.step("profile", share, stage, None), result)
         except KeyboardInterrupt:
             if not result.figures:
                 raise
-            raise RunFailed(failure("interrupted", exit_code=INTERRUPTED)) from None
+            raise RunFailed(failure_result("interrupted", exit_code=INTERRUPTED)) from None
         out = spec.out
-        is_lost = not is_kept(result) or not (
-            out is None or keep(result, lambda: write_report(out))
+        is_lost = not is_saved(result) or not (
+            out is None or try_save(result, lambda: write_report(out))
         )
     exit_code = OK if result.ok else USAGE if is_lost else UNDECIDED
     finish(result, render_profile(result), as_json, exit_code)

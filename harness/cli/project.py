@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
 from emucoll.harness.options.options import COUNT, COUNTS, NAMES, defaults_of
 from emucoll.harness.options.remarks import add_remarks
@@ -79,7 +79,7 @@ def project(as_json: bool, quiet: bool, **options: Any) -> None:
     from emucoll.harness.project.document import ProjectResult
     from emucoll.harness.project.engine import project as make
     from emucoll.harness.project.text import render_project
-    from emucoll.harness.results.keeping import claimed, keep
+    from emucoll.harness.results.keeping import lock_directory, try_save
     from emucoll.harness.results.storage import PROJECTION_FILE, save_with_picture
 
     look_in_working_folder()
@@ -91,14 +91,14 @@ def project(as_json: bool, quiet: bool, **options: Any) -> None:
         seed = None if spec is None else spec.seed
         return ProjectResult(spec=spec, seed=seed, ok=False, error=run.error)
 
-    with or_fail(as_json, failed, progress):
+    with exit_on_error(as_json, failed, progress):
         spec = ProjectSpec(**options)
-        with claimed(spec.out):
+        with lock_directory(spec.out):
             result = make(spec, lambda stage, share: progress.step(stage, share, "", None))
             add_remarks(result)
             if (out := spec.out) is not None:
                 from emucoll.harness.page.page import render_picture  # slow to import
 
                 picture = render_picture(result)
-                keep(result, lambda: save_with_picture(result, picture, out, PROJECTION_FILE))
+                try_save(result, lambda: save_with_picture(result, picture, out, PROJECTION_FILE))
     finish(result, render_project(result), as_json, 0 if result.ok else USAGE)

@@ -2,12 +2,12 @@
 
 import click
 
-from emucoll.harness.cli.ending import finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.page.document import ReportResult
 from emucoll.harness.profile.text import critical_path_lines
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.text.failure import printable
-from emucoll.harness.text.table import wrapped
+from emucoll.harness.text.table import wrap_comment
 from emucoll.loading import look_in_working_folder
 
 _MAX_STRETCHES = 40
@@ -33,7 +33,7 @@ def report(directory: str, out: str | None, as_json: bool) -> None:
     from emucoll.harness.page.page import write_report
 
     look_in_working_folder()  # for plans of the user's own
-    with or_fail(as_json, lambda failed: ReportResult(ok=False, error=failed.error)):
+    with exit_on_error(as_json, lambda failed: ReportResult(ok=False, error=failed.error)):
         result = write_report(directory, out)
     finish(result, _render(result), as_json, 0)
 
@@ -45,7 +45,7 @@ def _render(result: ReportResult) -> str:
     if (more := len(result.critical_path) - _MAX_STRETCHES) > 0:
         lines.append(f"# and {more} stretches more, in the page")
     for warning in result.warnings:
-        lines += wrapped(f"WARNING {warning.code}: {warning.text}")
+        lines += wrap_comment(f"WARNING {warning.code}: {warning.text}")
     lines.append(f"# shows {', '.join(result.sections)}")
     for each in result.missing:
         lines.append(printable(f"# MISSING {each.what}: {each.why}; {each.next}"))

@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import complain, finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
 from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
-from emucoll.harness.cli.parting import fork_runs_from_here
+from emucoll.harness.cli.parting import start_fork_server
 from emucoll.harness.options.options import make_spec, spec_options
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import RunResult
@@ -34,7 +34,7 @@ def run(as_json: bool, quiet: bool, **options: Any) -> None:
     interrupted.
     """
     if options["world"] == "loopback":
-        fork_runs_from_here()
+        start_fork_server()
     from emucoll.harness.text.table import render
 
     spec: Spec | None = None
@@ -46,9 +46,11 @@ def run(as_json: bool, quiet: bool, **options: Any) -> None:
             result.spec, result.seed, result.nranks = spec, spec.seed, spec.nranks
         return result
 
-    with or_fail(as_json, failed, progress):
+    with exit_on_error(as_json, failed, progress):
         spec = make_spec(options)
         result = worlds.run(spec, progress)
     if result.error is not None and not as_json and not sys.stdout.isatty():
-        complain(render_failure(result))  # on a terminal the table, which ends with it, is enough
+        write_stderr(
+            render_failure(result)
+        )  # on a terminal the table, which ends with it, is enough
     finish(result, render(result), as_json, result.exit_code)

@@ -4,16 +4,16 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.options.options import COUNTS, NAMES
-from emucoll.harness.sweep.library import DEFAULT
+from emucoll.harness.sweep.library import DEFAULT_FOLDER
 
 _IN_OPTION = click.option(
     "--in",
     "directory",
-    default=DEFAULT,
+    default=DEFAULT_FOLDER,
     metavar="DIR",
-    help=f"Directory that the sweeps wrote [{DEFAULT}].",
+    help=f"Directory that the sweeps wrote [{DEFAULT_FOLDER}].",
 )
 
 
@@ -43,14 +43,14 @@ def runs(directory: str, failed: bool, as_json: bool, **wanted: Any) -> None:
     Exit codes: 0 ok, 2 there are none.
     """
     from emucoll.harness.sweep.document import RunsResult
-    from emucoll.harness.sweep.library import Library
+    from emucoll.harness.sweep.library import RunLibrary
     from emucoll.harness.sweep.text import render_runs
 
-    with or_fail(as_json, lambda run: RunsResult(ok=False, error=run.error)):
+    with exit_on_error(as_json, lambda run: RunsResult(ok=False, error=run.error)):
         columns = {name: values for name, values in wanted.items() if values}
         if failed:
             columns["ok"] = (False,)
-        found, count = Library(directory).find(columns)
+        found, count = RunLibrary(directory).find(columns)
     result = RunsResult(ok=True, directory=directory, runs=found, of=count)
     finish(result, render_runs(result), as_json, 0)
 
@@ -69,10 +69,10 @@ def show(run: str, directory: str, as_json: bool) -> None:
 
     Exit codes: 0 ok, also for a run that failed; 2 there is no such run.
     """
-    from emucoll.harness.sweep.library import Library
+    from emucoll.harness.sweep.library import RunLibrary
     from emucoll.harness.text.table import render
 
-    with or_fail(as_json, lambda failed: failed):
-        library = Library(directory)
-        result = library.load(library.one(run))
+    with exit_on_error(as_json, lambda failed: failed):
+        library = RunLibrary(directory)
+        result = library.load(library.resolve_id(run))
     finish(result, render(result), as_json, 0)

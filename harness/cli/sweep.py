@@ -4,14 +4,14 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import finish, or_fail
+from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
-from emucoll.harness.cli.parting import fork_runs_from_here
+from emucoll.harness.cli.parting import start_fork_server
 from emucoll.harness.options.grids import grid_options, make_specs, read_grids
 from emucoll.harness.options.options import COUNT
 from emucoll.harness.options.remarks import add_remarks
 from emucoll.harness.progress import Progress
-from emucoll.harness.sweep.library import DEFAULT
+from emucoll.harness.sweep.library import DEFAULT_FOLDER
 
 
 @click.command(
@@ -51,10 +51,10 @@ def sweep(
     Exit codes: 0 ok, 1 a run failed, 2 usage, 3 the harness failed, 130 interrupted.
     """
     if options["world"] == "loopback":
-        fork_runs_from_here()
+        start_fork_server()
     from emucoll.harness.exits import OK, USAGE, WRONG
     from emucoll.harness.page.page import render_picture
-    from emucoll.harness.results.keeping import keep
+    from emucoll.harness.results.keeping import try_save
     from emucoll.harness.results.storage import (
         SWEEP_PICTURE_FILE,
         check_writable,
@@ -67,8 +67,10 @@ def sweep(
 
     spec: SweepSpec | None = None
     progress = Progress(enabled=not quiet)
-    with or_fail(as_json, lambda run: SweepResult(spec=spec, ok=False, error=run.error), progress):
-        seed, out = options["seed"], options["out"] or DEFAULT
+    with exit_on_error(
+        as_json, lambda run: SweepResult(spec=spec, ok=False, error=run.error), progress
+    ):
+        seed, out = options["seed"], options["out"] or DEFAULT_FOLDER
         if file is None:
             specs = make_specs(options)
         else:
@@ -85,7 +87,9 @@ def sweep(
         )
         add_remarks(result)
         picture, exit_code = render_picture(result), OK if result.ok else WRONG
-        if not keep(result, lambda: save_with_picture(result, picture, out, SWEEP_PICTURE_FILE)):
+        if not try_save(
+            result, lambda: save_with_picture(result, picture, out, SWEEP_PICTURE_FILE)
+        ):
             exit_code = exit_code or USAGE
     finish(result, render_sweep(result), as_json, exit_code)
 

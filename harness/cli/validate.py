@@ -4,8 +4,8 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import finish, or_fail
-from emucoll.harness.cli.parting import fork_runs_from_here
+from emucoll.harness.cli.ending import exit_on_error, finish
+from emucoll.harness.cli.parting import start_fork_server
 from emucoll.harness.options.options import COUNT, NAMES, defaults_of
 from emucoll.harness.progress import Progress
 from emucoll.harness.project.validate_spec import ValidateSpec
@@ -49,19 +49,19 @@ def validate(as_json: bool, quiet: bool, **options: Any) -> None:
     Exit codes: 0 ok, 2 usage, 3 a run failed, 4 the machine was too busy to tell.
     """
     if not options["published"]:
-        fork_runs_from_here()
+        start_fork_server()
     from emucoll.harness.exits import OK, UNDECIDED, USAGE
     from emucoll.harness.project.validate import validate as check_model
     from emucoll.harness.project.validate_text import render_validate
     from emucoll.harness.project.validation import ValidateResult
     from emucoll.harness.results.codec import to_json
-    from emucoll.harness.results.keeping import keep
+    from emucoll.harness.results.keeping import try_save
     from emucoll.harness.results.storage import check_file_writable, save_file
 
     look_in_working_folder()
     spec: ValidateSpec | None = None
     progress = Progress(enabled=not quiet)
-    with or_fail(
+    with exit_on_error(
         as_json, lambda run: ValidateResult(spec=spec, ok=False, error=run.error), progress
     ):
         spec = ValidateSpec(**options)
@@ -69,6 +69,6 @@ def validate(as_json: bool, quiet: bool, **options: Any) -> None:
             check_file_writable(spec.out)
         result = check_model(spec, progress)
         out = spec.out
-        is_lost = out is not None and not keep(result, lambda: save_file(to_json(result), out))
+        is_lost = out is not None and not try_save(result, lambda: save_file(to_json(result), out))
     exit_code = UNDECIDED if result.decided is False else USAGE if is_lost else OK
     finish(result, render_validate(result), as_json, exit_code)

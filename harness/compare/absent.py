@@ -17,7 +17,7 @@ from emucoll.harness.compare.communicators import Communicator, Process
 
 
 @dataclass(frozen=True, slots=True)
-class Absent:
+class AbsentProcesses:
     """The processes that the ranks of one communicator wait for."""
 
     processes: list[Process]
@@ -34,11 +34,11 @@ class ProcessIndex:
         for process in processes:
             self._by_begun.setdefault(len(_communicators_of(process)), []).append(process)
 
-    def absent_from(self, communicator: Communicator) -> Absent:
+    def absent_from(self, communicator: Communicator) -> AbsentProcesses:
         """Return the processes in the logs that should be in `communicator` and are not."""
         nranks = communicator.nranks
         if nranks is None or len(communicator.members) == nranks:
-            return Absent([])
+            return AbsentProcesses([])
         missing = set(range(nranks)) - communicator.members.keys()
         present = processes_of(communicator)
         place = min(
@@ -49,11 +49,13 @@ class ProcessIndex:
         if known and all(
             each.is_stuck or len(_communicators_of(each)) <= place for each in known.values()
         ):
-            return Absent(list(dict.fromkeys(known.values())), known)
+            return AbsentProcesses(list(dict.fromkeys(known.values())), known)
         behind = self._processes_behind(set(present.values()), place, nranks)
         if not 0 < len(behind) <= len(missing):
-            return Absent([])
-        return Absent(behind, dict(zip(missing, behind, strict=True)) if len(missing) == 1 else {})
+            return AbsentProcesses([])
+        return AbsentProcesses(
+            behind, dict(zip(missing, behind, strict=True)) if len(missing) == 1 else {}
+        )
 
     def _processes_behind(self, processes: set[Process], place: int, at_most: int) -> list[Process]:
         """Return the processes that have begun at most `place` communicators, which is how many

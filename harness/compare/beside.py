@@ -30,15 +30,15 @@ TOLERANCE = 1.25
 """Two means are the same if they differ by no more than this factor: a single run on each side
 cannot tell more.
 """
-OWN = ("bootstrap.barrier",)
+EMUCOLL_ONLY_PHASES = ("bootstrap.barrier",)
 """The phases of a run that only emucoll has, and that have no counterpart in a job."""
 
-_TIMED = tuple(f"bootstrap.{name}" for name in BOOTSTRAP_PARTS)
+_NCCL_TIMED_PHASES = tuple(f"bootstrap.{name}" for name in BOOTSTRAP_PARTS)
 """The names of the phases within bootstrap that NCCL times."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Time:
+class _PhaseTime:
     """The mean duration of one of the run's phases."""
 
     seconds: float
@@ -63,7 +63,7 @@ def rows_of(result: RunResult, communicator: LogCommunicator) -> list[Row]:
     """Return one row for each phase in the log, in NCCL's order, with the run as the base and the
     job as the candidate.
     """
-    emulated = _emulated({phase.name: phase for phase in result.phases})
+    emulated = _emulated_phase_times({phase.name: phase for phase in result.phases})
     names = {phase.name for phase in communicator.phases}
     rows = []
     share = None
@@ -78,7 +78,7 @@ def rows_of(result: RunResult, communicator: LogCommunicator) -> list[Row]:
     return rows
 
 
-def _row(phase: LogPhase, emulated: dict[str, _Time], saturated: bool) -> Row:
+def _row(phase: LogPhase, emulated: dict[str, _PhaseTime], saturated: bool) -> Row:
     """Return the row for one phase of the log. `emulated` holds the run's times by phase."""
     metric = "bootstrap" if phase.name == BOOTSTRAP_TOTAL else phase.name
     # The mean of many rounded numbers may be more precise, but all may be rounded the same way.
@@ -119,28 +119,28 @@ def verdict(
     return "worse" if candidate_s > base_s else "better"
 
 
-def _emulated(run: dict[str, Phase]) -> dict[str, _Time]:
+def _emulated_phase_times(run: dict[str, Phase]) -> dict[str, _PhaseTime]:
     """Return the mean durations of the run's phases by NCCL's names for them."""
-    found: dict[str, _Time] = {}
+    found: dict[str, _PhaseTime] = {}
     means = {name: phase.mean_s for name, phase in run.items() if phase.mean_s is not None}
     if "bootstrap" in means:
-        own = sum(means.get(name, 0.0) for name in OWN)
+        own = sum(means.get(name, 0.0) for name in EMUCOLL_ONLY_PHASES)
         whole = max(0.0, means["bootstrap"] - own)
-        parts = {name: means[name] for name in _TIMED if name in means}
+        parts = {name: means[name] for name in _NCCL_TIMED_PHASES if name in means}
         gap = max(0.0, whole - sum(parts.values()))
         kind = run["bootstrap"].kind
         found = {
-            name: _Time(seconds, _share(seconds, whole), run[name].kind)
+            name: _PhaseTime(seconds, _share(seconds, whole), run[name].kind)
             for name, seconds in parts.items()
         }
-        found["bootstrap"] = _Time(whole, None, kind, "less the barrier" if own else None)
+        found["bootstrap"] = _PhaseTime(whole, None, kind, "less the barrier" if own else None)
         note = "connect, accept"
         if "bootstrap.get_key" in means:
             note = "the store's part, connect, accept"
-        found[UNEXPLAINED] = _Time(gap, _share(gap, whole), kind, note)
+        found[UNEXPLAINED] = _PhaseTime(gap, _share(gap, whole), kind, note)
     if "allgathers" in means:  # otherwise `rest` is emucoll's own work, not NCCL's
         names = [name for name in ("allgathers", "rest") if name in means]
-        found |= {name: _Time(means[name], None, run[name].kind) for name in names}
+        found |= {name: _PhaseTime(means[name], None, run[name].kind) for name in names}
     return found
 
 

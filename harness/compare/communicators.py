@@ -18,7 +18,7 @@ id.
 """
 
 
-class Reach(IntEnum):
+class InitProgress(IntEnum):
     """How far an initialization has come, in NCCL's order."""
 
     BEGUN = 0
@@ -58,7 +58,7 @@ class Member:
     """
     completed: bool = False
     """True if there is a line Init COMPLETE."""
-    last_step: Reach = Reach.BEGUN
+    last_step: InitProgress = InitProgress.BEGUN
     """The furthest step that lines between START and COMPLETE show."""
     init: InitTimings | None = None
     bootstrap: BootstrapTimings | None = None
@@ -87,11 +87,14 @@ class Member:
         return self.started and not self.done
 
     @property
-    def reach(self) -> Reach:
+    def reach(self) -> InitProgress:
         """How far the initialization came, by the rank's own lines."""
         if self.done:
-            return Reach.DONE
-        return max(self.last_step, Reach.BEGUN if self.bootstrap is None else Reach.BOOTSTRAPPED)
+            return InitProgress.DONE
+        return max(
+            self.last_step,
+            InitProgress.BEGUN if self.bootstrap is None else InitProgress.BOOTSTRAPPED,
+        )
 
 
 @dataclass(slots=True, eq=False)
@@ -148,7 +151,7 @@ class Communicator:
 
 
 @dataclass(slots=True)
-class Complaint:
+class LoggedWarning:
     """A WARN line or a similar one."""
 
     warn: Warn

@@ -11,12 +11,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 
-from emucoll.harness.compare.communicators import Complaint
+from emucoll.harness.compare.communicators import LoggedWarning
 from emucoll.harness.compare.first_bytes import identify_stranger
 from emucoll.harness.compare.nccl_records import Warn
 
 
-class Weight(IntEnum):
+class Relevance(IntEnum):
     """How much a warning says about why a job fails; the lower the number, the more."""
 
     CAUSE = 0
@@ -37,12 +37,12 @@ class Meaning:
 
     what: str | None
     next: str | None
-    weight: Weight
+    weight: Relevance
 
 
-_UNKNOWN = Meaning(None, None, Weight.UNKNOWN)
+_UNKNOWN = Meaning(None, None, Relevance.UNKNOWN)
 """The meaning of warnings that are not known here."""
-_MISUSE = Meaning("misuse of the API", "look at the call in your program", Weight.CAUSE)
+_MISUSE = Meaning("misuse of the API", "look at the call in your program", Relevance.CAUSE)
 """The meaning of all warnings in `_MISUSES`."""
 _MISUSES = (
     *("is NULL", "is not a valid pointer", "already been destroyed", "corrupted comm"),
@@ -54,7 +54,7 @@ _MISUSES = (
 _FAILED_ELSEWHERE = Meaning(
     "the other side is gone: another rank failed before this one",
     "look for the rank whose warning is another one",
-    Weight.CONSEQUENCE,
+    Relevance.CONSEQUENCE,
 )
 """The meaning of all warnings in `_CONSEQUENCES`."""
 _CAUSES = (
@@ -129,26 +129,26 @@ def meaning_of(warn: Warn) -> Meaning:
         return Meaning(
             f"{stranger.what} reached the socket: {stranger.sender}",
             "keep it away from the ports of the job; NCCL drops it and goes on",
-            Weight.STRANGER,
+            Relevance.STRANGER,
         )
     for part, what, advice in _CAUSES:
         if part in text:
-            return Meaning(what, advice, Weight.CAUSE)
+            return Meaning(what, advice, Relevance.CAUSE)
     if any(part in text for part in _CONSEQUENCES):
         return _FAILED_ELSEWHERE
     if any(part in text for part in _MISUSES):
         return _MISUSE
-    return Meaning(None, None, Weight.CAUSE) if warn.level == "FATAL" else _UNKNOWN
+    return Meaning(None, None, Relevance.CAUSE) if warn.level == "FATAL" else _UNKNOWN
 
 
-def most_telling(warns: Iterable[Warn]) -> Warn | None:
+def most_relevant_warning(warns: Iterable[Warn]) -> Warn | None:
     """Return the warning that says most about why a process failed: the first one with the lowest
     weight. Return None if there are no warnings.
     """
     return min(warns, key=lambda warn: meaning_of(warn).weight, default=None)
 
 
-def format_complaints(complaints: Iterable[Complaint]) -> list[str]:
+def format_warnings(complaints: Iterable[LoggedWarning]) -> list[str]:
     """Return warnings as sentences."""
     sentences = []
     for complaint in complaints:

@@ -31,7 +31,7 @@ MIN_PAIRS = 6
 """The lowest number of pairs for a verdict, for the same reason."""
 _RESAMPLES = 2000
 """The number of random samples that a confidence interval is calculated from."""
-_INTERVAL = (2.5, 97.5)
+_INTERVAL_PERCENTILES = (2.5, 97.5)
 """The percentiles at the ends of a confidence interval."""
 
 
@@ -104,7 +104,7 @@ def _interval(
         for each in (base, candidate)
     ]
     with np.errstate(divide="ignore"):
-        low, high = np.percentile(medians[1] / medians[0], _INTERVAL)
+        low, high = np.percentile(medians[1] / medians[0], _INTERVAL_PERCENTILES)
     return float(low), float(high)
 
 
@@ -115,7 +115,7 @@ def _interval_of_pairs(
     them.
     """
     medians = np.median(draws.choice(ratios, (_RESAMPLES, len(ratios))), axis=1)
-    low, high = np.percentile(medians, _INTERVAL)
+    low, high = np.percentile(medians, _INTERVAL_PERCENTILES)
     return float(low), float(high)
 
 

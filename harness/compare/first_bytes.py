@@ -25,8 +25,18 @@ class Stranger:
     """The kind of program that sends such data."""
 
 
-_HTTP = ("GET ", "HEAD ", "POST ", "PUT ", "DELETE ", "OPTIONS ", "PATCH ", "TRACE ", "CONNECT ")
-_KNOWN = (
+_HTTP_METHODS = (
+    "GET ",
+    "HEAD ",
+    "POST ",
+    "PUT ",
+    "DELETE ",
+    "OPTIONS ",
+    "PATCH ",
+    "TRACE ",
+    "CONNECT ",
+)
+_PROTOCOL_PREFIXES = (
     (b"PRI * HT", Stranger("an HTTP/2 connection", "a gRPC client, or a proxy")),
     (b"\x16\x03", Stranger("a TLS handshake", "an HTTPS client, or a proxy of a service mesh")),
     (b"SSH-", Stranger("an SSH client", "a scanner, or ssh with a wrong port")),
@@ -48,12 +58,12 @@ def identify_stranger(magic: int) -> Stranger:
     begin = magic.to_bytes(MAGIC_BYTES, "little")
     text = begin.decode("latin-1")
     shown = "".join(c if c.isascii() and c.isprintable() else "·" for c in text)
-    if text.startswith(_HTTP):
+    if text.startswith(_HTTP_METHODS):
         sender = "a client that takes the port for a web server: a health check, or a scanner"
         if text.startswith("GET /met"):
             sender = "a scraper of metrics, such as Prometheus"
         return Stranger(f'an HTTP request ("{shown}…")', sender)
-    for head, stranger in _KNOWN:
+    for head, stranger in _PROTOCOL_PREFIXES:
         if begin.startswith(head):
             return stranger
     if "·" not in shown:

@@ -9,23 +9,23 @@ looks at one communicator only.
 from collections.abc import Collection, Iterable
 
 from emucoll.harness.compare.absent import processes_of
-from emucoll.harness.compare.communicators import Communicator, Process, Reach
-from emucoll.harness.compare.complaints import Weight, meaning_of, most_telling
+from emucoll.harness.compare.communicators import Communicator, InitProgress, Process
+from emucoll.harness.compare.complaints import Relevance, meaning_of, most_relevant_warning
 from emucoll.harness.compare.document import Trouble, TroubleKind
 from emucoll.harness.compare.naming import format_processes, format_ranks, rank_ranges
-from emucoll.harness.compare.stuck import PLACE_TEXTS, Stuck
+from emucoll.harness.compare.stuck import STUCK_AT_TEXTS, StuckRanks
 from emucoll.harness.spec.releases import release_of
 
-READ_LINES_BEFORE = "look at the lines before it in this process's log"
+UNKNOWN_WARNING_ADVICE = "look at the lines before it in this process's log"
 """The advice for a warning whose meaning is not known."""
 MAX_LISTED = 1000
 """The highest number of ranges of ranks, and of processes, that a trouble lists."""
 _PRINTS_BOOTSTRAP_SINCE = (2, 23)
 """The first NCCL release that prints Bootstrap timings."""
-_OR_CUT = "; or its log is cut"
+_TRUNCATED_LOG_HINT = "; or its log is cut"
 
 
-def explain_hang(communicator: Communicator, stuck: Stuck) -> Trouble:
+def explain_hang(communicator: Communicator, stuck: StuckRanks) -> Trouble:
     """Return the trouble that describes what holds up `communicator`, whose stuck ranks are
     `stuck`.
     """
@@ -55,7 +55,7 @@ def make_trouble(
     )
 
 
-def _explain_by_failure(communicator: Communicator, stuck: Stuck) -> Trouble | None:
+def _explain_by_failure(communicator: Communicator, stuck: StuckRanks) -> Trouble | None:
     """Return the trouble if a process wrote why it failed, else None."""
     here = processes_of(communicator)
     ranks: dict[int, Process] = {
@@ -63,8 +63,8 @@ def _explain_by_failure(communicator: Communicator, stuck: Stuck) -> Trouble | N
         **{rank: here[rank] for rank in (*stuck.ranks, *stuck.ahead) if rank in here},
     }
     for process in dict.fromkeys((*stuck.absent.processes, *ranks.values())):
-        warn = most_telling(process.complaints)
-        if warn is None or (meaning := meaning_of(warn)).weight is not Weight.CAUSE:
+        warn = most_relevant_warning(process.complaints)
+        if warn is None or (meaning := meaning_of(warn)).weight is not Relevance.CAUSE:
             continue
         own = [rank for rank, each in ranks.items() if each is process]
         name = format_processes(hosts_and_pids([process]))
@@ -75,11 +75,11 @@ def _explain_by_failure(communicator: Communicator, stuck: Stuck) -> Trouble | N
         others = ranks.keys() - set(own)
         if others:
             what += f"; {_wait_text(others)} for it"
-        return make_trouble("failed", own, [process], what, meaning.next or READ_LINES_BEFORE)
+        return make_trouble("failed", own, [process], what, meaning.next or UNKNOWN_WARNING_ADVICE)
     return None
 
 
-def _explain_by_absent_process(stuck: Stuck) -> Trouble | None:
+def _explain_by_absent_process(stuck: StuckRanks) -> Trouble | None:
     """Return the trouble if processes that are in the logs never joined, else None."""
     processes = stuck.absent.processes
     if not processes:
@@ -99,11 +99,11 @@ def _explain_by_absent_process(stuck: Stuck) -> Trouble | None:
     return make_trouble("hang", ranks, processes, what, advice)
 
 
-def _explain_by_unseen_ranks(stuck: Stuck) -> Trouble | None:
+def _explain_by_unseen_ranks(stuck: StuckRanks) -> Trouble | None:
     """Return the trouble if ranks have no lines in the logs while no rank has left the bootstrap,
     else None.
     """
-    if stuck.at is not Reach.BEGUN or not stuck.unseen:
+    if stuck.at is not InitProgress.BEGUN or not stuck.unseen:
         return None
     missing = format_ranks(stuck.unseen)
     are = "is" if len(stuck.unseen) == 1 else "are"
@@ -115,7 +115,7 @@ def _explain_by_unseen_ranks(stuck: Stuck) -> Trouble | None:
     return make_trouble("hang", stuck.unseen, [], what, advice)
 
 
-def _explain_by_step(communicator: Communicator, stuck: Stuck) -> Trouble:
+def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
     """Return the trouble for ranks that are all there, as far as the logs show, and stuck at one
     step.
     """
@@ -123,8 +123,8 @@ def _explain_by_step(communicator: Communicator, stuck: Stuck) -> Trouble:
     here = processes_of(communicator)
     processes = list(dict.fromkeys(here[rank] for rank in ranks if rank in here))
     subject = f"{format_ranks(ranks)} {'is' if len(ranks) == 1 else 'are'}"
-    if stuck.at is not Reach.BEGUN:
-        what = f"{subject} {PLACE_TEXTS[stuck.at]}"
+    if stuck.at is not InitProgress.BEGUN:
+        what = f"{subject} {STUCK_AT_TEXTS[stuck.at]}"
     elif _prints_bootstrap(communicator):
         what = f"all {len(ranks)} ranks began, and none is past the bootstrap"
     else:
@@ -135,27 +135,27 @@ def _explain_by_step(communicator: Communicator, stuck: Stuck) -> Trouble:
         members[rank].bootstrap is None for rank in ranks
     )
     advice = _advice(communicator, stuck.at, processes)
-    if lost and stuck.at is not Reach.BEGUN:
+    if lost and stuck.at is not InitProgress.BEGUN:
         advice = f"the log lacks lines that came before: give the whole one; else {advice}"
-    elif not advice.endswith(_OR_CUT):
-        advice += _OR_CUT
+    elif not advice.endswith(_TRUNCATED_LOG_HINT):
+        advice += _TRUNCATED_LOG_HINT
     return make_trouble("hang", ranks, processes, what, advice)
 
 
-def _advice(communicator: Communicator, at: Reach, processes: list[Process]) -> str:
+def _advice(communicator: Communicator, at: InitProgress, processes: list[Process]) -> str:
     """Return what to do about ranks that are stuck at this step."""
     hosts = {member.host for member in communicator.members.values()}
-    if at is Reach.BEGUN and len(hosts) > 1:
+    if at is InitProgress.BEGUN and len(hosts) > 1:
         return (
             "see whether these hosts reach each other over the interface that the lines "
             "`Bootstrap: Using` name; NCCL_SOCKET_IFNAME chooses another"
         )
-    if at is Reach.MAPPED and (len(hosts) > 1 or max(communicator.nodes, default=1) > 1):
+    if at is InitProgress.MAPPED and (len(hosts) > 1 or max(communicator.nodes, default=1) > 1):
         return (
             "see whether their hosts reach each other over the network that the lines `NET/` name; "
             "NCCL_IB_HCA and NCCL_SOCKET_IFNAME choose another"
         )
-    if at is Reach.MAPPED:
+    if at is InitProgress.MAPPED:
         return (
             "on one host GPUs connect directly or by shared memory: try NCCL_P2P_DISABLE=1, and "
             "see whether /dev/shm has room"
@@ -168,7 +168,7 @@ def _stack_advice(process: Process | None = None) -> str:
     if process is None:
         return "see where these processes are: py-spy dump --pid PID"
     place = f" on {process.host}" if process.host else ""
-    return f"see where it is: `py-spy dump --pid {process.pid}`{place}{_OR_CUT}"
+    return f"see where it is: `py-spy dump --pid {process.pid}`{place}{_TRUNCATED_LOG_HINT}"
 
 
 def _wait_text(ranks: Collection[int]) -> str:

@@ -19,29 +19,29 @@ from dataclasses import dataclass
 
 from emucoll.harness.compare.communicators import (
     Communicator,
-    Complaint,
+    InitProgress,
     Key,
+    LoggedWarning,
     Member,
     Process,
     ProcessName,
-    Reach,
 )
 from emucoll.harness.compare.nccl_records import (
     BootstrapTimings,
     InitLine,
     InitTimings,
     Origin,
-    Reached,
+    ProcessSeen,
     Record,
-    Seen,
+    StepReached,
     Topology,
     Version,
     Warn,
 )
 
-KEPT_WARNINGS = 100
+MAX_WARNINGS = 100
 """The highest number of different warnings that are kept; further ones are only counted."""
-_KEPT_PER_PROCESS = 4
+_MAX_PROCESS_WARNINGS = 4
 """The highest number of warnings that are kept for each process."""
 
 
@@ -69,7 +69,7 @@ class InitLog:
     def __init__(self) -> None:
         self.complaint_count = 0
         """The number of all warnings."""
-        self._complaints: dict[str, Complaint] = {}
+        self._complaints: dict[str, LoggedWarning] = {}
         self._groups: dict[Key, list[Communicator]] = {}
         """The generations of each communicator."""
         self._threads: dict[tuple[int, Origin], _Thread] = {}
@@ -86,7 +86,7 @@ class InitLog:
         """
 
     @property
-    def complaints(self) -> list[Complaint]:
+    def complaints(self) -> list[LoggedWarning]:
         """The warnings in their order, each text once."""
         return list(self._complaints.values())
 
@@ -100,11 +100,11 @@ class InitLog:
         self._records += 1
         match record:
             case InitLine():
-                self._init_line(source, record)
+                self._add_init_line(source, record)
             case InitTimings():
-                self._init_timings(source, record)
+                self._add_init_timings(source, record)
             case BootstrapTimings():
-                self._bootstrap_timings(source, record)
+                self._add_bootstrap_timings(source, record)
             case Topology():
                 member = self._process(source, record.origin).by_address.get(record.comm)
                 if (
@@ -113,18 +113,22 @@ class InitLog:
                     and member.rank == record.rank
                 ):
                     member.communicator.nodes.add(record.nodes)
-                    member.last_step = max(member.last_step, Reach.MAPPED)
-            case Reached():
+                    member.last_step = max(member.last_step, InitProgress.MAPPED)
+            case StepReached():
                 member = self._thread(source, record.origin).current
                 if member is not None and member.is_pending:
-                    step = Reach.MAPPED if record.step == "connecting" else Reach.CONNECTED
+                    step = (
+                        InitProgress.MAPPED
+                        if record.step == "connecting"
+                        else InitProgress.CONNECTED
+                    )
                     member.last_step = max(member.last_step, step)
-            case Seen():
+            case ProcessSeen():
                 self._process(source, record.origin)
             case Version():
-                self._version(source, record)
+                self._add_version(source, record)
             case Warn():
-                self._warn(source, record)
+                self._add_warning(source, record)
 
     def finish(self) -> list[Communicator]:
         """Return all communicators: those that a line names first, and otherwise in the order of
@@ -135,9 +139,9 @@ class InitLog:
             if thread.waiting is not None:
                 self._strays.append((origin, thread.waiting))
         self._threads.clear()
-        self._adopt()
+        self._adopt_unnamed_members()
         for group in self._groups.values():
-            _merge_rivals(group)
+            _merge_false_restarts(group)
         found = [each for group in self._groups.values() for each in group if each.members]
         if self._strays:
             found.append(self._collect_strays())
@@ -161,7 +165,7 @@ class InitLog:
 
     # -- records
 
-    def _version(self, source: int, record: Version) -> None:
+    def _add_version(self, source: int, record: Version) -> None:
         """Count a version line for its process, or separately if it names no process."""
         name = f"{record.library} {record.version}"
         if record.origin is None:
@@ -169,7 +173,7 @@ class InitLog:
         else:
             self._process(source, record.origin).version = name
 
-    def _warn(self, source: int, record: Warn) -> None:
+    def _add_warning(self, source: int, record: Warn) -> None:
         """Keep a warning: once for each text, and a few for each process. Diagnostics without a
         problem are ignored.
         """
@@ -177,23 +181,23 @@ class InitLog:
             return
         self.complaint_count += 1 + record.more
         process = self._process(source, record.origin)
-        if len(process.complaints) < _KEPT_PER_PROCESS:
+        if len(process.complaints) < _MAX_PROCESS_WARNINGS:
             process.complaints.append(record)
         after = bool(process.members) and all(member.done for member in process.members)
         if (known := self._complaints.get(record.text)) is not None:
             known.times += 1
             known.after_init = known.after_init and after
-        elif len(self._complaints) < KEPT_WARNINGS:
-            self._complaints[record.text] = Complaint(record, after)
+        elif len(self._complaints) < MAX_WARNINGS:
+            self._complaints[record.text] = LoggedWarning(record, after)
 
-    def _init_line(self, source: int, line: InitLine) -> None:
+    def _add_init_line(self, source: int, line: InitLine) -> None:
         """Add an Init START or COMPLETE, and make its initialization the thread's current one."""
         if line.rank >= line.nranks:
             return
         thread = self._thread(source, line.origin)
         member = self._member(source, line)
         if line.stage == "START":
-            self._give_up_waiting(line.origin, thread)
+            self._orphan_pending_timings(line.origin, thread)
             before = thread.current
             if (
                 before is not None
@@ -221,7 +225,7 @@ class InitLog:
                 member.bootstrap, thread.waiting = thread.waiting, None
         thread.current = member
 
-    def _init_timings(self, source: int, times: InitTimings) -> None:
+    def _add_init_timings(self, source: int, times: InitTimings) -> None:
         """Add Init timings to the thread's current initialization. If they do not fit it, find
         another one of the same process, or create one.
         """
@@ -230,8 +234,10 @@ class InitLog:
         thread = self._thread(source, times.origin)
         member = thread.current
         same = member is not None and (member.rank, member.nranks) == (times.rank, times.nranks)
-        if member is None or not same or not _fits(member.init, times):
-            member = self._of_process(source, times) or self._unnamed(source, times)
+        if member is None or not same or not _are_timings_compatible(member.init, times):
+            member = self._find_member_in_process(source, times) or self._member_from_timings(
+                source, times
+            )
             thread.current = member
         if member.init is None or not member.init.whole:
             member.init = times
@@ -239,7 +245,7 @@ class InitLog:
         if thread.waiting is not None and member.bootstrap is None:
             member.bootstrap, thread.waiting = thread.waiting, None
 
-    def _bootstrap_timings(self, source: int, times: BootstrapTimings) -> None:
+    def _add_bootstrap_timings(self, source: int, times: BootstrapTimings) -> None:
         """Add Bootstrap timings to the thread's current initialization. If that is impossible, keep
         them until a later line shows which rank they belong to.
         """
@@ -251,16 +257,16 @@ class InitLog:
         if member is not None and member.bootstrap is not None:
             if member.bootstrap == times:
                 return  # the log has the same line twice
-            if not member.bootstrap.whole and _fits(member.bootstrap, times):
+            if not member.bootstrap.whole and _are_timings_compatible(member.bootstrap, times):
                 member.bootstrap = times
                 return
         if member is not None and member.bootstrap is None and not member.done:
             member.bootstrap = times
             return
-        if thread.waiting is not None and _fits(thread.waiting, times):
+        if thread.waiting is not None and _are_timings_compatible(thread.waiting, times):
             thread.waiting = times
             return
-        self._give_up_waiting(times.origin, thread)
+        self._orphan_pending_timings(times.origin, thread)
         thread.waiting = times
 
     # -- threads, processes and communicators
@@ -276,7 +282,7 @@ class InitLog:
             process = self._processes[name] = Process(origin.host, origin.pid)
         return process
 
-    def _give_up_waiting(self, origin: Origin, thread: _Thread) -> None:
+    def _orphan_pending_timings(self, origin: Origin, thread: _Thread) -> None:
         """Note that the thread's waiting Bootstrap timings belong to no known rank."""
         if thread.waiting is not None:
             self._strays.append((origin, thread.waiting))
@@ -286,7 +292,7 @@ class InitLog:
         """Return the initialization that an Init line belongs to, creating it where necessary."""
         process = self._process(source, line.origin)
         known = process.by_address.get(line.comm)
-        if known is not None and not _may_be(known, line):
+        if known is not None and not _may_belong_to(known, line):
             known = None  # an earlier communicator had the same address
         # A torn line says nothing new about a known communicator. Nor does COMPLETE after START,
         # and it even has another form than START if the communicator was grown.
@@ -331,7 +337,7 @@ class InitLog:
             communicator.color, communicator.child_count = line.color, line.child_count
         if process.by_address.get(line.comm) is not member:
             process.by_address[line.comm] = member
-            _begin(process, member)
+            _record_init_start(process, member)
         return member
 
     def _key(self, process: Process, line: InitLine) -> Key | None:
@@ -370,7 +376,7 @@ class InitLog:
         member.nvml_dev = member.nvml_dev if line.nvml_dev is None else line.nvml_dev
         return member
 
-    def _of_process(self, source: int, times: InitTimings) -> Member | None:
+    def _find_member_in_process(self, source: int, times: InitTimings) -> Member | None:
         """Return the only initialization of this process that these timings can belong to,
         whichever thread wrote them, or None.
         """
@@ -382,7 +388,7 @@ class InitLog:
         ]
         return fitting[0] if len(fitting) == 1 else None
 
-    def _unnamed(self, source: int, times: InitTimings) -> Member:
+    def _member_from_timings(self, source: int, times: InitTimings) -> Member:
         """Return an initialization of which only the timings are known."""
         key = ("unnamed", times.nranks)
         member = Member(rank=times.rank, nranks=times.nranks, function=times.function)
@@ -393,12 +399,12 @@ class InitLog:
                 return existing
         member.communicator = self._find_generation(key, member)
         member.communicator.members[member.rank] = member
-        _begin(self._process(source, times.origin), member)
+        _record_init_start(self._process(source, times.origin), member)
         return member
 
     # -- at the end
 
-    def _adopt(self) -> None:
+    def _adopt_unnamed_members(self) -> None:
         """Assign initializations without a named communicator to the only communicator that they
         can belong to, if there is exactly one.
         """
@@ -426,13 +432,13 @@ class InitLog:
         return communicator
 
 
-def _begin(process: Process, member: Member) -> None:
+def _record_init_start(process: Process, member: Member) -> None:
     """Add an initialization to those that a process has begun."""
     process.members.append(member)
     member.process = member.process or process
 
 
-def _may_be(known: Member, line: InitLine) -> bool:
+def _may_belong_to(known: Member, line: InitLine) -> bool:
     """Return whether `line` can belong to the communicator that is known at the same address of the
     same process.
     """
@@ -449,7 +455,7 @@ def _is_same(existing: Member, member: Member) -> bool:
     return (existing.host, existing.pid, existing.comm) == (member.host, member.pid, member.comm)
 
 
-def _merge_rivals(generations: list[Communicator]) -> None:
+def _merge_false_restarts(generations: list[Communicator]) -> None:
     """Undo the division into generations where there was no restart. Ranks come again if a job is
     restarted with the same commId; otherwise several processes claim the same rank at the same
     time.
@@ -495,20 +501,20 @@ def _adopt_member(communicator: Communicator, member: Member) -> bool:
         communicator.members[member.rank] = member
         member.communicator, member.adopted = communicator, True
         return True
-    if not _completes(existing, member):
+    if not _has_missing_timings(existing, member):
         return False
     existing.init, existing.adopted = member.init, True
     existing.bootstrap = existing.bootstrap or member.bootstrap
     return True
 
 
-def _completes(existing: Member, member: Member) -> bool:
+def _has_missing_timings(existing: Member, member: Member) -> bool:
     """Return whether `member` has the timings that `existing`, of the same process, lacks."""
     same = (existing.host, existing.pid) == (member.host, member.pid)
     return same and existing.init is None and member.comm is None
 
 
-def _fits(
+def _are_timings_compatible(
     existing: InitTimings | BootstrapTimings | None, times: InitTimings | BootstrapTimings
 ) -> bool:
     """Return whether `times` can be the complete form of the torn timings in `existing`, or are the

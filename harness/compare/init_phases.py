@@ -15,12 +15,12 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from emucoll.harness.compare.absent import ProcessIndex
-from emucoll.harness.compare.communicators import Communicator, Member, Reach
+from emucoll.harness.compare.communicators import Communicator, InitProgress, Member
 from emucoll.harness.compare.document import LateGroup, LogCommunicator, LogPhase
 from emucoll.harness.compare.late_ranks import find_late_ranks
 from emucoll.harness.compare.naming import format_ranges, format_ranks, rank_ranges
 from emucoll.harness.compare.nccl_records import BOOTSTRAP_PARTS
-from emucoll.harness.compare.stuck import PLACE_TEXTS, Stuck, find_stuck_ranks
+from emucoll.harness.compare.stuck import STUCK_AT_TEXTS, StuckRanks, find_stuck_ranks
 
 TOTAL = "total"
 """The name of the phase for the whole initialization."""
@@ -28,10 +28,10 @@ BOOTSTRAP_TOTAL = "bootstrap.total"
 """The name of the phase for the whole bootstrap, by NCCL's more precise Bootstrap timings."""
 UNEXPLAINED = "bootstrap.unexplained"
 """The name of the phase for the part of bootstrap that no timer covers."""
-_ORDER = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "graphs", "connections")
+_PHASE_ORDER = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "graphs", "connections")
 """NCCL's phases in their order. `rest` follows after all others."""
-_LARGE = 0.25
-"""The share of a phase from which on a sentence about it is worthwhile."""
+_MIN_SHARE_TO_MENTION = 0.25
+"""The smallest share of the time at which a phase gets a sentence of its own."""
 _MAX_RANGES = 1000
 """The highest number of ranges of ranks in the result."""
 _MAX_LATE_SENTENCES = 8
@@ -66,7 +66,7 @@ def _describe(
     nranks = communicator.nranks
     phases = phases_of(members)
     late_ranks = find_late_ranks(communicator)
-    unseen = [] if nranks is None else _gaps(sorted(members), nranks)
+    unseen = [] if nranks is None else _missing_rank_ranges(sorted(members), nranks)
     stuck = None if folded else find_stuck_ranks(communicator, process_index)
     pending = [] if stuck is None else sorted((*stuck.ranks, *stuck.ahead))
     totals = {rank: m.init.total for rank, m in members.items() if m.init and m.init.total}
@@ -117,18 +117,20 @@ def phases_of(members: dict[int, Member]) -> list[LogPhase]:
     """Return the statistics of NCCL's timers over the ranks with complete lines."""
     inits = {rank: m.init for rank, m in members.items() if m.init is not None}
     totals = {rank: init.total for rank, init in inits.items() if init.total is not None}
-    names = dict.fromkeys((*_ORDER, *(name for init in inits.values() for name in init.parts)))
+    names = dict.fromkeys(
+        (*_PHASE_ORDER, *(name for init in inits.values() for name in init.parts))
+    )
     names.pop("rest", None)
     phases = []
     for name in (*names, "rest"):
         times = {rank: i.parts[name] for rank, i in inits.items() if i.whole and name in i.parts}
-        phases += _phase(name, None, times, totals, _is_ranked(members))
+        phases += _phase_statistics(name, None, times, totals, _has_known_ranks(members))
         if name == "bootstrap":
-            phases += _within_bootstrap(members)
-    return phases + _phase(TOTAL, None, totals, {}, _is_ranked(members))
+            phases += _bootstrap_phases(members)
+    return phases + _phase_statistics(TOTAL, None, totals, {}, _has_known_ranks(members))
 
 
-def _within_bootstrap(members: dict[int, Member]) -> list[LogPhase]:
+def _bootstrap_phases(members: dict[int, Member]) -> list[LogPhase]:
     """Return the statistics of the timers within bootstrap."""
     lines = {
         rank: member.bootstrap
@@ -136,26 +138,26 @@ def _within_bootstrap(members: dict[int, Member]) -> list[LogPhase]:
         if member.bootstrap is not None and member.bootstrap.whole
     }
     totals = {rank: line.total for rank, line in lines.items() if line.total is not None}
-    ranked = _is_ranked(members)
-    phases = _phase(BOOTSTRAP_TOTAL, "bootstrap", totals, {}, ranked)
+    ranked = _has_known_ranks(members)
+    phases = _phase_statistics(BOOTSTRAP_TOTAL, "bootstrap", totals, {}, ranked)
     extra = (name for line in lines.values() for name in line.parts)
     for name in dict.fromkeys((*BOOTSTRAP_PARTS, *extra)):
         times = {rank: line.parts[name] for rank, line in lines.items() if name in line.parts}
-        phases += _phase(f"bootstrap.{name}", "bootstrap", times, totals, ranked)
+        phases += _phase_statistics(f"bootstrap.{name}", "bootstrap", times, totals, ranked)
     gaps = {
         rank: max(0.0, total - sum(lines[rank].parts.values())) for rank, total in totals.items()
     }
-    return phases + _phase(UNEXPLAINED, "bootstrap", gaps, totals, ranked)
+    return phases + _phase_statistics(UNEXPLAINED, "bootstrap", gaps, totals, ranked)
 
 
-def _is_ranked(members: dict[int, Member]) -> bool:
+def _has_known_ranks(members: dict[int, Member]) -> bool:
     """Return whether the members' numbers are their ranks. Otherwise they only follow the order of
     the lines.
     """
     return all(member.nranks for member in members.values())
 
 
-def _phase(
+def _phase_statistics(
     name: str,
     within: str | None,
     times: dict[int, float],
@@ -222,7 +224,7 @@ def _percent(phase: LogPhase) -> str:
 def _unexplained_text(phases: Iterable[LogPhase]) -> list[str]:
     """Return a sentence about the part of bootstrap that no timer covers, if it is large."""
     for phase in phases:
-        if phase.name == UNEXPLAINED and (phase.share or 0.0) >= _LARGE:
+        if phase.name == UNEXPLAINED and (phase.share or 0.0) >= _MIN_SHARE_TO_MENTION:
             return [
                 f"no timer covers {phase.mean_s:.3f} s of bootstrap, {_percent(phase)}: connecting "
                 "to the next rank, accepting from the one before, RAS and proxy set-up show in its "
@@ -241,7 +243,7 @@ def _late_texts(groups: Sequence[LateGroup]) -> list[str]:
 
 
 def _unseen_text(
-    communicator: Communicator, gaps: list[list[int]], stuck: Stuck | None, folded: bool
+    communicator: Communicator, gaps: list[list[int]], stuck: StuckRanks | None, folded: bool
 ) -> list[str]:
     """Return a sentence about ranks that have no lines in the logs, as a list that is empty if
     there is nothing to say.
@@ -261,7 +263,7 @@ def _unseen_text(
     return [f"{text}not in these logs, which does not say that they failed; give their files too"]
 
 
-def _incomplete_text(stuck: Stuck | None, communicator: Communicator) -> list[str]:
+def _incomplete_text(stuck: StuckRanks | None, communicator: Communicator) -> list[str]:
     """Return a sentence about ranks that did not complete their initialization."""
     if stuck is None:
         return []
@@ -270,9 +272,9 @@ def _incomplete_text(stuck: Stuck | None, communicator: Communicator) -> list[st
         f"{len(pending)} of {len(communicator.members)} ranks that started did not complete in "
         f"these logs ({format_ranges(rank_ranges(pending))})"
     )
-    if stuck.at is not Reach.BEGUN:
+    if stuck.at is not InitProgress.BEGUN:
         are = "is" if len(stuck.ranks) == 1 else "are"
-        return [f"{text}: {format_ranks(stuck.ranks)} {are} {PLACE_TEXTS[stuck.at]}"]
+        return [f"{text}: {format_ranks(stuck.ranks)} {are} {STUCK_AT_TEXTS[stuck.at]}"]
     if stuck.missing:
         others = "the unseen ones" if stuck.unseen else "those that never began"
         text += f"; none of them has left the bootstrap, so they may wait for {others}"
@@ -347,7 +349,7 @@ def _assignment_texts(communicator: Communicator, phases: Iterable[LogPhase]) ->
             "together by nranks, in the order of the lines"
         )
     rest = next((phase for phase in phases if phase.name == "rest"), None)
-    if communicator.is_child and rest is not None and (rest.share or 0.0) >= _LARGE:
+    if communicator.is_child and rest is not None and (rest.share or 0.0) >= _MIN_SHARE_TO_MENTION:
         found.append(
             f"rest is {_percent(rest)} of a split: it holds the parent's AllGather, and "
             "so the wait for the last rank to call"
@@ -355,7 +357,7 @@ def _assignment_texts(communicator: Communicator, phases: Iterable[LogPhase]) ->
     return found
 
 
-def _gaps(ranks: Sequence[int], nranks: int) -> list[list[int]]:
+def _missing_rank_ranges(ranks: Sequence[int], nranks: int) -> list[list[int]]:
     """Return the ranks from 0 to nranks - 1 that are not in `ranks`, as ranges ([first, last])."""
     gaps, expected = [], 0
     for rank in (*ranks, nranks):

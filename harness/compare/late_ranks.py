@@ -101,7 +101,9 @@ def find_late_ranks(communicator: Communicator) -> LateRanks:
     least_s = MIN_DELAY_SHARE * max(totals, default=0.0)
     worth = [each for each in late.values() if each.late_s >= least_s]
     order = sorted(worth, key=lambda each: (-each.late_s, each.rank))
-    groups = [_group(members, durations, group, late) for group in _grouped(order)]
+    groups = [
+        _describe_group(members, durations, group, late) for group in _split_into_groups(order)
+    ]
     return LateRanks(order, groups, notes)
 
 
@@ -217,7 +219,7 @@ def _have_waited(members: Mapping[int, Member], early: Collection[int]) -> bool:
 # -- groups
 
 
-def _grouped(late: Iterable[LateRank]) -> list[list[LateRank]]:
+def _split_into_groups(late: Iterable[LateRank]) -> list[list[LateRank]]:
     """Return `late`, which is sorted by delay, divided into groups where the gap to the next rank
     is long.
     """
@@ -230,7 +232,7 @@ def _grouped(late: Iterable[LateRank]) -> list[list[LateRank]]:
     return groups
 
 
-def _group(
+def _describe_group(
     members: Mapping[int, Member],
     durations: Mapping[int, BootstrapTime],
     group: list[LateRank],
@@ -296,7 +298,7 @@ def _cause(
     """
     longer = {}
     for name in PHASES_BEFORE_BOOTSTRAP:
-        theirs, usual = _times(members, late, name), _times(members, others, name)
+        theirs, usual = _phase_times(members, late, name), _phase_times(members, others, name)
         if theirs and usual:
             longer[name] = median(theirs) - median(usual)
     named = {name: more for name, more in longer.items() if more > 2 * INIT_RESOLUTION_S}
@@ -307,7 +309,7 @@ def _cause(
     return f"{whose} {phases} took {sum(named.values()):.2f} s longer"
 
 
-def _times(members: Mapping[int, Member], ranks: Iterable[int], name: str) -> list[float]:
+def _phase_times(members: Mapping[int, Member], ranks: Iterable[int], name: str) -> list[float]:
     """Return the ranks' times in the phase called `name`."""
     inits = [member.init for rank in ranks if (member := members.get(rank)) is not None]
     return [init.parts[name] for init in inits if init is not None and name in init.parts]

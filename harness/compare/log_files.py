@@ -20,7 +20,7 @@ from typing import IO, Any, TypeAlias, cast
 
 from emucoll.errors import UsageError
 
-UNPACKED_BYTES = 64 * 2**30
+MAX_UNPACKED_BYTES = 64 * 2**30
 """The highest number of bytes that are unpacked from one file. A user with more can unpack the file
 and name the folder.
 """
@@ -28,7 +28,7 @@ MAX_LINE_CHARACTERS = 2**20
 """The highest number of characters in a line; longer lines are cut. NCCL writes at most 1,024
 bytes, but another program's text without a line end may stand in front of them.
 """
-_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_UTF16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 """The byte order marks of UTF-16."""
 _CHUNK_BYTES = 2**18
 """The number of bytes that are read at once."""
@@ -69,14 +69,14 @@ def logs_in(path: Path) -> Iterator[Log]:
     """Yield each log in a file. Each has to be read before the next one. Raises UsageError."""
     try:
         with path.open("rb", _CHUNK_BYTES) as file:
-            yield from _logs(str(path), cast(_Stream, file), _MAX_LAYERS)
+            yield from _logs_in_stream(str(path), cast(_Stream, file), _MAX_LAYERS)
     except _DAMAGE_ERRORS as error:
         raise UsageError(f"{str(path)!r} is packed, and broken: {error}") from error
     except OSError as error:
         raise UsageError(f"cannot read {str(path)!r}: {error.strerror or error}") from error
 
 
-def _logs(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
+def _logs_in_stream(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
     """Yield each log in a stream. At most `layers` further layers of compression and archives are
     unpacked.
     """
@@ -87,19 +87,19 @@ def _logs(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
     if layers:
         for magic, unpacked in _UNPACKERS.items():
             if begin.startswith(magic):
-                inside = io.BufferedReader(_Bounded(unpacked(stream), name), _CHUNK_BYTES)
-                yield from _logs(name, inside, layers - 1)
+                inside = io.BufferedReader(_SizeLimitedStream(unpacked(stream), name), _CHUNK_BYTES)
+                yield from _logs_in_stream(name, inside, layers - 1)
                 return
         if begin.startswith(b"PK\x03\x04"):
-            yield from _in_zip(name, stream, layers - 1)
+            yield from _logs_in_zip(name, stream, layers - 1)
             return
         if begin[257:262] == b"ustar":
-            yield from _in_tar(name, stream, layers - 1)
+            yield from _logs_in_tar(name, stream, layers - 1)
             return
-    yield name, _lines(stream, begin)
+    yield name, _read_lines(stream, begin)
 
 
-def _in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
+def _logs_in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
     """Yield each log in a zip archive. Raises UsageError if it cannot be read."""
     if not stream.seekable():
         raise UsageError(f"{name!r} is a zip archive, which cannot be read from a pipe: unzip it")
@@ -116,18 +116,18 @@ def _in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
                 raise UsageError(f"{where!r} cannot be unpacked: {error}") from error
             with file:
                 inside = io.BufferedReader(
-                    _Bounded(cast(io.BufferedIOBase, file), where), _CHUNK_BYTES
+                    _SizeLimitedStream(cast(io.BufferedIOBase, file), where), _CHUNK_BYTES
                 )
-                yield from _logs(where, inside, layers)
+                yield from _logs_in_stream(where, inside, layers)
 
 
-def _in_tar(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
+def _logs_in_tar(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
     """Yield each log in a tar archive."""
     with tarfile.open(fileobj=stream, mode="r|") as archive:
         for member in archive:
             file = None if _is_hidden(member.name) else archive.extractfile(member)
             if file is not None:
-                yield from _logs(f"{name}:{member.name}", cast(_Stream, file), layers)
+                yield from _logs_in_stream(f"{name}:{member.name}", cast(_Stream, file), layers)
 
 
 def _is_hidden(name: str) -> bool:
@@ -136,14 +136,14 @@ def _is_hidden(name: str) -> bool:
     return any(part.startswith(".") and part != "." for part in parts) or "__MACOSX" in parts
 
 
-class _Bounded(io.RawIOBase):
-    """A stream of unpacked data that ends with a UsageError after `UNPACKED_BYTES`, since even a
-    small file can unpack to any number of zeros.
+class _SizeLimitedStream(io.RawIOBase):
+    """A stream of unpacked data that ends with a UsageError after `MAX_UNPACKED_BYTES`, since even
+    a small file can unpack to any number of zeros.
     """
 
     def __init__(self, file: io.BufferedIOBase, name: str) -> None:
         super().__init__()
-        self._file, self._name, self._left = file, name, UNPACKED_BYTES
+        self._file, self._name, self._left = file, name, MAX_UNPACKED_BYTES
 
     def readable(self) -> bool:
         return True
@@ -156,18 +156,18 @@ class _Bounded(io.RawIOBase):
         self._left -= len(data)
         if self._left < 0:
             raise UsageError(
-                f"{self._name!r} holds more than {UNPACKED_BYTES // 2**30} GiB\nunpack it, and "
+                f"{self._name!r} holds more than {MAX_UNPACKED_BYTES // 2**30} GiB\nunpack it, and "
                 "give the folder"
             )
         cast(memoryview, buffer)[: len(data)] = data
         return len(data)
 
 
-def _lines(stream: _Stream, begin: bytes) -> Iterator[str]:
+def _read_lines(stream: _Stream, begin: bytes) -> Iterator[str]:
     """Yield the lines without their ends. A carriage return ends a line, too, since progress bars
     use it.
     """
-    decoder = codecs.getincrementaldecoder(_encoding(begin))(errors="replace")
+    decoder = codecs.getincrementaldecoder(_detect_encoding(begin))(errors="replace")
     rest = ""
     while chunk := stream.read1(_CHUNK_BYTES):
         text = rest + decoder.decode(chunk)
@@ -183,12 +183,12 @@ def _lines(stream: _Stream, begin: bytes) -> Iterator[str]:
         yield rest.removesuffix("\r")
 
 
-def _encoding(begin: bytes) -> str:
+def _detect_encoding(begin: bytes) -> str:
     """Return the encoding of a text by its first bytes. UTF-16, which PowerShell's `>` writes, has
     a zero in nearly every second byte of a log.
     """
     for first, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
         zeros, others = begin[first::2], begin[1 - first :: 2]
         if others and zeros.count(0) > len(zeros) / 2 and not others.count(0):
-            return "utf-16" if begin.startswith(_MARKS) else encoding
+            return "utf-16" if begin.startswith(_UTF16_BOMS) else encoding
     return "utf-8-sig"

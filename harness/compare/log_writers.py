@@ -25,15 +25,13 @@ from emucoll.harness.compare.nccl_headers import Spelling
 from emucoll.harness.compare.nccl_records import InitLine, Origin
 
 MAX_ACCIDENTAL_LINES = 2
-"""The highest number of lines that may come from one accident. A process that exists writes
-more.
-"""
-NAME_FACTOR = 3
-"""A name explains another one if it is in at least this many times as many lines."""
+"""The most lines in which one garbled name may appear. A real process writes more."""
+MIN_LINE_COUNT_RATIO = 3
+"""A rare name may be a garbled form of one that is at least this many times as frequent."""
 
 Claims: TypeAlias = dict[str, set[int]]
 """The ranks that were claimed in each communicator, by its commId."""
-Seat: TypeAlias = tuple[str, int, int]
+RankKey: TypeAlias = tuple[str, int, int]
 """The address of a communicator, the rank and the number of ranks."""
 
 
@@ -48,12 +46,12 @@ class Writer:
     """The number of lines with this spelling."""
     claims: Claims = field(default_factory=dict)
     """The ranks that these lines claim."""
-    seats: dict[Seat, int] = field(default_factory=dict)
+    seats: dict[RankKey, int] = field(default_factory=dict)
     """The number of lines for each communicator and rank."""
     step: str | None = None
     """The last step of the current initialization."""
 
-    def learn(self, line: InitLine, sure: bool) -> None:
+    def record_claim(self, line: InitLine, sure: bool) -> None:
         """Add what an Init line claims. `sure` is False if its commId may come from another
         line.
         """
@@ -69,7 +67,7 @@ def new_writer(spelling: Spelling) -> Writer:
     return Writer(spelling, origin)
 
 
-class Owners:
+class ThreadResolver:
     """Assigns each spelling of a source to the thread that it means."""
 
     def __init__(self, writers: Sequence[Writer], mangled: bool) -> None:
@@ -78,24 +76,24 @@ class Owners:
         """The thread by the id of a writer's origin; None if it cannot be told."""
         self._lines: dict[tuple[str, str, int], int] = defaultdict(int)
         """The number of lines of each process."""
-        self._holder: dict[Seat, Origin | None] = {}
+        self._holder: dict[RankKey, Origin | None] = {}
         """The thread that has each communicator and rank; None if it cannot be told."""
-        names = _Names(writers, mangled)
+        names = _HostNames(writers, mangled)
         alike: dict[tuple[int, int], list[Writer]] = defaultdict(list)
         for each in writers:
             alike[each.spelling.pid, each.spelling.tid].append(each)
         for group in alike.values():
-            self._name(group, names)
+            self._resolve_writers(group, names)
         for each in writers:
             if (owner := self._owner[id(each.origin)]) is not None:
                 self._lines[owner.tag, owner.host, owner.pid] += each.lines
-        self._seat(writers)
+        self._assign_ranks(writers)
 
     def thread_of(self, origin: Origin) -> Origin | None:
         """Return the thread that a writer's origin means, or None if that cannot be told."""
         return self._owner[id(origin)]
 
-    def thread_at(self, line: InitLine) -> Origin | None:
+    def thread_of_rank(self, line: InitLine) -> Origin | None:
         """Return the thread that wrote most lines about this line's rank, or None if several wrote
         equally many.
         """
@@ -105,25 +103,25 @@ class Owners:
         """Return whether there are so few lines of this process that it may never have existed."""
         return self._lines[origin.tag, origin.host, origin.pid] <= MAX_ACCIDENTAL_LINES
 
-    def _name(self, alike: Sequence[Writer], names: "_Names") -> None:
+    def _resolve_writers(self, alike: Sequence[Writer], names: "_HostNames") -> None:
         """Assign writers with equal process and thread ids to threads, by host and tag."""
         hosts = _by_host(alike) if len(alike) > 1 else {}
-        endings = _Endings(hosts)
+        endings = _HostSuffixIndex(hosts)
         same_host: dict[str | None, list[Writer]] = defaultdict(list)
         for each in alike:
-            same_host[names.host_meant(each.spelling.host, hosts, endings)].append(each)
+            same_host[names.resolve_host(each.spelling.host, hosts, endings)].append(each)
         for host, writers in same_host.items():
-            for each, tag in zip(writers, _tags(writers), strict=True):
+            for each, tag in zip(writers, _resolve_tags(writers), strict=True):
                 owner = None
                 if host is not None and tag is not None:
                     owner = Origin(tag, host, each.spelling.pid, each.spelling.tid)
                 self._owner[id(each.origin)] = each.origin if owner == each.origin else owner
 
-    def _seat(self, writers: Iterable[Writer]) -> None:
+    def _assign_ranks(self, writers: Iterable[Writer]) -> None:
         """Find the thread that has each rank. A vote is needed, since a thread's name may stand in
         front of the end of another thread's line.
         """
-        votes: dict[Seat, dict[Origin, int]] = defaultdict(lambda: defaultdict(int))
+        votes: dict[RankKey, dict[Origin, int]] = defaultdict(lambda: defaultdict(int))
         for each in writers:
             if (owner := self._owner[id(each.origin)]) is not None:
                 for seat, lines in each.seats.items():
@@ -158,12 +156,12 @@ def _by_host(writers: Iterable[Writer]) -> dict[str, _Host]:
     return hosts
 
 
-def _conflict(one: Claims, other: Claims) -> bool:
+def _have_conflict(one: Claims, other: Claims) -> bool:
     """Return whether two sets of claims have different ranks in the same communicator."""
     return any(other[comm_id].isdisjoint(one[comm_id]) for comm_id in one if comm_id in other)
 
 
-class _Names:
+class _HostNames:
     """The host names of a source, and the number of lines that have each."""
 
     def __init__(self, writers: Iterable[Writer], mangled: bool) -> None:
@@ -172,10 +170,14 @@ class _Names:
         for each in writers:
             self._lines[each.spelling.host] += each.lines
         self._shapes = {
-            _shape(name) for name, lines in self._lines.items() if lines > MAX_ACCIDENTAL_LINES
+            _mask_numbers(name)
+            for name, lines in self._lines.items()
+            if lines > MAX_ACCIDENTAL_LINES
         }
 
-    def host_meant(self, name: str, alike: Mapping[str, _Host], endings: "_Endings") -> str | None:
+    def resolve_host(
+        self, name: str, alike: Mapping[str, _Host], endings: "_HostSuffixIndex"
+    ) -> str | None:
         """Return the host that `name` stands for, or None if it may be several. `alike` has the
         hosts that threads with equal ids name, if there are several.
         """
@@ -183,38 +185,38 @@ class _Names:
         for ending in (name[start:] for start in range(1, len(name))):
             if ending in alike:  # the name of this thread's host, preceded by other text
                 one, other = alike[name], alike[ending]
-                enough = other.lines >= one.lines * (1 if rare else NAME_FACTOR)
-                if enough and not _conflict(one.claims, other.claims):
+                enough = other.lines >= one.lines * (1 if rare else MIN_LINE_COUNT_RATIO)
+                if enough and not _have_conflict(one.claims, other.claims):
                     return ending
-            elif rare and self._lines.get(ending, 0) > NAME_FACTOR * MAX_ACCIDENTAL_LINES:
+            elif rare and self._lines.get(ending, 0) > MIN_LINE_COUNT_RATIO * MAX_ACCIDENTAL_LINES:
                 return ending
-        if not rare or name not in alike or _shape(name) in self._shapes:
+        if not rare or name not in alike or _mask_numbers(name) in self._shapes:
             return name
         left = [
             host
-            for host in endings.like(name)
+            for host in endings.best_matches(name)
             # Even without torn lines, the first line of a file may have lost its beginning.
             if (self._mangled or host.endswith(name))
-            and not _conflict(alike[name].claims, alike[host].claims)
+            and not _have_conflict(alike[name].claims, alike[host].claims)
         ]
         return name if not left else left[0] if len(left) == 1 else None
 
 
-def _shape(name: str) -> str:
+def _mask_numbers(name: str) -> str:
     """Return a name with its numbers replaced, such as `gpu-#` for gpu-17, since the hosts of a
     cluster mostly differ only in numbers.
     """
     return re.sub(r"\d+", "#", name)
 
 
-class _Endings:
+class _HostSuffixIndex:
     """The hosts with many lines, by the last characters of their names."""
 
     def __init__(self, hosts: Mapping[str, _Host]) -> None:
         self._hosts = hosts
         self._by_ending: dict[str, list[str]] | None = None
 
-    def like(self, name: str) -> list[str]:
+    def best_matches(self, name: str) -> list[str]:
         """Return the hosts that have the longest ending in common with `name`, which was torn; at
         most two, since that is enough to see that it is ambiguous. If nothing is left of a name,
         every host matches.
@@ -232,7 +234,7 @@ class _Endings:
 # -- tags
 
 
-def _tags(writers: Sequence[Writer]) -> list[str | None]:
+def _resolve_tags(writers: Sequence[Writer]) -> list[str | None]:
     """Return the launcher's label for the process of each writer, or None if it cannot be told. All
     writers have the same host and equal ids.
 
@@ -241,17 +243,17 @@ def _tags(writers: Sequence[Writer]) -> list[str | None]:
     """
     if len(writers) == 1:
         return [writers[0].spelling.tag]
-    tags = _names_meant([(each.spelling.tag, each.lines) for each in writers])
+    tags = _resolve_names([(each.spelling.tag, each.lines) for each in writers])
     rests = [(each.spelling.rest, each.lines) for each in writers]
-    if not _differ(writers, tags):
+    if not _has_conflict_within_tag(writers, tags):
         return tags
     return [
         None if tag is None or rest is None else f"{tag} {rest}".strip()
-        for tag, rest in zip(tags, _names_meant(rests), strict=True)
+        for tag, rest in zip(tags, _resolve_names(rests), strict=True)
     ]
 
 
-def _differ(writers: Sequence[Writer], tags: Sequence[str | None]) -> bool:
+def _has_conflict_within_tag(writers: Sequence[Writer], tags: Sequence[str | None]) -> bool:
     """Return whether lines with the same tag, but with different other text in front of them, claim
     different ranks of one communicator.
     """
@@ -265,7 +267,7 @@ def _differ(writers: Sequence[Writer], tags: Sequence[str | None]) -> bool:
     return False
 
 
-def _names_meant(texts: Sequence[tuple[str, int]]) -> list[str | None]:
+def _resolve_names(texts: Sequence[tuple[str, int]]) -> list[str | None]:
     """Return the name that each text stands for. The texts come with the number of lines that have
     them; a text in many lines is a name.
     """
@@ -273,10 +275,10 @@ def _names_meant(texts: Sequence[tuple[str, int]]) -> list[str | None]:
     for text, count in texts:
         lines[text] += count
     names = {text for text, count in lines.items() if count > MAX_ACCIDENTAL_LINES}
-    return [_name_in(text, names) for text, _ in texts]
+    return [_leading_name(text, names) for text, _ in texts]
 
 
-def _name_in(text: str, names: Set[str]) -> str | None:
+def _leading_name(text: str, names: Set[str]) -> str | None:
     """Return the name that `text` begins with, if another program's text follows it. A text that
     contains no known name is a name itself, since a process may have written only little. Return
     None if several names are possible.

@@ -11,7 +11,7 @@ from pathlib import Path
 from emucoll.errors import UsageError
 from emucoll.harness.compare.absent import ProcessIndex
 from emucoll.harness.compare.beside import emulated_communicators, rows_of
-from emucoll.harness.compare.complaints import format_complaints
+from emucoll.harness.compare.complaints import format_warnings
 from emucoll.harness.compare.document import (
     CompareResult,
     LogCommunicator,
@@ -35,11 +35,11 @@ MAX_FILES = 1000
 """The highest number of files in the result."""
 _LOG_VARIABLES = "NCCL_DEBUG=INFO NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV NCCL_DEBUG_FILE=nccl.%h.%p"
 """The environment variables with which a job writes the logs that are needed here."""
-_NCCL_FORMATIONS = "nccl-"
+_NCCL_FORMATION_PREFIX = "nccl-"
 """The beginning of the names of formations and plans that use a root, as NCCL does."""
 _FIRST_RELEASE_WITH_TIMES = (2, 22)
 """The first NCCL release that prints timings."""
-_ENDLESS_TROUBLES: tuple[TroubleKind, ...] = ("failed", "rank-twice", "sizes-differ", "hang")
+_BLOCKING_TROUBLES: tuple[TroubleKind, ...] = ("failed", "rank-twice", "sizes-differ", "hang")
 """The kinds of troubles that keep an initialization from ending."""
 
 
@@ -74,7 +74,7 @@ def compare(given: LogOperands) -> CompareResult:
     error = _comparison_error(run, logs, matching)
     warnings = [
         *_run_warnings(run),
-        *([] if run is None else _other_release(run, logs)),
+        *([] if run is None else _release_warnings(run, logs)),
         *_log_warnings(logs),
     ]
     if error is not None and run is None and _have_all_ended(logs):
@@ -125,8 +125,9 @@ def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
     lines = sum(file.lines for file in files)
     if not any(file.nccl_lines for file in files):
         raise UsageError(
-            f"no line of NCCL in {_count(len(files), 'file')} of {_count(lines, 'line')}: "
-            f"{_first_names(file.name for file in files)}\n"
+            f"no line of NCCL in {_format_count(len(files), 'file')} of "
+            f"{_format_count(lines, 'line')}: "
+            f"{_format_first_names(file.name for file in files)}\n"
             f"a real job writes them with {_LOG_VARIABLES} in its environment "
             "(docs/commands/compare.md)"
         )
@@ -135,7 +136,7 @@ def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
     folded = any(file.folded for file in files)
     communicators = describe(joined, process_index, folded)
     troubles = troubles_of(joined, communicators, log.complaints, process_index, folded)
-    findings = format_complaints(log.complaints)
+    findings = format_warnings(log.complaints)
     if (more := log.complaint_count - sum(each.times for each in log.complaints)) > 0:
         findings.append(f"{more} more WARN lines")
     return Logs(
@@ -170,7 +171,10 @@ def _operands(given: LogOperands, logs: Logs) -> list[Operand]:
         operands.append(Operand(role="base", kind="run", names=[given.run_name], text=text))
     lines = sum(file.lines for file in logs.files)
     nccl_lines = sum(file.nccl_lines for file in logs.files)
-    text = f"{_count(len(logs.files), 'file')}, {_count(lines, 'line')}, {nccl_lines:,} of NCCL"
+    text = (
+        f"{_format_count(len(logs.files), 'file')}, {_format_count(lines, 'line')}, "
+        f"{nccl_lines:,} of NCCL"
+    )
     operands.append(Operand(role="candidate", kind="nccl-log", names=given.names, text=text))
     return operands
 
@@ -183,14 +187,14 @@ def _comparison_error(
 ) -> RunError | None:
     """Return the error if nothing in the logs can be compared with the run, else None."""
     if not any(each.phases for each in logs.communicators):
-        return _no_times(logs)
+        return _no_timings_error(logs)
     if run is None or matching:
         return None
     timed = [each for each in logs.communicators if each.phases]
     if any(each.nranks == run.nranks for each in timed):
         return RunError(
             what=f"the logs' communicators of {run.nranks} ranks were split from others",
-            evidence=_sizes(timed),
+            evidence=_format_sizes(timed),
             cause="a run emulates ncclCommInitRank; a split has other steps, and no bootstrap line",
             next="give the log of the job's first communicator",
         )
@@ -198,14 +202,14 @@ def _comparison_error(
     if not sizes:
         return RunError(
             what=f"no communicator of {run.nranks} ranks in the logs",
-            evidence=_sizes(timed),
+            evidence=_format_sizes(timed),
             cause="no line says how many ranks took part, or all were split from others",
             next="keep the Init START, COMPLETE and timings lines: NCCL_DEBUG_SUBSYS with INIT",
         )
     return RunError(
         what=f"the run has {run.nranks} ranks, the logs' communicators have "
         f"{', '.join(map(str, sizes[:8]))}",
-        evidence=_sizes(timed),
+        evidence=_format_sizes(timed),
         cause="times of different n do not compare",
         next=f"emucoll run -np {sizes[-1]} --plan {plan_for(logs.versions)} --out DIR, and compare "
         "DIR",
@@ -216,7 +220,7 @@ def _have_all_ended(logs: Logs) -> bool:
     """Return whether every initialization completed, as far as the logs show it."""
     return (
         bool(logs.communicators)
-        and not any(each.kind in _ENDLESS_TROUBLES for each in logs.troubles)
+        and not any(each.kind in _BLOCKING_TROUBLES for each in logs.troubles)
         and all(each.nranks is not None and not each.incomplete for each in logs.communicators)
     )
 
@@ -224,24 +228,28 @@ def _have_all_ended(logs: Logs) -> bool:
 def plan_for(versions: Mapping[str, int]) -> str:
     """Return the plan whose NCCL release is nearest to the one that wrote most of the logs."""
     written = max(versions, key=lambda version: versions[version], default=None)
-    plans = [name for name in PLANS if name.startswith(_NCCL_FORMATIONS)]
+    plans = [name for name in PLANS if name.startswith(_NCCL_FORMATION_PREFIX)]
     wanted = max(map(release_of, plans)) if written is None else release_of(written)
     return nearest_release(wanted, plans) or plans[-1]
 
 
-def _no_times(logs: Logs) -> RunError:
+def _no_timings_error(logs: Logs) -> RunError:
     """Return the error for logs without any complete timings."""
-    found = [f"{_count(sum(f.init_lines for f in logs.files), 'Init START or COMPLETE line')}"]
-    found.append(f"versions: {_versions(logs.versions)}")
+    found = [
+        f"{_format_count(sum(f.init_lines for f in logs.files), 'Init START or COMPLETE line')}"
+    ]
+    found.append(f"versions: {_format_versions(logs.versions)}")
     torn = sum(file.torn for file in logs.files)
     if torn:
         found.append(f"{torn} torn lines")
     damaged = sum(file.damaged for file in logs.files)
     if damaged:
-        found.append(f"{_count(damaged, 'timings line')} whose parts do not fit or are in doubt")
+        found.append(
+            f"{_format_count(damaged, 'timings line')} whose parts do not fit or are in doubt"
+        )
     what = "the logs hold lines of NCCL, and no timings line that is whole"
     worst = logs.troubles[0] if logs.troubles else None
-    if worst is not None and worst.kind in _ENDLESS_TROUBLES:
+    if worst is not None and worst.kind in _BLOCKING_TROUBLES:
         return RunError(
             what=worst.what,
             evidence=f"no timings line, which NCCL prints at the end; {'; '.join(found)}",
@@ -249,7 +257,7 @@ def _no_times(logs: Logs) -> RunError:
         )
     releases = [release_of(version) for version in logs.versions]
     if releases and max(releases) < _FIRST_RELEASE_WITH_TIMES:
-        cause = f"NCCL prints them since 2.22, and this is {_versions(logs.versions)}"
+        cause = f"NCCL prints them since 2.22, and this is {_format_versions(logs.versions)}"
         library = "RCCL" if all(name.startswith("RCCL") for name in logs.versions) else "NCCL"
         advice = f"run the job with {library} 2.23 or later and {_LOG_VARIABLES}"
     else:
@@ -263,7 +271,7 @@ def _no_times(logs: Logs) -> RunError:
     return RunError(what=what, evidence="; ".join(found), cause=cause, next=advice)
 
 
-def _sizes(communicators: Sequence[LogCommunicator]) -> str:
+def _format_sizes(communicators: Sequence[LogCommunicator]) -> str:
     """Return the numbers of ranks of the communicators as text."""
     words = [
         f"communicator {each.index}: "
@@ -296,11 +304,11 @@ def _run_warnings(run: RunResult | None) -> list[RunWarning]:
             "fewer ranks or more cores leave room"
         )
         warnings.append(RunWarning(code="saturated", text=text))
-    if conditions := _conditions(run):
+    if conditions := _timing_options(run):
         text = f"the run had {', '.join(conditions)}: its times include that"
         warnings.append(RunWarning(code="run-conditions", text=text))
     name = None if run.formation is None else run.formation.name
-    if name is None or not name.startswith(_NCCL_FORMATIONS):
+    if name is None or not name.startswith(_NCCL_FORMATION_PREFIX):
         text = (
             f"the run formed its ring by {name}, NCCL forms it through a root: only bootstrap and "
             "bootstrap.ring mean the same; --formation nccl-root has NCCL's steps, --plan "
@@ -310,24 +318,24 @@ def _run_warnings(run: RunResult | None) -> list[RunWarning]:
     return warnings
 
 
-def _other_release(run: RunResult, logs: Logs) -> list[RunWarning]:
+def _release_warnings(run: RunResult, logs: Logs) -> list[RunWarning]:
     """Return a warning if the run's plan emulates another minor release than the one that wrote
     most of the logs.
     """
     plan = None if run.spec is None else run.spec.plan
-    if plan is None or not plan.startswith(_NCCL_FORMATIONS) or not logs.versions:
+    if plan is None or not plan.startswith(_NCCL_FORMATION_PREFIX) or not logs.versions:
         return []
     wanted = plan_for(logs.versions)
     if release_of(wanted)[:2] == release_of(plan)[:2]:
         return []
     text = (
-        f"the run is of plan {plan}, the logs are of {_versions(logs.versions)}: plan "
+        f"the run is of plan {plan}, the logs are of {_format_versions(logs.versions)}: plan "
         f"{wanted} is nearer"
     )
     return [RunWarning(code="other-release", text=text)]
 
 
-def _conditions(run: RunResult) -> list[str]:
+def _timing_options(run: RunResult) -> list[str]:
     """Return the options of the run that changed its duration."""
     spec = run.spec
     if spec is None:
@@ -336,13 +344,15 @@ def _conditions(run: RunResult) -> list[str]:
     if spec.hop_delay_s:
         conditions.append(f"a hop delay of {spec.hop_delay_s:g} s")
     if run.restarts:
-        conditions.append(f"{_count(spec.restarts, 'restart')}, of which the last is compared")
+        conditions.append(
+            f"{_format_count(spec.restarts, 'restart')}, of which the last is compared"
+        )
     if spec.steps is not None:
-        conditions.append(f"the first {_count(spec.steps, 'step')} of its AllGathers alone")
+        conditions.append(f"the first {_format_count(spec.steps, 'step')} of its AllGathers alone")
     if spec.inject:
-        conditions.append(f"{_count(len(spec.inject), 'injected fault')}")
+        conditions.append(f"{_format_count(len(spec.inject), 'injected fault')}")
     if spec.external_ranks:
-        conditions.append(f"{_count(len(spec.external_ranks), 'external rank')}")
+        conditions.append(f"{_format_count(len(spec.external_ranks), 'external rank')}")
     return conditions
 
 
@@ -351,15 +361,16 @@ def _log_warnings(logs: Logs) -> list[RunWarning]:
     warnings = []
     if len(logs.versions) > 1:
         text = (
-            f"found {_versions(logs.versions)}; all ranks should have the same version, "
+            f"found {_format_versions(logs.versions)}; all ranks should have the same version, "
             "since phases differ between versions; see which library each rank loads, or give "
             "each job's logs alone"
         )
         warnings.append(RunWarning(code="mixed-versions", text=text))
-    mixed = [each.index for each in logs.communicators if _mixes_forms(each)]
+    mixed = [each.index for each in logs.communicators if _has_mixed_formats(each)]
     if mixed:
         text = (
-            f"in {_count(len(mixed), 'communicator')} (first {mixed[0]}) only a part of the ranks "
+            f"in {_format_count(len(mixed), 'communicator')} (first {mixed[0]}) only a part "
+            "of the ranks "
             "has the phase alloc: Init lines of NCCL 2.22 and of later versions stand side by side"
         )
         warnings.append(RunWarning(code="mixed-forms", text=text))
@@ -367,7 +378,8 @@ def _log_warnings(logs: Logs) -> list[RunWarning]:
     if torn:
         joined = sum(file.rejoined for file in logs.files)
         text = (
-            f"{_count(torn, 'line')} torn, {joined} of them put together again; of the others "
+            f"{_format_count(torn, 'line')} torn, {joined} of them put together again; of the "
+            "others "
             "only what is complete before the tear counts; a file per rank (NCCL_DEBUG_FILE) keeps "
             "lines whole"
         )
@@ -375,13 +387,15 @@ def _log_warnings(logs: Logs) -> list[RunWarning]:
     damaged = sum(file.damaged for file in logs.files)
     if damaged:
         text = (
-            f"the parts of {_count(damaged, 'timings line')} left out: they do not fit the total, "
+            f"the parts of {_format_count(damaged, 'timings line')} left out: they do not fit "
+            "the total, "
             "or may be the end of another torn line; a file per rank (NCCL_DEBUG_FILE) prevents it"
         )
         warnings.append(RunWarning(code="damaged-lines", text=text))
     if logs.shared_threads:
         text = (
-            f"{_count(logs.shared_threads, 'thread name')} (host, process and thread id) found in "
+            f"{_format_count(logs.shared_threads, 'thread name')} (host, process and thread "
+            "id) found in "
             "several processes: their Bootstrap lines have no rank; give a file per process, or "
             "let the launcher mark its lines"
         )
@@ -389,22 +403,25 @@ def _log_warnings(logs: Logs) -> list[RunWarning]:
     pending = sum(each.incomplete for each in logs.communicators)
     if pending:
         text = (
-            f"found {_count(pending, 'initialization')} that started, missing their completion: "
+            f"found {_format_count(pending, 'initialization')} that started, missing their "
+            "completion: "
             "the log is truncated, or they failed or hang; give the whole log, or look at these "
             "ranks"
         )
         warnings.append(RunWarning(code="incomplete", text=text))
-    cut = [each for each in logs.communicators if each.phases and not _has_init(each)]
+    cut = [each for each in logs.communicators if each.phases and not _has_init_timings(each)]
     if cut:
         text = (
-            f"{_count(len(cut), 'communicator')} (first {cut[0].index}) with Bootstrap timings and "
+            f"{_format_count(len(cut), 'communicator')} (first {cut[0].index}) with Bootstrap "
+            "timings and "
             "no Init timings: the log is cut, or NCCL_DEBUG_SUBSYS leaves INIT out"
         )
         warnings.append(RunWarning(code="no-init-timings", text=text))
     folded = sum(file.folded for file in logs.files)
     if folded:
         text = (
-            f"Ray left out {_count(folded, 'line')} that differ from others in numbers alone, so "
+            f"Ray left out {_format_count(folded, 'line')} that differ from others in numbers "
+            "alone, so "
             "ranks without a line may be well; RAY_DEDUP_LOGS=0 in the driver's environment keeps "
             "them"
         )
@@ -415,12 +432,14 @@ def _log_warnings(logs: Logs) -> list[RunWarning]:
         warnings.append(RunWarning(code="unreadable-files", text=text))
     empty = [file.name for file in logs.files if not file.nccl_lines]
     if empty:
-        text = f"no line of NCCL in {_count(len(empty), 'file')}: {_first_names(empty)}"
+        text = (
+            f"no line of NCCL in {_format_count(len(empty), 'file')}: {_format_first_names(empty)}"
+        )
         warnings.append(RunWarning(code="no-nccl-lines", text=text))
     return warnings
 
 
-def _has_init(communicator: LogCommunicator) -> bool:
+def _has_init_timings(communicator: LogCommunicator) -> bool:
     """Return whether the communicator has Init timings, and not only Bootstrap timings."""
     return any(
         phase.name in ("total", "rest", "topo", "graphs", "allgathers", "kernels")
@@ -428,7 +447,7 @@ def _has_init(communicator: LogCommunicator) -> bool:
     )
 
 
-def _mixes_forms(communicator: LogCommunicator) -> bool:
+def _has_mixed_formats(communicator: LogCommunicator) -> bool:
     """Return whether lines of NCCL 2.22 and of later releases are mixed: only later ones have the
     phase alloc.
     """
@@ -436,20 +455,20 @@ def _mixes_forms(communicator: LogCommunicator) -> bool:
     return 0 < ranks.get("alloc", 0) < ranks.get("kernels", 0)
 
 
-def _versions(versions: dict[str, int]) -> str:
+def _format_versions(versions: dict[str, int]) -> str:
     """Return the NCCL versions as text, with the number of processes that wrote each."""
-    words = [f"{name} ({_count(count, 'process')})" for name, count in versions.items()]
+    words = [f"{name} ({_format_count(count, 'process')})" for name, count in versions.items()]
     return ", ".join(words) or "none named"
 
 
-def _first_names(names: Iterable[str]) -> str:
+def _format_first_names(names: Iterable[str]) -> str:
     """Return the first three names as text, and the number of further ones."""
     shown = list(names)
     more = f" and {len(shown) - 3} more" if len(shown) > 3 else ""
     return ", ".join(map(repr, shown[:3])) + more
 
 
-def _count(number: int, what: str) -> str:
+def _format_count(number: int, what: str) -> str:
     """Return a number with its noun in the singular or plural, such as `1 line` or `2
     processes`.
     """

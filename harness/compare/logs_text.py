@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from emucoll.harness.compare.document import CompareResult, LogCommunicator, LogPhase, Row
 from emucoll.harness.text.failure import failure_lines, printable
-from emucoll.harness.text.table import align, wrapped
+from emucoll.harness.text.table import align, wrap_comment
 
 MAX_COMMUNICATORS = 8
 """The highest number of communicators in the text. The JSON document lists all of them."""
@@ -21,19 +21,25 @@ _NONE = "-"
 
 def render_compare(result: CompareResult) -> str:
     """Return the whole comparison as text for stdout, ending with a newline."""
-    blocks = [*_troubles(result), _operands(result)]
-    for communicator in _shown(result):
+    blocks = [*_trouble_blocks(result), _operand_lines(result)]
+    for communicator in _communicators_to_show(result):
         blocks.append(_head(communicator))
-        blocks.append(_phases(communicator.phases))
+        blocks.append(_phases_table(communicator.phases))
         rows = [row for row in result.rows if row.communicator == communicator.index]
-        blocks.append(_beside(rows))
-        blocks.append([line for text in communicator.findings for line in wrapped(f"- {text}")])
+        blocks.append(_comparison_table(rows))
+        blocks.append(
+            [line for text in communicator.findings for line in wrap_comment(f"- {text}")]
+        )
     more = len(result.communicators) - MAX_COMMUNICATORS
     if more > 0:
         blocks.append([f"# and {more} more communicators (--json lists them all)"])
-    blocks.append([line for text in result.findings for line in wrapped(text)])
+    blocks.append([line for text in result.findings for line in wrap_comment(text)])
     blocks.append(
-        [line for each in result.warnings for line in wrapped(f"WARNING {each.code}: {each.text}")]
+        [
+            line
+            for each in result.warnings
+            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        ]
     )
     blocks.append(failure_lines(result))
     lines: list[str] = []
@@ -42,14 +48,14 @@ def render_compare(result: CompareResult) -> str:
     return "\n".join(lines[:-1]) + "\n"
 
 
-def _troubles(result: CompareResult) -> list[list[str]]:
+def _trouble_blocks(result: CompareResult) -> list[list[str]]:
     """Return one block for each trouble with what to do about it, or a single block that says that
     nothing is wrong.
     """
     if not result.troubles:
-        return [[]] if result.summary is None else [wrapped(result.summary)]
+        return [[]] if result.summary is None else [wrap_comment(result.summary)]
     blocks = [
-        [*wrapped(each.what), *_indented(f"next: {each.next}")]
+        [*wrap_comment(each.what), *_indented(f"next: {each.next}")]
         for each in result.troubles[:MAX_TROUBLES]
     ]
     if (more := len(result.troubles) - MAX_TROUBLES) > 0:
@@ -69,7 +75,7 @@ def _indented(text: str) -> list[str]:
     )
 
 
-def _shown(result: CompareResult) -> list[LogCommunicator]:
+def _communicators_to_show(result: CompareResult) -> list[LogCommunicator]:
     """Return the communicators to show: first those with troubles, then those that are compared
     with the run, then others.
     """
@@ -82,7 +88,7 @@ def _shown(result: CompareResult) -> list[LogCommunicator]:
     return sorted(result.communicators, key=place)[:MAX_COMMUNICATORS]
 
 
-def _operands(result: CompareResult) -> list[str]:
+def _operand_lines(result: CompareResult) -> list[str]:
     """Return the lines that say what is compared, and which NCCL versions wrote the logs."""
     lines = []
     for operand in result.operands:
@@ -90,13 +96,13 @@ def _operands(result: CompareResult) -> list[str]:
         names = ", ".join(map(printable, operand.names[:4]))
         if len(operand.names) > 4:
             names += f" and {len(operand.names) - 4} more"
-        lines += wrapped(f"{operand.role} {what} {names}: {operand.text}")
+        lines += wrap_comment(f"{operand.role} {what} {names}: {operand.text}")
     if result.versions:
         versions = (
             f"{name} ({count} process{'es' if count > 1 else ''})"
             for name, count in result.versions.items()
         )
-        lines += wrapped(f"versions {', '.join(versions)}")
+        lines += wrap_comment(f"versions {', '.join(versions)}")
     return lines
 
 
@@ -126,10 +132,10 @@ def _head(communicator: LogCommunicator) -> list[str]:
         notes.append(f", {communicator.nodes} node{'s' if communicator.nodes > 1 else ''}")
     if communicator.slowest_rank is not None:
         notes.append(f", slowest rank {communicator.slowest_rank}")
-    return wrapped(" ".join(parts) + "".join(notes))
+    return wrap_comment(" ".join(parts) + "".join(notes))
 
 
-def _phases(phases: Sequence[LogPhase]) -> list[str]:
+def _phases_table(phases: Sequence[LogPhase]) -> list[str]:
     """Return the table of a communicator's phases."""
     if not phases:
         return ["# no timings"]
@@ -147,13 +153,13 @@ def _phases(phases: Sequence[LogPhase]) -> list[str]:
                 *(_seconds(time, phase.within is not None) for time in times),
                 _NONE if phase.max_rank is None else str(phase.max_rank),
                 _percent(phase.share),
-                _range(phase.share_min, phase.share_max),
+                _format_share_range(phase.share_min, phase.share_max),
             )
         )
     return align(rows)
 
 
-def _beside(rows: Sequence[Row]) -> list[str]:
+def _comparison_table(rows: Sequence[Row]) -> list[str]:
     """Return the table that has the run's phases beside those of the communicator."""
     if not rows:
         return []
@@ -196,7 +202,7 @@ def _percent(share: float | None) -> str:
     return _NONE if share is None else f"{share:.1%}"
 
 
-def _range(low: float | None, high: float | None) -> str:
+def _format_share_range(low: float | None, high: float | None) -> str:
     """Return the shares from `low` to `high` as text."""
     if low is None or high is None:
         return _NONE

@@ -32,7 +32,7 @@ comes from nine rounded numbers.
 BOOTSTRAP_ROUNDING_S = 0.00001
 """The same for a Bootstrap line, whose numbers have more decimals."""
 
-TIMED = ("Init ", "Bootstrap ")
+TIMINGS_PREFIXES = ("Init ", "Bootstrap ")
 """The beginnings of lines with timings; no other lines of NCCL begin like this."""
 KNOWN_PARTS = {"Init": {*INIT_PARTS, "alloc"}, "Boot": set(BOOTSTRAP_PARTS)}
 """The names of the parts of a timings line, by the first four letters of the line."""
@@ -43,7 +43,7 @@ _COMM = re.compile(
     r"comm (?P<comm>0x[0-9a-f]+) rank (?P<rank>\d{1,10}) nranks (?P<nranks>\d{1,10}) "
 )
 _STAGE = re.compile(r" ?- Init (START|COMPLETE)")
-_OTHER_END = re.compile(r" - (?!I)[A-Z]")
+_NON_INIT_SUFFIX = re.compile(r" - (?!I)[A-Z]")
 """Matches the end of lines about Abort, Destroy and Finalize, which otherwise look like Init
 lines.
 """
@@ -65,13 +65,13 @@ _FIELDS = {
 """The fields that may stand between `nranks` and the stage in an Init line, and the form of their
 values.
 """
-_ALWAYS = {"cudaDev", "busId"}
+_REQUIRED_FIELDS = {"cudaDev", "busId"}
 """The fields that every complete Init line has."""
-_ENDING = {"commId", "key", "localSize"}
+_TRAILING_FIELDS = {"commId", "key", "localSize"}
 """Fields of which every complete Init line has one, as the last field or nearly so."""
-_UNKNOWN = re.compile(r"[A-Za-z0-9_.+-]{1,40}|[A-Za-z]\w{0,39}(?::|=[\w.+-]{1,40})")
+_UNKNOWN_FIELD = re.compile(r"[A-Za-z0-9_.+-]{1,40}|[A-Za-z]\w{0,39}(?::|=[\w.+-]{1,40})")
 """Matches a word or value of a field that later releases may add: `name 1`, `name: 1`, `name=1`."""
-_WORDS = (*_FIELDS, "comm", "rank", "nranks")
+_FIELD_NAMES = (*_FIELDS, "comm", "rank", "nranks")
 """All known names of fields."""
 _TOPOLOGY = re.compile(
     r"(?:commDesc: .{0,200}? )?"
@@ -79,17 +79,17 @@ _TOPOLOGY = re.compile(
 )
 _INIT = re.compile(r"Init timings(?: - (?P<function>\w+))?: rank (?P<rank>\d{1,10}) ")
 _INIT_NRANKS = re.compile(r"nranks (\d{1,10}) ")
-_WHOLE = r"-?(?:0|[1-9]\d{0,11})"
+_INTEGER_PART = r"-?(?:0|[1-9]\d{0,11})"
 """The digits of a number in front of its decimal point."""
-_INIT_TOTAL = re.compile(rf"total ({_WHOLE}\.\d\d) \(")
-_INIT_PART = re.compile(rf"([a-z_]+) ({_WHOLE}\.\d\d)(, |\))")
+_INIT_TOTAL = re.compile(rf"total ({_INTEGER_PART}\.\d\d) \(")
+_INIT_PART = re.compile(rf"([a-z_]+) ({_INTEGER_PART}\.\d\d)(, |\))")
 _BOOTSTRAP = re.compile(r"Bootstrap timings ")
 _BEFORE_TOTAL = re.compile(rf"{_INIT.pattern}{_INIT_NRANKS.pattern}|{_BOOTSTRAP.pattern}")
-_BOOTSTRAP_TOTAL = re.compile(rf"total ({_WHOLE}\.\d{{6}}) \(")
-_BOOTSTRAP_PART = re.compile(rf"([a-z_]+) ({_WHOLE}\.\d{{6}})(, |\))")
+_BOOTSTRAP_TOTAL = re.compile(rf"total ({_INTEGER_PART}\.\d{{6}}) \(")
+_BOOTSTRAP_PART = re.compile(rf"([a-z_]+) ({_INTEGER_PART}\.\d{{6}})(, |\))")
 
 
-def version_in(origin: Origin | None, text: str) -> Version | None:
+def parse_version(origin: Origin | None, text: str) -> Version | None:
     """Return the version that `text` begins with, or None."""
     match = _VERSION.match(text)
     if match is None:
@@ -102,17 +102,17 @@ def parse(origin: Origin, text: str) -> TimedLine | None:
     torn, the record has only what is complete.
     """
     if text.startswith("Init timings"):
-        return _init_timings(origin, text)
+        return _parse_init_timings(origin, text)
     if text.startswith("Bootstrap timings"):
-        return _bootstrap_timings(origin, text)
+        return _parse_bootstrap_timings(origin, text)
     if "comm 0x" not in text:
         return None
     if (nodes := _TOPOLOGY.match(text)) is not None:
         return Topology(origin, nodes[1], int(nodes[2]), int(nodes[3]), int(nodes[4]))
-    return _init_line(origin, text)
+    return _parse_init_line(origin, text)
 
 
-def is_whole(record: TimedLine) -> bool:
+def is_complete(record: TimedLine) -> bool:
     """Return whether the text that the record was read from was complete."""
     if isinstance(record, InitLine):
         return record.stage is not None
@@ -140,7 +140,7 @@ def part_bounds(text: str) -> list[int]:
     total = (_INIT_TOTAL if text.startswith("Init") else _BOOTSTRAP_TOTAL).match(text, begin.end())
     if total is None:
         return []
-    form = part_form(text)
+    form = part_pattern(text)
     found, missing = [total.end()], set(KNOWN_PARTS[text[:4]])
     while (part := form.match(text, found[-1])) is not None and part[1] in missing:
         found.append(part.end())
@@ -150,7 +150,7 @@ def part_bounds(text: str) -> list[int]:
     return found
 
 
-def part_form(text: str) -> re.Pattern[str]:
+def part_pattern(text: str) -> re.Pattern[str]:
     """Return the pattern for one part of the timings line that `text` begins with."""
     return _INIT_PART if text.startswith("Init") else _BOOTSTRAP_PART
 
@@ -158,7 +158,7 @@ def part_form(text: str) -> re.Pattern[str]:
 # -- Init START and COMPLETE
 
 
-def _init_line(origin: Origin, text: str) -> InitLine | None:
+def _parse_init_line(origin: Origin, text: str) -> InitLine | None:
     """Return the record for an Init START or COMPLETE, or None if the text is neither. If the text
     was torn, the record has no stage.
     """
@@ -167,12 +167,14 @@ def _init_line(origin: Origin, text: str) -> InitLine | None:
         return None
     stage = _STAGE.search(text, begin.end() - 1)
     middle = text[begin.end() : stage.start() if stage else len(text)]
-    fields = _fields(middle)
-    if fields is None or not (fields.keys() >= _ALWAYS and fields.keys() & _ENDING):
+    fields = _parse_fields(middle)
+    if fields is None or not (
+        fields.keys() >= _REQUIRED_FIELDS and fields.keys() & _TRAILING_FIELDS
+    ):
         # Other text is within the line, or fields are missing: its end belongs to another line.
         stage = None
     if stage is None:
-        if _OTHER_END.search(text):
+        if _NON_INIT_SUFFIX.search(text):
             return None
         fields = None
     fields = fields or {}
@@ -195,7 +197,7 @@ def _init_line(origin: Origin, text: str) -> InitLine | None:
     )
 
 
-def _fields(middle: str) -> dict[str, str] | None:
+def _parse_fields(middle: str) -> dict[str, str] | None:
     """Return the known fields in a text such as `cudaDev 0 nvmlDev 0 …` by name. Return None if
     text of another line stands within it: a field occurs twice, a value has a wrong form, or a word
     is made of two halves.
@@ -204,7 +206,7 @@ def _fields(middle: str) -> dict[str, str] | None:
     words = iter(middle.split())
     for name in words:
         if (form := _FIELDS.get(name)) is None:
-            if _UNKNOWN.fullmatch(name) is None or _is_two_halves(name):
+            if _UNKNOWN_FIELD.fullmatch(name) is None or _is_spliced_word(name):
                 return None
             continue
         value = next(words, "")
@@ -214,13 +216,13 @@ def _fields(middle: str) -> dict[str, str] | None:
     return found
 
 
-def _is_two_halves(word: str) -> bool:
+def _is_spliced_word(word: str) -> bool:
     """Return whether a word is the beginning of one known word and the end of another, which
     happens where two lines meet.
     """
     return any(
-        any(known.startswith(word[:cut]) for known in _WORDS)
-        and any(known.endswith(word[cut:]) for known in _WORDS)
+        any(known.startswith(word[:cut]) for known in _FIELD_NAMES)
+        and any(known.endswith(word[cut:]) for known in _FIELD_NAMES)
         for cut in range(1, len(word))
     )
 
@@ -232,31 +234,31 @@ def _integer(text: str | None) -> int | None:
 # -- timings
 
 
-def _init_timings(origin: Origin, text: str) -> InitTimings | None:
+def _parse_init_timings(origin: Origin, text: str) -> InitTimings | None:
     """Return the record for `Init timings`, or None if the text is torn before the number of
     ranks.
     """
     begin = _INIT.match(text)
     if begin is None or (nranks := _INIT_NRANKS.match(text, begin.end())) is None:
         return None
-    total, parts, ended = _times(text, nranks.end(), _INIT_TOTAL, _INIT_PART)
+    total, parts, ended = _parse_times(text, nranks.end(), _INIT_TOTAL, _INIT_PART)
     whole = ended and all(name in parts for name in INIT_PARTS)
     return InitTimings(
         origin, begin["function"], int(begin["rank"]), int(nranks[1]), total, parts, whole
     )
 
 
-def _bootstrap_timings(origin: Origin, text: str) -> BootstrapTimings | None:
+def _parse_bootstrap_timings(origin: Origin, text: str) -> BootstrapTimings | None:
     """Return the record for `Bootstrap timings`, or None if the text has another form."""
     begin = _BOOTSTRAP.match(text)
     if begin is None:
         return None
-    total, parts, ended = _times(text, begin.end(), _BOOTSTRAP_TOTAL, _BOOTSTRAP_PART)
+    total, parts, ended = _parse_times(text, begin.end(), _BOOTSTRAP_TOTAL, _BOOTSTRAP_PART)
     whole = ended and all(name in parts for name in BOOTSTRAP_PARTS)
     return BootstrapTimings(origin, total, parts, whole)
 
 
-def _times(
+def _parse_times(
     text: str, start: int, total_form: re.Pattern[str], form: re.Pattern[str]
 ) -> tuple[float | None, dict[str, float], bool]:
     """Return the total, the parts that are complete, and whether the closing parenthesis was
@@ -280,14 +282,14 @@ def _times(
 # -- lines without a header, which was lost or never there
 
 
-def bare_version_in(text: str) -> Version | None:
+def parse_bare_version(text: str) -> Version | None:
     """Return the version in a line without a header: `text` is this line, or ends with it."""
-    return version_in(None, text) or (
-        None if (match := _BARE_VERSION.search(text)) is None else version_in(None, match[0])
+    return parse_version(None, text) or (
+        None if (match := _BARE_VERSION.search(text)) is None else parse_version(None, match[0])
     )
 
 
-def bare_init_line_in(origin: Origin, text: str) -> InitLine | None:
+def parse_bare_init_line(origin: Origin, text: str) -> InitLine | None:
     """Return the complete Init START or COMPLETE in a text whose beginning was lost, or None. The
     name of its function may be lost, too.
     """

@@ -28,13 +28,13 @@ _LEVELS: dict[str, Level] = {
     **{"CALL": "OTHER", "TRACE": "OTHER", "ABORT": "OTHER", "VERSION": "OTHER"},
 }
 """The kind of a line by the level that it prints."""
-_WITHOUT_DEVICE = {"CALL", "DIAG"}
+_LEVELS_WITHOUT_DEVICE = {"CALL", "DIAG"}
 """The levels whose lines name no device."""
-_HOST = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_.-"
+_HOST_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_.-"
 """The characters that a host's name may have."""
-_LONGEST_HOST = 255
+_MAX_HOST_LENGTH = 255
 """The highest number of characters in a host's name."""
-_LONGEST_PREFIX = 400
+_MAX_PREFIX_LENGTH = 400
 """The highest number of characters in front of a host's name that are searched for tags."""
 
 _DATE = r"\d{4}[-/]\d\d[-/]\d\d|[A-Z][a-z]{2} [ \d]\d|\d\d[-/]\d\d"
@@ -45,7 +45,7 @@ _TIME = re.compile(
 """Matches a time as clocks, NCCL_DEBUG_TIMESTAMP_FORMAT, syslog and containers write it, or a time
 in seconds.
 """
-_ADDED = re.compile(
+_LOGGER_DECORATION = re.compile(
     r"[IWECFV]\d{4} (?= *\d+ \S+:\d+\])| *\d+ [\w+-]+\.\w+:\d+\]"  # Google's log, which NCCLX uses
     r"|\b(?:stdout|stderr) [FP] |[\[({<]\s*[\])}>]"  # containerd; what a time leaves behind
 )
@@ -103,11 +103,11 @@ def headers_in(line: str) -> tuple[str, list[Header]]:
     if not found:
         return line, []
     headers = []
-    before, host = _split(line[: found[0].start()])
-    tag, rest = _names(before[:_LONGEST_PREFIX])
+    before, host = _split_off_host(line[: found[0].start()])
+    tag, rest = _extract_tags(before[:_MAX_PREFIX_LENGTH])
     for match, following in zip(found, [*found[1:], None], strict=True):
         text = line[match.end() : len(line) if following is None else following.start()]
-        own_text, next_host = (text, "") if following is None else _split(text)
+        own_text, next_host = (text, "") if following is None else _split_off_host(text)
         spelling = Spelling(tag, rest, host, int(match["pid"]), int(match["tid"] or 0))
         level = "FATAL" if match["fatal"] else _LEVELS[match["level"]]
         headers.append(Header(spelling, level, match["where"], text, len(own_text)))
@@ -122,7 +122,9 @@ def without_tags(line: str) -> str:
     """Return a line without what launchers and log collectors put in front of it. A blank that
     belongs to the line itself is kept, since the end of a torn line may begin with one.
     """
-    while (match := _TAG.match(line) or _TIME.match(line) or _ADDED.match(line)) is not None:
+    while (
+        match := _TAG.match(line) or _TIME.match(line) or _LOGGER_DECORATION.match(line)
+    ) is not None:
         line = line[match.end() :].lstrip(":|>").removeprefix(" ")
     return line
 
@@ -136,17 +138,17 @@ def _is_header(match: re.Match[str]) -> bool:
     level = match["level"]
     if level not in _LEVELS or (match["tid"] is None) != (level == "DIAG"):
         return False
-    return match["device"] is not None or level in _WITHOUT_DEVICE
+    return match["device"] is not None or level in _LEVELS_WITHOUT_DEVICE
 
 
-def _split(before: str) -> tuple[str, str]:
+def _split_off_host(before: str) -> tuple[str, str]:
     """Split the text in front of a process id into what precedes the host's name, and this name. A
     time that is directly followed by the name is no part of it.
     """
-    near = before[-_LONGEST_HOST:]
-    host = near[len(near.rstrip(_HOST)) :]
+    near = before[-_MAX_HOST_LENGTH:]
+    host = near[len(near.rstrip(_HOST_CHARACTERS)) :]
     if host[:1].isdigit():
-        near = before[-_LONGEST_HOST - len("2026-01-01 00:00:") :]
+        near = before[-_MAX_HOST_LENGTH - len("2026-01-01 00:00:") :]
         start = len(near) - len(host)
         for time in _TIME.finditer(near):
             if time.start() <= start < time.end() < len(near):
@@ -156,11 +158,11 @@ def _split(before: str) -> tuple[str, str]:
 
 
 @lru_cache(1024)
-def _names(prefix: str) -> tuple[str, str]:
+def _extract_tags(prefix: str) -> tuple[str, str]:
     """Return the labels in the text in front of a line, and what else stands there. Times are left
     out.
     """
     if not prefix:
         return "", ""
-    rest = _TAG.sub("", _ADDED.sub("", _TIME.sub("", prefix)))
+    rest = _TAG.sub("", _LOGGER_DECORATION.sub("", _TIME.sub("", prefix)))
     return " ".join(_TAG.findall(prefix)), " ".join(rest.split()).strip(":|>- ")

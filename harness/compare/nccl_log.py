@@ -15,42 +15,47 @@ from typing import Literal
 
 from emucoll.harness.compare.log_writers import Writer, new_writer
 from emucoll.harness.compare.nccl_forms import (
-    TIMED,
-    bare_init_line_in,
-    bare_version_in,
+    TIMINGS_PREFIXES,
+    is_complete,
     is_consistent,
-    is_whole,
     parse,
-    version_in,
+    parse_bare_init_line,
+    parse_bare_version,
+    parse_version,
 )
 from emucoll.harness.compare.nccl_headers import Header, Spelling, headers_in, without_tags
 from emucoll.harness.compare.nccl_records import (
     BootstrapTimings,
-    Counts,
     InitLine,
     InitTimings,
-    Reached,
+    LineCounts,
+    ProcessSeen,
     Record,
-    Seen,
+    StepReached,
     TimedLine,
     Topology,
     Warn,
 )
-from emucoll.harness.compare.settled_records import NOBODY, WEIGHT_DOUBTFUL, WEIGHT_JOINED, settle
+from emucoll.harness.compare.settled_records import (
+    UNKNOWN_ORIGIN,
+    WEIGHT_DOUBTFUL,
+    WEIGHT_JOINED,
+    resolve_records,
+)
 from emucoll.harness.compare.torn_lines import Head, TornLines
-from emucoll.harness.compare.wrapped_lines import Unwrapping
+from emucoll.harness.compare.wrapped_lines import LineUnwrapper
 
-KEPT_WARNINGS = 200
+MAX_WARNINGS = 200
 """The highest number of warnings that are kept from one source; further ones are only counted."""
 
-_CONTROLS = re.compile(r"\x1b\[[0-9;?]*[ -/]*[@-~]")
+_ANSI_ESCAPES = re.compile(r"\x1b\[[0-9;?]*[ -/]*[@-~]")
 """Matches colours and cursor movements that other programs write into a log."""
-_COPIED_CHARACTERS = str.maketrans(
+_COPY_PASTE_FIXES = str.maketrans(
     {"\u00a0": " ", "\u2007": " ", "\u202f": " ", "\u2013": "-", "\u200b": None, "\ufeff": None}
 )
 """Undoes how browsers and editors change blanks and dashes."""
 _INFO = " NCCL INFO "
-_FOLDED = re.compile(r"\[repeated (\d{1,9})x across cluster\]")
+_RAY_REPEAT_NOTE = re.compile(r"\[repeated (\d{1,9})x across cluster\]")
 """Matches Ray's note that it printed only one of several lines that differ in numbers alone."""
 _BARE_HEADER = re.compile(r"NCCL INFO (.*)")
 """Matches a header that has lost the host and the process."""
@@ -62,7 +67,7 @@ class LogReader:
     lines.
     """
 
-    counts: Counts = field(default_factory=Counts)
+    counts: LineCounts = field(default_factory=LineCounts)
     _records: list[Record | None] = field(default_factory=list)
     """The records in the order of the lines. None stands for a torn line that says nothing, unless
     its end is found later.
@@ -73,7 +78,7 @@ class LogReader:
     host.
     """
     _torn: TornLines = field(default_factory=TornLines)
-    _unwrapping: Unwrapping = field(default_factory=Unwrapping)
+    _unwrapping: LineUnwrapper = field(default_factory=LineUnwrapper)
     _unsure: dict[int, int] = field(default_factory=dict)
     """The positions of Init records that may consist of two halves, and how much their commId
     counts.
@@ -103,13 +108,13 @@ class LogReader:
         """
         for line in self._unwrapping.flush():
             self._read(line)
-        if self._warnings > KEPT_WARNINGS:
+        if self._warnings > MAX_WARNINGS:
             last = self._records[self._last_warning]
             if isinstance(last, Warn):
-                more = self._warnings - KEPT_WARNINGS
+                more = self._warnings - MAX_WARNINGS
                 self._records[self._last_warning] = replace(last, more=more)
         writers = list(self._writers.values())
-        settled = settle(self._records, writers, self._unsure, self._mangled)
+        settled = resolve_records(self._records, writers, self._unsure, self._mangled)
         self.counts.damaged += settled.left_out
         self._records, self._writers = [], {}
         return settled.records
@@ -127,20 +132,20 @@ class LogReader:
         if not (named or self._torn.heads or self._torn.doubted):
             return
         if not line.isascii():
-            line = line.translate(_COPIED_CHARACTERS)
+            line = line.translate(_COPY_PASTE_FIXES)
         if "\x1b" in line:
-            line = _CONTROLS.sub("", line)
+            line = _ANSI_ESCAPES.sub("", line)
         before, headers = headers_in(line) if named else (line, [])
         if not headers:
-            self._without_header(line, named)
+            self._read_without_header(line, named)
             return
         self.counts.nccl_lines += len(headers)
         self._mangled = self._mangled or len(headers) > 1
-        if (folded := _FOLDED.search(headers[-1].text)) is not None:
+        if (folded := _RAY_REPEAT_NOTE.search(headers[-1].text)) is not None:
             self.counts.folded += int(folded[1]) - 1
         self._join_tail(before)
         for header in headers:
-            self._with_header(header)
+            self._read_with_header(header)
         if not before and at > 0 and len(headers) == 1:
             self._writer_by_beginning[line[:at]] = self._writers[headers[0].spelling]
 
@@ -152,45 +157,45 @@ class LogReader:
         writer.lines += 1
         self._read_info(writer, text, text)
 
-    def _with_header(self, header: Header) -> None:
+    def _read_with_header(self, header: Header) -> None:
         """Read NCCL's text after one header."""
         writer = self._writers.get(header.spelling)
         if writer is None:
             writer = self._writers[header.spelling] = new_writer(header.spelling)
-            self._records.append(Seen(writer.origin))
+            self._records.append(ProcessSeen(writer.origin))
         writer.lines += 1
         if header.level == "INFO":
             self._read_info(writer, header.text, header.own_text)
         elif header.level != "OTHER":
             self._warnings += 1
-            if self._warnings <= KEPT_WARNINGS:
+            if self._warnings <= MAX_WARNINGS:
                 self._last_warning = len(self._records)
                 text = header.text.strip()
                 self._records.append(Warn(writer.origin, header.where, text, header.level))
 
-    def _without_header(self, line: str, named: bool) -> None:
+    def _read_without_header(self, line: str, named: bool) -> None:
         """Read a line that has no complete header: a version, an Init line that lost its beginning,
         or a piece of a torn line.
         """
         text = without_tags(line)
-        if named and (version := bare_version_in(text)) is not None:
+        if named and (version := parse_bare_version(text)) is not None:
             self.counts.nccl_lines += 1
             self._records.append(version)
-        elif named and self._bare_init_line(text):
+        elif named and self._read_bare_init_line(text):
             return
         elif named and (cut := _BARE_HEADER.search(text)) is not None:
             self._mangled = True
-            record = parse(NOBODY, cut[1])
-            if cut[1].startswith(TIMED) if record is None else not is_whole(record):
-                self._torn.add(Head(NOBODY, cut[1], self._line, -1, record))
+            record = parse(UNKNOWN_ORIGIN, cut[1])
+            if cut[1].startswith(TIMINGS_PREFIXES) if record is None else not is_complete(record):
+                self._torn.add(Head(UNKNOWN_ORIGIN, cut[1], self._line, -1, record))
         else:
             self._join_tail(text)
 
-    def _bare_init_line(self, text: str) -> bool:
+    def _read_bare_init_line(self, text: str) -> bool:
         """Read a complete Init START or COMPLETE that follows other text, and return whether there
         is one. Its content shows later which thread wrote it.
         """
-        line = bare_init_line_in(NOBODY, text) if "- Init " in text else None
+        line = parse_bare_init_line(UNKNOWN_ORIGIN, text) if "- Init " in text else None
         if line is not None:
             self._mangled = True
             self._count(line)
@@ -204,23 +209,23 @@ class LogReader:
         if text.startswith(("Channel ", "Connected all")) and "- Init " not in text:
             self._add_step(writer, text)
             return
-        if (version := version_in(writer.origin, own)) is not None:
+        if (version := parse_version(writer.origin, own)) is not None:
             self._records.append(version)
             return
         record = parse(writer.origin, text)
-        if record is None and self._bare_init_line(text):
+        if record is None and self._read_bare_init_line(text):
             return
         if isinstance(record, Topology):
             self._records.append(record)
-        elif record is None or not is_whole(record):
-            if record is not None or text.startswith(TIMED):
+        elif record is None or not is_complete(record):
+            if record is not None or text.startswith(TIMINGS_PREFIXES):
                 self.counts.torn += 1
                 self._mangled = True
                 self._keep_torn(writer, text, record)
         elif isinstance(record, InitLine):
-            self._init_line(writer, record)
+            self._add_init_line(writer, record)
         else:
-            self._timings(writer, text, record)
+            self._add_timings(writer, text, record)
 
     def _add_step(self, writer: Writer, text: str) -> None:
         """Record a step of an initialization once, since there is a line for every channel."""
@@ -232,27 +237,27 @@ class LogReader:
             step = "connecting"
         if writer.step != step:
             writer.step = step
-            self._records.append(Reached(writer.origin, step))
+            self._records.append(StepReached(writer.origin, step))
 
-    def _init_line(self, writer: Writer, line: InitLine) -> None:
+    def _add_init_line(self, writer: Writer, line: InitLine) -> None:
         """Add a complete Init START or COMPLETE. It is not sure if a torn Init line is near."""
         self._count(line)
-        torn = self._torn.near(self._line)
-        sure = all(head.text.startswith(TIMED) for head in torn)
+        torn = self._torn.heads_near(self._line)
+        sure = all(head.text.startswith(TIMINGS_PREFIXES) for head in torn)
         if not sure:
             self._unsure[len(self._records)] = WEIGHT_DOUBTFUL
         if line.stage == "START":
             writer.step = None
-        writer.learn(line, sure)
+        writer.record_claim(line, sure)
         self._records.append(line)
 
-    def _timings(self, writer: Writer, text: str, line: InitTimings | BootstrapTimings) -> None:
+    def _add_timings(self, writer: Writer, text: str, line: InitTimings | BootstrapTimings) -> None:
         """Add a timings line that looks complete. If it may consist of two halves, keep only what
         surely belongs to it.
         """
         self._count(line)
         consistent = is_consistent(line)
-        rivals = self._torn.rivals(line, text, self._line) if consistent else []
+        rivals = self._torn.competing_heads(line, text, self._line) if consistent else []
         if consistent and not rivals:
             self._records.append(line)
             return
@@ -271,7 +276,7 @@ class LogReader:
         found.
         """
         if isinstance(own, InitLine):
-            writer.learn(own, sure=False)
+            writer.record_claim(own, sure=False)
         place = len(self._records)
         self._records.append(own)
         self._torn.add(Head(writer.origin, text, self._line, place, own), doubted)

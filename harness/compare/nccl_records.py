@@ -131,7 +131,7 @@ class Warn:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class ProcessSeen:
     """Stands for the first line of a process, whatever it says: it shows that the process
     exists.
     """
@@ -140,7 +140,7 @@ class Seen:
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class StepReached:
     """A step that an initialization reached after its topology was known: its thread is connecting,
     or has connected.
     """
@@ -150,11 +150,11 @@ class Reached:
 
 
 TimedLine: TypeAlias = InitLine | Topology | InitTimings | BootstrapTimings
-Record: TypeAlias = Version | TimedLine | Warn | Seen | Reached
+Record: TypeAlias = Version | TimedLine | Warn | ProcessSeen | StepReached
 
 
 @dataclass(slots=True)
-class Counts:
+class LineCounts:
     """The numbers of lines that a source held, by kind."""
 
     lines: int = 0

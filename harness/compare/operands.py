@@ -92,7 +92,7 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
         elif number == 0:
             run, run_name = result, name
         else:
-            raise _two_results(name, run_name)
+            raise _two_results_error(name, run_name)
     if run is not None and not logs:
         raise UsageError(
             f"{run_name!r} is a run, but there is nothing to compare it with\nexpected emucoll "
@@ -131,7 +131,7 @@ def _result_in(path: Path) -> RunResult | SweepResult | None:
     try:
         schema = schema_of(data)
     except UsageError:
-        if _BEGINNING.match(data):
+        if _DOCUMENT_START.match(data):
             what = f"{str(path)!r} begins as a document of emucoll, and is cut or broken"
             raise UsageError(what) from None
         return None  # a log may begin with a brace
@@ -146,7 +146,7 @@ def _result_in(path: Path) -> RunResult | SweepResult | None:
         raise UsageError(f"{str(file)!r}: {error}") from error
 
 
-_BEGINNING = re.compile(rb'\{\s*"schema"\s*:\s*"emucoll\.')
+_DOCUMENT_START = re.compile(rb'\{\s*"schema"\s*:\s*"emucoll\.')
 """Matches the beginning of an emucoll document."""
 
 
@@ -159,7 +159,7 @@ def _missing_text(path: Path) -> str:
     return text
 
 
-def _two_results(name: str, run_name: str | None) -> UsageError:
+def _two_results_error(name: str, run_name: str | None) -> UsageError:
     """Return the error for a second run beside logs."""
     if run_name is None:
         return UsageError(

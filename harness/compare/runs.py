@@ -16,11 +16,11 @@ from emucoll.errors import UsageError
 from emucoll.harness.compare.difference import MIN_PAIRS, MIN_RUNS, difference
 from emucoll.harness.compare.document import CompareResult, Operand, Row
 from emucoll.harness.compare.operands import Pair, Runs
-from emucoll.harness.results.environment import Environment, told_apart
+from emucoll.harness.results.environment import Environment, environment_differences
 from emucoll.harness.results.metrics import Kind, Metric, metrics_of
 from emucoll.harness.results.newer import NOT_KNOWN
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.spec.series import names_of, series_of
+from emucoll.harness.spec.series import series_key, series_names
 
 _VERDICT_ORDER = {"worse": 0, "better": 1, "noise": 2, "same": 3}
 """The order of rows by verdict."""
@@ -31,7 +31,7 @@ _Metrics = Mapping[str, list[Metric]]
 """The values of one configuration by metric, with one entry for each repeat."""
 
 
-def differences(pair: Pair, force: bool) -> CompareResult:
+def compare_runs(pair: Pair, force: bool) -> CompareResult:
     """Return the differences between two sides, the worst first. With `force`, times are compared
     even if the sides were measured on different machines. Raises UsageError if a side has no run
     that ended well.
@@ -44,7 +44,7 @@ def differences(pair: Pair, force: bool) -> CompareResult:
     base, candidate = sides
     common = [key for key in base if key in candidate]
     machines = [_environment(each) for each in (pair.base, pair.candidate)]
-    machine_differences = told_apart(*machines)
+    machine_differences = environment_differences(*machines)
     kinds: set[Kind] = {"exact", "memory"}
     if force or not machine_differences:
         kinds |= {"cpu", "time"}
@@ -61,7 +61,7 @@ def differences(pair: Pair, force: bool) -> CompareResult:
         environment=machines[1],
         seed=last.seed,
         ok=bool(common),
-        error=None if common else _no_common_runs(own),
+        error=None if common else _no_common_runs_error(own),
         warnings=[
             *_warnings(pair, machine_differences, force, base, candidate),
             *_measured_apart_warning(pair, rows),
@@ -82,10 +82,10 @@ def _metrics_by_configuration(runs: Runs) -> dict[tuple[str, int], _Metrics]:
     well = [(each.spec, each) for each in runs.points if each.ok and each.spec is not None]
     if not well:
         raise UsageError(f"{runs.name!r} has no run that ended well: there is nothing to compare")
-    names = names_of(tuple(spec for spec, _ in well))
+    names = series_names(tuple(spec for spec, _ in well))
     found: dict[tuple[str, int], dict[str, list[Metric]]] = {}
     for spec, result in well:
-        metrics = found.setdefault((names[series_of(spec)], spec.nranks), {})
+        metrics = found.setdefault((names[series_key(spec)], spec.nranks), {})
         for name, metric in metrics_of(result).items():
             metrics.setdefault(name, []).append(metric)
     return dict(found)
@@ -191,7 +191,7 @@ def _measured_apart_warning(pair: Pair, rows: Sequence[Row]) -> list[RunWarning]
     return [RunWarning(code="apart", text=text)]
 
 
-def _no_common_runs(sides: Sequence[Mapping[tuple[str, int], _Metrics]]) -> RunError:
+def _no_common_runs_error(sides: Sequence[Mapping[tuple[str, int], _Metrics]]) -> RunError:
     """Return the error for two sides that have no configuration in common."""
     configurations = [
         "; ".join(f"{what} of {n} ranks" for what, n in list(side)[:4]) for side in sides

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from emucoll.harness.compare.document import CompareResult, Row
 from emucoll.harness.text import markdown
 from emucoll.harness.text.failure import failure_lines, printable
-from emucoll.harness.text.table import align, joined, size, wrapped
+from emucoll.harness.text.table import align, format_bytes, join_blocks, wrap_comment
 
 _MARKS = {"worse": "+", "better": "-", "noise": "~", "same": " "}
 """The mark in front of a row, by verdict."""
@@ -23,19 +23,23 @@ _HEADINGS = ("", "metric", "what", "ranks", "base", "candidate", "ratio", "95 %"
 
 def render_differences(result: CompareResult) -> str:
     """Return the whole comparison as text for stdout, ending with a newline."""
-    shown = _shown(result.rows)
+    shown = _rows_to_show(result.rows)
     blocks = [
         [
             line
             for each in result.operands
-            for line in wrapped(f"{each.role} {printable(each.names[0])}: {each.text}")
+            for line in wrap_comment(f"{each.role} {printable(each.names[0])}: {each.text}")
         ],
         align([_HEADINGS, *map(_cells, shown)], left=3) if shown else [],
-        wrapped(f"{summary(result.rows)} (--json lists all)") if result.rows else [],
-        [line for each in result.warnings for line in wrapped(f"WARNING {each.code}: {each.text}")],
+        wrap_comment(f"{summary(result.rows)} (--json lists all)") if result.rows else [],
+        [
+            line
+            for each in result.warnings
+            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        ],
         failure_lines(result),
     ]
-    return joined(blocks)
+    return join_blocks(blocks)
 
 
 def render_markdown(result: CompareResult) -> str:
@@ -52,19 +56,19 @@ def render_markdown(result: CompareResult) -> str:
 
 def summary(rows: Sequence[Row]) -> str:
     """Return how many metrics have each verdict."""
-    both = [row for row in rows if not _is_alone(row)]
+    both = [row for row in rows if not _is_one_sided(row)]
     counts = [(sum(row.verdict == verdict for row in both), verdict) for verdict in _MARKS]
     words = {"noise": "too noisy to tell"}
     counts.append((len(rows) - len(both), "on one side alone"))
     return ", ".join(f"{count} {words.get(verdict, verdict)}" for count, verdict in counts if count)
 
 
-def _is_alone(row: Row) -> bool:
+def _is_one_sided(row: Row) -> bool:
     """Return whether only one side has this metric."""
     return row.base is None or row.candidate is None
 
 
-def _shown(rows: Sequence[Row]) -> list[Row]:
+def _rows_to_show(rows: Sequence[Row]) -> list[Row]:
     """Return the rows to show: those that are worse or better, and of the inconclusive ones only
     those about the whole run.
     """
@@ -74,7 +78,7 @@ def _shown(rows: Sequence[Row]) -> list[Row]:
         if row.verdict in _DIFFERING
         or (
             row.verdict == "noise"
-            and not _is_alone(row)
+            and not _is_one_sided(row)
             and row.metric.startswith(_WHOLE_RUN_METRICS)
         )
     ]
@@ -90,18 +94,18 @@ def _cells(row: Row) -> tuple[str, ...]:
         row.metric,
         row.of or "",
         str(row.nranks),
-        _amount(row.base, row.unit),
-        _amount(row.candidate, row.unit),
+        _format_value(row.base, row.unit),
+        _format_value(row.candidate, row.unit),
         "-" if row.ratio is None else f"{row.ratio:.3g}",
         interval,
         row.note or row.verdict or "-",
     )
 
 
-def _amount(value: float | None, unit: str) -> str:
+def _format_value(value: float | None, unit: str) -> str:
     """Return a value with its unit."""
     if value is None:
         return "-"
     if unit == "B":
-        return size(value)
+        return format_bytes(value)
     return f"{value:.4g} {unit}".rstrip()

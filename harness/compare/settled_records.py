@@ -9,14 +9,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from emucoll.harness.compare.log_writers import Owners, Writer
+from emucoll.harness.compare.log_writers import ThreadResolver, Writer
 from emucoll.harness.compare.nccl_records import (
     BootstrapTimings,
     InitLine,
     InitTimings,
     Origin,
+    ProcessSeen,
     Record,
-    Seen,
     Warn,
 )
 
@@ -24,34 +24,37 @@ WEIGHT_SURE, WEIGHT_DOUBTFUL, WEIGHT_JOINED = 4, 2, 1
 """How much the commId in an Init line counts: in a line that is surely complete, in one that may
 consist of two halves, and in one that was joined from two pieces.
 """
-Unsure: TypeAlias = Mapping[int, int]
+UnsureWeights: TypeAlias = Mapping[int, int]
 """The positions of Init records that are not surely correct, and how much their commId counts."""
-_Seat: TypeAlias = tuple[Origin, str]
+_ThreadCommKey: TypeAlias = tuple[Origin, str]
 """A thread, and the address of its communicator."""
-NOBODY = Origin("", "", 0, 0)
+UNKNOWN_ORIGIN = Origin("", "", 0, 0)
 """Stands for the thread of a line whose beginning was lost."""
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class ResolvedRecords:
     """The completed records, and the number of timings that were left out."""
 
     records: list[Record]
     left_out: int
 
 
-def settle(
-    records: Sequence[Record | None], writers: Sequence[Writer], unsure: Unsure, mangled: bool
-) -> Settled:
+def resolve_records(
+    records: Sequence[Record | None],
+    writers: Sequence[Writer],
+    unsure: UnsureWeights,
+    mangled: bool,
+) -> ResolvedRecords:
     """Return the completed records of a source. `mangled` says that lines of this source were torn,
     or written into one another.
     """
-    owners = Owners(writers, mangled)
-    found = list(_with_threads(records, owners, mangled))
+    owners = ThreadResolver(writers, mangled)
+    found = list(_assign_threads(records, owners, mangled))
     if mangled:
         comm_ids = _CommIds(records, owners, unsure)
         found = [
-            (comm_ids.checked(record, place in unsure), place)
+            (comm_ids.correct_comm_id(record, place in unsure), place)
             if isinstance(record, InitLine)
             else (record, place)
             for record, place in found
@@ -59,16 +62,16 @@ def settle(
     ordered = [record for record, _ in found]
     if _is_newest_first(ordered):
         ordered.reverse()
-    kept = list(_within_initializations(ordered)) if mangled else ordered
-    return Settled(kept, sum(map(_is_timed, ordered)) - sum(map(_is_timed, kept)))
+    kept = list(_drop_stray_records(ordered)) if mangled else ordered
+    return ResolvedRecords(kept, sum(map(_is_timed, ordered)) - sum(map(_is_timed, kept)))
 
 
 def _is_timed(record: Record) -> bool:
     return isinstance(record, InitTimings | BootstrapTimings)
 
 
-def _with_threads(
-    records: Iterable[Record | None], owners: Owners, mangled: bool
+def _assign_threads(
+    records: Iterable[Record | None], owners: ThreadResolver, mangled: bool
 ) -> Iterable[tuple[Record, int]]:
     """Yield each record with its thread, and its position. Records whose thread cannot be told are
     left out.
@@ -82,7 +85,7 @@ def _with_threads(
             continue
         if (owner := _owner(record, owners, mangled)) is None:
             continue
-        if isinstance(record, Seen):
+        if isinstance(record, ProcessSeen):
             process = (owner.tag, owner.host, owner.pid)
             if process in processes or (mangled and owners.is_rare(owner)):
                 continue
@@ -90,36 +93,38 @@ def _with_threads(
         yield record if owner is record.origin else replace(record, origin=owner), place
 
 
-def _owner(record: Record, owners: Owners, mangled: bool) -> Origin | None:
+def _owner(record: Record, owners: ThreadResolver, mangled: bool) -> Origin | None:
     """Return the thread that wrote the record's line, or None if it cannot be told. Warnings are
-    kept even then, with `NOBODY` as their thread.
+    kept even then, with `UNKNOWN_ORIGIN` as their thread.
     """
-    if isinstance(record, InitLine) and (mangled or record.origin is NOBODY):
-        return owners.thread_at(record)
-    if record.origin is None or record.origin is NOBODY:
+    if isinstance(record, InitLine) and (mangled or record.origin is UNKNOWN_ORIGIN):
+        return owners.thread_of_rank(record)
+    if record.origin is None or record.origin is UNKNOWN_ORIGIN:
         return None
     owner = owners.thread_of(record.origin)
-    return NOBODY if owner is None and isinstance(record, Warn) else owner
+    return UNKNOWN_ORIGIN if owner is None and isinstance(record, Warn) else owner
 
 
 class _CommIds:
     """Finds the commId of each thread's communicators from all lines of a mangled log."""
 
-    def __init__(self, records: Iterable[Record | None], owners: Owners, unsure: Unsure) -> None:
-        self._weights: dict[_Seat, Counter[str | None]] = defaultdict(Counter)
+    def __init__(
+        self, records: Iterable[Record | None], owners: ThreadResolver, unsure: UnsureWeights
+    ) -> None:
+        self._weights: dict[_ThreadCommKey, Counter[str | None]] = defaultdict(Counter)
         """How much the lines of a thread count for each commId. None stands for a split
         communicator, which is identified by its parent.
         """
-        self._holders: dict[tuple[str, int], set[_Seat]] = defaultdict(set)
+        self._holders: dict[tuple[str, int], set[_ThreadCommKey]] = defaultdict(set)
         """The threads that claim a rank, by commId and rank."""
-        self._members: dict[str, set[_Seat]] = defaultdict(set)
+        self._members: dict[str, set[_ThreadCommKey]] = defaultdict(set)
         """The threads in each communicator, by commId."""
         self._sizes: dict[int, set[str]] = defaultdict(set)
         """The commIds by number of ranks."""
         for place, record in enumerate(records):
             if not isinstance(record, InitLine) or record.stage is None:
                 continue
-            if (owner := owners.thread_at(record)) is None:
+            if (owner := owners.thread_of_rank(record)) is None:
                 continue
             seat, comm_id = (owner, record.comm), record.comm_id
             self._weights[seat][comm_id] += unsure.get(place, WEIGHT_SURE)
@@ -128,7 +133,7 @@ class _CommIds:
                 self._members[comm_id].add(seat)
                 self._sizes[record.nranks].add(comm_id)
 
-    def checked(self, line: InitLine, unsure: bool) -> InitLine:
+    def correct_comm_id(self, line: InitLine, unsure: bool) -> InitLine:
         """Return `line` with the commId that all lines of its thread agree on, if its own one is
         not sure.
         """
@@ -136,7 +141,7 @@ class _CommIds:
             return line
         return replace(line, comm_id=self._comm_id_of((line.origin, line.comm), line))
 
-    def _comm_id_of(self, seat: _Seat, line: InitLine) -> str | None:
+    def _comm_id_of(self, seat: _ThreadCommKey, line: InitLine) -> str | None:
         """Return the commId of a thread's communicator, or None if it cannot be told."""
         if seat not in self._weights:
             # Then it must be the only communicator of this size that lacks this rank.
@@ -152,13 +157,13 @@ class _CommIds:
         return comm_id if alone and len(self._members[comm_id]) > 1 else None
 
 
-def _within_initializations(records: Sequence[Record]) -> Iterable[Record]:
+def _drop_stray_records(records: Sequence[Record]) -> Iterable[Record]:
     """Yield the records of a mangled log, but leave out initializations that no line names, and
     timings that fit no initialization of their thread.
     """
     lines = [record for record in records if isinstance(record, InitLine)]
     named = {(line.origin, line.comm) for line in lines if line.comm_id or line.parent}
-    inside: dict[Origin, _Inside] = {}
+    inside: dict[Origin, _CurrentInit] = {}
     for record in records:
         if isinstance(record, InitLine):
             if (record.origin, record.comm) not in named:
@@ -166,22 +171,22 @@ def _within_initializations(records: Sequence[Record]) -> Iterable[Record]:
                 continue
             current = inside.get(record.origin)
             if current is None or current.line.comm != record.comm:
-                if current is not None and current.is_open:
+                if current is not None and current.lacks_complete_line:
                     yield replace(current.line, stage="COMPLETE")
-                inside[record.origin] = _Inside(record)
+                inside[record.origin] = _CurrentInit(record)
             else:
                 current.line = record
         elif isinstance(record, Warn) and record.origin in inside:
             inside[record.origin].complains = True
         elif isinstance(record, InitTimings | BootstrapTimings) and lines:
             current = inside.get(record.origin)
-            if current is None or not current.takes(record):
+            if current is None or not current.accepts_timings(record):
                 continue
         yield record
 
 
 @dataclass(slots=True)
-class _Inside:
+class _CurrentInit:
     """The initialization that a thread is in, or was in last."""
 
     line: InitLine
@@ -191,13 +196,13 @@ class _Inside:
     """True if the thread printed a warning meanwhile."""
 
     @property
-    def is_open(self) -> bool:
+    def lacks_complete_line(self) -> bool:
         """True if the initialization seems to have ended and only the line that says so is lost. A
         thread that begins another one without a warning has completed this one.
         """
         return self.line.stage != "COMPLETE" and self.init is None and not self.complains
 
-    def takes(self, times: InitTimings | BootstrapTimings) -> bool:
+    def accepts_timings(self, times: InitTimings | BootstrapTimings) -> bool:
         """Return whether these timings can belong to this initialization. Each line may occur
         twice.
         """
@@ -229,8 +234,8 @@ _ORDER_VOTES: dict[tuple[str | None, str | None], int] = {
     **{("START", "COMPLETE"): 1, ("COMPLETE", "START"): -1},
     **{("COMPLETE", "timings"): 1, ("timings", "COMPLETE"): -1},
 }
-"""What it shows if one of these lines directly follows the other: 1 for the oldest line first, -1
-for the newest first.
+"""Votes on the log's order, by the kinds of two consecutive lines: 1 for oldest first, -1 for
+newest first.
 """
 
 

@@ -9,29 +9,29 @@ of one rank also show how far the others came at least, even if their own lines 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from emucoll.harness.compare.absent import Absent, ProcessIndex
-from emucoll.harness.compare.communicators import Communicator, Reach
+from emucoll.harness.compare.absent import AbsentProcesses, ProcessIndex
+from emucoll.harness.compare.communicators import Communicator, InitProgress
 
-PLACE_TEXTS = {
-    Reach.BEGUN: "in the bootstrap",
-    Reach.BOOTSTRAPPED: "past the bootstrap, and stuck while exchanging the topology",
-    Reach.MAPPED: "past the bootstrap, and stuck while connecting",
-    Reach.CONNECTED: "connected, and stuck in the barrier at the end",
+STUCK_AT_TEXTS = {
+    InitProgress.BEGUN: "in the bootstrap",
+    InitProgress.BOOTSTRAPPED: "past the bootstrap, and stuck while exchanging the topology",
+    InitProgress.MAPPED: "past the bootstrap, and stuck while connecting",
+    InitProgress.CONNECTED: "connected, and stuck in the barrier at the end",
 }
 """How a sentence describes where ranks are stuck."""
 
 
 @dataclass(frozen=True, slots=True)
-class Stuck:
+class StuckRanks:
     """The ranks of a communicator that began its initialization and did not complete it."""
 
-    at: Reach
+    at: InitProgress
     """The step at which the ranks are stuck that came least far."""
     ranks: Sequence[int]
     """The ranks that are stuck at this step."""
     ahead: Sequence[int]
     """The ranks that are stuck at a later step."""
-    absent: Absent
+    absent: AbsentProcesses
     """The processes that are in the logs, but not in this initialization."""
     missing: Sequence[int]
     """The ranks that no process in this initialization has."""
@@ -41,7 +41,7 @@ class Stuck:
 
 def find_stuck_ranks(
     communicator: Communicator, process_index: ProcessIndex | None
-) -> Stuck | None:
+) -> StuckRanks | None:
     """Return the stuck ranks of `communicator`, or None if there are none. Without a
     `process_index` of all processes, no process is reported as absent.
     """
@@ -49,13 +49,15 @@ def find_stuck_ranks(
     pending = sorted(rank for rank, member in members.items() if member.is_pending)
     if not pending:
         return None
-    at_least = min(Reach.MAPPED, max(member.reach for member in members.values()))
+    at_least = min(InitProgress.MAPPED, max(member.reach for member in members.values()))
     reach = {rank: max(at_least, members[rank].reach) for rank in pending}
     last = min(reach.values())
-    absent = Absent([]) if process_index is None else process_index.absent_from(communicator)
+    absent = (
+        AbsentProcesses([]) if process_index is None else process_index.absent_from(communicator)
+    )
     missing = sorted(set(range(communicator.nranks or 0)) - members.keys())
     all_known = len(absent.processes) == len(missing)
-    return Stuck(
+    return StuckRanks(
         at=last,
         ranks=[rank for rank in pending if reach[rank] == last],
         ahead=[rank for rank in pending if reach[rank] > last],

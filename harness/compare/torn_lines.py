@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 
 from emucoll.harness.compare.nccl_forms import (
     KNOWN_PARTS,
-    TIMED,
+    TIMINGS_PREFIXES,
+    is_complete,
     is_consistent,
-    is_whole,
     parse,
     part_bounds,
 )
@@ -44,16 +44,16 @@ JOINED_ROUNDING_S = 0.015
 for other lines; nine in ten undamaged lines are within it.
 """
 
-_LONGEST_TAIL = 400
+_MAX_CUT_SEARCH_LENGTH = 400
 """The highest number of characters of a head that are searched for the cut."""
-_LONGEST_WORD = 40
+_MAX_WORD_LENGTH = 40
 """The highest number of characters of the word that was cut."""
 _TAIL = re.compile(
     r"(?:[^,()]{0,200}\((?=kernels |create ))?[^,()]{0,60}(?:, [a-z_]+ -?\d+\.\d+)*\)"
     r"|.{0,300}?- Init (?:START|COMPLETE)"
 )
 """Matches what can be the end of a line of any known form."""
-_BLANKS = {"Init": (25, 23, 21), "Boot": (13,)}
+_BLANK_COUNTS = {"Init": (25, 23, 21), "Boot": (13,)}
 """The numbers of blanks in a timings line, by its first four letters. A line without a function's
 name has two fewer, and so has one without `alloc`.
 """
@@ -62,7 +62,7 @@ _PREAMBLE = re.compile(
     r"|Bootstrap (?:timings (?:total )?)?)?"
 )
 """Matches the beginning of a timings line, up to the total."""
-_NUMBER_BEGUN = re.compile(r"[a-z_]* ?(-?\d*(?:\.\d{0,6})?)")
+_PARTIAL_NUMBER = re.compile(r"[a-z_]* ?(-?\d*(?:\.\d{0,6})?)")
 """Matches the name of a part and the beginning of its number."""
 
 
@@ -100,21 +100,23 @@ class TornLines:
             del heads[0]
             self.joins = False
 
-    def near(self, line: int) -> list[Head]:
+    def heads_near(self, line: int) -> list[Head]:
         """Return the heads shortly before line number `line`."""
         return [head for head in self.heads if head.line >= line - NEAR_LINES]
 
-    def rivals(self, record: InitTimings | BootstrapTimings, text: str, line: int) -> list[Head]:
+    def competing_heads(
+        self, record: InitTimings | BootstrapTimings, text: str, line: int
+    ) -> list[Head]:
         """Return the heads that the end of this timings line may belong to. If there are any, the
         line may consist of two halves.
         """
         sure = self.joins and record.parts.keys() <= KNOWN_PARTS[text[:4]]
         return [
             head
-            for head in self.near(line)
+            for head in self.heads_near(line)
             if head.text[:4] == text[:4]
-            and head.text.startswith(TIMED)
-            and not (sure and not _may_own_end(head, record))
+            and head.text.startswith(TIMINGS_PREFIXES)
+            and not (sure and not _may_continue_head(head, record))
         ]
 
     def join(self, tail: str) -> tuple[Head, TimedLine] | None:
@@ -131,8 +133,8 @@ class TornLines:
         fitting = [
             (head, record)
             for head, own in heads
-            for begin in _beginnings(head.text, tail, own)
-            if (record := _joined(head.origin, begin + tail)) is not None
+            for begin in _candidate_prefixes(head.text, tail, own)
+            if (record := _parse_joined_line(head.origin, begin + tail)) is not None
         ]
         if len(fitting) != 1 or not is_consistent(fitting[0][1], JOINED_ROUNDING_S):
             return None
@@ -144,23 +146,23 @@ class TornLines:
         return head, record
 
 
-def _beginnings(text: str, tail: str, own: int) -> Iterator[str]:
+def _candidate_prefixes(text: str, tail: str, own: int) -> Iterator[str]:
     """Yield the possible beginnings of a torn line that `tail` may continue, since text of another
     line may stand at its end. Its first `own` characters surely belong to it.
     """
-    form = text[:4] if text.startswith(TIMED) else None
+    form = text[:4] if text.startswith(TIMINGS_PREFIXES) else None
     if (form is None) != tail.endswith(("START", "COMPLETE")):
         return
     if form is None:
         yield text
         return
-    blanks = [blank.start() for blank in re.finditer(" ", text[:_LONGEST_TAIL])]
+    blanks = [blank.start() for blank in re.finditer(" ", text[:_MAX_CUT_SEARCH_LENGTH])]
     blanks = [*blanks, len(text)]
-    for count in _BLANKS[form]:
+    for count in _BLANK_COUNTS[form]:
         before = count - tail.count(" ")
         if 0 < before < len(blanks):
             start = blanks[before - 1] + 1
-            for end in range(max(start, own), min(blanks[before], start + _LONGEST_WORD) + 1):
+            for end in range(max(start, own), min(blanks[before], start + _MAX_WORD_LENGTH) + 1):
                 yield text[:end]
 
 
@@ -173,19 +175,19 @@ def _count_own_characters(text: str) -> int:
     return len(text[:end].rstrip(" "))
 
 
-def _joined(origin: Origin, text: str) -> TimedLine | None:
+def _parse_joined_line(origin: Origin, text: str) -> TimedLine | None:
     """Return the record of a joined line, or None if it is not a line as NCCL writes it. Unknown
     names of parts are refused, since a name that was cut looks like one.
     """
     record = parse(origin, text)
-    if record is None or not is_whole(record) or not is_consistent(record):
+    if record is None or not is_complete(record) or not is_consistent(record):
         return None
     if isinstance(record, InitTimings | BootstrapTimings):
         return record if record.parts.keys() <= KNOWN_PARTS[text[:4]] else None
     return record
 
 
-def _may_own_end(head: Head, record: InitTimings | BootstrapTimings) -> bool:
+def _may_continue_head(head: Head, record: InitTimings | BootstrapTimings) -> bool:
     """Return whether the end of `record`'s line, which looks complete, could continue `head`."""
     cut_record = head.record
     if not isinstance(cut_record, InitTimings | BootstrapTimings) or cut_record.total is None:
@@ -196,16 +198,16 @@ def _may_own_end(head: Head, record: InitTimings | BootstrapTimings) -> bool:
         return False
     after = sum(record.parts[name] for name in names[count + 1 :])
     missing = cut_record.total - sum(cut_record.parts.values()) - after
-    begun = _NUMBER_BEGUN.match(head.text, part_bounds(head.text)[-1])
+    begun = _PARTIAL_NUMBER.match(head.text, part_bounds(head.text)[-1])
     digits = 2 if isinstance(record, InitTimings) else 6
     complete = f"{record.parts[names[count]]:.{digits}f}"
-    for value in _crossings("" if begun is None else begun[1], complete, digits):
+    for value in _spliced_numbers("" if begun is None else begun[1], complete, digits):
         if abs(missing - value) <= 0.05 if digits == 2 else value - missing <= 0.00001:
             return True
     return False
 
 
-def _crossings(begun: str, complete: str, digits: int) -> Iterator[float]:
+def _spliced_numbers(begun: str, complete: str, digits: int) -> Iterator[float]:
     """Yield the numbers that begin like `begun` and end like `complete`, with this many
     decimals.
     """

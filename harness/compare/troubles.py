@@ -10,12 +10,12 @@ from typing import get_args
 import msgspec
 
 from emucoll.harness.compare.absent import ProcessIndex, processes_of
-from emucoll.harness.compare.communicators import Communicator, Complaint
-from emucoll.harness.compare.complaints import Weight, meaning_of
+from emucoll.harness.compare.communicators import Communicator, LoggedWarning
+from emucoll.harness.compare.complaints import Relevance, meaning_of
 from emucoll.harness.compare.document import LateGroup, LogCommunicator, Trouble, TroubleKind
 from emucoll.harness.compare.hangs import (
     MAX_LISTED,
-    READ_LINES_BEFORE,
+    UNKNOWN_WARNING_ADVICE,
     explain_hang,
     hosts_and_pids,
     make_trouble,
@@ -27,14 +27,14 @@ MIN_LATE_SHARE = 0.1
 """Late ranks are reported as a trouble if their delay is at least this share of the slowest rank's
 Init.
 """
-_ORDER: tuple[TroubleKind, ...] = get_args(TroubleKind)
+_SEVERITY_ORDER: tuple[TroubleKind, ...] = get_args(TroubleKind)
 """The kinds of troubles, the worst first."""
 
 
 def troubles_of(
     communicators: Sequence[Communicator],
     described: Sequence[LogCommunicator],
-    complaints: Iterable[Complaint],
+    complaints: Iterable[LoggedWarning],
     process_index: ProcessIndex,
     folded: bool = False,
 ) -> list[Trouble]:
@@ -44,9 +44,9 @@ def troubles_of(
     """
     found: list[Trouble] = []
     explained: set[int] = set()
-    for places in _of_several_sizes(communicators):
+    for places in _find_size_mismatches(communicators):
         explained.update(places)
-        differing = _sizes_differ([communicators[each] for each in places])
+        differing = _size_mismatch_trouble([communicators[each] for each in places])
         found.append(msgspec.structs.replace(differing, communicator=places[0]))
     following = set()
     for index, communicator in enumerate(communicators):
@@ -55,18 +55,22 @@ def troubles_of(
         if folded:
             pass
         elif communicator.rivals:
-            found.append(_with_communicator(_rank_twice(communicator), communicators, index))
+            found.append(
+                _with_communicator(_duplicate_rank_trouble(communicator), communicators, index)
+            )
         elif (stuck := find_stuck_ranks(communicator, process_index)) is not None:
             found.append(
                 _with_communicator(explain_hang(communicator, stuck), communicators, index)
             )
             if any(process.is_stuck for process in stuck.absent.processes):
                 following.add(index)  # what these processes are stuck in is the actual problem
-        late = _late(described[index])
+        late = _late_rank_troubles(described[index])
         found += [_with_communicator(each, communicators, index) for each in late]
     reported = " ".join(each.what for each in found)
-    found += _warnings(each for each in complaints if each.warn.text not in reported)
-    return sorted(found, key=lambda each: (_ORDER.index(each.kind), each.communicator in following))
+    found += _warning_troubles(each for each in complaints if each.warn.text not in reported)
+    return sorted(
+        found, key=lambda each: (_SEVERITY_ORDER.index(each.kind), each.communicator in following)
+    )
 
 
 def summary_of(
@@ -113,7 +117,7 @@ def _with_communicator(
 # -- contradictions between ranks
 
 
-def _of_several_sizes(communicators: Sequence[Communicator]) -> list[list[int]]:
+def _find_size_mismatches(communicators: Sequence[Communicator]) -> list[list[int]]:
     """Return groups of communicators that have the same commId, while their ranks disagree about
     the number of ranks.
     """
@@ -128,7 +132,7 @@ def _of_several_sizes(communicators: Sequence[Communicator]) -> list[list[int]]:
     ]
 
 
-def _sizes_differ(sides: Sequence[Communicator]) -> Trouble:
+def _size_mismatch_trouble(sides: Sequence[Communicator]) -> Trouble:
     """Return the trouble for ranks that disagree about the number of ranks."""
     sizes = [
         f"{format_processes(hosts_and_pids(processes_of(side).values()))} "
@@ -146,7 +150,7 @@ def _sizes_differ(sides: Sequence[Communicator]) -> Trouble:
     )
 
 
-def _rank_twice(communicator: Communicator) -> Trouble:
+def _duplicate_rank_trouble(communicator: Communicator) -> Trouble:
     """Return the trouble for ranks that are claimed by several processes."""
     members = communicator.members
     claims = {
@@ -173,7 +177,7 @@ def _rank_twice(communicator: Communicator) -> Trouble:
 # -- late ranks
 
 
-def _late(communicator: LogCommunicator) -> list[Trouble]:
+def _late_rank_troubles(communicator: LogCommunicator) -> list[Trouble]:
     """Return a trouble for each group of late ranks that costs much time."""
     totals = {phase.name: phase.max_s for phase in communicator.phases}
     whole_s = totals.get("total") or totals.get("bootstrap.total") or 0.0
@@ -205,7 +209,7 @@ def _advice(group: LateGroup) -> str:
 # -- what NCCL complains of
 
 
-def _warnings(complaints: Iterable[Complaint]) -> list[Trouble]:
+def _warning_troubles(complaints: Iterable[LoggedWarning]) -> list[Trouble]:
     """Return a trouble for each warning of NCCL that names a cause or a stranger's connection.
     Those that only report the failure of another rank are left out.
     """
@@ -213,10 +217,10 @@ def _warnings(complaints: Iterable[Complaint]) -> list[Trouble]:
     for complaint in complaints:
         warn = complaint.warn
         meaning = meaning_of(warn)
-        if meaning.weight not in (Weight.CAUSE, Weight.STRANGER):
+        if meaning.weight not in (Relevance.CAUSE, Relevance.STRANGER):
             continue
         process = f"{warn.origin.host or 'pid'}:{warn.origin.pid}"
-        if meaning.weight is Weight.STRANGER:
+        if meaning.weight is Relevance.STRANGER:
             what = f"process {process}: {meaning.what}"
         else:
             what = f"process {process}: {warn.text}"
@@ -224,10 +228,10 @@ def _warnings(complaints: Iterable[Complaint]) -> list[Trouble]:
             what += "; its initializations were complete" if complaint.after_init else ""
         found.append(
             Trouble(
-                kind="stranger" if meaning.weight is Weight.STRANGER else "warning",
+                kind="stranger" if meaning.weight is Relevance.STRANGER else "warning",
                 processes=[process],
                 what=what,
-                next=meaning.next or READ_LINES_BEFORE,
+                next=meaning.next or UNKNOWN_WARNING_ADVICE,
             )
         )
     return found

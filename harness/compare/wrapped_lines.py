@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from emucoll.harness.compare.nccl_forms import is_consistent, is_whole, parse
+from emucoll.harness.compare.nccl_forms import is_complete, is_consistent, parse
 from emucoll.harness.compare.nccl_headers import headers_in, without_tags
 from emucoll.harness.compare.nccl_records import Origin, Topology
 
@@ -24,14 +24,14 @@ MAX_CHARACTERS = 4096
 launchers add.
 """
 
-_BEGINNING = re.compile(r"[^\s:]+:\d{1,10}:\d{1,10}(?: |$)")
+_NCCL_LINE_START = re.compile(r"[^\s:]+:\d{1,10}:\d{1,10}(?: |$)")
 """Matches the beginning of a line of NCCL."""
 _UNKNOWN_ORIGIN = Origin("", "", 0, 0)
 """Stands for a line's thread where only the form of the line matters."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Fold:
+class _WrapStyle:
     """How a text was wrapped."""
 
     width: int
@@ -45,7 +45,7 @@ class _Fold:
         """
         word = following.split(" ", 1)[0]
         full = len(last) == self.width if self.hard else len(last) + 1 + len(word) > self.width
-        if not (full and following) or _BEGINNING.match(without_tags(following)):
+        if not (full and following) or _NCCL_LINE_START.match(without_tags(following)):
             return None
         if self.hard:
             return line + following
@@ -53,11 +53,11 @@ class _Fold:
 
 
 @dataclass(slots=True)
-class Unwrapping:
+class LineUnwrapper:
     """Restores the lines of one source, which are passed in one after the other."""
 
     _sample: list[str] = field(default_factory=list)
-    _fold: _Fold | Literal["unknown"] | None = "unknown"
+    _fold: _WrapStyle | Literal["unknown"] | None = "unknown"
     """How the text was wrapped; None if it was not, and "unknown" until enough lines were read."""
     _line: str | None = None
     """The current line, which may continue in the next piece."""
@@ -72,28 +72,28 @@ class Unwrapping:
             if not self._sample and "CCL" not in piece:
                 return (piece,)
             self._sample.append(piece)
-            return self._decide() if len(self._sample) >= SAMPLE_LINES else ()
+            return self._process_sample() if len(self._sample) >= SAMPLE_LINES else ()
         return self._add(self._fold, piece)
 
     def flush(self) -> Sequence[str]:
         """Return the remaining lines when the text has ended."""
-        held = [*self._decide()] if self._fold == "unknown" else []
+        held = [*self._process_sample()] if self._fold == "unknown" else []
         if self._line is not None:
             held.append(self._line)
             self._line = None
         return held
 
-    def _decide(self) -> Sequence[str]:
+    def _process_sample(self) -> Sequence[str]:
         """Find out from the sample how the text was wrapped, and return the lines that are
         complete.
         """
         pieces, self._sample = self._sample, []
-        self._fold = fold = _fold_of(pieces)
+        self._fold = fold = _detect_wrap_style(pieces)
         if fold is None:
             return pieces
         return [line for piece in pieces for line in self._add(fold, piece)]
 
-    def _add(self, fold: _Fold, piece: str) -> Sequence[str]:
+    def _add(self, fold: _WrapStyle, piece: str) -> Sequence[str]:
         """Append a piece to the current line if the line continues in it. Otherwise return the
         current line, and begin a new one.
         """
@@ -107,16 +107,16 @@ class Unwrapping:
         return ended
 
 
-def _fold_of(pieces: Sequence[str]) -> _Fold | None:
+def _detect_wrap_style(pieces: Sequence[str]) -> _WrapStyle | None:
     """Return how these lines were wrapped, or None if they were not."""
     width = max((len(piece) for piece in pieces), default=0)
-    whole, cut = _count(pieces)
+    whole, cut = _count_complete_and_cut(pieces)
     if not cut or width > MAX_COLUMNS:
         return None
     for hard in (True, False):
-        fold = _Fold(width, hard)
-        lines = list(_unfolded(fold, pieces))
-        whole_then, cut_then = _count(lines)
+        fold = _WrapStyle(width, hard)
+        lines = list(_unwrap_lines(fold, pieces))
+        whole_then, cut_then = _count_complete_and_cut(lines)
         # A single torn line that is followed by its tail looks wrapped, too. So at least two lines
         # must have continued.
         if len(pieces) - len(lines) > 1 and whole_then > whole and cut_then * 4 <= cut:
@@ -124,15 +124,15 @@ def _fold_of(pieces: Sequence[str]) -> _Fold | None:
     return None
 
 
-def _unfolded(fold: _Fold, pieces: Iterable[str]) -> Iterator[str]:
+def _unwrap_lines(fold: _WrapStyle, pieces: Iterable[str]) -> Iterator[str]:
     """Yield the lines that the pieces make if they were wrapped like `fold`."""
-    unwrapping = Unwrapping(_fold=fold)
+    unwrapping = LineUnwrapper(_fold=fold)
     for piece in pieces:
         yield from unwrapping.feed(piece)
     yield from unwrapping.flush()
 
 
-def _count(lines: Iterable[str]) -> tuple[int, int]:
+def _count_complete_and_cut(lines: Iterable[str]) -> tuple[int, int]:
     """Return how many lines of NCCL's initialization are complete, and how many are cut off."""
     whole = cut = 0
     for line in lines:
@@ -140,7 +140,7 @@ def _count(lines: Iterable[str]) -> tuple[int, int]:
             record = parse(_UNKNOWN_ORIGIN, header.text)
             if isinstance(record, Topology):
                 continue
-            if record is not None and is_whole(record) and is_consistent(record):
+            if record is not None and is_complete(record) and is_consistent(record):
                 whole += 1
             elif record is not None or header.text.startswith(("Init ti", "Bootstrap ti")):
                 cut += 1

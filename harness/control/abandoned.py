@@ -8,42 +8,42 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_left: list[object] = []
-_may_leave = False
+_abandoned: list[object] = []
+_may_abandon = False
 
 
-def process_ends_when_interrupted() -> None:
+def allow_abandoning() -> None:
     """Declare that this process ends after an interruption. Commands call this; the process of a
     program that uses emucoll goes on, and must free its memory.
     """
-    global _may_leave
-    _may_leave = True
+    global _may_abandon
+    _may_abandon = True
 
 
-def may_leave() -> bool:
+def may_abandon() -> bool:
     """Return whether an interrupted simulation may be left in memory."""
-    return _may_leave
+    return _may_abandon
 
 
-def is_left() -> bool:
+def has_abandoned() -> bool:
     """Return whether a simulation was left in memory. The interpreter would free it at its end, so
     the process must then end without that.
     """
-    return bool(_left)
+    return bool(_abandoned)
 
 
 @contextmanager
-def left_if_interrupted(simulation: object) -> Iterator[None]:
+def abandon_on_interrupt(simulation: object) -> Iterator[None]:
     """Leave `simulation` in memory if KeyboardInterrupt ends the block."""
     try:
         yield
     except KeyboardInterrupt:
-        leave(simulation)
+        abandon(simulation)
         raise
 
 
-def leave(simulation: object) -> None:
+def abandon(simulation: object) -> None:
     """Keep `simulation` from being freed, if this process ends soon."""
-    if _may_leave:
-        _left.append(simulation)
+    if _may_abandon:
+        _abandoned.append(simulation)
         gc.freeze()  # the garbage collector need not look through it either

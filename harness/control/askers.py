@@ -2,7 +2,7 @@
 has one role: `python -m emucoll.harness.control.askers`.
 
 Each rank and each manager has a connection of its own, as real ones do. The first line on stdin
-describes the process (`Share`); it answers when all are connected. Each further line starts a
+describes the process (`Assignment`); it answers when all are connected. Each further line starts a
 round. The answer to it comes when the round is over, or when another line ends it.
 """
 
@@ -16,9 +16,14 @@ from typing import Literal
 import msgspec
 
 from emucoll.errors import EmucollError
-from emucoll.harness.control.helper import begin, tell
+from emucoll.harness.control.helper import init_helper, send_to_parent
 from emucoll.harness.control.loops import WORKER_NICENESS, run_loop
-from emucoll.harness.control.members import LARGEST_REPLY_BYTES, handle_of, member_of, name_of
+from emucoll.harness.control.members import (
+    LARGEST_REPLY_BYTES,
+    fake_handle,
+    fake_member,
+    fake_replica_id,
+)
 from emucoll.net.base import Address
 from emucoll.net.grpc import GrpcClient
 from emucoll.net.tcp import TcpNetwork
@@ -34,7 +39,7 @@ from emucoll.wire.torchft import (
 
 HEARTBEAT_INTERVAL_S = 0.1
 """The seconds that a real manager waits between an answer and its next heartbeat."""
-_CONNECTING = 64
+_MAX_PARALLEL_CONNECTS = 64
 """How many connections are opened at once. More would overflow the accept queue of a
 busy server.
 """
@@ -42,7 +47,7 @@ busy server.
 Role = Literal["ranks", "managers", "heartbeats"]
 
 
-class Share(msgspec.Struct, frozen=True, kw_only=True):
+class Assignment(msgspec.Struct, frozen=True, kw_only=True):
     """The role of one process, and its share of the ranks or managers."""
 
     role: Role
@@ -62,7 +67,7 @@ class Share(msgspec.Struct, frozen=True, kw_only=True):
     """The seconds that each connection and each call may take."""
 
 
-class Played(msgspec.Struct, frozen=True, kw_only=True):
+class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one round in one process. Times are those of the monotonic clock, which all
     processes share.
     """
@@ -74,30 +79,30 @@ class Played(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
 
 
-class Askers:
+class EmulatedClients:
     """The ranks or managers that one process emulates, with their connections."""
 
-    def __init__(self, share: Share, clients: Sequence[GrpcClient]) -> None:
+    def __init__(self, share: Assignment, clients: Sequence[GrpcClient]) -> None:
         """`clients` are the connections, one for each rank or manager."""
         self._share = share
         self._clients = clients
         managers = range(share.first, share.first + share.count if share.role == "managers" else 0)
-        self._members = [member_of(each, share.ranks, 0, share.has_handles) for each in managers]
+        self._members = [fake_member(each, share.ranks, 0, share.has_handles) for each in managers]
         self._step = 0
         self._slowest_s = 0.0
         self._asked_s: float | None = None
         """The time at which the unanswered heartbeat was sent; None if there is none."""
 
-    async def play(self) -> None:
+    async def run_round(self) -> None:
         """Run one round of all ranks or managers. Raises the EmucollError of the first
         that fails.
         """
         self._step += 1
         self._slowest_s = 0.0
         if self._share.role == "heartbeats":
-            await self._beat(self._clients[0])
+            await self._send_heartbeats(self._clients[0])
             return
-        ask = self._rank if self._share.role == "ranks" else self._manager
+        ask = self._run_rank if self._share.role == "ranks" else self._run_manager
         try:
             async with asyncio.TaskGroup() as group:
                 for index, client in enumerate(self._clients):
@@ -105,43 +110,43 @@ class Askers:
         except* EmucollError as failed:
             raise failed.exceptions[0] from None
 
-    async def _rank(self, client: GrpcClient, rank: int) -> None:
+    async def _run_rank(self, client: GrpcClient, rank: int) -> None:
         """Ask the manager for the next view as one rank, then vote for the step."""
         share = self._share
-        handle = handle_of(share.first, rank, share.ranks) if share.has_handles else ""
+        handle = fake_handle(share.first, rank, share.ranks) if share.has_handles else ""
         asked = RankQuorum(rank, self._step, init_sync=True, reconfigure_handle=handle)
         await client.call(MANAGER_QUORUM, asked, share.deadline_s)
         vote = Vote(True, rank, self._step)
         await client.call(MANAGER_SHOULD_COMMIT, vote, share.deadline_s)
 
-    async def _manager(self, client: GrpcClient, index: int) -> None:
+    async def _run_manager(self, client: GrpcClient, index: int) -> None:
         """Ask the lighthouse for the next view as one manager, as if all ranks of its replica had
         asked.
         """
         member = self._members[index]._replace(step=self._step)
         await client.call(LIGHTHOUSE_QUORUM, member, self._share.deadline_s)
 
-    async def _beat(self, client: GrpcClient) -> None:
+    async def _send_heartbeats(self, client: GrpcClient) -> None:
         """Send heartbeats as a manager does, until cancelled. Each heartbeat waits for the answer
         to the one before.
         """
-        name = name_of(self._share.first)
+        name = fake_replica_id(self._share.first)
         while True:
             self._asked_s = time.monotonic()
             await client.call(LIGHTHOUSE_HEARTBEAT, Heartbeat(name), self._share.deadline_s)
-            self._slowest_s = self.slowest_s()
+            self._slowest_s = self.slowest_heartbeat_s()
             self._asked_s = None
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
-    def slowest_s(self) -> float:
+    def slowest_heartbeat_s(self) -> float:
         """Return the seconds of this round's slowest answer to a heartbeat so far."""
         waited_s = 0.0 if self._asked_s is None else time.monotonic() - self._asked_s
         return max(self._slowest_s, waited_s)
 
 
-async def _connect(network: TcpNetwork, share: Share) -> list[GrpcClient]:
-    """Open all connections, `_CONNECTING` at a time."""
-    free = asyncio.Semaphore(_CONNECTING)
+async def _connect(network: TcpNetwork, share: Assignment) -> list[GrpcClient]:
+    """Open all connections, `_MAX_PARALLEL_CONNECTS` at a time."""
+    free = asyncio.Semaphore(_MAX_PARALLEL_CONNECTS)
 
     async def one() -> GrpcClient:
         async with free:
@@ -154,21 +159,21 @@ async def _connect(network: TcpNetwork, share: Share) -> list[GrpcClient]:
 async def _main(_loop_name: str) -> None:
     """Run the process until its stdin is closed."""
     os.nice(WORKER_NICENESS)  # the real server goes first: in a cluster it has its own cores
-    share = msgspec.json.decode(sys.stdin.readline(), type=Share)
+    share = msgspec.json.decode(sys.stdin.readline(), type=Assignment)
     network = TcpNetwork(share.source)
     try:
-        askers = Askers(share, await _connect(network, share))
+        askers = EmulatedClients(share, await _connect(network, share))
     except EmucollError as error:
-        tell(str(error))
+        send_to_parent(str(error))
         return
-    tell(None)
+    send_to_parent(None)
     reading = _next_line()
     while await reading:
         reading = _next_line()
-        played = await _play(askers, reading)
+        played = await _measure_round(askers, reading)
         if reading.done() and reading.result():  # it only ended the round: the next line begins one
             reading = _next_line()
-        tell(msgspec.to_builtins(played))
+        send_to_parent(msgspec.to_builtins(played))
     network.close()
 
 
@@ -177,22 +182,22 @@ def _next_line() -> asyncio.Task[str]:
     return asyncio.create_task(asyncio.to_thread(sys.stdin.readline))
 
 
-async def _play(askers: Askers, reading: asyncio.Task[str]) -> Played:
+async def _measure_round(askers: EmulatedClients, reading: asyncio.Task[str]) -> RoundResult:
     """Run a round until it is over or the next line has come, and return its result."""
     began_s = time.monotonic()
-    round_ = asyncio.create_task(askers.play())
+    round_ = asyncio.create_task(askers.run_round())
     await asyncio.wait({round_, reading}, return_when=asyncio.FIRST_COMPLETED)
     ended_s = time.monotonic()
-    slowest_s = askers.slowest_s()
+    slowest_s = askers.slowest_heartbeat_s()
     error = None
     if not round_.done():
         round_.cancel()
         await asyncio.wait([round_])
     elif failed := round_.exception():
         error = str(failed)
-    return Played(began_s=began_s, ended_s=ended_s, slowest_s=slowest_s, error=error)
+    return RoundResult(began_s=began_s, ended_s=ended_s, slowest_s=slowest_s, error=error)
 
 
 if __name__ == "__main__":
-    begin()
+    init_helper()
     run_loop(_main, is_server=False)

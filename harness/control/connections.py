@@ -12,7 +12,7 @@ import asyncio
 import json
 import sys
 
-from emucoll.harness.control.helper import begin, tell
+from emucoll.harness.control.helper import init_helper, send_to_parent
 from emucoll.harness.control.loops import run_loop
 from emucoll.harness.usage import cpu_s
 from emucoll.net.base import Address
@@ -32,11 +32,11 @@ async def accept(source: str, count: int) -> None:
     accepting = [asyncio.create_task(listener.accept()) for listener in listeners]
     await asyncio.sleep(0)  # lets each task begin to wait, as ranks do
     spent_s = cpu_s() - before
-    tell([listener.address for listener in listeners])
+    send_to_parent([listener.address for listener in listeners])
     before = cpu_s()
     async with asyncio.timeout(DEADLINE_S):
         await asyncio.gather(*accepting)
-    tell((spent_s + cpu_s() - before) / count)
+    send_to_parent((spent_s + cpu_s() - before) / count)
     sys.stdin.read()
     network.close()
 
@@ -50,7 +50,7 @@ async def connect(source: str) -> None:
     before = cpu_s()
     for address in addresses:
         await network.connect(address, DEADLINE_S)
-    tell((cpu_s() - before) / len(addresses))
+    send_to_parent((cpu_s() - before) / len(addresses))
     sys.stdin.read()
     network.close()
 
@@ -65,5 +65,5 @@ async def main(_loop_name: str) -> None:
 
 
 if __name__ == "__main__":
-    begin()
+    init_helper()
     run_loop(main, is_server=False)

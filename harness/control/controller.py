@@ -17,16 +17,16 @@ import zmq.asyncio
 
 from emucoll.errors import HarnessError
 from emucoll.harness.control import messages as m
-from emucoll.harness.control.launch import FORKING, Forked, Process, SourceAddresses
+from emucoll.harness.control.launch import FORKING, Launcher, Process, SourceAddresses
 from emucoll.harness.control.lifecycle import (
-    DUMP_S,
+    DUMP_TIMEOUT_S,
     GRACE_S,
     AllFormed,
     AllGathered,
     DeadlineReached,
-    Do,
     Event,
     HarnessFailure,
+    Instruction,
     Interrupted,
     Interruption,
     IsReady,
@@ -40,7 +40,7 @@ from emucoll.harness.control.lifecycle import (
     Trouble,
     UsageMistake,
 )
-from emucoll.harness.control.reception import Reception
+from emucoll.harness.control.reception import ControllerSocket
 from emucoll.harness.control.signals import record_signals
 from emucoll.harness.external.endpoints import external_root, external_servers, external_store
 from emucoll.harness.results.storage import Rendezvous
@@ -49,16 +49,16 @@ from emucoll.harness.spec.spec import ServerKill, WorkerKill
 from emucoll.wire.address import pack_address, unpack_address
 from emucoll.wire.nccl import UNIQUE_ID_BYTES, unpack_unique_ids
 
-STOP_S = 5.0
+STOP_TIMEOUT_S = 5.0
 STOP_S_PER_RANK = 2e-4
-"""The seconds that processes may take to stop are STOP_S, plus STOP_S_PER_RANK for each rank: to
-reset the connections of 98,304 ranks takes about 5 s on two cores.
+"""The seconds that processes may take to stop are STOP_TIMEOUT_S, plus STOP_S_PER_RANK for each
+rank: to reset the connections of 98,304 ranks takes about 5 s on two cores.
 """
 INTERRUPTED_STOP_S = 1.0
 """The seconds that processes may take to stop when the user has interrupted the run. Slower
 processes are killed: the kernel resets their connections sooner than a busy event loop does.
 """
-REMINDER_S = 1.0
+PROGRESS_REPEAT_S = 1.0
 """The seconds between two progress reports while the ranks send none."""
 
 
@@ -124,9 +124,9 @@ class Controller:
         charges: dict[str, float] | None = None,
         keep_store: bool = True,
     ) -> None:
-        """`on_progress` is called at every progress message, and every REMINDER_S seconds without
-        one. `on_pids` is called when all processes run. `on_rendezvous` is called when the ranks
-        start and some are external; it receives what these need to find the others.
+        """`on_progress` is called at every progress message, and every PROGRESS_REPEAT_S seconds
+        without one. `on_pids` is called when all processes run. `on_rendezvous` is called when the
+        ranks start and some are external; it receives what these need to find the others.
 
         `charges` are the seconds of local work by phase that each rank waits instead of doing the
         work. `keep_store` says whether ranks may keep the connection to the store that a plan's
@@ -152,7 +152,7 @@ class Controller:
         self._magic = secrets.randbits(64)
         self._comm = secrets.token_hex(4)
         self._processes: dict[str, Process] = {}
-        self._forked = Forked()
+        self._forked = Launcher()
         self._ready: dict[str, m.ServerReady] = {}
         self._addresses: dict[str, bytes] = {}
         self._done = asyncio.Event()
@@ -177,9 +177,11 @@ class Controller:
         Raises HarnessError if the run cannot begin.
         """
         with (
-            self._signals(),
+            self._handle_signals(),
             zmq.asyncio.Context() as context,
-            closing(Reception(context, self.spec.bind, self._is_expected)) as self._reception,
+            closing(
+                ControllerSocket(context, self.spec.bind, self._is_expected)
+            ) as self._reception,
         ):
             await self._run()
         return self.outcome
@@ -195,7 +197,7 @@ class Controller:
             await self._launch()
             await self._done.wait()
         finally:
-            await self._end()
+            await self._wait_for_exits()
             self.outcome.strangers = self._reception.strangers
             for timer in (deadline, self._timer):
                 if timer is not None:
@@ -205,7 +207,7 @@ class Controller:
             self._sources.release()
 
     @contextmanager
-    def _signals(self) -> Iterator[None]:
+    def _handle_signals(self) -> Iterator[None]:
         """Turn Ctrl-C and SIGTERM into events of the run."""
         loop = asyncio.get_running_loop()
         with record_signals(lambda: loop.call_soon_threadsafe(self._interrupt)) as came:
@@ -248,18 +250,18 @@ class Controller:
         that happens. Otherwise a short run could be over before the process is known, and nothing
         would tell it to stop.
         """
-        if self._reception.knows(name) and name in self._processes:
+        if self._reception.is_registered(name) and name in self._processes:
             self._handle_event(Joined(name))
 
-    async def _end(self) -> None:
+    async def _wait_for_exits(self) -> None:
         """Wait until every process has stopped, and kill those that take too long."""
         if not self._stopping:
             self._stop_all()
-        patience_s = STOP_S + STOP_S_PER_RANK * self.spec.nranks
+        patience_s = STOP_TIMEOUT_S + STOP_S_PER_RANK * self.spec.nranks
         if isinstance(self.lifecycle.trouble, Interruption):
             patience_s = INTERRUPTED_STOP_S
         processes = list(self._processes.values())
-        by_themselves = await asyncio.gather(*(each.stopped(patience_s) for each in processes))
+        by_themselves = await asyncio.gather(*(each.wait_or_kill(patience_s) for each in processes))
         self._forked.close()
         if isinstance(self.lifecycle.trouble, Interruption):
             return  # to be killed after an interruption is no fault
@@ -297,7 +299,7 @@ class Controller:
             if reported or self.lifecycle.stage is not Stage.CLOSING:
                 return
         if self._forked.lost is None:
-            self._handle_event(ProcessLoss(process.name, code, process.last_words()))
+            self._handle_event(ProcessLoss(process.name, code, process.output_tail()))
             return
         if self._forked.pid is not None:
             self.outcome.pids[FORKING] = self._forked.pid
@@ -317,7 +319,7 @@ class Controller:
         where they wait.
         """
         while True:
-            await asyncio.sleep(REMINDER_S)
+            await asyncio.sleep(PROGRESS_REPEAT_S)
             if self.outcome.progress:
                 self._on_progress(self)
 
@@ -398,31 +400,31 @@ class Controller:
             self._carry_out(do)
         self.outcome.trouble = self.lifecycle.trouble
 
-    def _carry_out(self, do: Do) -> None:
+    def _carry_out(self, do: Instruction) -> None:
         """Carry out one instruction of the state machine."""
         match do:
-            case Do.SETUP_ALL:
+            case Instruction.SETUP_ALL:
                 self._setup_all()
-            case Do.RESTART:
+            case Instruction.RESTART:
                 self._restart()
-            case Do.START:
+            case Instruction.START:
                 self._start_ranks()
-            case Do.SEND_RECORDS:
-                self._tell_workers(m.Records(addresses=self._published()))
-            case Do.BEGIN:
+            case Instruction.SEND_RECORDS:
+                self._tell_workers(m.Records(addresses=self._published_addresses()))
+            case Instruction.BEGIN:
                 self._tell_workers(m.Begin())
                 self._on_progress(self)  # the time left is counted from here
-            case Do.DUMP:
+            case Instruction.DUMP:
                 for server in self._servers:
-                    self._reception.tell(server, m.Dump())
+                    self._reception.send(server, m.Dump())
                 self._tell_workers(m.Dump())
-            case Do.WAIT_GRACE:
+            case Instruction.WAIT_GRACE:
                 self._set_timer(GRACE_S)
-            case Do.WAIT_DUMP:
-                self._set_timer(DUMP_S)
-            case Do.STOP_ALL:
+            case Instruction.WAIT_DUMP:
+                self._set_timer(DUMP_TIMEOUT_S)
+            case Instruction.STOP_ALL:
                 self._stop_all()
-            case Do.CONCLUDE:
+            case Instruction.CONCLUDE:
                 self._done.set()
 
     def _restart(self) -> None:
@@ -441,23 +443,25 @@ class Controller:
 
     def _tell_workers(self, message: m.AnyMessage) -> None:
         for name in self._workers:
-            self._reception.tell(name, message)
+            self._reception.send(name, message)
 
     def _stop_all(self) -> None:
         """Tell every process to stop, and kill those that no message reaches."""
         self._stopping = True
-        self._forked.give_up()
+        self._forked.cancel_start()
         for name in self._processes:
-            self._reception.tell(name, m.Stop())
+            self._reception.send(name, m.Stop())
         for name, process in self._processes.items():
-            if not self._reception.knows(name):  # it hasn't said hello, so no message reaches it
+            if not self._reception.is_registered(
+                name
+            ):  # it hasn't said hello, so no message reaches it
                 process.kill()
 
     def _setup_all(self) -> None:
         """Send every server and worker its setup."""
         spec = self.spec
         for server in self._servers:
-            self._reception.tell(server, self._server_setup(server))
+            self._reception.send(server, self._server_setup(server))
         killed = {fault.worker for fault in spec.inject if isinstance(fault, WorkerKill)}
         for index, (name, share) in enumerate(
             zip(self._workers, self.placement.shares, strict=True)
@@ -466,7 +470,7 @@ class Controller:
                 spec=spec,
                 first=share.start,
                 count=len(share),
-                source=self._source(name),
+                source=self._source_address(name),
                 window=self.placement.window,
                 magic=self._magic,
                 comm=self._comm,
@@ -478,9 +482,9 @@ class Controller:
                 charges=self._charges,
                 record=spec.is_recorded,
             )
-            self._reception.tell(name, setup)
+            self._reception.send(name, setup)
 
-    def _source(self, name: str) -> str:
+    def _source_address(self, name: str) -> str:
         """Return the process's own source address. After a restart it is the same as before, though
         ports of it may still be in TIME_WAIT.
         """
@@ -512,7 +516,7 @@ class Controller:
             several_roots=formation.ranks_per_root > 0,
             check_in_bytes=formation.check_in.size,
             windowed=self.placement.window is not None,
-            source=self._source(server),
+            source=self._source_address(server),
             magic=self._magic,
             library=library or None,
             handshake_s=spec.handshake_s,
@@ -522,7 +526,7 @@ class Controller:
             kill_at=(check_ins + 1) // 2 if kills and kind == server else None,
             workers={}
             if spec.ip == "6"  # all share the address ::1
-            else {self._source(worker): worker for worker in self._workers},
+            else {self._source_address(worker): worker for worker in self._workers},
             external=bool(spec.external_ranks),
         )
 
@@ -594,7 +598,7 @@ class Controller:
             ],
         )
 
-    def _published(self) -> bytes | None:
+    def _published_addresses(self) -> bytes | None:
         """Return the addresses that the workers published, in rank order; None if no record holds
         any.
         """

@@ -7,7 +7,7 @@ This module never imports the command line or the reports.
 import asyncio
 
 from emucoll.faulttolerance.coordinator import Coordinator
-from emucoll.faulttolerance.rounds import Round
+from emucoll.faulttolerance.rounds import QuorumState
 from emucoll.faulttolerance.views import BEGINNING, Limits
 from emucoll.harness.control.life import run_process
 from emucoll.harness.control.link import Link
@@ -45,7 +45,7 @@ async def _coordinate(link: Link, setup: CoordinatorSetup) -> None:
     network = TcpNetwork(setup.source)
     coordinator = Coordinator(
         TcpClock(),
-        Round(find_policy(setup.policy), limits, BEGINNING),
+        QuorumState(find_policy(setup.policy), limits, BEGINNING),
         setup.magic,
         tell,
         fresh_ids=setup.policy == "torchft",

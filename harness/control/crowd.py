@@ -27,8 +27,8 @@ def ask_all(
     def ask(question: object) -> Any:
         helper = idle.get()
         try:
-            helper.say(question)
-            return helper.hear(patience_s)
+            helper.send(question)
+            return helper.receive(patience_s)
         finally:
             idle.put(helper)
 

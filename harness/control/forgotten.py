@@ -11,11 +11,11 @@ from typing import TextIO
 
 from emucoll.errors import UsageError
 
-_SAYS = "was never awaited"
+_WARNING_TEXT = "was never awaited"
 
 
 @contextmanager
-def forgotten_awaits(tell: Callable[[UsageError], None]) -> Iterator[None]:
+def report_missing_awaits(tell: Callable[[UsageError], None]) -> Iterator[None]:
     """Call `tell` with a UsageError, which names file and line, for each coroutine that was never
     awaited.
 
@@ -31,14 +31,14 @@ def forgotten_awaits(tell: Callable[[UsageError], None]) -> Iterator[None]:
         file: TextIO | None = None,
         line: str | None = None,
     ) -> None:
-        if issubclass(category, RuntimeWarning) and _SAYS in str(message):
+        if issubclass(category, RuntimeWarning) and _WARNING_TEXT in str(message):
             what = str(message).partition("\n")[0]
             tell(UsageError(f"{what}: put await in front of it, at {filename}:{lineno} or before"))
         else:
             before(message, category, filename, lineno, file, line)
 
     with warnings.catch_warnings():
-        warnings.filterwarnings("always", message=f".*{_SAYS}", category=RuntimeWarning)
+        warnings.filterwarnings("always", message=f".*{_WARNING_TEXT}", category=RuntimeWarning)
         before = warnings.showwarning
         warnings.showwarning = show
         yield

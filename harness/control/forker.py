@@ -1,9 +1,9 @@
 """Start, and connect to, the process from which the processes of runs are forked.
 
 To import what workers need takes longer than a short run. A command has imported most of it
-already, so it forks that process from itself, once for all its runs (`fork_here`). A program that
-uses emucoll may have threads, which a fork would not copy, and modules that workers don't need.
-There, each run starts an interpreter instead (`start_forking_interpreter`).
+already, so it forks that process from itself, once for all its runs (`start_shared_forker`). A
+program that uses emucoll may have threads, which a fork would not copy, and modules that workers
+don't need. There, each run starts an interpreter instead (`start_forking_interpreter`).
 """
 
 import atexit
@@ -18,10 +18,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import IO
 
-from emucoll.harness.control.forking import import_for_all
-from emucoll.harness.control.helper import held_back
+from emucoll.harness.control.forking import preload_modules
+from emucoll.harness.control.helper import defer_signals
 
-THREADS = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+SINGLE_THREAD_ENV = dict.fromkeys(
+    ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1"
+)
 """Environment variables that limit a process to one thread for numpy's BLAS. Without them it would
 allocate memory for every core.
 """
@@ -68,12 +70,12 @@ class Forker:
         return self._code
 
 
-_of_this_command: Forker | None = None
+_shared_forker: Forker | None = None
 
 
-def of_this_command() -> Forker | None:
+def shared_forker() -> Forker | None:
     """Return the process from which all runs of this command are forked, or None."""
-    return _of_this_command
+    return _shared_forker
 
 
 def start_forking_interpreter() -> tuple[Forker, socket.socket]:
@@ -93,7 +95,7 @@ def start_forking_interpreter() -> tuple[Forker, socket.socket]:
                 stdout=said,
                 stderr=said,
                 pass_fds=[theirs.fileno()],
-                env={**os.environ, **THREADS},
+                env={**os.environ, **SINGLE_THREAD_ENV},
                 process_group=0,
             )
         except OSError:
@@ -104,21 +106,21 @@ def start_forking_interpreter() -> tuple[Forker, socket.socket]:
         return forker, forker.connect()  # at once: its end is then noticed by the connection
 
 
-def fork_here() -> socket.socket | None:
+def start_shared_forker() -> socket.socket | None:
     """Fork, from this command, the process from which the processes of all further runs are forked.
 
     Modules that this command imports later are not in it. Nothing happens if this process has
     threads, or has forked such a process already. Returns a socket in the new process alone, for
     `forking.serve`; None in this one.
     """
-    global _of_this_command
-    if _of_this_command is not None:
+    global _shared_forker
+    if _shared_forker is not None:
         return None
-    import_for_all()
+    preload_modules()
     if len(os.listdir("/proc/self/task")) > 1:
         return None
     gc.freeze()  # a collection would write to shared pages, and so copy them
-    with held_back(), ExitStack() as stack:
+    with defer_signals(), ExitStack() as stack:
         try:
             ours, theirs = map(stack.enter_context, socket.socketpair())
             said = stack.enter_context(tempfile.TemporaryFile())
@@ -128,15 +130,15 @@ def fork_here() -> socket.socket | None:
         stack.pop_all()
         if not pid:
             ours.close()
-            _leave_behind(theirs, said)
+            _drop_inherited_state(theirs, said)
             return theirs
         theirs.close()
-        _of_this_command = Forker(ours, pid, lambda: _exit_code(pid), said)
-        atexit.register(_of_this_command.end)
+        _shared_forker = Forker(ours, pid, lambda: _wait_for_exit(pid), said)
+        atexit.register(_shared_forker.end)
     return None
 
 
-def _exit_code(pid: int) -> int:
+def _wait_for_exit(pid: int) -> int:
     """Wait until a child process has ended, and return its exit code; 0 if it is unknown."""
     try:
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -144,7 +146,7 @@ def _exit_code(pid: int) -> int:
         return 0
 
 
-def _leave_behind(control: socket.socket, said: IO[bytes]) -> None:
+def _drop_inherited_state(control: socket.socket, said: IO[bytes]) -> None:
     """Drop, in the new process, everything that a fresh interpreter would not have."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))

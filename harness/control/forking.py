@@ -52,18 +52,18 @@ def request_process(connection: socket.socket, request: ProcessRequest, log: int
     connection.sendall(line[sent:])
 
 
-def import_for_all() -> None:
+def preload_modules() -> None:
     """Import the modules of workers and servers."""
     for role in ("worker", "server"):
         importlib.import_module(f"emucoll.harness.control.{role}")
 
 
 def serve(control: socket.socket) -> NoReturn:
-    """Fork every process that a run requests, and become that process in each of them. The
-    connections of runs come over `control`.
+    """Fork a child for each request, and run the requested worker or server in it. Each run passes
+    its connection over `control`.
     """
-    _show_as("forking")
-    request = Forking(control).serve()
+    _set_process_name("forking")
+    request = ForkServer(control).serve()
     if request is None:
         os._exit(0)  # there is no output to flush and nothing to clean up
     role = _MODULES.get(request.name.partition(" ")[0], "server")
@@ -81,7 +81,7 @@ def serve(control: socket.socket) -> NoReturn:
     os._exit(0)
 
 
-class Forking:
+class ForkServer:
     """The connections of all runs, and the processes that were forked for them."""
 
     def __init__(self, control: socket.socket) -> None:
@@ -114,7 +114,7 @@ class Forking:
                     elif not self._accept_run():
                         return None
         finally:
-            self._end(self._running)
+            self._kill_and_wait(self._running)
 
     def _accept_run(self) -> bool:
         """Take the connection of one more run. Return False when no more can come."""
@@ -134,7 +134,7 @@ class Forking:
         if received is None:
             self._poll.unregister(run)
             del self._runs[run.fileno()]
-            self._end([pid for pid, of in self._running.items() if of == run.fileno()])
+            self._kill_and_wait([pid for pid, of in self._running.items() if of == run.fileno()])
             run.close()
             return None
         request, log = received
@@ -143,14 +143,14 @@ class Forking:
         try:
             pid = os.fork()
         except OSError as error:
-            _tell(run, f"failed {error.strerror}")
+            _send_line(run, f"failed {error.strerror}")
         else:
             if not pid:
                 self._close_inherited()
-                _become(request, log)
+                _set_up_child(request, log)
                 return request
             self._running[pid] = run.fileno()
-            _tell(run, f"forked {pid}")
+            _send_line(run, f"forked {pid}")
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _END_SIGNALS)
         os.close(log)
@@ -164,9 +164,9 @@ class Forking:
             if not pid:
                 return
             run = self._runs[self._running.pop(pid)]
-            _tell(run, f"ended {pid} {os.waitstatus_to_exitcode(status)}")
+            _send_line(run, f"ended {pid} {os.waitstatus_to_exitcode(status)}")
 
-    def _end(self, pids: Iterable[int]) -> None:
+    def _kill_and_wait(self, pids: Iterable[int]) -> None:
         """Kill these processes, and wait until they have ended."""
         for pid in list(pids):
             os.kill(pid, signal.SIGKILL)
@@ -185,7 +185,7 @@ class Forking:
             os.close(descriptor)
 
 
-def _become(request: ProcessRequest, log: int) -> None:
+def _set_up_child(request: ProcessRequest, log: int) -> None:
     """Take over the folder, environment, cores and log that a child of the controller
     would have.
     """
@@ -199,12 +199,12 @@ def _become(request: ProcessRequest, log: int) -> None:
         os.chdir(request.folder)
     with suppress(OSError):
         os.sched_setaffinity(0, request.cores)
-    _show_as(request.name)
+    _set_process_name(request.name)
     if "numpy.random" in sys.modules:  # `random` seeds itself anew after a fork
         sys.modules["numpy.random"].seed()
 
 
-def _show_as(name: str) -> None:
+def _set_process_name(name: str) -> None:
     """Set the process name that `ps -o comm`, `top` and `pkill` use."""
     with suppress(OSError), open("/proc/self/comm", "w") as comm:
         comm.write(name)
@@ -227,7 +227,7 @@ def _receive(run: socket.socket) -> tuple[ProcessRequest, int] | None:
     return None
 
 
-def _tell(run: socket.socket, line: str) -> None:
+def _send_line(run: socket.socket, line: str) -> None:
     """Send a run's controller one line."""
     with suppress(ConnectionError):  # the run has ended, which `_receive` notices
         run.sendall(f"{line}\n".encode())
@@ -238,7 +238,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     gc.disable()
-    import_for_all()
+    preload_modules()
     gc.freeze()  # a collection would write to shared pages, and so copy them
     serve(socket.socket(fileno=int(sys.argv[1])))
 

@@ -48,7 +48,7 @@ class Parent:
 
 
 @dataclass(slots=True)
-class _Kind:
+class _KindState:
     """One kind of group, with what this worker's ranks have done in it."""
 
     kind: GroupKind
@@ -116,11 +116,11 @@ class Groups:
         self._kept: list[Ring | Listener] = []
         sorts = resolved.split_sorts
         here, first_id = range(ranks[0].rank, ranks[-1].rank + 1), 0
-        self._kinds: list[_Kind] = []
+        self._kinds: list[_KindState] = []
         for number, kind in enumerate(spec.groups):
             splits = spec.group_init == "split"
             self._kinds.append(
-                _Kind(
+                _KindState(
                     kind=kind,
                     number=number,
                     trace=ranks[0].trace.within(f"groups.{kind.name}."),
@@ -128,12 +128,12 @@ class Groups:
                     places=kind.places(here),
                     first_id=first_id,
                     sort=sorts[number] if splits else None,
-                    colors=self._colors_of(kind) if splits else None,
+                    colors=self._color_allgather(kind) if splits else None,
                 )
             )
             first_id += kind.count
 
-    def _colors_of(self, kind: GroupKind) -> Collective:
+    def _color_allgather(self, kind: GroupKind) -> Collective:
         """Return the AllGather in which all ranks tell each other the group of this kind that they
         join.
         """
@@ -157,7 +157,7 @@ class Groups:
                 await self._bring_up(rank, parent, kind)
             kind.ended_s = self._since_start_s()
 
-    async def _bring_up(self, rank: Rank, parent: Parent, kind: _Kind) -> None:
+    async def _bring_up(self, rank: Rank, parent: Parent, kind: _KindState) -> None:
         """Bring up the groups of one kind on one rank. With a split, ranks that join no group take
         part in its first AllGather too.
         """
@@ -190,7 +190,7 @@ class Groups:
         with rank.span(gather.phase, peer=(rank.rank - 1) % collective.n):
             await run(rank, {NEXT: ring.next, PREV: ring.prev}, collective)
 
-    def _job(self, kind: _Kind, place: Membership, parent: Job) -> Job:
+    def _job(self, kind: _KindState, place: Membership, parent: Job) -> Job:
         """Return the group's communicator. All of its ranks in this worker share it."""
         job = kind.jobs.get(place.group)
         if job is None:
@@ -206,7 +206,7 @@ class Groups:
             )
         return job
 
-    def _collective(self, kind: _Kind, place: Membership, index: int) -> Collective:
+    def _collective(self, kind: _KindState, place: Membership, index: int) -> Collective:
         """Return an AllGather of a group. Its blocks are compared with records that are derived
         from the ranks' numbers in the whole job.
         """

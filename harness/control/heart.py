@@ -9,13 +9,13 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 
-from emucoll.faulttolerance.leader import beat
+from emucoll.faulttolerance.leader import run_heartbeats
 from emucoll.faulttolerance.replica import Replica
 from emucoll.net.clock import TcpClock
 from emucoll.net.tcp import TcpNetwork
 
 
-class Heart:
+class HeartbeatThread:
     """A thread that sends heartbeats until it is stopped or the process ends."""
 
     def __init__(
@@ -26,16 +26,18 @@ class Heart:
         """
         self._stopped: Future[None] = Future()
         self._has_begun: Callable[[], object] | None = has_begun
-        beating = self._beat(source, replica, every_s)
+        beating = self._send_heartbeats(source, replica, every_s)
         self._thread = threading.Thread(
             target=asyncio.run, args=(beating,), name="heart", daemon=True
         )
         self._thread.start()
 
-    async def _beat(self, source: str, replica: Replica, every_s: float) -> None:
+    async def _send_heartbeats(self, source: str, replica: Replica, every_s: float) -> None:
         """Send heartbeats until the replica's main thread stops them."""
         network = TcpNetwork(source)
-        beating = asyncio.create_task(beat(network, TcpClock(), replica, every_s, self._sent))
+        beating = asyncio.create_task(
+            run_heartbeats(network, TcpClock(), replica, every_s, self._on_heartbeat_sent)
+        )
         stopped = asyncio.wrap_future(self._stopped)
         try:
             await asyncio.wait((beating, stopped), return_when=asyncio.FIRST_COMPLETED)
@@ -46,7 +48,7 @@ class Heart:
             await asyncio.gather(beating, return_exceptions=True)
             network.close()
 
-    def _sent(self) -> None:
+    def _on_heartbeat_sent(self) -> None:
         """Report the first heartbeat; do nothing at later ones."""
         if self._has_begun is not None:
             has_begun, self._has_begun = self._has_begun, None

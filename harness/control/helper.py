@@ -20,13 +20,13 @@ from typing import IO, Any
 from emucoll.errors import HarnessError
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
-_LAST_WORDS_BYTES = 4096
+_LOG_TAIL_BYTES = 4096
 """How much of the end of a log is read for its last lines."""
-PATIENCE_S = 5.0
+EXIT_TIMEOUT_S = 5.0
 """The seconds that a helper may take to end by itself."""
 
 
-def begin() -> None:
+def init_helper() -> None:
     """Prepare a helper's process; to be called first. Ctrl-C is ignored, since the process that
     started the helper handles it. Signals, which that process held back during the start, are let
     through.
@@ -35,7 +35,7 @@ def begin() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
 
 
-def tell(value: object) -> None:
+def send_to_parent(value: object) -> None:
     """Send one value from a helper to the process that started it."""
     sys.stdout.write(json.dumps(value) + "\n")
     sys.stdout.flush()
@@ -51,7 +51,7 @@ class Helper:
         with contextlib.ExitStack() as stack:
             self._said = stack.enter_context(tempfile.TemporaryFile())
             try:
-                with held_back():  # or a signal could leave the new process behind
+                with defer_signals():  # or a signal could leave the new process behind
                     self._process = subprocess.Popen(
                         [sys.executable, "-P", "-m", module, *map(str, arguments)],
                         stdin=subprocess.PIPE,
@@ -75,13 +75,13 @@ class Helper:
         traceback: TracebackType | None,
     ) -> None:
         """End the process by closing its stdin, or with SIGKILL if it does not end within
-        PATIENCE_S seconds.
+        EXIT_TIMEOUT_S seconds.
         """
         try:
-            self.finish()
+            self.close_stdin()
             if kind is None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    self._process.wait(PATIENCE_S)
+                    self._process.wait(EXIT_TIMEOUT_S)
         finally:
             self._end()
             self._said.close()
@@ -103,27 +103,29 @@ class Helper:
         """Kill the process if it still runs, and close its pipes."""
         self._process.kill()
         self._process.wait()
-        self.finish()
+        self.close_stdin()
         assert self._process.stdout is not None
         self._process.stdout.close()
 
-    def say(self, value: object) -> None:
+    def send(self, value: object) -> None:
         """Send one value to the process. Raises HarnessError if the process has ended."""
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(json.dumps(value).encode() + b"\n")
             self._process.stdin.flush()
         except BrokenPipeError:
-            raise self._lost() from None
+            raise self._exit_error() from None
 
-    def finish(self) -> None:
+    def close_stdin(self) -> None:
         """Close the process's stdin, since there is nothing more to send."""
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.close()
 
-    def speaks_within(self, patience_s: float) -> bool:
-        """Return whether `hear` has something to return or to raise within `patience_s` seconds."""
+    def has_output_within(self, patience_s: float) -> bool:
+        """Wait up to `patience_s` seconds for output or for the process's end, and return whether
+        either came.
+        """
         assert self._process.stdout is not None
         return b"\n" in self._read or bool(
             select.select([self._process.stdout], [], [], patience_s)[0]
@@ -134,7 +136,7 @@ class Helper:
         descriptor = self._said.fileno()
         return os.pread(descriptor, os.fstat(descriptor).st_size - start, start)
 
-    def hear(self, patience_s: float) -> Any:
+    def receive(self, patience_s: float) -> Any:
         """Return the next value that the process sends. Raises HarnessError if it ends, or sends
         nothing for `patience_s` seconds.
         """
@@ -147,20 +149,20 @@ class Helper:
                 raise HarnessError(f"{self._module} said nothing for {patience_s:g} s")
             more = os.read(descriptor, 1 << 16)
             if not more:
-                raise self._lost()
+                raise self._exit_error()
             self._read += more
         line, _, self._read = self._read.partition(b"\n")
         return json.loads(line)
 
-    def _lost(self) -> HarnessError:
+    def _exit_error(self) -> HarnessError:
         """Return the error that says why the process has ended."""
-        why = last_words(self._said, lines=1) or self._end_of()
+        why = log_tail(self._said, lines=1) or self._describe_exit()
         return HarnessError(f"{self._module} ended early: {why}")
 
-    def _end_of(self) -> str:
-        """Return how a process ended that has written no reason."""
+    def _describe_exit(self) -> str:
+        """Describe the exit of a process that left no error message."""
         with contextlib.suppress(subprocess.TimeoutExpired):
-            code = self._process.wait(PATIENCE_S)
+            code = self._process.wait(EXIT_TIMEOUT_S)
             if code == -signal.SIGKILL:
                 return "killed by SIGKILL, as the kernel does when memory runs out"
             if code < 0:
@@ -168,17 +170,17 @@ class Helper:
         return "no word why"
 
 
-def last_words(log: IO[bytes], lines: int = 3) -> str:
+def log_tail(log: IO[bytes], lines: int = 3) -> str:
     """Return the last lines that a process has written to its log."""
     # The process shares the file's offset, so reading must not move it.
     descriptor = log.fileno()
-    start = max(0, os.fstat(descriptor).st_size - _LAST_WORDS_BYTES)
-    said = os.pread(descriptor, _LAST_WORDS_BYTES, start).decode(errors="replace")
+    start = max(0, os.fstat(descriptor).st_size - _LOG_TAIL_BYTES)
+    said = os.pread(descriptor, _LOG_TAIL_BYTES, start).decode(errors="replace")
     return "\n".join(said.strip().splitlines()[-lines:])
 
 
 @contextlib.contextmanager
-def held_back() -> Iterator[None]:
+def defer_signals() -> Iterator[None]:
     """Hold Ctrl-C and SIGTERM back until the block is over."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:

@@ -43,7 +43,7 @@ BOOTSTRAP = "bootstrap"
 
 
 @dataclass(slots=True)
-class Call:
+class GatherCall:
     """One AllGather of the plan, with its progress on all ranks of the worker."""
 
     gather: Gather
@@ -108,7 +108,7 @@ class Initialization:
         self._since_start_s = since_start_s
         self._when_formed = formed
         self._loops = self._compile()
-        self._calls: dict[str, Call] = {}
+        self._calls: dict[str, GatherCall] = {}
         self._p2p: dict[tuple[int, str], PointToPoint] = {}
         """The point-to-point connections by the rank's slot and the listener's name. There is one
         object for each, since it keeps the connections that come before they are expected.
@@ -117,7 +117,7 @@ class Initialization:
         """The listeners of each rank by its slot, in the order of `Plan.published`; empty until the
         rank has formed.
         """
-        self._groups = Groups(resolved, ranks, since_start_s, self._work)
+        self._groups = Groups(resolved, ranks, since_start_s, self._run_local_work)
         self.rings: list[Ring | None] = [None] * len(ranks)
         self._job: Job | None = None
 
@@ -147,7 +147,7 @@ class Initialization:
             if local.phase not in self._setup.charges
         }
 
-    def published(self) -> bytes:
+    def published_addresses(self) -> bytes:
         """Return the addresses of all ranks' listeners, 28 bytes each; zeros for external ranks."""
         nothing = bytes(ADDRESS_BYTES * len(self.plan.published))
         return b"".join(
@@ -174,7 +174,7 @@ class Initialization:
                 table.lay_over(columns[:, plan.published.index(listener)], at)
             table.unknown.update(spec.external_ranks)
             collective = Collective(gather.schedule, n, rounds, table)
-            self._calls[gather.phase] = Call(gather, collective, ranks)
+            self._calls[gather.phase] = GatherCall(gather, collective, ranks)
 
     def gathered_share(self, sent_bytes: float) -> float:
         """Return the share of its AllGathers that a rank has done once it has sent `sent_bytes` in
@@ -185,7 +185,7 @@ class Initialization:
             sent_bytes, ((each.gather.schedule, each.traffic()) for each in calls)
         )
 
-    def gathered(self, ranks: int) -> list[Gathered]:
+    def gather_results(self, ranks: int) -> list[Gathered]:
         """Return the results of the AllGathers, in the plan's order."""
         return [call.report(ranks) for call in self._calls.values()]
 
@@ -196,7 +196,7 @@ class Initialization:
                 return f"rank {each.rank} got block {each.block} from {each.peer}: {each.what}"
         return None
 
-    def groups_up(self) -> list[GroupsUp]:
+    def group_results(self) -> list[GroupsUp]:
         """Return the results of each kind of process group."""
         return self._groups.report()
 
@@ -213,17 +213,17 @@ class Initialization:
             if self._faults.raises(rank.rank):
                 raise InjectedFault(f"injected: rank {rank.rank} raises")
             ring = await self.plan.formation.form(rank, self.job)
-            await self._formed(rank, ring)
+            await self._finish_formation(rank, ring)
             for step in self._bootstrap:
                 with self._span(rank, step):
-                    await self._do(rank, ring, step)
-                self._done(step)
+                    await self._start_step(rank, ring, step)
+                self._note_step_done(step)
         for timer, steps in self._timers:
             with contextlib.nullcontext() if timer == REST else rank.span(timer):
                 for step in steps:
                     with self._span(rank, step):
-                        await self._do(rank, ring, step)
-                    self._done(step)
+                        await self._start_step(rank, ring, step)
+                    self._note_step_done(step)
         await self._bring_up_groups(rank, ring)
 
     async def _start_front(self, rank: Rank) -> None:
@@ -241,7 +241,7 @@ class Initialization:
                 parent = Parent(self.job, ring, ends, lambda peer: self._address(p2p, peer))
                 await self._groups.bring_up(rank, parent)
 
-    async def _formed(self, rank: Rank, ring: Ring) -> None:
+    async def _finish_formation(self, rank: Rank, ring: Ring) -> None:
         """Complete a rank's formation: open its remaining listeners, then wait until all ranks have
         formed.
         """
@@ -254,7 +254,7 @@ class Initialization:
             with rank.span("bootstrap.listen"):
                 more = tuple(rank.network.listen() for _ in self.plan.listeners)
             self._listeners[rank.slot] += more
-        self._set_hops(rank.rank, ring)
+        self._set_intra_host_delay(rank.rank, ring)
         if not self._setup.keep_store:
             for connection in rank.kept:
                 connection.close()
@@ -264,7 +264,7 @@ class Initialization:
         for channel in (ring.next, ring.prev):
             channel.bound = max(channel.bound, largest)
 
-    def _set_hops(self, rank: int, ring: Ring) -> None:
+    def _set_intra_host_delay(self, rank: int, ring: Ring) -> None:
         """Shorten the delay between neighbours that are on the same emulated host."""
         spec = self._spec
         if spec.intra_host_delay_s is None:
@@ -281,7 +281,7 @@ class Initialization:
         peer = (rank.rank - 1) % self._spec.nranks if isinstance(step, Gather) else None
         return rank.span(step.phase, peer)
 
-    def _do(self, rank: Rank, ring: Ring, step: Step) -> Awaitable[object]:
+    def _start_step(self, rank: Rank, ring: Ring, step: Step) -> Awaitable[object]:
         """Start a step, and return what is to be awaited at once.
 
         This is no coroutine itself: all ranks wait here while an AllGather runs, and each would
@@ -291,11 +291,11 @@ class Initialization:
             case Gather():
                 return self._gather(rank, ring, self._calls[step.phase])
             case Local():
-                return self._work(rank, step)
+                return self._run_local_work(rank, step)
             case Barrier():
                 return self._barrier(rank)
 
-    def _done(self, step: Step) -> None:
+    def _note_step_done(self, step: Step) -> None:
         """Record that one rank has finished a step."""
         if isinstance(step, Gather):
             call = self._calls[step.phase]
@@ -311,7 +311,7 @@ class Initialization:
         ends = self._point_to_point(rank, p2p)
         await barrier(rank, ends, members, lambda peer: self._address(p2p, peer))
 
-    def _gather(self, rank: Rank, ring: Ring, call: Call) -> Awaitable[object]:
+    def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Start an AllGather on one rank, with the faults that are injected into it. Return what is
         to be awaited.
         """
@@ -320,7 +320,7 @@ class Initialization:
         lines = {NEXT: ring.next, PREV: ring.prev}
         peers: RingPeers | None = None
         is_last = call.gather is self.plan.gathers[-1]
-        flips = self._faults.flips(rank.rank) if is_last else None
+        flips = self._faults.corrupting_wrapper(rank.rank) if is_last else None
         if call.gather.schedule.peers(self._spec.nranks):
             peers = RingPeers(
                 rank.rank,
@@ -333,17 +333,17 @@ class Initialization:
         elif flips is not None:
             lines[NEXT] = flips(ring.next)
         if self._setup.kill_at_first_block:
-            lines[PREV] = self._faults.killing(ring.prev)
+            lines[PREV] = self._faults.kill_on_receive(ring.prev)
         return run(rank, lines, call.collective, peers)
 
-    async def _work(self, rank: Rank, local: Local) -> None:
+    async def _run_local_work(self, rank: Rank, local: Local) -> None:
         """Run a rank's own loops, or wait for the time that is charged for them."""
         charged_s = self._setup.charges.get(local.phase)
         if charged_s is None:
             with rank.span(local.phase):
                 self._loops[local.phase](rank.rank)
             return
-        charged_s *= self._slow(rank)
+        charged_s *= self._slowdown_factor(rank)
         wall = rank.trace.wall[rank.trace.phase(local.phase)]
         before = wall[rank.slot]
         with rank.span(local.phase):
@@ -358,7 +358,7 @@ class Initialization:
             span.excuse(late_s)
             span = span.outer
 
-    def _slow(self, rank: Rank) -> float:
+    def _slowdown_factor(self, rank: Rank) -> float:
         """Return the factor by which this rank's own work takes longer than usual."""
         return rank.slow
 

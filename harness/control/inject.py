@@ -44,19 +44,19 @@ class RankFaults:
             if isinstance(kill, WorkerKill):
                 _check_kill(kill, spec, plan)
 
-    def _has(self, rank: int, what: str) -> bool:
+    def _has_fault(self, rank: int, what: str) -> bool:
         """Return whether a fault of the kind `what` is injected into the rank."""
         return any(fault.rank == rank and fault.what == what for fault in self._faults)
 
     def never_starts(self, rank: int) -> bool:
         """Return whether this rank never starts."""
-        return self._has(rank, "never-start")
+        return self._has_fault(rank, "never-start")
 
     def raises(self, rank: int) -> bool:
         """Return whether this rank raises when it starts."""
-        return self._has(rank, "raise")
+        return self._has_fault(rank, "raise")
 
-    def slow(self, rank: int) -> float:
+    def slowdown_factor(self, rank: int) -> float:
         """Return the factor by which this rank's own work takes longer than usual; 1.0 for most
         ranks.
         """
@@ -69,7 +69,7 @@ class RankFaults:
             1.0,
         )
 
-    def flips(self, rank: int) -> Callable[[Channel], Channel] | None:
+    def corrupting_wrapper(self, rank: int) -> Callable[[Channel], Channel] | None:
         """Return a function that wraps a channel so that the rank's bytes are flipped on it; None
         if the rank has none to flip.
 
@@ -85,7 +85,7 @@ class RankFaults:
 
         return around
 
-    def killing(self, channel: Channel) -> Channel:
+    def kill_on_receive(self, channel: Channel) -> Channel:
         """Return a channel that ends this process with SIGKILL when the first bytes arrive."""
         return _KillingChannel(channel)
 

@@ -6,7 +6,7 @@ rank in a job of NRANKS.
 
 import sys
 
-from emucoll.harness.control.helper import begin, tell
+from emucoll.harness.control.helper import init_helper, send_to_parent
 from emucoll.harness.control.sample import one_rank_s
 from emucoll.plans.local import (
     NODE_NUMBERING,
@@ -37,6 +37,6 @@ def iteration_s(work: LocalWork, extent: Extent) -> float:
 
 
 if __name__ == "__main__":
-    begin()
+    init_helper()
     EXTENT = Extent(int(sys.argv[1]), RANKS_PER_HOST, 1)
-    tell({name: iteration_s(work, EXTENT) for name, work in LOOPS.items()})
+    send_to_parent({name: iteration_s(work, EXTENT) for name, work in LOOPS.items()})

@@ -21,13 +21,13 @@ from typing import IO, NamedTuple
 
 from emucoll.errors import HarnessError
 from emucoll.harness.control.forker import (
-    THREADS,
+    SINGLE_THREAD_ENV,
     Forker,
-    of_this_command,
+    shared_forker,
     start_forking_interpreter,
 )
 from emucoll.harness.control.forking import ProcessRequest, request_process
-from emucoll.harness.control.helper import last_words
+from emucoll.harness.control.helper import log_tail
 from emucoll.harness.control.lifecycle import ProcessLoss
 from emucoll.harness.control.link import TOKEN_VARIABLE
 
@@ -51,16 +51,16 @@ class Process:
         """
         return await asyncio.shield(self._code)
 
-    def has_ended(self, code: int) -> None:
+    def record_exit(self, code: int) -> None:
         """Record that the process has ended with this exit code. Only the first call counts."""
         if not self._code.done():
             self._code.set_result(code)
 
-    def last_words(self, lines: int = 3) -> str:
+    def output_tail(self, lines: int = 3) -> str:
         """Return the last lines of the process's output; empty once the process is known to have
         stopped.
         """
-        return "" if self._log.closed else last_words(self._log, lines)
+        return "" if self._log.closed else log_tail(self._log, lines)
 
     def kill(self) -> None:
         """Send SIGKILL to the process."""
@@ -72,7 +72,7 @@ class Process:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
-    async def stopped(self, patience_s: float) -> bool:
+    async def wait_or_kill(self, patience_s: float) -> bool:
         """Wait until the process has ended, and kill it after `patience_s` seconds. Return whether
         it ended by itself.
         """
@@ -96,7 +96,7 @@ class _PendingStart(NamedTuple):
     answer: asyncio.Future[Process]
 
 
-class Forked:
+class Launcher:
     """The processes of one run, which are forked on request. Their ends are reported
     from then on.
     """
@@ -118,9 +118,9 @@ class Forked:
         HarnessError.
         """
         if self.lost is not None:
-            raise HarnessError(f"{name} could not be started: {self._why_lost()}")
+            raise HarnessError(f"{name} could not be started: {self._describe_forker_exit()}")
         loop = asyncio.get_running_loop()
-        environment = {**os.environ, **THREADS, TOKEN_VARIABLE: token}
+        environment = {**os.environ, **SINGLE_THREAD_ENV, TOKEN_VARIABLE: token}
         cores = sorted(os.sched_getaffinity(0))
         with contextlib.ExitStack() as stack:
             try:
@@ -146,7 +146,7 @@ class Forked:
         Raises OSError.
         """
         if self._run is None:
-            self._forker = of_this_command()
+            self._forker = shared_forker()
             if self._forker is not None:
                 with contextlib.suppress(OSError):  # it has ended: start another one
                     self._run = self._forker.connect()
@@ -155,11 +155,11 @@ class Forked:
             asyncio.get_running_loop().add_reader(self._run, self._read_answers)
         return self._run
 
-    def give_up(self) -> None:
+    def cancel_start(self) -> None:
         """Stop waiting for a process that is just being started. An interpreter that is still
         importing is ended, since that may take long.
         """
-        if self._forker is not of_this_command() and self._is_starting():
+        if self._forker is not shared_forker() and self._is_starting():
             assert self._forker is not None
             self._forker.terminate()
 
@@ -175,13 +175,13 @@ class Forked:
         except ConnectionError:
             more = b""
         if not more:
-            self._handle_loss()
+            self._handle_forker_exit()
         *lines, self._read = (self._read + more).split(b"\n")
         for line in lines:
             what, *words = line.decode().split(" ")
             if what == "ended":
                 pid, code = map(int, words)
-                self._processes[pid].has_ended(code)
+                self._processes[pid].record_exit(code)
             elif what == "forked":
                 assert self._pending is not None
                 process = Process(self._pending.name, int(words[0]), self._pending.log)
@@ -190,19 +190,19 @@ class Forked:
             else:
                 self._fail_start(" ".join(words))
 
-    def _handle_loss(self) -> None:
+    def _handle_forker_exit(self) -> None:
         """Kill all processes, since the process that reports their ends has itself ended."""
         assert self._run is not None and self._forker is not None
         asyncio.get_running_loop().remove_reader(self._run)
         for process in self._processes.values():
             process.kill()
-            process.has_ended(-signal.SIGKILL)
-        words = last_words(self._forker.said)
+            process.record_exit(-signal.SIGKILL)
+        words = log_tail(self._forker.said)
         self.lost = ProcessLoss(FORKING, self._forker.end(), words)
         if self._is_starting():
-            self._fail_start(self._why_lost())
+            self._fail_start(self._describe_forker_exit())
 
-    def _why_lost(self) -> str:
+    def _describe_forker_exit(self) -> str:
         """Return why the process that forks the others has ended."""
         assert self.lost is not None
         ended = f"the process that forks it {describe_exit(self.lost.exit_code)}"
@@ -226,7 +226,7 @@ class Forked:
         if self._run is not None and self._forker is not None:
             asyncio.get_running_loop().remove_reader(self._run)
             self._run.close()
-            if self._forker is not of_this_command():
+            if self._forker is not shared_forker():
                 self._forker.end()
                 self._forker.said.close()
 

@@ -22,7 +22,7 @@ from emucoll.harness.control import messages as m
 
 GRACE_S = 0.5
 """The seconds after a first failure in which a failure that explains it may still come."""
-DUMP_S = 5.0
+DUMP_TIMEOUT_S = 5.0
 """The seconds that the workers may take to report which peers their ranks wait for."""
 
 
@@ -51,7 +51,7 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class IsReady:
-    """A process has prepared what it was last told to."""
+    """A process has finished the preparation that the controller requested last."""
 
     process: str
 
@@ -95,7 +95,7 @@ class Interrupted:
 # -- troubles
 
 
-class Weight(Enum):
+class BlameWeight(Enum):
     """How likely a trouble is the cause of the others and not their consequence, in ascending
     order. The trouble of the highest weight is blamed.
     """
@@ -111,11 +111,11 @@ class Weight(Enum):
 
 
 _RANK_WEIGHTS = {
-    "closed": Weight.CONNECTION_LOST,
-    "network": Weight.NETWORK,
-    "silent": Weight.NETWORK,
-    "protocol": Weight.RANK_RAISED,
-    "raised": Weight.RANK_RAISED,
+    "closed": BlameWeight.CONNECTION_LOST,
+    "network": BlameWeight.NETWORK,
+    "silent": BlameWeight.NETWORK,
+    "protocol": BlameWeight.RANK_RAISED,
+    "raised": BlameWeight.RANK_RAISED,
 }
 
 
@@ -130,7 +130,7 @@ class RankFailure:
     """The virtual time of the failure in seconds; infinite on real processes."""
 
     @property
-    def weight(self) -> Weight:
+    def weight(self) -> BlameWeight:
         """The weight, which depends on the kind of exception."""
         return _RANK_WEIGHTS[self.report.kind]
 
@@ -139,7 +139,7 @@ class RankFailure:
 class HarnessFailure:
     """A process could not be started or cannot continue."""
 
-    weight: ClassVar = Weight.BROKEN
+    weight: ClassVar = BlameWeight.BROKEN
     what: str
 
 
@@ -147,7 +147,7 @@ class HarnessFailure:
 class ProcessLoss:
     """A process ended before it was told to."""
 
-    weight: ClassVar = Weight.PROCESS_LOST
+    weight: ClassVar = BlameWeight.PROCESS_LOST
     process: str
     exit_code: int
     last_words: str
@@ -157,7 +157,7 @@ class ProcessLoss:
 class UsageMistake:
     """A process cannot do what the user has asked for."""
 
-    weight: ClassVar = Weight.USAGE
+    weight: ClassVar = BlameWeight.USAGE
     what: str
 
 
@@ -165,7 +165,7 @@ class UsageMistake:
 class DeadlineMissed:
     """The run was not finished when its deadline passed."""
 
-    weight: ClassVar = Weight.DEADLINE
+    weight: ClassVar = BlameWeight.DEADLINE
     stage: Stage
 
 
@@ -173,7 +173,7 @@ class DeadlineMissed:
 class Standstill:
     """Ranks wait in virtual time although no event is left that could wake them."""
 
-    weight: ClassVar = Weight.DEADLINE
+    weight: ClassVar = BlameWeight.DEADLINE
     at_s: float
 
 
@@ -181,7 +181,7 @@ class Standstill:
 class Interruption:
     """The user has interrupted the run."""
 
-    weight: ClassVar = Weight.INTERRUPTED
+    weight: ClassVar = BlameWeight.INTERRUPTED
     stage: Stage
 
 
@@ -197,7 +197,7 @@ Event: TypeAlias = Progress | Failure | TimeUp | DeadlineReached | Interrupted
 # -- instructions
 
 
-class Do(Enum):
+class Instruction(Enum):
     """The instructions to the controller."""
 
     SETUP_ALL = "send every process its setup"
@@ -225,30 +225,30 @@ class Lifecycle:
     """The likeliest cause of a failure so far; None without a failure."""
     _said: set[str] = field(default_factory=set)
 
-    def handle(self, event: Event) -> list[Do]:
+    def handle(self, event: Event) -> list[Instruction]:
         """Update the state for one event. Return the instructions that follow from it, in order."""
         if self.stage is Stage.DONE:
             return []
         match event:
             case Interrupted():
-                return self._interrupted()
+                return self._on_interrupt()
             case DeadlineReached():
-                return self._deadline()
+                return self._on_deadline()
             case RankFailure() | HarnessFailure() | ProcessLoss() | UsageMistake():
-                return self._failed(event)
+                return self._on_failure(event)
             case TimeUp():
-                return self._time_up()
+                return self._on_timer()
             case Joined() | IsReady() | AllFormed() | AllGathered() | Reported():
-                return self._progress(event)
+                return self._on_progress(event)
             case _:
                 assert_never(event)
 
-    def _progress(self, event: Progress) -> list[Do]:
+    def _on_progress(self, event: Progress) -> list[Instruction]:
         """Move to the next stage once all processes that the current stage waits for have sent its
         event. While a failure is diagnosed, end the run once all workers have reported.
         """
         if self.stage is Stage.DIAGNOSING:
-            if isinstance(event, Reported) and self._all_said(event.process, self.workers):
+            if isinstance(event, Reported) and self._arrive_at_barrier(event.process, self.workers):
                 return self._conclude()
             return []
         expected, who, then, do = _TRANSITIONS[self.stage]
@@ -259,19 +259,19 @@ class Lifecycle:
             "workers": self.workers,
             "servers": self.servers,
         }[who]
-        if not self._all_said(event.process, everyone):
+        if not self._arrive_at_barrier(event.process, everyone):
             return []
         if then is Stage.CLOSING and self.restarts:
             self.restarts -= 1
             self.stage = Stage.PREPARING
-            return [Do.RESTART]
+            return [Instruction.RESTART]
         self.stage = then
         if then is Stage.CLOSING and not self.servers:
             self.stage = Stage.DONE
-            return [*do, Do.CONCLUDE]
+            return [*do, Instruction.CONCLUDE]
         return list(do)
 
-    def _all_said(self, process: str, everyone: frozenset[str]) -> bool:
+    def _arrive_at_barrier(self, process: str, everyone: frozenset[str]) -> bool:
         """Count a process's event. Return whether all the processes in `everyone` have sent theirs;
         the count then begins anew.
         """
@@ -281,7 +281,7 @@ class Lifecycle:
         self._said.clear()
         return True
 
-    def _failed(self, trouble: Failure) -> list[Do]:
+    def _on_failure(self, trouble: Failure) -> list[Instruction]:
         """Keep the likeliest cause so far. After a first failure wait a short time for others, but
         end the run at once for a usage mistake.
         """
@@ -293,9 +293,9 @@ class Lifecycle:
         if not first:
             return []
         self.stage = Stage.DIAGNOSING
-        return [Do.WAIT_GRACE]
+        return [Instruction.WAIT_GRACE]
 
-    def _deadline(self) -> list[Do]:
+    def _on_deadline(self) -> list[Instruction]:
         """End the run at its deadline. If ranks were running, first ask the workers what these wait
         for.
         """
@@ -307,27 +307,27 @@ class Lifecycle:
         if not running:
             return self._conclude()
         self._said.clear()
-        return [Do.DUMP, Do.WAIT_DUMP]
+        return [Instruction.DUMP, Instruction.WAIT_DUMP]
 
-    def _interrupted(self) -> list[Do]:
+    def _on_interrupt(self) -> list[Instruction]:
         self.trouble = Interruption(self.stage)
         return self._conclude()
 
-    def _time_up(self) -> list[Do]:
+    def _on_timer(self) -> list[Instruction]:
         return self._conclude() if self.stage is Stage.DIAGNOSING else []
 
-    def _conclude(self) -> list[Do]:
+    def _conclude(self) -> list[Instruction]:
         self.stage = Stage.DONE
-        return [Do.STOP_ALL, Do.CONCLUDE]
+        return [Instruction.STOP_ALL, Instruction.CONCLUDE]
 
 
-_TRANSITIONS: dict[Stage, tuple[type, str, Stage, tuple[Do, ...]]] = {
-    Stage.LAUNCHING: (Joined, "all", Stage.PREPARING, (Do.SETUP_ALL,)),
-    Stage.PREPARING: (IsReady, "all", Stage.FORMING, (Do.START,)),
-    Stage.FORMING: (AllFormed, "workers", Stage.RECORDS, (Do.SEND_RECORDS,)),
-    Stage.RECORDS: (IsReady, "workers", Stage.GATHERING, (Do.BEGIN,)),
-    Stage.GATHERING: (AllGathered, "workers", Stage.CLOSING, (Do.STOP_ALL,)),
-    Stage.CLOSING: (Reported, "servers", Stage.DONE, (Do.CONCLUDE,)),
+_TRANSITIONS: dict[Stage, tuple[type, str, Stage, tuple[Instruction, ...]]] = {
+    Stage.LAUNCHING: (Joined, "all", Stage.PREPARING, (Instruction.SETUP_ALL,)),
+    Stage.PREPARING: (IsReady, "all", Stage.FORMING, (Instruction.START,)),
+    Stage.FORMING: (AllFormed, "workers", Stage.RECORDS, (Instruction.SEND_RECORDS,)),
+    Stage.RECORDS: (IsReady, "workers", Stage.GATHERING, (Instruction.BEGIN,)),
+    Stage.GATHERING: (AllGathered, "workers", Stage.CLOSING, (Instruction.STOP_ALL,)),
+    Stage.CLOSING: (Reported, "servers", Stage.DONE, (Instruction.CONCLUDE,)),
 }
 """For each stage: the event that it waits for, the processes that must all send it, the next stage,
 and the instructions on entering that stage.

@@ -21,7 +21,7 @@ TOKEN_VARIABLE = "EMUCOLL_TOKEN"
 """The environment variable that gives a started process the run's token."""
 MAX_MESSAGE_BYTES = 256 * 1024 * 1024
 """The largest message that either side accepts."""
-REGISTRATION_S = 60.0
+REGISTRATION_TIMEOUT_S = 60.0
 """The seconds that the controller may take to answer the Hello."""
 CONNECT_TRIES = 20
 """After how many refused connects, 0.1 s apart, a controller that was never reached
@@ -71,15 +71,15 @@ class Link:
     async def receive(self) -> AnyMessage:
         """Return the controller's next message.
 
-        Raises HarnessError if the controller does not answer the Hello within REGISTRATION_S
-        seconds, or sends something unreadable.
+        Raises HarnessError if the controller does not answer the Hello within
+        REGISTRATION_TIMEOUT_S seconds, or sends something unreadable.
         """
         try:
-            async with asyncio.timeout(None if self._registered else REGISTRATION_S):
+            async with asyncio.timeout(None if self._registered else REGISTRATION_TIMEOUT_S):
                 data = await self._socket.recv()
         except TimeoutError:
             raise HarnessError(
-                f"the controller did not answer within {REGISTRATION_S:g} s"
+                f"the controller did not answer within {REGISTRATION_TIMEOUT_S:g} s"
             ) from None
         self._registered = True
         try:

@@ -13,19 +13,19 @@ torchft doesn't change.
 """
 
 
-def name_of(replica: int) -> str:
+def fake_replica_id(replica: int) -> str:
     """Return a replica's id. It ends with a UUID, as in a real job, where each start has another
     one.
     """
     return f"replica_{replica:05}:{UUID(int=replica)}"
 
 
-def store_of(replica: int) -> str:
+def fake_store_address(replica: int) -> str:
     """Return the address that a replica gives for its store."""
     return f"node{replica:05}:29500"
 
 
-def handle_of(replica: int, group_rank: int, ranks: int) -> str:
+def fake_handle(replica: int, group_rank: int, ranks: int) -> str:
     """Return the text by which other ranks find this rank, in the form of the process groups of
     PyTorch's nightly.
     """
@@ -34,13 +34,13 @@ def handle_of(replica: int, group_rank: int, ranks: int) -> str:
     return json.dumps({"id": UUID(int=rank).hex, "store": host, "global_rank": rank})
 
 
-def member_of(replica: int, ranks: int, step: int, has_handles: bool) -> QuorumMember:
+def fake_member(replica: int, ranks: int, step: int, has_handles: bool) -> QuorumMember:
     """Return what a replica's manager tells the lighthouse about it."""
-    handles = (handle_of(replica, rank, ranks) for rank in range(ranks if has_handles else 0))
+    handles = (fake_handle(replica, rank, ranks) for rank in range(ranks if has_handles else 0))
     return QuorumMember(
-        replica_id=name_of(replica),
+        replica_id=fake_replica_id(replica),
         address=f"http://node{replica:05}:29511",
-        store_address=store_of(replica),
+        store_address=fake_store_address(replica),
         step=step,
         world_size=ranks,
         reconfigure_handles=tuple(handles),
@@ -49,5 +49,5 @@ def member_of(replica: int, ranks: int, step: int, has_handles: bool) -> QuorumM
 
 def view_bytes(replicas: int, ranks: int, has_handles: bool) -> int:
     """Return the size of the lighthouse's answer, which every manager receives."""
-    members = tuple(member_of(replica, ranks, 1, has_handles) for replica in range(replicas))
+    members = tuple(fake_member(replica, ranks, 1, has_handles) for replica in range(replicas))
     return len(LIGHTHOUSE_QUORUM.reply.pack(Quorum(1, members, Timestamp(2**31, 10**9 - 1))))

@@ -37,9 +37,9 @@ class Peers:
         a system call for each rank.
         """
         if self._only_workers:
-            listener.hear_of = self._hear_of
+            listener.hear_of = self._on_connection
 
-    def _hear_of(self, channel: TcpChannel, host: str) -> None:
+    def _on_connection(self, channel: TcpChannel, host: str) -> None:
         """Remember a new connection if it comes from the address of no worker."""
         if host not in self._workers:
             self._elsewhere[channel] = None
@@ -68,7 +68,7 @@ class Peers:
         worker = self._workers.get(address.host)
         return str(address) if worker is None else f"{worker} at {address}"
 
-    def held_up(self, root: RootServer, listener: TcpListener, now: float) -> HeldUp:
+    def stall_report(self, root: RootServer, listener: TcpListener, now: float) -> HeldUp:
         """Return which client the root is reading from, and how much time such clients have cost
         it.
         """

@@ -38,11 +38,11 @@ def report_ranks(
     """Return the results of the `ranks` ranks that ran. `work` comes without retries and requests,
     which are added from the trace. `skewed` says whether some ranks were started late on purpose.
     """
-    groups = initialization.groups_up()
+    groups = initialization.group_results()
     skip = _NO_PHASES if skewed else _NO_PHASES | {START_SKEW}
     return Finished(
         total_s=ended - began,
-        gathers=initialization.gathered(ranks),
+        gathers=initialization.gather_results(ranks),
         groups=groups,
         phases={
             name: wall.tobytes()

@@ -79,7 +79,7 @@ def waiting_ranks(ranks: Sequence[Rank], trace: Trace, totals: Sequence[float]) 
     )
 
 
-def rank_failed(rank: Rank, error: BaseException) -> RankFailed:
+def rank_failure_report(rank: Rank, error: BaseException) -> RankFailed:
     """Return how a rank failed, in which phase, and which peer it was waiting for."""
     kind = (
         "closed"
@@ -97,11 +97,11 @@ def rank_failed(rank: Rank, error: BaseException) -> RankFailed:
         phase=rank.trace.names[rank.phase],
         peer=peer_number(rank.peer),
         kind=kind,
-        what=str(error) if isinstance(error, EmucollError) else _where(error),
+        what=str(error) if isinstance(error, EmucollError) else _describe_exception(error),
     )
 
 
-def _where(error: BaseException) -> str:
+def _describe_exception(error: BaseException) -> str:
     """Describe an exception that is not emucoll's own: its type and text, where it was raised, and
     the line of the user's code that led to it, if that is another one.
     """

@@ -20,7 +20,7 @@ HANDSHAKE_IVL_MS = 10_000
 """The milliseconds after which a TCP peer that does not speak ZeroMQ is disconnected."""
 
 
-class Reception:
+class ControllerSocket:
     """The controller's socket for one run."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Reception:
         """The endpoint to which processes connect."""
         return bytes(self._socket.getsockopt(zmq.LAST_ENDPOINT)).rstrip(b"\0").decode()
 
-    def knows(self, name: str) -> bool:
+    def is_registered(self, name: str) -> bool:
         """Return whether this process has said hello."""
         return name in self._peers
 
@@ -91,7 +91,7 @@ class Reception:
         self._names[peer] = hello.process
         return hello.process
 
-    def tell(self, name: str, message: AnyMessage) -> None:
+    def send(self, name: str, message: AnyMessage) -> None:
         """Send a message to a process. Nothing is sent if the process has not said hello."""
         peer = self._peers.get(name)
         if peer is not None:

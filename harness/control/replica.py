@@ -19,7 +19,7 @@ from emucoll.faulttolerance.checkpoint import Checkpoint, is_due
 from emucoll.faulttolerance.manager import Manager
 from emucoll.faulttolerance.replica import Replica
 from emucoll.faulttolerance.trainer import Trainer, Training
-from emucoll.harness.control.heart import Heart
+from emucoll.harness.control.heart import HeartbeatThread
 from emucoll.harness.control.life import run_process
 from emucoll.harness.control.link import Link
 from emucoll.harness.control.messages import (
@@ -44,7 +44,7 @@ from emucoll.wire.address import unpack_address
 T = TypeVar("T")
 
 
-async def _take_part(link: Link, setup: ReplicaSetup) -> None:
+async def _run_replica(link: Link, setup: ReplicaSetup) -> None:
     """Send heartbeats, and train from the controller's `Begin` until its `Stop`."""
     checkpoint = _checkpoint_of(setup)
     replica = Replica(
@@ -59,7 +59,7 @@ async def _take_part(link: Link, setup: ReplicaSetup) -> None:
         contributors=setup.contributors,
     )
     loop = asyncio.get_running_loop()
-    heart = Heart(
+    heart = HeartbeatThread(
         setup.source,
         replica,
         setup.heartbeat_s,
@@ -183,4 +183,4 @@ async def run_unless_failed(
 
 def main(controller: str, process: str) -> None:
     """Run a replica's process from its start to its end."""
-    run_process(controller, process, ReplicaSetup, _take_part, is_server=False)
+    run_process(controller, process, ReplicaSetup, _run_replica, is_server=False)

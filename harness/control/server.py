@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from emucoll.harness.external.torch_store import TorchStore
 
 
-STUCK_KEYS = 8
+MAX_STUCK_KEYS = 8
 """How many of the keys that clients wait for are reported."""
 
 
@@ -75,7 +75,7 @@ class Server:
 
     def start(self) -> ServerReady:
         """Start listening and return the addresses."""
-        ready = self._ready()
+        ready = self._start_listening()
         self._cpu_s = cpu_s()
         if self._setup.record:
             self._tasks.append(asyncio.create_task(self._sample()))
@@ -86,9 +86,9 @@ class Server:
         are replaced by new ones. Return the addresses.
         """
         self._setup = setup
-        return self._ready()
+        return self._start_listening()
 
-    def _ready(self) -> ServerReady:
+    def _start_listening(self) -> ServerReady:
         """Start the kind of server that the setup names, and return where it listens."""
         if self._setup.record:
             self._spans = SpanLog(self._setup.nranks, PER_CLIENT)
@@ -114,7 +114,7 @@ class Server:
             self._peers.watch(self._listener)
             self._listeners.append(self._listener)
             self._tasks.append(
-                asyncio.create_task(self._report_failure(self._store.serve(self._listener)))
+                asyncio.create_task(self._serve_or_report(self._store.serve(self._listener)))
             )
         assert self._store is not None
         self._store.spans = self._spans
@@ -172,7 +172,7 @@ class Server:
         self._roots.append(root)
         listener = network.listen()
         self._listeners.append(listener)
-        serving = self._report_failure(root.serve(listener, setup.deadline_s))
+        serving = self._serve_or_report(root.serve(listener, setup.deadline_s))
         self._tasks.append(asyncio.create_task(serving))
         return UniqueId(magic, listener.address).pack()
 
@@ -183,7 +183,7 @@ class Server:
         nccl = LibncclRoot(find_library(self._setup.library))
         version = version_text(nccl.version())
         layout = layout_for(nccl.version())
-        self._refuse_release(version, layout)
+        self._check_nccl_release(version, layout)
         return ServerReady(
             address=b"".join(
                 nccl.unique_id().pack()
@@ -193,7 +193,7 @@ class Server:
             version=f"NCCL {version}",
         )
 
-    def _refuse_release(self, version: str, layout: CheckInLayout) -> None:
+    def _check_nccl_release(self, version: str, layout: CheckInLayout) -> None:
         """Raise UsageError if the roots of this NCCL release can't do what is asked for."""
         setup = self._setup
         if setup.several_roots and not layout.has_roots:
@@ -208,7 +208,7 @@ class Server:
                 "out"
             )
 
-    async def _report_failure(self, serving: Coroutine[Any, Any, None]) -> None:
+    async def _serve_or_report(self, serving: Coroutine[Any, Any, None]) -> None:
         """Serve, and report any exception to the controller."""
         try:
             await serving
@@ -250,12 +250,12 @@ class Server:
         return [*self._roots, *([] if self._store is None else [self._store])]
 
     def stuck_keys(self) -> list[tuple[bytes, int]]:
-        """Return the STUCK_KEYS keys that most clients of emucoll's own store wait for, each with
-        their number.
+        """Return the MAX_STUCK_KEYS keys that most clients of emucoll's own store wait for, each
+        with their number.
         """
-        return [] if self._store is None else self._store.state.stuck_waits()[:STUCK_KEYS]
+        return [] if self._store is None else self._store.state.stuck_waits()[:MAX_STUCK_KEYS]
 
-    def held_up(self) -> HeldUp | None:
+    def stall_report(self) -> HeldUp | None:
         """Return what keeps emucoll's own root from serving its ranks; of several roots, the one
         that has lost the most time. None if no root is still serving.
         """
@@ -263,7 +263,7 @@ class Server:
             return None
         now = TcpClock().now()
         found = [
-            self._peers.held_up(root, listener, now)
+            self._peers.stall_report(root, listener, now)
             for root, listener in zip(self._roots, self._listeners, strict=True)
             if not root.is_done
         ]
@@ -317,7 +317,7 @@ async def _serve(link: Link, setup: ServerSetup) -> None:
             link.send(server.renew(message))
         elif isinstance(message, Dump):
             link.send(StuckKeys(keys=server.stuck_keys()))
-            if (held_up := server.held_up()) is not None:
+            if (held_up := server.stall_report()) is not None:
                 link.send(held_up)
     link.send(server.report())
     server.close()

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from emucoll.sim.loop import VirtualLoop
 
-PATIENCE_S = 1.0
+MAX_SIGNAL_DELAY_S = 1.0
 """The seconds that one event of a simulation may take after a signal. Most events take
 microseconds.
 """
@@ -45,12 +45,12 @@ def record_signals(callback: Callable[[], object] = lambda: None) -> Iterator[li
 
 
 @contextmanager
-def between_events(loop: VirtualLoop, end: Callable[[], object]) -> Iterator[None]:
+def interrupt_between_events(loop: VirtualLoop, end: Callable[[], object]) -> Iterator[None]:
     """Call `end` at the first signal within the block, but only when `loop` has finished its
     current event. An exception in the middle of an event could leave a rank half resumed.
 
-    An event that takes longer than PATIENCE_S seconds is a long calculation or an endless loop: it
-    is interrupted with KeyboardInterrupt.
+    An event that takes longer than MAX_SIGNAL_DELAY_S seconds is a long calculation or an endless
+    loop: it is interrupted with KeyboardInterrupt.
     """
     has_ended = False
 
@@ -64,7 +64,7 @@ def between_events(loop: VirtualLoop, end: Callable[[], object]) -> Iterator[Non
         if len(came) == 1:
             loop.call_first(end_now)
             signal.signal(signal.SIGALRM, break_off)
-            signal.setitimer(signal.ITIMER_REAL, PATIENCE_S)
+            signal.setitimer(signal.ITIMER_REAL, MAX_SIGNAL_DELAY_S)
 
     def break_off(_number: int, _frame: object) -> None:
         if not has_ended:

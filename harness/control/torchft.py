@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from emucoll.errors import EmucollError, HarnessError, UsageError
-from emucoll.harness.control.helper import Helper, begin, tell
+from emucoll.harness.control.helper import Helper, init_helper, send_to_parent
 from emucoll.harness.external.torchft import Lighthouse, Manager, Release, Torchft
 from emucoll.wire.address import Address
 
-_START_S = 30.0
+_START_TIMEOUT_S = 30.0
 """The seconds in which Python must start, load the extension, and let a manager find its
 lighthouse.
 """
@@ -31,7 +31,7 @@ class TorchftProcess(NamedTuple):
 
 
 @contextmanager
-def started(
+def run_torchft_server(
     path: str, server: Lighthouse | Manager, log_level: str | None = None
 ) -> Iterator[TorchftProcess]:
     """Start a server of the torchft at `path` (see `Torchft`), and end it with the block.
@@ -43,8 +43,8 @@ def started(
     not start.
     """
     with Helper(__name__) as process:
-        process.say([path, log_level, type(server).__name__, server])
-        told = process.hear(_START_S)
+        process.send([path, log_level, type(server).__name__, server])
+        told = process.receive(_START_TIMEOUT_S)
         if "unusable" in told:
             raise UsageError(told["unusable"])
         if "failed" in told:
@@ -54,7 +54,7 @@ def started(
 
 def _main() -> None:
     """Run the process until its stdin is closed."""
-    begin()
+    init_helper()
     path, log_level, kind, settings = json.loads(sys.stdin.readline())
     if log_level is None:
         os.environ.setdefault("RUST_LOG", "warn")
@@ -70,11 +70,11 @@ def _main() -> None:
         torchft = Torchft(path)
         running = torchft.start(server)
     except UsageError as error:
-        tell({"unusable": str(error)})
+        send_to_parent({"unusable": str(error)})
     except EmucollError as error:
-        tell({"failed": str(error)})
+        send_to_parent({"failed": str(error)})
     else:
-        tell({"address": running.address, "release": torchft.release})
+        send_to_parent({"address": running.address, "release": torchft.release})
         sys.stdin.read()
         running.close()
 

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from emucoll.errors import EmucollError, UsageError
-from emucoll.harness.control.forgotten import forgotten_awaits
+from emucoll.harness.control.forgotten import report_missing_awaits
 from emucoll.harness.control.initialization import Initialization
 from emucoll.harness.control.inject import RankFaults
 from emucoll.harness.control.life import run_process
@@ -45,7 +45,7 @@ from emucoll.harness.control.ranks import (
     START_SKEW,
     count_checked_in,
     count_phases,
-    rank_failed,
+    rank_failure_report,
     waiting_ranks,
 )
 from emucoll.harness.control.series import Series
@@ -63,13 +63,13 @@ from emucoll.trace import IDLE, Metered, Trace, current_rank
 from emucoll.wire.address import unpack_address
 from emucoll.wire.nccl import layout_of_size, unpack_unique_ids
 
-FIRST_PROGRESS_S, PROGRESS_S = 0.05, 0.5
+FIRST_PROGRESS_S, PROGRESS_INTERVAL_S = 0.05, 0.5
 """The shortest and the longest pause between two progress messages, in seconds."""
 PROGRESS_SHARE = 0.05
 """The pause between two progress messages as a share of the time that the stage has taken so far.
 A stage of two seconds needs as many messages for its time left as one of ten.
 """
-ADMITTED_A_TURN = 64
+MAX_ADMITTED_PER_TURN = 64
 """How many ranks are admitted in one turn of the event loop."""
 
 
@@ -103,7 +103,7 @@ class Worker:
                 self._clock,
                 self._trace,
                 jitter,
-                self._faults.slow(r),
+                self._faults.slowdown_factor(r),
                 self._admission,
             )
             for slot, r in enumerate(range(setup.first, setup.first + setup.count))
@@ -152,7 +152,7 @@ class Worker:
                 )
                 self._begin.set_result(None)
                 if not self._own:
-                    self._link.send(self._finished())
+                    self._link.send(self._finished_message())
             case Dump():
                 self._link.send(waiting_ranks(self._ranks, self._trace, self._totals))
             case _:
@@ -179,7 +179,7 @@ class Worker:
         at_once = (self._setup.window or self._setup.count) + leaders
         self._admit_first(min(at_once, self._own))
         if not self._own:
-            self._link.send(self._all_formed())
+            self._link.send(self._formed_message())
 
     def _put_leaders_first(self, nroots: int) -> int:
         """Order the ranks for their start: first the leaders, for which all others wait, then the
@@ -197,10 +197,10 @@ class Worker:
         """Admit the first `count` ranks, a few in each turn of the event loop. Ranks that have
         started are served in between, as they would be if every rank had a process of its own.
         """
-        for _ in range(min(count, ADMITTED_A_TURN)):
+        for _ in range(min(count, MAX_ADMITTED_PER_TURN)):
             self._admit()
-        if count > ADMITTED_A_TURN and not self._failed:
-            asyncio.get_running_loop().call_soon(self._admit_first, count - ADMITTED_A_TURN)
+        if count > MAX_ADMITTED_PER_TURN and not self._failed:
+            asyncio.get_running_loop().call_soon(self._admit_first, count - MAX_ADMITTED_PER_TURN)
 
     def _admit(self) -> None:
         """Let the next rank start. A rank that must never start (fault injection) is admitted too,
@@ -247,12 +247,12 @@ class Worker:
         except asyncio.CancelledError:
             raise
         except (Exception, SystemExit) as error:
-            self._rank_failed(rank, error)
+            self._report_rank_failure(rank, error)
             return
         self._totals[rank.slot] = self._clock.now() - began - rank.excused_s
         self._gathered += 1
         if self._gathered == self._own:
-            self._link.send(self._finished())
+            self._link.send(self._finished_message())
 
     def _since_start_s(self) -> float:
         """Return the seconds since the ranks were started."""
@@ -264,13 +264,15 @@ class Worker:
         """
         self._formed += 1
         if self._formed == self._own:
-            self._link.send(self._all_formed())
+            self._link.send(self._formed_message())
         self._admit()
         with rank.span("bootstrap.barrier", peer="all"):
             await self._begin
 
-    def _all_formed(self) -> Formed:
-        return Formed(addresses=self._initialization.published(), seconds=self._since_start_s())
+    def _formed_message(self) -> Formed:
+        return Formed(
+            addresses=self._initialization.published_addresses(), seconds=self._since_start_s()
+        )
 
     def _take_records(self, addresses: bytes | None) -> None:
         """Prepare the records against which the AllGathers are verified, and report to be ready."""
@@ -298,7 +300,7 @@ class Worker:
         sampled = -math.inf
         while True:
             now = self._clock.now()
-            if self._setup.record and now - sampled >= PROGRESS_S:
+            if self._setup.record and now - sampled >= PROGRESS_INTERVAL_S:
                 sampled = now
                 self._series.sample()
             progress = self._progress()
@@ -306,7 +308,7 @@ class Worker:
                 self._link.send(progress)
                 last = progress
             in_stage_s = now - (self._began or self._started)
-            pause_s = min(PROGRESS_S, max(FIRST_PROGRESS_S, PROGRESS_SHARE * in_stage_s))
+            pause_s = min(PROGRESS_INTERVAL_S, max(FIRST_PROGRESS_S, PROGRESS_SHARE * in_stage_s))
             await asyncio.sleep(0.002 if self._setup.report_check_ins else pause_s)
 
     def _progress(self) -> Progress:
@@ -326,17 +328,17 @@ class Worker:
             share=share,
         )
 
-    def _rank_failed(self, rank: Rank, error: BaseException) -> None:
+    def _report_rank_failure(self, rank: Rank, error: BaseException) -> None:
         """Report the first failure of a rank, and the first wrong block if there was one before."""
         if self._failed:
             return
         self._failed = True
-        failed = rank_failed(rank, error)
+        failed = rank_failure_report(rank, error)
         if wrong := self._initialization.first_wrong():
             failed = msgspec.structs.replace(failed, what=f"{failed.what}; before that: {wrong}")
         self._link.send(failed)
 
-    def _finished(self) -> Finished:
+    def _finished_message(self) -> Finished:
         """Return the results of all ranks."""
         trace, counters = self._trace, self._network.counters
         now = self._clock.now()
@@ -382,13 +384,13 @@ class Worker:
             "descriptors": float(self._network.held_descriptors),
         }
 
-    def forgot(self, error: UsageError) -> None:
+    def report_missing_await(self, error: UsageError) -> None:
         """Report a coroutine that was never awaited as a failure of the rank that is running, if
         there is one.
         """
         rank = current_rank(asyncio.get_running_loop())
         if isinstance(rank, Rank):
-            self._rank_failed(rank, error)
+            self._report_rank_failure(rank, error)
 
     def close(self) -> None:
         """Cancel all ranks and reset all connections."""
@@ -419,7 +421,9 @@ async def _serve(link: Link, setup: Setup) -> None:
     stops the process.
     """
     worker = _prepare(link, setup)
-    with forgotten_awaits(lambda error: None if worker is None else worker.forgot(error)):
+    with report_missing_awaits(
+        lambda error: None if worker is None else worker.report_missing_await(error)
+    ):
         while not isinstance(message := await link.receive(), Stop):
             if isinstance(message, Setup):  # a restart: the same ranks begin anew
                 if worker is not None:

@@ -35,7 +35,7 @@ class EttParts(msgspec.Struct, frozen=True, kw_only=True):
     """Capacity that is missing while a replica is out and the others go on."""
 
 
-class Intervals(msgspec.Struct, frozen=True, kw_only=True):
+class CheckpointPeriods(msgspec.Struct, frozen=True, kw_only=True):
     """The best periods between checkpoints, write time included, as different authors calculate
     them. None where there are no failures, or where the formula has no optimum.
     """
@@ -51,7 +51,7 @@ class Intervals(msgspec.Struct, frozen=True, kw_only=True):
     """The optimum of the exact formula, in seconds."""
 
 
-class Worth(msgspec.Struct, frozen=True, kw_only=True):
+class ChangeGain(msgspec.Struct, frozen=True, kw_only=True):
     """What a single change to the job would gain at this size, with everything else unchanged."""
 
     change: str
@@ -66,7 +66,7 @@ class Worth(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
-class Simulated(msgspec.Struct, frozen=True, kw_only=True):
+class MonteCarloResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the Monte Carlo run that checks the closed formula."""
 
     failures: int
@@ -79,7 +79,7 @@ class Simulated(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
-class Without(msgspec.Struct, frozen=True, kw_only=True):
+class WithoutIsolation(msgspec.Struct, frozen=True, kw_only=True):
     """The results for the same job without isolation, where every failure stops all replicas."""
 
     ett: float
@@ -131,10 +131,10 @@ class EttPoint(msgspec.Struct, frozen=True, kw_only=True):
     job_length_s: float
     failures: float
     """The number of failures to expect in a job of `job_length_s` seconds."""
-    intervals: Intervals = Intervals()
-    without_isolation: Without | None = None
-    worth: list[Worth] = []
-    monte_carlo: Simulated | None = None
+    intervals: CheckpointPeriods = CheckpointPeriods()
+    without_isolation: WithoutIsolation | None = None
+    worth: list[ChangeGain] = []
+    monte_carlo: MonteCarloResult | None = None
 
 
 class EttResult(Document, kw_only=True, tag="emucoll.ett/1"):

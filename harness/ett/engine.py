@@ -12,14 +12,14 @@ import numpy as np
 
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.ett.document import (
+    ChangeGain,
+    CheckpointPeriods,
     Curve,
     EttParts,
     EttPoint,
     EttResult,
-    Intervals,
-    Simulated,
-    Without,
-    Worth,
+    MonteCarloResult,
+    WithoutIsolation,
 )
 from emucoll.harness.ett.inputs import Inputs, make_inputs
 from emucoll.harness.ett.profile import load_profile
@@ -72,8 +72,8 @@ _NEGLIGIBLE_ETT = 1e-3
 """The effective training time below which a job is taken never to end. Savings are calculated as if
 the time were at least this, since they would be infinite otherwise.
 """
-_SHORTENINGS = (("half", 0.5), ("none", 0.0))
-"""The shortened times whose gain is reported: the name's ending, and the factor."""
+_TIME_REDUCTIONS = (("half", 0.5), ("none", 0.0))
+"""The reductions of a time whose gain is reported, as (name suffix, factor)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +136,7 @@ def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> floa
 
 
 @lru_cache(maxsize=4096)
-def _init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> float:
+def _cached_init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> float:
     """Return `init_s` from a cache: a projection takes long, and every random draw of the other
     inputs asks for the same one.
     """
@@ -149,7 +149,7 @@ def calculate(spec: EttSpec) -> EttResult:
     profile = None if spec.profile is None else load_profile(spec.profile)
     inputs = make_inputs(spec, profile)
     points = [
-        _point(spec, inputs, profile, n, plan)
+        _calculate_point(spec, inputs, profile, n, plan)
         for n in inputs.sizes
         for plan in spec.plan or (None,)
     ]
@@ -162,7 +162,7 @@ def calculate(spec: EttSpec) -> EttResult:
         warnings=_warnings(spec, inputs, profile, points),
         profile=None if profile is None else profile.text,
         inputs=[*inputs.listed, *_init_inputs(spec, inputs)],
-        causes=_causes(profile),
+        causes=_failures_by_cause(profile),
         points=points,
     )
 
@@ -172,7 +172,7 @@ def _init_inputs(spec: EttSpec, inputs: Inputs) -> list[Input]:
     return [
         Input(
             name=f"init, {plan}, {n} ranks",
-            value=_init_s(plan, spec.cluster, n, spec.validation),
+            value=_cached_init_s(plan, spec.cluster, n, spec.validation),
             unit="s",
             origin="calculated",
             because=f"emucoll project --plan {plan} -np {n} --cluster {spec.cluster}",
@@ -220,9 +220,11 @@ def case_of(spec: EttSpec, inputs: Inputs, n: int, plan: str | None, replicas: i
     """Return the job on `n` GPUs, isolated into `replicas` replicas unless that is None."""
     init, replica_init = inputs.init_s, None
     if plan is not None and spec.cluster is not None:
-        init = _init_s(plan, spec.cluster, n, spec.validation)
+        init = _cached_init_s(plan, spec.cluster, n, spec.validation)
         if replicas is not None:
-            replica_init = _init_s(plan, spec.cluster, max(1, n // replicas), spec.validation)
+            replica_init = _cached_init_s(
+                plan, spec.cluster, max(1, n // replicas), spec.validation
+            )
     job = Job(
         mtbf_s=mtbf_s(nodes_of(n, inputs.gpus_per_node), inputs.per_1000_node_days),
         write_s=inputs.write_s,
@@ -244,7 +246,7 @@ def case_of(spec: EttSpec, inputs: Inputs, n: int, plan: str | None, replicas: i
     )
 
 
-def _point(
+def _calculate_point(
     spec: EttSpec, inputs: Inputs, profile: Profile | None, n: int, plan: str | None
 ) -> EttPoint:
     """Return the results for `n` GPUs with this plan."""
@@ -265,21 +267,21 @@ def _point(
         low=min(low, ett),
         high=max(high, ett),
         first_order=case.first_order(),
-        checkpoint_interval_s=_finite(case.interval()),
+        checkpoint_interval_s=_finite_or_none(case.interval()),
         parts=EttParts(**vars(case.parts())),
         nodes=nodes_of(n, inputs.gpus_per_node),
-        mtbf_s=_finite(job.mtbf_s),
+        mtbf_s=_finite_or_none(job.mtbf_s),
         checkpoint_write_s=job.write_s,
         init_s=job.init_s,
         job_length_s=inputs.job_length_s,
         failures=inputs.job_length_s / job.mtbf_s,
-        intervals=_intervals(job),
+        intervals=_checkpoint_periods(job),
         without_isolation=None
         if alone is None
-        else Without(
+        else WithoutIsolation(
             ett=alone.ett(),
             first_order=alone.first_order(),
-            checkpoint_interval_s=_finite(alone.interval()),
+            checkpoint_interval_s=_finite_or_none(alone.interval()),
         ),
         worth=_gains_of_changes(spec, inputs, case, n, plan),
         monte_carlo=_run_monte_carlo(spec, case, profile, draws),
@@ -325,7 +327,7 @@ def _draw_from_range(value: Value, draws: np.random.Generator) -> float:
     return float(draws.triangular(value.low, value.value, value.high))
 
 
-def _causes(profile: Profile | None) -> dict[str, int]:
+def _failures_by_cause(profile: Profile | None) -> dict[str, int]:
     """Return the profile's numbers of failures by cause; empty if it has none."""
     value = None if profile is None else profile.values.get("failures.causes")
     return {} if value is None else dict(value.counts)
@@ -333,7 +335,7 @@ def _causes(profile: Profile | None) -> dict[str, int]:
 
 def _run_monte_carlo(
     spec: EttSpec, case: Case, profile: Profile | None, draws: np.random.Generator
-) -> Simulated | None:
+) -> MonteCarloResult | None:
     """Return the result of the Monte Carlo run, or None if there are no failures to simulate."""
     if not spec.monte_carlo or math.isinf(case.job.mtbf_s):
         return None
@@ -341,21 +343,21 @@ def _run_monte_carlo(
         played = play(case.job, case.interval(), spec.monte_carlo, draws)
     else:
         played = play_isolated(case.job, case.isolation, case.interval(), spec.monte_carlo, draws)
-    causes = _causes(profile)
+    causes = _failures_by_cause(profile)
     if causes:
         counts = np.array(list(causes.values()), dtype=float)
         drawn = draws.multinomial(played.failures, counts / counts.sum())
         causes = dict(zip(causes, map(int, drawn), strict=True))
-    return Simulated(
+    return MonteCarloResult(
         failures=played.failures, ett=played.effective, error=played.error, causes=causes
     )
 
 
-def _intervals(job: Job) -> Intervals:
+def _checkpoint_periods(job: Job) -> CheckpointPeriods:
     """Return the best checkpoint periods by different authors' formulas."""
     if math.isinf(job.mtbf_s):
-        return Intervals()
-    return Intervals(
+        return CheckpointPeriods()
+    return CheckpointPeriods(
         young_s=young_period_s(job.mtbf_s, job.write_s),
         daly_s=daly_period_s(job),
         refined_s=refined_period_s(job),
@@ -365,7 +367,7 @@ def _intervals(job: Job) -> Intervals:
 
 def _gains_of_changes(
     spec: EttSpec, inputs: Inputs, case: Case, n: int, plan: str | None
-) -> list[Worth]:
+) -> list[ChangeGain]:
     """Return what each possible change would gain, the most valuable first."""
     job, changes = case.job, []
 
@@ -374,7 +376,7 @@ def _gains_of_changes(
         hours = n * inputs.job_length_s / 3600
         makes_progress = max(now, ett) > _NEGLIGIBLE_ETT
         saved = hours * (1.0 - now / max(ett, _NEGLIGIBLE_ETT)) if makes_progress else 0.0
-        changes.append(Worth(change=change, text=text, ett=ett, gpu_hours_saved=saved))
+        changes.append(ChangeGain(change=change, text=text, ett=ett, gpu_hours_saved=saved))
 
     for field, what in (
         ("init_s", "initialization"),
@@ -386,7 +388,7 @@ def _gains_of_changes(
         if seconds == 0:
             continue
         name = field.removesuffix("_s")
-        for ending, factor in _SHORTENINGS:
+        for ending, factor in _TIME_REDUCTIONS:
             changed = replace(case, job=replace(job, **{field: seconds * factor}))
             if field == "init_s" and case.isolation is not None and case.isolation.init_s:
                 alone = replace(case.isolation, init_s=case.isolation.init_s * factor)
@@ -400,7 +402,7 @@ def _gains_of_changes(
         add("interval-best", text, best)
     if case.isolation is not None:
         stall = case.isolation.stall_s
-        for ending, factor in _SHORTENINGS if stall else ():
+        for ending, factor in _TIME_REDUCTIONS if stall else ():
             shorter = replace(case.isolation, stall_s=stall * factor)
             text = f"stall {stall:.3g} s -> {stall * factor:.3g} s"
             add(f"stall-{ending}", text, replace(case, isolation=shorter))
@@ -497,6 +499,6 @@ def _sizes_text(sizes: list[int]) -> str:
     return shown if len(sizes) <= 5 else f"{shown} and {len(sizes) - 5} more"
 
 
-def _finite(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     """Return None for an infinite value, which JSON cannot express."""
     return value if math.isfinite(value) else None

@@ -27,7 +27,7 @@ DEFAULT_REPLICAS = 12
 the profile gives one. It is the published number for 98,304 GPUs.
 """
 
-Pick: TypeAlias = Callable[[Value], float]
+ValuePicker: TypeAlias = Callable[[Value], float]
 """A function that chooses one number from a profile's value and its range."""
 
 
@@ -67,7 +67,7 @@ class Inputs:
     """The numbers that the report shows, with their origins."""
 
 
-def as_given(value: Value) -> float:
+def nominal_value(value: Value) -> float:
     """Return the value itself, ignoring its range."""
     return value.value
 
@@ -78,7 +78,7 @@ class _InputSources:
     """
 
     def __init__(
-        self, profile: Profile | None, pick: Pick, measured: Mapping[str, float], where: str
+        self, profile: Profile | None, pick: ValuePicker, measured: Mapping[str, float], where: str
     ) -> None:
         self._measured = measured
         self._where = where
@@ -129,7 +129,9 @@ class _InputSources:
         return value
 
 
-def make_inputs(spec: EttSpec, profile: Profile | None, pick: Pick = as_given) -> Inputs:
+def make_inputs(
+    spec: EttSpec, profile: Profile | None, pick: ValuePicker = nominal_value
+) -> Inputs:
     """Return all numbers that the model needs. `pick` chooses a number from each profile value.
     Raises UsageError if the inputs exclude each other or are out of bounds.
     """

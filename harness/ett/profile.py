@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 from emucoll.errors import UsageError
 from emucoll.harness.ett.spec import MAX_RATE
-from emucoll.harness.spec.suggest import unknown
-from emucoll.harness.values.file import Kind, Profile, Value, names, read
+from emucoll.harness.spec.suggest import unknown_name_error
+from emucoll.harness.values.file import Kind, Profile, Value, bundled_names, read
 
 FOLDER = "training"
 """The folder of `profiles/` that holds the profiles of training jobs."""
@@ -40,9 +40,9 @@ LAYOUT: dict[str, Kind] = {
 per second.
 """
 
-_RATES = ("failures.per_1000_node_days", "failures.mean_time_between", "failures.count")
+_RATE_KEYS = ("failures.per_1000_node_days", "failures.mean_time_between", "failures.count")
 """The keys that give a failure rate, of which a profile may have one."""
-_NEEDS = {
+_KEY_DEPENDENCIES = {
     "failures.count": ("n", "failures.observed"),
     "failures.observed": ("failures.count",),
     "failures.mean_time_between": ("n",),
@@ -51,7 +51,7 @@ _NEEDS = {
     "storage.burst": ("storage.peak",),
 }
 """For each key, the other keys that a profile must have beside it."""
-_ABOVE_ZERO = (
+_POSITIVE_KEYS = (
     *("job_length", "failures.observed", "failures.mean_time_between"),
     *("storage.sustained", "storage.peak"),
 )
@@ -62,19 +62,19 @@ def load_profile(name: str) -> Profile:
     """Return the profile with this name, or the one in this file (a name that ends in `.toml` or
     contains a slash). Raises UsageError.
     """
-    if not name.endswith(".toml") and "/" not in name and name not in names(FOLDER):
-        raise unknown("training profile", name, names(FOLDER))
+    if not name.endswith(".toml") and "/" not in name and name not in bundled_names(FOLDER):
+        raise unknown_name_error("training profile", name, bundled_names(FOLDER))
     profile = read(FOLDER, name, LAYOUT, set(LAYOUT))
-    _check_whole(profile.values, name)
+    _check_key_combinations(profile.values, name)
     return profile
 
 
-def _check_whole(values: Mapping[str, Value], name: str) -> None:
+def _check_key_combinations(values: Mapping[str, Value], name: str) -> None:
     """Raise UsageError if a key lacks another one that it needs, or if keys exclude each other."""
-    rates = [key for key in _RATES if key in values]
+    rates = [key for key in _RATE_KEYS if key in values]
     if len(rates) > 1:
         raise UsageError(f"{name}: {rates[1]} and {rates[0]}: expected one of them, not both")
-    for key, others in _NEEDS.items():
+    for key, others in _KEY_DEPENDENCIES.items():
         for other in others:
             if key in values and other not in values:
                 raise UsageError(f"{name}: {key}: expected {other} beside it")
@@ -83,7 +83,7 @@ def _check_whole(values: Mapping[str, Value], name: str) -> None:
         raise UsageError(
             f"{name}: failures.per_1000_node_days is {rate.high:g}: expected at most {MAX_RATE:g}"
         )
-    for key in _ABOVE_ZERO:
+    for key in _POSITIVE_KEYS:
         if key in values and values[key].low <= 0:
             raise UsageError(f"{name}: {key} is 0: expected more")
     if "checkpoint.size" in values and "checkpoint.write" in values:

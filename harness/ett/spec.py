@@ -79,7 +79,7 @@ def check(spec: EttSpec) -> None:
         ("--storage-bandwidth", spec.storage_bandwidth, 1, 2**63 - 1),
     ]
     for name, value, low, high in counts:
-        _in_bounds(name, value, low, high)
+        _check_bounds(name, value, low, high)
     times = {
         "--checkpoint-write": spec.checkpoint_write_s,
         "--checkpoint-interval": spec.checkpoint_interval_s,
@@ -98,10 +98,10 @@ def check(spec: EttSpec) -> None:
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
     if spec.out is not None and "\0" in spec.out:
         raise UsageError(f"--out {spec.out!r}: expected a path")
-    _check_together(spec)
+    _check_combinations(spec)
 
 
-def _check_together(spec: EttSpec) -> None:
+def _check_combinations(spec: EttSpec) -> None:
     """Raise UsageError for options that exclude or need each other."""
     by_size = spec.checkpoint_size_bytes is not None or spec.storage_bandwidth is not None
     if by_size and spec.checkpoint_write_s is not None:
@@ -130,7 +130,7 @@ def _check_together(spec: EttSpec) -> None:
                 )
 
 
-def _in_bounds(name: str, value: float | None, low: float, high: float) -> None:
+def _check_bounds(name: str, value: float | None, low: float, high: float) -> None:
     """Raise UsageError unless `value` is None or between `low` and `high`."""
     if value is None:
         return

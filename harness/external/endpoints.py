@@ -19,7 +19,7 @@ _LISTEN_STATE = "0A"
 
 def external_store(spec: Spec) -> Address | None:
     """Return the store's address if `--store` gives one, else None. Raises UsageError."""
-    return _address("--store", spec.store) if is_endpoint(spec.store) else None
+    return _resolve_address("--store", spec.store) if is_endpoint(spec.store) else None
 
 
 def external_root(spec: Spec) -> UniqueId | None:
@@ -30,13 +30,13 @@ def external_root(spec: Spec) -> UniqueId | None:
     """
     if not is_endpoint(spec.root):
         return None
-    address = _address("--root", spec.root)
+    address = _resolve_address("--root", spec.root)
     if spec.unique_id is None:
         return UniqueId(DEFAULT_COMM_MAGIC, address)
     return UniqueId(_read_id(spec.unique_id).magic, address)
 
 
-def refuse_nobody(spec: Spec) -> None:
+def check_servers_listen(spec: Spec) -> None:
     """Raise UsageError if nothing listens at the address of a server that should be running
     already.
 
@@ -44,7 +44,7 @@ def refuse_nobody(spec: Spec) -> None:
     connects and leaves.
     """
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
-        if is_endpoint(server) and not _is_listening(_address(flag, server)):
+        if is_endpoint(server) and not _is_listening(_resolve_address(flag, server)):
             raise UsageError(f"{flag} {server}: nobody listens there: start it first")
 
 
@@ -53,9 +53,9 @@ def _is_listening(address: Address) -> bool:
     they cannot be read.
     """
     port = f"{address.port:04X}"
-    ours = {f"{_kernel_form(ip)}:{port}" for ip in (address.host, "0.0.0.0", "::")}
+    ours = {f"{_format_proc_ip(ip)}:{port}" for ip in (address.host, "0.0.0.0", "::")}
     if not address.is_ipv6:  # a listener for both families is listed so
-        ours.add(f"{_kernel_form(f'::ffff:{address.host}')}:{port}")
+        ours.add(f"{_format_proc_ip(f'::ffff:{address.host}')}:{port}")
     try:
         for table in ("/proc/net/tcp", "/proc/net/tcp6"):
             with open(table) as lines:
@@ -71,7 +71,7 @@ def _is_listening(address: Address) -> bool:
     return False
 
 
-def _kernel_form(ip: str) -> str:
+def _format_proc_ip(ip: str) -> str:
     """Return the IP address as /proc/net/tcp and tcp6 write it: in words of the host's
     byte order.
     """
@@ -103,7 +103,7 @@ def _read_id(path: str) -> UniqueId:
     return UniqueId.unpack(data)
 
 
-def _address(flag: str, text: str) -> Address:
+def _resolve_address(flag: str, text: str) -> Address:
     """Return the loopback address that the value of an option names, looked up if it is a name.
 
     Raises UsageError if there is none.

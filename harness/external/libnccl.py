@@ -51,7 +51,7 @@ def find_library(path: str | None = None) -> Path:
                 "which --root libnccl then finds"
             )
         return Path(path)
-    found = _in_wheels() or _in_library_path()
+    found = _find_in_wheels() or _find_in_library_path()
     if found is not None:
         return found
     name = ctypes.util.find_library("nccl")
@@ -64,7 +64,7 @@ def find_library(path: str | None = None) -> Path:
     )
 
 
-def _in_wheels() -> Path | None:
+def _find_in_wheels() -> Path | None:
     """Return the library in an installed wheel of NVIDIA's, or None."""
     import importlib.metadata  # here, since it imports email and zipfile: slow
 
@@ -79,7 +79,7 @@ def _in_wheels() -> Path | None:
     return None
 
 
-def _in_library_path() -> Path | None:
+def _find_in_library_path() -> Path | None:
     """Return the library in a folder of LD_LIBRARY_PATH, or None."""
     folders = os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep)
     candidates = (Path(folder) / _SONAME for folder in folders if folder)

@@ -28,7 +28,7 @@ def refuse_missing_torch() -> None:
         )
 
 
-def _look_up_in_files_alone() -> None:
+def _disable_dns_lookups() -> None:
     """Make glibc look host names up in /etc/hosts alone in this process, whatever nsswitch.conf
     says.
     """
@@ -45,7 +45,7 @@ class TorchStore:
         fails.
         """
         refuse_missing_torch()
-        _look_up_in_files_alone()
+        _disable_dns_lookups()
         import torch
         from torch.distributed import TCPStore
 

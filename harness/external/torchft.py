@@ -102,9 +102,9 @@ class Torchft:
         Raises UsageError if it has no lighthouse, or one whose messages emucoll does not know.
         """
         with tempfile.TemporaryDirectory() as scratch:  # the file isn't needed once it is loaded
-            extension = _find(path, Path(scratch))
+            extension = _find_extension(path, Path(scratch))
             self._module = _load(path, extension)
-            self.release = _release(path, self._module, extension.parent.parent)
+            self.release = _detect_release(path, self._module, extension.parent.parent)
 
     def start(self, server: Lighthouse | Manager) -> RunningServer:
         """Start a server in this process and return it.
@@ -113,12 +113,12 @@ class Torchft:
         """
         try:
             if isinstance(server, Lighthouse):
-                return RunningServer(self._lighthouse(server))
-            return RunningServer(self._manager(server))
+                return RunningServer(self._start_lighthouse(server))
+            return RunningServer(self._start_manager(server))
         except (RuntimeError, OverflowError, TimeoutError) as error:
             raise HarnessError(f"torchft's {type(server).__name__} fails: {error}") from None
 
-    def _lighthouse(self, asked: Lighthouse) -> Any:
+    def _start_lighthouse(self, asked: Lighthouse) -> Any:
         return self._module.LighthouseServer(
             bind=f"{HOST}:0",
             min_replicas=asked.required,
@@ -127,7 +127,7 @@ class Torchft:
             heartbeat_timeout_ms=round(asked.heartbeat_timeout_s * 1000),
         )
 
-    def _manager(self, asked: Manager) -> Any:
+    def _start_manager(self, asked: Manager) -> Any:
         return self._module.ManagerServer(
             replica_id=asked.replica,
             lighthouse_addr=f"http://{asked.lighthouse}",
@@ -141,7 +141,7 @@ class Torchft:
         )
 
 
-def _find(path: str, scratch: Path) -> Path:
+def _find_extension(path: str, scratch: Path) -> Path:
     """Return the extension at `path` that this Python can load. The extension of a wheel is
     unpacked into `scratch`. Raises UsageError.
     """
@@ -192,7 +192,7 @@ def _load(path: str, extension: Path) -> Any:
     return module
 
 
-def _release(path: str, module: Any, installed: Path) -> Release:
+def _detect_release(path: str, module: Any, installed: Path) -> Release:
     """Return the release of the module. Its messages tell whether emucoll knows it; its name is
     taken from the folder `installed`, if one release alone is installed there.
 

@@ -42,7 +42,7 @@ class Absence:
     until_s: float
     """The time of its return. Infinity: it did not return."""
 
-    def holds_up(self, attempt: Attempt) -> bool:
+    def delays_attempt(self, attempt: Attempt) -> bool:
         """Return whether the other members waited for the absent replica in this attempt's
         collective. If the attempt was committed, they can only have waited if the replica returned
         before the vote.
@@ -128,7 +128,7 @@ class Interval:
         return self.end_s - self.begin_s - self.stall.total
 
 
-def intervals(
+def commit_intervals(
     tried: Sequence[StepAttempt],
     disturbances: Sequence[Disturbance],
     heartbeat_timeout_s: float,
@@ -194,7 +194,7 @@ def intervals(
                 begin_s=begin_s,
                 end_s=end_s,
                 contributors=leader.attempt.contributors,
-                stall=_limited(stall, end_s - begin_s),
+                stall=_cap_stall(stall, end_s - begin_s),
                 cause=cause,
             )
         )
@@ -250,7 +250,7 @@ def _stall_of_committed(attempt: Attempt, begin_s: float, waits: _Waits) -> Stal
     if waits.expires_s is not None:
         detect_s = min(waited_s, max(0.0, waits.expires_s - ready_s))
     view_s = waited_s - detect_s
-    if waits.absent is not None and waits.absent.holds_up(attempt):
+    if waits.absent is not None and waits.absent.delays_attempt(attempt):
         reduces_s = max(attempt.viewed_s, begin_s + waits.step_time_s, waits.absent.from_s)
         detect_s += max(0.0, waits.absent.until_s - reduces_s)
     return Stall(
@@ -261,7 +261,7 @@ def _stall_of_committed(attempt: Attempt, begin_s: float, waits: _Waits) -> Stal
     )
 
 
-def _limited(stall: Stall, seconds: float) -> Stall:
+def _cap_stall(stall: Stall, seconds: float) -> Stall:
     """Scale the stall down to at most `seconds`, the length of the interval. Several ranks measured
     its parts, which may therefore overlap.
     """

@@ -14,14 +14,14 @@ LISTABLE_OPTIONS = (
     "collective_timeout_s",
 )
 """The options of which a user may give several values, by their field in `FtSpec`."""
-MOST_CHOICES = 1000
+MAX_CHOICES = 1000
 """The largest number of jobs that one command compares."""
 
 
 def specs_of(options: dict[str, Any]) -> list[FtSpec]:
     """Return one checked job for each combination of the listed values in `options`.
 
-    Raises UsageError if a job is invalid, if there are more than MOST_CHOICES of them, or if
+    Raises UsageError if a job is invalid, if there are more than MAX_CHOICES of them, or if
     several are to run over real sockets.
     """
     values = [_as_tuple(options[name]) for name in LISTABLE_OPTIONS]
@@ -34,8 +34,8 @@ def specs_of(options: dict[str, Any]) -> list[FtSpec]:
             f"these lists are {len(specs)} jobs: --world virtual simulates them one after another, "
             "but over real sockets one command runs only one job"
         )
-    if len(specs) > MOST_CHOICES:
-        raise UsageError(f"these lists are {len(specs)} jobs: expected at most {MOST_CHOICES}")
+    if len(specs) > MAX_CHOICES:
+        raise UsageError(f"these lists are {len(specs)} jobs: expected at most {MAX_CHOICES}")
     for spec in specs:
         check(spec)
     return specs

@@ -1,7 +1,7 @@
 """The progress of one fault-tolerant job, in real or in virtual time.
 
-A `Course` records the job's history and passes events to the state machine in `survival`. The world
-in which the job trains carries out the instructions that come back.
+A `JobTracker` records the job's history and passes events to the state machine in `survival`. The
+world in which the job trains carries out the instructions that come back.
 """
 
 from collections.abc import Callable
@@ -9,16 +9,16 @@ from dataclasses import dataclass, field
 
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.harness.ft.account import Disturbance, StepAttempt
-from emucoll.harness.ft.spec import FtSpec, all_replicas, lighthouse_of, required
+from emucoll.harness.ft.spec import FtSpec, all_replicas, lighthouse_of, min_view_size
 from emucoll.harness.ft.survival import (
-    Conclude,
+    EndJob,
     Event,
     Instruction,
+    JobStateMachine,
     LastStep,
     Lost,
     Signal,
-    Survival,
-    Trained,
+    TrainingDone,
 )
 from emucoll.harness.work import Work
 
@@ -79,7 +79,7 @@ class History:
     """The work of the coordinator. None: unknown."""
 
 
-class Course:
+class JobTracker:
     """The history and the state machine of one job."""
 
     def __init__(
@@ -89,9 +89,9 @@ class Course:
         world what an instruction says.
         """
         self.history = History()
-        self.survival = Survival(
+        self.survival = JobStateMachine(
             len(all_replicas(spec)),
-            required(spec),
+            min_view_size(spec),
             spec.inject,
             spec.init_s,
             has_checkpoints=spec.checkpoint_every > 0,
@@ -101,47 +101,47 @@ class Course:
         self._now = now
         self._carry_out = carry_out
 
-    def take(self, event: Event) -> None:
+    def handle_event(self, event: Event) -> None:
         """Pass an event to the state machine and carry out its instructions."""
-        self._follow(self.survival.handle(event))
+        self._execute(self.survival.handle(event))
 
     def launch(self) -> None:
         """Start all replicas."""
-        self._follow(self.survival.begin())
+        self._execute(self.survival.begin())
 
-    def _follow(self, instructions: list[Instruction]) -> None:
+    def _execute(self, instructions: list[Instruction]) -> None:
         """Carry out instructions, and record the faults and failures among them."""
         for instruction in instructions:
             if isinstance(instruction, Signal):
-                self._note(instruction.replica, is_loss=instruction.what != "resume")
-            elif isinstance(instruction, Conclude) and instruction.failure is not None:
-                self._give_up(instruction.failure)
+                self._record_disturbance(instruction.replica, is_loss=instruction.what != "resume")
+            elif isinstance(instruction, EndJob) and instruction.failure is not None:
+                self._set_failure(instruction.failure)
             self._carry_out(instruction)
 
-    def returned(self, replica: int) -> None:
+    def record_return(self, replica: int) -> None:
         """Record that a lost replica has been started again."""
-        self._note(replica, is_loss=False)
+        self._record_disturbance(replica, is_loss=False)
 
-    def lost(self, replica: int, incarnation: int) -> None:
+    def record_loss(self, replica: int, incarnation: int) -> None:
         """Record that a replica's process has ended, whether a fault killed it or not."""
         own = [each for each in self.history.disturbances if each.replica == replica]
         if not own or not own[-1].is_loss:
-            self._note(replica, is_loss=True)
-        self.take(Lost(replica, incarnation))
+            self._record_disturbance(replica, is_loss=True)
+        self.handle_event(Lost(replica, incarnation))
 
-    def _note(self, replica: int, is_loss: bool) -> None:
+    def _record_disturbance(self, replica: int, is_loss: bool) -> None:
         """Record the loss or the return of a replica."""
         self.history.disturbances.append(Disturbance(replica, self._now(), is_loss))
 
-    def attempted(self, replica: int, incarnation: int, attempt: Attempt) -> None:
+    def record_attempt(self, replica: int, incarnation: int, attempt: Attempt) -> None:
         """Record a replica's attempt at a step."""
         self.history.tried.append(StepAttempt(replica, incarnation, attempt))
         if self._derives_views:
-            self._note_view(attempt)
+            self._record_view(attempt)
         if attempt.step == self._steps - 1:
-            self.take(LastStep(replica, attempt.committed, attempt.replicas))
+            self.handle_event(LastStep(replica, attempt.committed, attempt.replicas))
 
-    def _note_view(self, attempt: Attempt) -> None:
+    def _record_view(self, attempt: Attempt) -> None:
         """Derive a view from an attempt made in it: torchft's coordinator does not report the views
         that it issues.
         """
@@ -150,17 +150,17 @@ class Course:
             views.append(IssuedView(attempt.viewed_s, attempt.epoch, attempt.members))
             views.sort(key=lambda view: view.epoch)
 
-    def state_lost(self, why: str) -> None:
+    def record_state_loss(self, why: str) -> None:
         """Fail the job: the coordinator found that no remaining replica has its state."""
-        self._give_up(f"{why}, and there is no checkpoint")
-        self._carry_out(Conclude(self.history.failure))
+        self._set_failure(f"{why}, and there is no checkpoint")
+        self._carry_out(EndJob(self.history.failure))
 
-    def _give_up(self, why: str) -> None:
+    def _set_failure(self, why: str) -> None:
         """Set the reason why the job failed, unless there already is one."""
         if self.history.failure is None:
             self.history.failure, self.history.has_lost_too_many = why, True
 
-    def trained(self, replica: int, digest: bytes) -> None:
+    def record_completion(self, replica: int, digest: bytes) -> None:
         """Record that a replica has completed training, with the digest of its final state."""
         self.history.digests[replica] = digest
-        self.take(Trained(replica))
+        self.handle_event(TrainingDone(replica))

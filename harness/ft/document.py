@@ -67,7 +67,7 @@ class ViewMembers(msgspec.Struct, frozen=True, kw_only=True):
     """The numbers of its members."""
 
 
-Doing: TypeAlias = Literal[
+Activity: TypeAlias = Literal[
     "train", "repeat", "detect", "view", "reconfigure", "wait", "heal", "start", "lost"
 ]
 """The activities of a replica.
@@ -80,10 +80,10 @@ processes start. lost: it is dead, or cut off from the others.
 """
 
 
-class Stretch(msgspec.Struct, frozen=True, kw_only=True):
+class ActivityPeriod(msgspec.Struct, frozen=True, kw_only=True):
     """A period in which a replica did one thing."""
 
-    what: Doing
+    what: Activity
     from_s: float
     until_s: float
     first_step: int | None = None
@@ -94,13 +94,13 @@ class Stretch(msgspec.Struct, frozen=True, kw_only=True):
     """The last of these steps."""
 
 
-class ReplicaTime(msgspec.Struct, frozen=True, kw_only=True):
+class ReplicaTimeline(msgspec.Struct, frozen=True, kw_only=True):
     """The activities of one replica over the course of the job."""
 
     replica: int
-    seconds: dict[Doing, float]
+    seconds: dict[Activity, float]
     """The total time of each activity, including periods too short for `stretches`."""
-    stretches: list[Stretch]
+    stretches: list[ActivityPeriod]
     """Consecutive periods without gaps, from the start of the first step."""
 
 
@@ -115,11 +115,11 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     """Periods shorter than this were merged with the next one. A merged period is named after its
     longest activity.
     """
-    seconds: dict[Doing, float]
+    seconds: dict[Activity, float]
     """The total time of each activity over all replicas, including those that are not shown."""
     left_out: int
     """The number of replicas that are not shown."""
-    replicas: list[ReplicaTime]
+    replicas: list[ReplicaTimeline]
 
 
 class Divergence(msgspec.Struct, frozen=True, kw_only=True):
@@ -248,7 +248,7 @@ class GridRow(msgspec.Struct, frozen=True, kw_only=True):
     """The reason why the job failed or has no cost to compare. None: neither is the case."""
 
 
-class Must(msgspec.Struct, frozen=True, kw_only=True):
+class TimeoutBound(msgspec.Struct, frozen=True, kw_only=True):
     """A lower bound for a timeout: the longest healthy wait that was observed, which must not
     trigger it.
     """
@@ -276,4 +276,4 @@ class GridResult(Document, kw_only=True, tag="emucoll.ft-grid/1"):
     """The index of the row with the fewest GPU-hours among those whose job completed with equal
     states. None: there is none.
     """
-    musts: list[Must] = msgspec.field(default_factory=list)
+    musts: list[TimeoutBound] = msgspec.field(default_factory=list)

@@ -8,13 +8,13 @@ from emucoll.harness.control.loops import LOOP
 from emucoll.harness.exits import USAGE
 from emucoll.harness.ft.course import History
 from emucoll.harness.ft.document import FtResult
-from emucoll.harness.ft.result import conclude
-from emucoll.harness.ft.spec import FtSpec, check, lighthouse_of, required
+from emucoll.harness.ft.result import build_result
+from emucoll.harness.ft.spec import FtSpec, check, lighthouse_of, min_view_size
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.keeping import claimed, keep
-from emucoll.harness.results.storage import RESULT_FILE, make_room, save_file
+from emucoll.harness.results.keeping import lock_directory, try_save
+from emucoll.harness.results.storage import RESULT_FILE, prepare_directory, save_file
 from emucoll.harness.values.clusters import find_cluster
 
 
@@ -23,7 +23,7 @@ def run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
     Raises UsageError.
     """
     check(spec)
-    with claimed(spec.out):
+    with lock_directory(spec.out):
         return _run_job(spec, progress)
 
 
@@ -32,14 +32,14 @@ def _run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
     exit code.
     """
     if spec.out is not None:
-        make_room(spec.out)
+        prepare_directory(spec.out)
     environment = read_environment(LOOP if spec.world == "loopback" else "virtual")
     spec = with_init_time(spec)
     history = _train(spec, progress)
-    result, exit_code = conclude(spec, history, environment)
+    result, exit_code = build_result(spec, history, environment)
     if spec.out is not None:
         file, was_ok = f"{spec.out}/{RESULT_FILE}", result.ok
-        if not keep(result, lambda: save_file(to_json(result), file)) and was_ok:
+        if not try_save(result, lambda: save_file(to_json(result), file)) and was_ok:
             exit_code = USAGE
     return result, exit_code
 
@@ -66,14 +66,14 @@ def _train(spec: FtSpec, progress: Progress) -> History:
         ranks = spec.replicas * spec.ranks_per_replica
         cluster = find_cluster(spec.cluster, ranks, "--replicas × --ranks-per-replica")
         return VirtualJob(spec, cluster).run()
-    from emucoll.harness.control.torchft import started
+    from emucoll.harness.control.torchft import run_torchft_server
     from emucoll.harness.external.torchft import Lighthouse
     from emucoll.harness.ft.loopback import JobController
 
     path = lighthouse_of(spec)
     if path is not None:
-        asked = Lighthouse(required(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
-        with started(path, asked) as lighthouse:
+        asked = Lighthouse(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
+        with run_torchft_server(path, asked) as lighthouse:
             progress.note(f"the coordinator is the lighthouse of {lighthouse.release.name}")
             return asyncio.run(JobController(spec, progress, lighthouse).run())
     return asyncio.run(JobController(spec, progress).run())

@@ -9,11 +9,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from emucoll.harness.ft.invariants import find_violations
-from emucoll.harness.ft.spec import Fault, FtSpec, ReplicaFault, required
+from emucoll.harness.ft.spec import Fault, FtSpec, ReplicaFault, min_view_size
 from emucoll.harness.ft.virtual import VirtualJob
 from emucoll.harness.values.clusters import find_cluster
 
-MOST_FAULTS = 3
+MAX_FAULTS = 3
 """The largest number of faults in one job."""
 _KINDS: tuple[Fault, ...] = ("kill", "kill", "kill", "pause", "deaf", "mute")
 """The kinds of faults to choose from. Half of all faults are kills."""
@@ -21,8 +21,8 @@ _EXCHANGE_S = 0.002
 """Approximate seconds per step in which ranks exchange messages."""
 
 
-def draw(job: FtSpec, seed: int) -> FtSpec:
-    """Return `job` with one to MOST_FAULTS random faults.
+def with_random_faults(job: FtSpec, seed: int) -> FtSpec:
+    """Return `job` with one to MAX_FAULTS random faults.
 
     Half of the faults happen while ranks exchange something: a view, a state, gradients or votes.
     Times drawn evenly would nearly always fall into the computation.
@@ -30,7 +30,7 @@ def draw(job: FtSpec, seed: int) -> FtSpec:
     draws = random.Random(f"fuzz {seed}")
     length_s = job.steps * job.step_time_s
     faults = []
-    for _ in range(draws.randint(1, MOST_FAULTS)):
+    for _ in range(draws.randint(1, MAX_FAULTS)):
         at_s = draws.uniform(0.0, length_s)
         if draws.random() < 0.5:
             at_s = at_s // job.step_time_s * job.step_time_s + draws.uniform(0.0, _EXCHANGE_S)
@@ -48,7 +48,7 @@ def draw(job: FtSpec, seed: int) -> FtSpec:
     return replace(job, inject=tuple(faults), seed=seed)
 
 
-def job_of(options: dict[str, Any]) -> FtSpec:
+def make_fuzz_job(options: dict[str, Any]) -> FtSpec:
     """Return a small job with short timeouts, so that thousands of such jobs can be simulated.
     `options` are further fields of the spec.
     """
@@ -65,11 +65,11 @@ def job_of(options: dict[str, Any]) -> FtSpec:
     )
 
 
-def violation(spec: FtSpec) -> str | None:
+def first_violation(spec: FtSpec) -> str | None:
     """Simulate the job and return the first violated invariant in words, or None."""
     cluster = find_cluster(spec.cluster, spec.replicas * spec.ranks_per_replica)
     found = find_violations(
-        VirtualJob(spec, cluster).run(), required(spec), spec.checkpoint_every > 0
+        VirtualJob(spec, cluster).run(), min_view_size(spec), spec.checkpoint_every > 0
     )
     return found[0] if found else None
 

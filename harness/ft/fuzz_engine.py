@@ -7,6 +7,7 @@ import re
 import time
 from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -16,13 +17,13 @@ from emucoll.harness.control.crowd import ask_all
 from emucoll.harness.control.helper import Helper
 from emucoll.harness.ft.command import command_of
 from emucoll.harness.ft.document import FuzzResult, Violation
-from emucoll.harness.ft.fuzz import draw, shrink, violation
-from emucoll.harness.ft.player import Question, answer
+from emucoll.harness.ft.fuzz import first_violation, shrink, with_random_faults
+from emucoll.harness.ft.player import FuzzRequest, find_failing_seeds
 from emucoll.harness.ft.spec import FtSpec, check
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.environment import read_environment
 
-MOST_SCHEDULES = 10**7
+MAX_SCHEDULES = 10**7
 """The largest number of jobs in one run."""
 SEEDS_PER_REQUEST = 25
 """The number of seeds that a helper process simulates per request."""
@@ -37,11 +38,11 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
     UsageError.
     """
     check(job)
-    if not 1 <= schedules <= MOST_SCHEDULES:
-        raise UsageError(f"--seeds is {schedules}: expected 1 to {MOST_SCHEDULES}")
+    if not 1 <= schedules <= MAX_SCHEDULES:
+        raise UsageError(f"--seeds is {schedules}: expected 1 to {MAX_SCHEDULES}")
     began = time.monotonic()
     questions = [
-        Question(job=job, first=seed, count=min(SEEDS_PER_REQUEST, first + schedules - seed))
+        FuzzRequest(job=job, first=seed, count=min(SEEDS_PER_REQUEST, first + schedules - seed))
         for seed in range(first, first + schedules, SEEDS_PER_REQUEST)
     ]
     found: list[tuple[int, str]] = []
@@ -53,7 +54,7 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
         progress.step("fuzzing", count / len(questions), detail, None)
 
     if len(questions) == 1:
-        note(1, answer(questions[0]))
+        note(1, find_failing_seeds(questions[0]))
     else:
         with ExitStack() as stack:
             cores = min(len(os.sched_getaffinity(0)), len(questions))
@@ -62,7 +63,7 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
             ask_all(
                 helpers, [msgspec.to_builtins(each) for each in questions], REQUEST_TIMEOUT_S, note
             )
-    violations = _one_of_each(job, sorted(found))
+    violations = _minimal_examples(job, sorted(found))
     return FuzzResult(
         kind="simulated",
         spec=job,
@@ -76,19 +77,19 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
     )
 
 
-def _one_of_each(job: FtSpec, found: list[tuple[int, str]]) -> list[Violation]:
+def _minimal_examples(job: FtSpec, found: list[tuple[int, str]]) -> list[Violation]:
     """Return one example of each kind of violation, reduced to the fewest faults. Violations whose
     descriptions differ only in their numbers are of the same kind.
     """
-    kinds = Counter(_kind(what) for _, what in found)
-    firsts = {_kind(what): seed for seed, what in reversed(found)}
+    kinds = Counter(_violation_kind(what) for _, what in found)
+    firsts = {_violation_kind(what): seed for seed, what in reversed(found)}
     violations = []
     for kind, _ in kinds.most_common():
         seed = firsts[kind]
-        smallest = shrink(draw(job, seed), lambda spec, kind=kind: _breaks(spec, kind))  # type: ignore[misc]
+        smallest = shrink(with_random_faults(job, seed), partial(_has_violation, kind=kind))
         violations.append(
             Violation(
-                what=violation(smallest) or kind,
+                what=first_violation(smallest) or kind,
                 seed=seed,
                 faults=len(smallest.inject),
                 command=command_of(smallest),
@@ -97,12 +98,12 @@ def _one_of_each(job: FtSpec, found: list[tuple[int, str]]) -> list[Violation]:
     return violations
 
 
-def _kind(what: str) -> str:
+def _violation_kind(what: str) -> str:
     """Return the description of a violation with its numbers replaced by N."""
     return _NUMBER.sub("N", what)
 
 
-def _breaks(spec: FtSpec, kind: str) -> bool:
+def _has_violation(spec: FtSpec, kind: str) -> bool:
     """Return whether the job violates an invariant of this kind."""
-    what = violation(spec)
-    return what is not None and _kind(what) == kind
+    what = first_violation(spec)
+    return what is not None and _violation_kind(what) == kind

@@ -16,9 +16,9 @@ from emucoll.errors import UsageError
 from emucoll.harness.exits import OK
 from emucoll.harness.ft.account import Stall
 from emucoll.harness.ft.course import History
-from emucoll.harness.ft.document import FtResult, GridResult, GridRow, Must
+from emucoll.harness.ft.document import FtResult, GridResult, GridRow, TimeoutBound
 from emucoll.harness.ft.engine import with_init_time
-from emucoll.harness.ft.result import conclude
+from emucoll.harness.ft.result import build_result
 from emucoll.harness.ft.spec import FtSpec, heartbeat_s
 from emucoll.harness.ft.virtual import VirtualJob
 from emucoll.harness.progress import Progress
@@ -32,14 +32,14 @@ MAX_RATE = 1e9
 """The highest accepted failure rate, in failures per 1,000 node-days."""
 FAILURES_PER_1000_NODE_DAYS = 6.5
 """The failure rate of Meta's research cluster RSC-1 (Kokolis et al., arXiv 2410.21680)."""
-MOST_GPUS = 2**31 - 1
+MAX_GPUS = 2**31 - 1
 """The largest accepted number of GPUs."""
-_PARTS = [each.name for each in fields(Stall)]
+_STALL_PARTS = [each.name for each in fields(Stall)]
 """The names of the parts of a stall."""
 
 
 @dataclass(frozen=True, slots=True)
-class Costs:
+class CostAssumptions:
     """The long job for which choices are compared: its GPUs, its length and its failure rate."""
 
     gpus: int | None = None
@@ -50,7 +50,7 @@ class Costs:
     """How long the job would take without failures, in seconds."""
 
 
-def compare(specs: Sequence[FtSpec], costs: Costs, progress: Progress) -> GridResult:
+def compare(specs: Sequence[FtSpec], costs: CostAssumptions, progress: Progress) -> GridResult:
     """Simulate the job of each choice and return what all of them cost. Raises UsageError."""
     _check(costs)
     rows, bounds = [], _TimeoutBounds()
@@ -61,9 +61,9 @@ def compare(specs: Sequence[FtSpec], costs: Costs, progress: Progress) -> GridRe
         ranks = (spec.replicas + spec.spares) * spec.ranks_per_replica
         cluster = find_cluster(spec.cluster, ranks, "--replicas × --ranks-per-replica")
         history = VirtualJob(replace(spec, init_s=init_s), cluster).run()
-        result, exit_code = conclude(spec, history, environment)
+        result, exit_code = build_result(spec, history, environment)
         bounds.add_job(spec, history)
-        rows.append(_row(spec, result, exit_code, costs, _thrown_out(history)))
+        rows.append(_row(spec, result, exit_code, costs, _count_evictions(history)))
     good = [index for index, row in enumerate(rows) if row.gpu_hours is not None and not row.error]
     return GridResult(
         kind="simulated",
@@ -76,22 +76,24 @@ def compare(specs: Sequence[FtSpec], costs: Costs, progress: Progress) -> GridRe
         job_length_s=costs.job_length_s,
         rows=rows,
         best=min(good, key=lambda index: rows[index].gpu_hours or math.inf) if good else None,
-        musts=bounds.musts(),
+        musts=bounds.lower_bounds(),
     )
 
 
-def _check(costs: Costs) -> None:
+def _check(costs: CostAssumptions) -> None:
     """Raise UsageError if the costs are invalid."""
     rate = costs.failures_per_1000_node_days
     if not 0 < rate <= MAX_RATE:
         raise UsageError(
             f"--failures-per-1000-node-days is {rate:g}: expected more than 0, at most {MAX_RATE:g}"
         )
-    if costs.gpus is not None and not 1 <= costs.gpus <= MOST_GPUS:
-        raise UsageError(f"--gpus is {costs.gpus}: expected 1 to {MOST_GPUS}")
+    if costs.gpus is not None and not 1 <= costs.gpus <= MAX_GPUS:
+        raise UsageError(f"--gpus is {costs.gpus}: expected 1 to {MAX_GPUS}")
 
 
-def _row(spec: FtSpec, result: FtResult, exit_code: int, costs: Costs, thrown_out: int) -> GridRow:
+def _row(
+    spec: FtSpec, result: FtResult, exit_code: int, costs: CostAssumptions, thrown_out: int
+) -> GridRow:
     """Return one choice and its cost. `thrown_out` is the number of healthy replicas that views
     left out.
     """
@@ -111,23 +113,25 @@ def _row(spec: FtSpec, result: FtResult, exit_code: int, costs: Costs, thrown_ou
     return GridRow(
         **choice,
         stall_s=result.parts.stall / failures,
-        largest=max(_PARTS, key=lambda name: getattr(stall, name)) if result.parts.stall else None,
+        largest=max(_STALL_PARTS, key=lambda name: getattr(stall, name))
+        if result.parts.stall
+        else None,
         thrown_out=thrown_out,
         states_equal=result.states_equal,
         ett=ett,
-        gpu_hours=_gpus(spec, costs) * costs.job_length_s / 3600 / ett if ett else None,
+        gpu_hours=_total_gpus(spec, costs) * costs.job_length_s / 3600 / ett if ett else None,
         error=None if exit_code == OK else error,
     )
 
 
-def _ett(spec: FtSpec, result: FtResult, failures: int, costs: Costs) -> float:
+def _ett(spec: FtSpec, result: FtResult, failures: int, costs: CostAssumptions) -> float:
     """Return the effective training time of a job that runs for weeks.
 
     Each of its failures costs what a failure cost in the simulated job: the stall, and the capacity
     that was missing until the replica worked again or a spare replaced it.
     """
     assert result.parts is not None
-    nodes = nodes_of(math.ceil(_gpus(spec, costs)), costs.gpus_per_node)
+    nodes = nodes_of(math.ceil(_total_gpus(spec, costs)), costs.gpus_per_node)
     apart_s = mtbf_s(nodes, costs.failures_per_1000_node_days)
     stall_s = result.parts.stall / failures
     degraded_s = result.parts.degraded / failures * spec.replicas
@@ -136,13 +140,13 @@ def _ett(spec: FtSpec, result: FtResult, failures: int, costs: Costs) -> float:
     return kept
 
 
-def _gpus(spec: FtSpec, costs: Costs) -> float:
+def _total_gpus(spec: FtSpec, costs: CostAssumptions) -> float:
     """Return the number of all GPUs, those of spares included."""
     training = costs.gpus or spec.replicas * spec.ranks_per_replica
     return training * (spec.replicas + spec.spares) / spec.replicas
 
 
-def _thrown_out(history: History) -> int:
+def _count_evictions(history: History) -> int:
     """Count how often a replica that was alive was a member of one view and missing from
     the next.
     """
@@ -183,21 +187,21 @@ class _TimeoutBounds:
         pauses = (fault.back_s or 0.0 for fault in spec.inject if fault.what != "kill")
         self._silent_s = max(self._silent_s, heartbeat_s(spec), *pauses)
 
-    def musts(self) -> list[Must]:
+    def lower_bounds(self) -> list[TimeoutBound]:
         """Return the lower bound of each timeout."""
         return [
-            Must(
+            TimeoutBound(
                 timeout="--join-timeout",
                 exceed_s=self._late_s,
                 because="a step, and how far apart healthy replicas asked for a view: who is left "
                 "out trains on by itself",
             ),
-            Must(
+            TimeoutBound(
                 timeout="--heartbeat-timeout",
                 exceed_s=self._silent_s,
                 because="the longest silence of a living replica: else it counts as dead",
             ),
-            Must(
+            TimeoutBound(
                 timeout="--collective-timeout",
                 exceed_s=self._collective_s,
                 because="the longest collective that was kept, healing included: else healthy "

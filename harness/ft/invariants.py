@@ -18,16 +18,18 @@ def find_violations(history: History, required: int, has_checkpoints: bool = Fal
     every replica that had its state is gone.
     """
     return [
-        *_views(history.views, required, has_checkpoints),
-        *_sums(history),
-        *_steps(history.tried),
-        *_healers(history.tried),
-        *_states(history),
-        *_end(history),
+        *_check_views(history.views, required, has_checkpoints),
+        *_check_sums(history),
+        *_check_steps(history.tried),
+        *_check_healers(history.tried),
+        *_check_states(history),
+        *_check_completion(history),
     ]
 
 
-def _views(views: Sequence[IssuedView], required: int, has_checkpoints: bool) -> Iterator[str]:
+def _check_views(
+    views: Sequence[IssuedView], required: int, has_checkpoints: bool
+) -> Iterator[str]:
     """Check that views are large enough, that epochs are unique and ascend, and that each view has
     a member of the one before, which carries on the state.
     """
@@ -40,11 +42,13 @@ def _views(views: Sequence[IssuedView], required: int, has_checkpoints: bool) ->
     for before, view in pairwise(views):
         if view.epoch < before.epoch:
             yield f"epoch {view.epoch} came after {before.epoch}"
-        if not shares_member(before, view) and not (has_checkpoints and _is_gone(before, views)):
+        if not shares_member(before, view) and not (
+            has_checkpoints and _are_all_members_gone(before, views)
+        ):
             yield f"view {view.epoch} shares no member with the one before"
 
 
-def _is_gone(view: IssuedView, views: Sequence[IssuedView]) -> bool:
+def _are_all_members_gone(view: IssuedView, views: Sequence[IssuedView]) -> bool:
     """Return whether no member of this view, in the same incarnation, is in any later view."""
     later = (each for each in views if each.epoch > view.epoch)
     return all(not shares_member(view, each) for each in later)
@@ -57,13 +61,13 @@ def shares_member(before: IssuedView, view: IssuedView) -> bool:
     return bool(set(before.members) & set(view.members))
 
 
-def _sums(history: History) -> Iterator[str]:
+def _check_sums(history: History) -> Iterator[str]:
     """Check that all reductions yielded the sum of the gradients."""
     for wrong in history.wrong:
         yield f"a sum of step {wrong.step} was wrong at replica {wrong.replica}"
 
 
-def _steps(tried: Sequence[StepAttempt]) -> Iterator[str]:
+def _check_steps(tried: Sequence[StepAttempt]) -> Iterator[str]:
     """Check that each replica continues after the last step that it committed: it repeats none, and
     leaves none out.
     """
@@ -79,7 +83,7 @@ def _steps(tried: Sequence[StepAttempt]) -> Iterator[str]:
         last[each.replica, each.incarnation] = each
 
 
-def _healers(tried: Sequence[StepAttempt]) -> Iterator[str]:
+def _check_healers(tried: Sequence[StepAttempt]) -> Iterator[str]:
     """Check that replicas contribute no gradients to a step in which they receive the state from
     another.
     """
@@ -95,7 +99,7 @@ def _healers(tried: Sequence[StepAttempt]) -> Iterator[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Mixture:
+class StateMismatch:
     """Replicas that summed their gradients although their states differed."""
 
     epoch: int
@@ -105,7 +109,7 @@ class Mixture:
     """The replicas, grouped by equal state."""
 
 
-def first_mixture(history: History) -> Mixture | None:
+def first_state_mismatch(history: History) -> StateMismatch | None:
     """Return the first case in which replicas with different states trained together, or None.
 
     Replicas whose gradients are summed must have the same state before the step, and therefore have
@@ -125,19 +129,21 @@ def first_mixture(history: History) -> Mixture | None:
             states[last_step + 1, attempt.epoch][digest].add(each.replica)
     for (step, epoch), groups in sorted(states.items()):
         if len(groups) > 1:
-            return Mixture(epoch, step, tuple(sorted(tuple(sorted(g)) for g in groups.values())))
+            return StateMismatch(
+                epoch, step, tuple(sorted(tuple(sorted(g)) for g in groups.values()))
+            )
     return None
 
 
-def _states(history: History) -> Iterator[str]:
+def _check_states(history: History) -> Iterator[str]:
     """Check that replicas which trained together had equal states."""
-    if mixture := first_mixture(history):
+    if mixture := first_state_mismatch(history):
         groups = " and ".join(", ".join(map(str, group)) for group in mixture.groups)
         after = f"after {mixture.step} steps"
         yield f"in view {mixture.epoch} replicas {groups} had different states {after}"
 
 
-def _end(history: History) -> Iterator[str]:
+def _check_completion(history: History) -> Iterator[str]:
     """Check that the job completed, unless too many replicas were lost."""
     if history.failure is not None and not history.has_lost_too_many:
         yield f"the job did not come to its end: {history.failure}"

@@ -18,21 +18,21 @@ import zmq.asyncio
 from emucoll.errors import HarnessError
 from emucoll.harness.control import messages as m
 from emucoll.harness.control.helper import Helper
-from emucoll.harness.control.launch import Forked, Process, SourceAddresses, describe_exit
-from emucoll.harness.control.reception import Reception
+from emucoll.harness.control.launch import Launcher, Process, SourceAddresses, describe_exit
+from emucoll.harness.control.reception import ControllerSocket
 from emucoll.harness.control.signals import record_signals
 from emucoll.harness.control.torchft import TorchftProcess
-from emucoll.harness.ft.course import Course, History, IssuedView, WrongSum
+from emucoll.harness.ft.course import History, IssuedView, JobTracker, WrongSum
 from emucoll.harness.ft.spec import (
     FtSpec,
     all_replicas,
     heal_s,
     heartbeat_s,
     kill_delay_s,
-    killed_at,
-    required,
+    kill_step,
+    min_view_size,
 )
-from emucoll.harness.ft.survival import Conclude, Instruction, Launch, Signal, Started, Wait
+from emucoll.harness.ft.survival import EndJob, Instruction, Launch, Signal, Started, Wait
 from emucoll.harness.progress import Progress
 from emucoll.harness.spec.late import skew_s
 from emucoll.harness.work import Work, total
@@ -49,7 +49,7 @@ _SIGNALS = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SI
 """The signal that each kind of fault, or its end, sends to a replica's process."""
 
 
-def _name(replica: int, incarnation: int) -> str:
+def _process_name(replica: int, incarnation: int) -> str:
     """Return the name of the process of one incarnation of a replica."""
     return f"replica {replica}" + (f".{incarnation}" if incarnation else "")
 
@@ -73,11 +73,11 @@ class JobController:
         """The process ids, by name of process."""
         self._progress = progress
         self._clock = TcpClock()
-        self._course = Course(spec, self._clock.now, self._carry_out)
+        self._course = JobTracker(spec, self._clock.now, self._carry_out)
         self._works: dict[int, Work] = {}
         """The work of each replica that has completed training."""
         self._magic = secrets.token_bytes(8)
-        self._forked = Forked()
+        self._forked = Launcher()
         self._sources = SourceAddresses(random.Random(secrets.randbits(64)))
         self._processes: dict[str, Process] = {}
         self._setups: dict[str, m.AnyMessage] = {}
@@ -88,7 +88,7 @@ class JobController:
         """The names of replicas' processes that are ready to train."""
         skews = ((r, skew_s(spec.start_skew, r, spec.seed)) for r in all_replicas(spec))
         self._start_delays_s = {
-            _name(replica, 0): late_s for replica, late_s in skews if late_s > 0
+            _process_name(replica, 0): late_s for replica, late_s in skews if late_s > 0
         }
         """The seconds by which replicas start late, by name of process. Punctual replicas are
         missing.
@@ -109,10 +109,12 @@ class JobController:
         with (
             record_signals(lambda: loop.call_soon_threadsafe(self._interrupt)),
             zmq.asyncio.Context() as context,
-            closing(Reception(context, "127.0.0.1", self._setups.__contains__)) as self._reception,
+            closing(
+                ControllerSocket(context, "127.0.0.1", self._setups.__contains__)
+            ) as self._reception,
             tempfile.TemporaryDirectory() as self._folder,
         ):
-            self._timers.append(loop.call_later(self.spec.deadline_s, self._too_long))
+            self._timers.append(loop.call_later(self.spec.deadline_s, self._on_deadline))
             try:
                 self._spawn(self._listen())
                 if self._lighthouse is None:
@@ -126,7 +128,7 @@ class JobController:
                 self._fail(str(error))
             finally:
                 self._course.history.ended_s = self._clock.now()
-                await self._end()
+                await self._stop_processes()
         history = self._course.history
         history.ranks = total(self._works.values()) if self._works else None
         return history
@@ -153,11 +155,11 @@ class JobController:
 
     async def _launch_replica(self, replica: int, incarnation: int) -> None:
         """Start the process of one incarnation of a replica."""
-        name = _name(replica, incarnation)
+        name = _process_name(replica, incarnation)
         self._names[name] = replica, incarnation
         assert self._coordinator is not None
         spec = self.spec
-        last_step = killed_at(spec, replica, incarnation)
+        last_step = kill_step(spec, replica, incarnation)
         setup = m.ReplicaSetup(
             number=replica,
             incarnation=incarnation,
@@ -185,14 +187,14 @@ class JobController:
             self._fail(str(error))
             return
         if incarnation:
-            self._course.returned(replica)
+            self._course.record_return(replica)
 
     def _coordinator_setup(self) -> m.CoordinatorSetup:
         """Return the setup message for emucoll's coordinator."""
         spec = self.spec
         return m.CoordinatorSetup(
             policy=spec.policy,
-            required=required(spec),
+            required=min_view_size(spec),
             join_timeout_s=spec.join_timeout_s,
             heartbeat_timeout_s=spec.heartbeat_timeout_s,
             magic=self._magic,
@@ -212,10 +214,10 @@ class JobController:
             self._fail(f"the process from which all others are forked was lost: {words}")
             return
         if process.name == COORDINATOR:
-            words = process.last_words() or describe_exit(code)
+            words = process.output_tail() or describe_exit(code)
             self._fail(f"the coordinator was lost: {words}")
             return
-        self._course.lost(*self._names[process.name])
+        self._course.record_loss(*self._names[process.name])
 
     async def _watch_lighthouse(self, process: Helper) -> None:
         """Fail the job when torchft's coordinator ends. It is polled, since it was not started by
@@ -233,17 +235,17 @@ class JobController:
             name, message = await self._reception.receive()
             if isinstance(message, m.Hello):
                 if name not in self._start_delays_s:
-                    self._reception.tell(name, self._setups[name])
+                    self._reception.send(name, self._setups[name])
                 self._begin_if_ready()
             elif isinstance(message, m.ServerReady):
                 self._coordinator = message.address
                 self._course.launch()
             elif name == COORDINATOR:
-                self._hear_coordinator(message)
+                self._on_coordinator_message(message)
             else:
-                self._hear_replica(*self._names[name], message)
+                self._on_replica_message(*self._names[name], message)
 
-    def _hear_coordinator(self, message: m.AnyMessage) -> None:
+    def _on_coordinator_message(self, message: m.AnyMessage) -> None:
         """Act on a message from the coordinator."""
         match message:
             case m.ViewIssued():
@@ -252,21 +254,21 @@ class JobController:
             case m.ServerReport():
                 self._course.history.coordinator = message.work
             case m.StateIsLost():
-                self._course.state_lost(message.why)
+                self._course.record_state_loss(message.why)
             case m.Broken():
                 self._fail(f"the coordinator could not go on: {message.what}")
 
-    def _hear_replica(self, replica: int, incarnation: int, message: m.AnyMessage) -> None:
+    def _on_replica_message(self, replica: int, incarnation: int, message: m.AnyMessage) -> None:
         """Act on a message from one incarnation of a replica."""
         match message:
             case m.Prepared():
-                self._prepared.add(_name(replica, incarnation))
+                self._prepared.add(_process_name(replica, incarnation))
                 if self._has_begun:
-                    self._reception.tell(_name(replica, incarnation), m.Begin())
+                    self._reception.send(_process_name(replica, incarnation), m.Begin())
                 self._begin_if_ready()
             case m.Attempted():
                 attempt = message.attempt
-                self._course.attempted(replica, incarnation, attempt)
+                self._course.record_attempt(replica, incarnation, attempt)
                 share = (attempt.step + attempt.committed) / self.spec.steps
                 detail = f"step {attempt.step + 1}, {len(attempt.replicas)} replicas"
                 self._progress.step("training", share, detail, None)
@@ -275,7 +277,7 @@ class JobController:
                 self._course.history.wrong.append(wrong)
             case m.Trained():
                 self._works[replica] = message.work
-                self._course.trained(replica, message.digest)
+                self._course.record_completion(replica, message.digest)
             case m.Broken():
                 self._fail(message.what)
 
@@ -283,27 +285,27 @@ class JobController:
         """Let the replicas begin to train together once all of them are prepared. Replicas that
         start late need only have connected: they get their setup after their delay.
         """
-        first = {_name(replica, 0) for replica in all_replicas(self.spec)}
+        first = {_process_name(replica, 0) for replica in all_replicas(self.spec)}
         if self._has_begun or not first <= self._prepared | set(
-            filter(self._reception.knows, self._start_delays_s)
+            filter(self._reception.is_registered, self._start_delays_s)
         ):
             return
         self._has_begun = True
         for name in self._prepared:
-            self._reception.tell(name, m.Begin())
+            self._reception.send(name, m.Begin())
         loop = asyncio.get_running_loop()
         for name, late_s in self._start_delays_s.items():
             self._timers.append(
-                loop.call_later(late_s, self._reception.tell, name, self._setups[name])
+                loop.call_later(late_s, self._reception.send, name, self._setups[name])
             )
-        self._course.take(Started())
+        self._course.handle_event(Started())
 
     def _interrupt(self) -> None:
         """End the job because the user interrupted it."""
         self._course.history.interrupted = True
         self._done.set()
 
-    def _too_long(self) -> None:
+    def _on_deadline(self) -> None:
         """Fail the job because it has reached its deadline."""
         self._fail(f"the job was not through after {self.spec.deadline_s:g} s (--deadline)")
 
@@ -322,32 +324,34 @@ class JobController:
                 self._spawn(self._launch_replica(replica, incarnation))
             case Wait(seconds, event):
                 loop = asyncio.get_running_loop()
-                self._timers.append(loop.call_later(seconds, self._course.take, event))
+                self._timers.append(loop.call_later(seconds, self._course.handle_event, event))
             case Signal(replica, what):
                 self._signal(replica, what)
-            case Conclude():
+            case EndJob():
                 self._done.set()
 
     def _signal(self, replica: int, what: str) -> None:
         """Send a replica's process the signal for `what`: kill, pause or resume."""
-        name = _name(replica, self._course.survival.incarnations[replica])
+        name = _process_name(replica, self._course.survival.incarnations[replica])
         self._processes[name].signal(_SIGNALS[what])
 
-    async def _end(self) -> None:
+    async def _stop_processes(self) -> None:
         """Stop all processes. Those that do not stop by themselves are killed."""
         self._stopping = True
-        self._forked.give_up()
+        self._forked.cancel_start()
         for timer in self._timers:
             timer.cancel()
         async with self._launching:
             pass  # wait until a process that is being started is in `_processes`
         for name, process in self._processes.items():
             process.signal(signal.SIGCONT)
-            if self._reception.knows(name):
-                self._reception.tell(name, m.Stop())
+            if self._reception.is_registered(name):
+                self._reception.send(name, m.Stop())
             else:
                 process.kill()
-        await asyncio.gather(*(each.stopped(STOP_TIMEOUT_S) for each in self._processes.values()))
+        await asyncio.gather(
+            *(each.wait_or_kill(STOP_TIMEOUT_S) for each in self._processes.values())
+        )
         await asyncio.sleep(0)
         for task in list(self._tasks):
             task.cancel()

@@ -10,7 +10,7 @@ from emucoll.harness.ft.account import (
     Interval,
     Stall,
     StepAttempt,
-    intervals,
+    commit_intervals,
     sum_stalls,
 )
 from emucoll.harness.ft.course import History
@@ -24,23 +24,23 @@ from emucoll.harness.ft.document import (
     StallParts,
     ViewMembers,
 )
-from emucoll.harness.ft.invariants import find_violations, first_mixture, shares_member
-from emucoll.harness.ft.spec import FtSpec, required
+from emucoll.harness.ft.invariants import find_violations, first_state_mismatch, shares_member
+from emucoll.harness.ft.spec import FtSpec, min_view_size
 from emucoll.harness.ft.timeline import first_begin_s, timeline_of
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.schema import RunError, RunWarning
 
 
-def conclude(spec: FtSpec, history: History, environment: Environment) -> tuple[FtResult, int]:
+def build_result(spec: FtSpec, history: History, environment: Environment) -> tuple[FtResult, int]:
     """Return the result of the job and the exit code that follows from it."""
-    found = intervals(
+    found = commit_intervals(
         history.tried, history.disturbances, spec.heartbeat_timeout_s, spec.step_time_s
     )
     began_s = first_begin_s(history) or 0.0
-    parts = _parts(found, spec.replicas)
-    views = _views(history, began_s)
+    parts = _time_breakdown(found, spec.replicas)
+    views = _view_changes(history, began_s)
     divergence = _divergence(history)
-    violations = find_violations(history, required(spec), spec.checkpoint_every > 0)
+    violations = find_violations(history, min_view_size(spec), spec.checkpoint_every > 0)
     wall_s = found[-1].end_s - began_s if found else None
     error, exit_code = _verdict(spec, history, divergence, violations)
     result = FtResult(
@@ -129,7 +129,7 @@ def _explain_divergence(divergence: Divergence) -> RunError:
     )
 
 
-def _parts(found: Sequence[Interval], replicas: int) -> JobParts:
+def _time_breakdown(found: Sequence[Interval], replicas: int) -> JobParts:
     """Divide the time between the first and the last committed step into productive, degraded and
     stalled time.
     """
@@ -162,7 +162,7 @@ def _failures(found: Sequence[Interval], history: History, began_s: float) -> li
     stalls: dict[int, list[Stall]] = defaultdict(list)
     for interval in found:
         if interval.cause is not None:
-            stalls[_loss_of(interval.cause, disturbances)].append(interval.stall)
+            stalls[_loss_index(interval.cause, disturbances)].append(interval.stall)
     failures = []
     for index, loss in enumerate(disturbances):
         if loss.is_loss:
@@ -177,7 +177,7 @@ def _failures(found: Sequence[Interval], history: History, began_s: float) -> li
                     replica=loss.replica,
                     at_s=loss.at_s - began_s,
                     back_s=next(later, None),
-                    out_s=_out_s(loss, history.tried),
+                    out_s=_downtime_s(loss, history.tried),
                     stall_s=stall.total,
                     parts=_stall_parts(stall),
                 )
@@ -185,7 +185,7 @@ def _failures(found: Sequence[Interval], history: History, began_s: float) -> li
     return failures
 
 
-def _out_s(loss: Disturbance, tried: Sequence[StepAttempt]) -> float | None:
+def _downtime_s(loss: Disturbance, tried: Sequence[StepAttempt]) -> float | None:
     """Return the seconds from the loss until the replica had committed a step to which it
     contributed; None if it never did.
     """
@@ -201,7 +201,7 @@ def _out_s(loss: Disturbance, tried: Sequence[StepAttempt]) -> float | None:
     return None if first_s is None else first_s - loss.at_s
 
 
-def _loss_of(index: int, disturbances: Sequence[Disturbance]) -> int:
+def _loss_index(index: int, disturbances: Sequence[Disturbance]) -> int:
     """Return the index of the loss that the disturbance at `index` belongs to: for a return the
     loss before it, for a loss itself.
     """
@@ -211,7 +211,7 @@ def _loss_of(index: int, disturbances: Sequence[Disturbance]) -> int:
     return index
 
 
-def _views(history: History, began_s: float) -> list[ViewMembers]:
+def _view_changes(history: History, began_s: float) -> list[ViewMembers]:
     """Return the views whose epoch differs from that of the view before."""
     views: list[ViewMembers] = []
     for view in history.views:
@@ -242,7 +242,7 @@ def _restores(spec: FtSpec, history: History, began_s: float) -> list[Restore]:
 
 def _divergence(history: History) -> Divergence | None:
     """Return the first case in which replicas with different states trained together, or None."""
-    mixture = first_mixture(history)
+    mixture = first_state_mismatch(history)
     if mixture is None:
         return None
     return Divergence(

@@ -8,15 +8,15 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.faulttolerance.views import POLICIES
 from emucoll.harness.spec.skew import LateRanks, StartSkew
-from emucoll.harness.spec.suggest import unknown
+from emucoll.harness.spec.suggest import unknown_name_error
 from emucoll.harness.spec.units import format_time, parse_time
 from emucoll.loading import find_policy, is_path
 
-MOST_REPLICAS, MOST_RANKS, MOST_STEPS = 1000, 2**20, 10**6
+MAX_REPLICAS, MAX_RANKS, MAX_STEPS = 1000, 2**20, 10**6
 """The largest accepted numbers of replicas, of ranks per replica and of steps."""
-MOST_ELEMENTS = 2**20
+MAX_ELEMENTS = 2**20
 """The largest accepted number of gradient elements per rank."""
-MOST_TIME_S = 1e6
+MAX_TIME_S = 1e6
 """The longest time that any option accepts, in seconds."""
 DEFAULT_CLUSTER = "h100-roce-98k"
 """The modelled cluster of jobs in virtual time, unless `--cluster` names another."""
@@ -167,12 +167,12 @@ def lighthouse_of(spec: FtSpec) -> str | None:
     return path if kind == "torchft" else None
 
 
-def required(spec: FtSpec) -> int:
+def min_view_size(spec: FtSpec) -> int:
     """Return the fewest members that a view may have."""
     return (spec.replicas + 1) // 2 if spec.min_replicas is None else spec.min_replicas
 
 
-def killed_at(spec: FtSpec, replica: int, incarnation: int) -> int | None:
+def kill_step(spec: FtSpec, replica: int, incarnation: int) -> int | None:
     """Return the number of committed steps after which this incarnation of a replica kills itself;
     None if no fault given in steps applies to it. An incarnation is the number of times that the
     replica was started before.
@@ -182,8 +182,10 @@ def killed_at(spec: FtSpec, replica: int, incarnation: int) -> int | None:
 
 
 def kill_delay_s(spec: FtSpec, step: int) -> float:
-    """Return how long a replica lives on that kills itself after so many steps: a quarter of the
-    next step, so that the other replicas have committed the same step, however busy the machine is.
+    """Return the seconds that a replica waits after `step` steps before it kills itself.
+
+    The delay is a quarter of the next step, so that the other replicas have committed the same step
+    even on a busy machine.
     """
     return 0.0 if step == spec.steps else spec.step_time_s / 4
 
@@ -202,24 +204,24 @@ def heartbeat_s(spec: FtSpec) -> float:
 def check(spec: FtSpec) -> None:
     """Raise UsageError if the job is invalid."""
     for name, value, low, high in (
-        ("--replicas", spec.replicas, 1, MOST_REPLICAS),
-        ("--ranks-per-replica", spec.ranks_per_replica, 1, MOST_RANKS),
-        ("--steps", spec.steps, 1, MOST_STEPS),
-        ("--min-replicas", required(spec), 1, MOST_REPLICAS),
-        ("--spares", spec.spares, 0, MOST_REPLICAS),
-        ("--checkpoint-every", spec.checkpoint_every, 0, MOST_STEPS),
+        ("--replicas", spec.replicas, 1, MAX_REPLICAS),
+        ("--ranks-per-replica", spec.ranks_per_replica, 1, MAX_RANKS),
+        ("--steps", spec.steps, 1, MAX_STEPS),
+        ("--min-replicas", min_view_size(spec), 1, MAX_REPLICAS),
+        ("--spares", spec.spares, 0, MAX_REPLICAS),
+        ("--checkpoint-every", spec.checkpoint_every, 0, MAX_STEPS),
         ("--state-size", spec.state_size, 0, 2**63 - 1),
         ("--heal-bandwidth", spec.heal_bandwidth, 1, 2**63 - 1),
-        ("--gradient-elements", spec.gradient_elements, 1, MOST_ELEMENTS),
+        ("--gradient-elements", spec.gradient_elements, 1, MAX_ELEMENTS),
         ("--seed", spec.seed, 0, 2**63 - 1),
     ):
         if not low <= value <= high:
             raise UsageError(f"{name} is {value}: expected {low} to {high}")
-    for name, seconds in _times(spec).items():
-        if not 0 < seconds <= MOST_TIME_S:
+    for name, seconds in _duration_options(spec).items():
+        if not 0 < seconds <= MAX_TIME_S:
             raise UsageError(f"{name} is {seconds:g} s: expected more than 0 s, at most 1e6 s")
     for name, seconds in (("--step-time", spec.step_time_s), ("--init", spec.init_s)):
-        if not 0 <= seconds <= MOST_TIME_S:
+        if not 0 <= seconds <= MAX_TIME_S:
             raise UsageError(f"{name} is {seconds:g} s: expected 0 s to 1e6 s")
     _check_coordinator(spec)
     if spec.cluster != DEFAULT_CLUSTER and spec.world == "loopback":
@@ -231,7 +233,7 @@ def check(spec: FtSpec) -> None:
         )
     if spec.plan is not None and spec.init_s:
         raise UsageError(f"--plan {spec.plan} or --init {format_time(spec.init_s)}: not both")
-    if required(spec) > spec.replicas:
+    if min_view_size(spec) > spec.replicas:
         raise UsageError(
             f"--min-replicas is {spec.min_replicas}, and there are {spec.replicas} replicas "
             "(--replicas): no view could ever have so many members"
@@ -259,7 +261,9 @@ def check(spec: FtSpec) -> None:
             f"{spec.replicas - 1}"
         )
     if not is_path(spec.policy) and spec.policy not in POLICIES:
-        raise UsageError(f"{unknown('policy', spec.policy, POLICIES)}; module:name is your own")
+        raise UsageError(
+            f"{unknown_name_error('policy', spec.policy, POLICIES)}; module:name is your own"
+        )
     find_policy(spec.policy)
 
 
@@ -279,7 +283,7 @@ def _check_coordinator(spec: FtSpec) -> None:
         raise UsageError(f"--policy {spec.policy}: torchft's own coordinator has its own rules")
 
 
-def _times(spec: FtSpec) -> dict[str, float]:
+def _duration_options(spec: FtSpec) -> dict[str, float]:
     """Return the options that must be longer than 0 s, with their values in seconds."""
     return {
         "--join-timeout": spec.join_timeout_s,

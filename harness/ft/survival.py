@@ -26,7 +26,7 @@ class FaultDue:
 
 
 @dataclass(frozen=True, slots=True)
-class BackDue:
+class ReturnDue:
     """The time has come for a lost replica to return."""
 
     fault: ReplicaFault
@@ -52,13 +52,13 @@ class LastStep:
 
 
 @dataclass(frozen=True, slots=True)
-class Trained:
+class TrainingDone:
     """A replica has completed training and reported its state."""
 
     replica: int
 
 
-Event: TypeAlias = Started | FaultDue | BackDue | Lost | LastStep | Trained
+Event: TypeAlias = Started | FaultDue | ReturnDue | Lost | LastStep | TrainingDone
 
 # -- instructions
 
@@ -76,7 +76,7 @@ class Wait:
     """Pass `event` to the state machine after a delay."""
 
     seconds: float
-    event: FaultDue | BackDue
+    event: FaultDue | ReturnDue
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,18 +89,18 @@ class Signal:
 
 
 @dataclass(frozen=True, slots=True)
-class Conclude:
+class EndJob:
     """End the job."""
 
     failure: str | None = None
     """The reason why it failed. None: it has completed."""
 
 
-Instruction: TypeAlias = Launch | Wait | Signal | Conclude
+Instruction: TypeAlias = Launch | Wait | Signal | EndJob
 
 
 @dataclass(slots=True)
-class Survival:
+class JobStateMachine:
     """The state of one job."""
 
     replicas: int
@@ -150,20 +150,20 @@ class Survival:
                     if fault.at_s is not None  # else the replica kills itself at a step
                 ]
             case FaultDue(fault):
-                return self._fault(fault)
-            case BackDue(fault):
-                return self._back(fault)
+                return self._on_fault_due(fault)
+            case ReturnDue(fault):
+                return self._on_return_due(fault)
             case Lost(replica, incarnation):
-                return self._lost(replica, incarnation)
+                return self._on_lost(replica, incarnation)
             case LastStep():
                 return self._note_last_step(event)
-            case Trained(replica):
+            case TrainingDone(replica):
                 self.trained.add(replica)
                 return self._conclude_if_done()
             case _:
                 assert_never(event)
 
-    def _fault(self, fault: ReplicaFault) -> list[Instruction]:
+    def _on_fault_due(self, fault: ReplicaFault) -> list[Instruction]:
         """Apply a fault that is due, and schedule its end. A replica that is already lost is left
         alone.
         """
@@ -171,13 +171,13 @@ class Survival:
             return []
         back: list[Instruction] = []
         if fault.back_s is not None:
-            back = [Wait(fault.back_s, BackDue(fault))]
+            back = [Wait(fault.back_s, ReturnDue(fault))]
             if fault.what == "kill":
-                back = [Wait(fault.back_s + self.init_s, BackDue(fault))]
+                back = [Wait(fault.back_s + self.init_s, ReturnDue(fault))]
                 self.returning.add(fault.replica)
         return [Signal(fault.replica, fault.what), *back]
 
-    def _back(self, fault: ReplicaFault) -> list[Instruction]:
+    def _on_return_due(self, fault: ReplicaFault) -> list[Instruction]:
         """Start a killed replica again, or let a paused one resume."""
         if fault.what != "kill":
             return [Signal(fault.replica, "resume")] if fault.replica in self.living else []
@@ -186,7 +186,7 @@ class Survival:
         self.incarnations[fault.replica] += 1
         return [Launch(fault.replica, self.incarnations[fault.replica])]
 
-    def _lost(self, replica: int, incarnation: int) -> list[Instruction]:
+    def _on_lost(self, replica: int, incarnation: int) -> list[Instruction]:
         """Record the loss of a replica's process, and fail the job if too few replicas are left.
         Reports about earlier incarnations are ignored.
         """
@@ -215,7 +215,7 @@ class Survival:
             return []
         fault = faults[incarnation]
         self.returning.add(replica)
-        return [Wait((fault.back_s or 0.0) + self.init_s, BackDue(fault))]
+        return [Wait((fault.back_s or 0.0) + self.init_s, ReturnDue(fault))]
 
     def _note_last_step(self, event: LastStep) -> list[Instruction]:
         """Record which replicas committed the last step. One that did not commit it cannot complete
@@ -238,4 +238,4 @@ class Survival:
     def _conclude(self, failure: str | None = None) -> list[Instruction]:
         """End the job. `failure` is the reason if it failed."""
         self.is_over = True
-        return [Conclude(failure)]
+        return [EndJob(failure)]

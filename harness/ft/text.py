@@ -7,20 +7,20 @@ text shows what the result holds, and nothing is computed here.
 from emucoll.harness.ft.document import FtResult, FuzzResult, GridResult, ReplicaFailure
 from emucoll.harness.ft.spec import FtSpec, format_fault
 from emucoll.harness.results.storage import RESULT_FILE
-from emucoll.harness.spec.units import counted, format_time
+from emucoll.harness.spec.units import format_time, pluralize
 from emucoll.harness.text.failure import failure_lines, printable
-from emucoll.harness.text.table import align, joined, kept, number, wrapped
+from emucoll.harness.text.table import align, format_number, join_blocks, saved_lines, wrap_comment
 
-SHOWN_VIEWS = 12
+MAX_VIEWS_SHOWN = 12
 """The number of views that are listed. The result holds all of them."""
-CANNOT_TELL = {
+LIMITATIONS = {
     "loopback": "replicas here share a few cores, and steps of many ranks take longer than a "
     "cluster's. Timeouts, views and who heals whom carry over, seconds of work do not.",
     "virtual": "time is simulated: what a message costs is as the cluster's model has it, and a "
     "step computes for as long as --step-time says.",
 }
 """The limits of each world's results, as printed at the end."""
-_PARTS = "detect", "view", "reconfigure", "heal", "repeat", "restart"
+_STALL_PARTS = "detect", "view", "reconfigure", "heal", "repeat", "restart"
 """The parts of a stall, in the order of the columns."""
 
 
@@ -30,20 +30,24 @@ def render_ft(result: FtResult) -> str:
     if spec is None:
         return ""
     if result.wall_s is None:
-        return joined(
-            [["# no step was kept"], failure_lines(result), kept(result, spec.out, RESULT_FILE)]
+        return join_blocks(
+            [
+                ["# no step was kept"],
+                failure_lines(result),
+                saved_lines(result, spec.out, RESULT_FILE),
+            ]
         )
-    return joined(
+    return join_blocks(
         [
             _head(result, spec),
-            _failures(result.failures),
-            _restores(result),
-            _parts(result),
-            _views(result),
+            _failures_table(result.failures),
+            _restore_lines(result),
+            _breakdown_table(result),
+            _views_table(result),
             _warnings(result),
             failure_lines(result),
-            wrapped(f"What this cannot tell: {CANNOT_TELL[spec.world]}"),
-            kept(result, spec.out, RESULT_FILE),
+            wrap_comment(f"What this cannot tell: {LIMITATIONS[spec.world]}"),
+            saved_lines(result, spec.out, RESULT_FILE),
         ]
     )
 
@@ -51,48 +55,56 @@ def render_ft(result: FtResult) -> str:
 def _head(result: FtResult, spec: FtSpec) -> list[str]:
     """Return the lines that say what ran, and how well it trained."""
     assert result.wall_s is not None
-    lines = wrapped(
-        f"fault-tolerant job: {counted(spec.replicas, 'replica')} of "
-        f"{counted(spec.ranks_per_replica, 'rank')}, "
+    lines = wrap_comment(
+        f"fault-tolerant job: {pluralize(spec.replicas, 'replica')} of "
+        f"{pluralize(spec.ranks_per_replica, 'rank')}, "
         f"{result.steps} of {spec.steps} steps of {format_time(spec.step_time_s)}, policy "
         f"{printable(spec.policy)}"
     )
     share = f"{100 * (result.ett or 0):.1f}%"
     states = "equal" if result.states_equal else "DIFFERENT"
     until = "" if result.ok else " until the last step that was kept"
-    lines += wrapped(
+    lines += wrap_comment(
         f"{result.wall_s:.3f} s{until}, of which {share} trained; "
-        f"{counted(result.epochs or 0, 'epoch')}, states {states}, {result.wrong} wrong sums"
+        f"{pluralize(result.epochs or 0, 'epoch')}, states {states}, {result.wrong} wrong sums"
     )
     return lines
 
 
-def _failures(failures: list[ReplicaFailure]) -> list[str]:
+def _failures_table(failures: list[ReplicaFailure]) -> list[str]:
     """Return the table of lost replicas, with the stall of each by cause."""
     if not failures:
         return ["# no replica was lost"]
-    rows = [("replica", "lost", "back", "stall", *_PARTS), ("", *["(s)"] * (3 + len(_PARTS)))]
+    rows = [
+        ("replica", "lost", "back", "stall", *_STALL_PARTS),
+        ("", *["(s)"] * (3 + len(_STALL_PARTS))),
+    ]
     for each in failures:
-        times = [each.at_s, each.back_s, each.stall_s, *(getattr(each.parts, p) for p in _PARTS)]
+        times = [
+            each.at_s,
+            each.back_s,
+            each.stall_s,
+            *(getattr(each.parts, p) for p in _STALL_PARTS),
+        ]
         rows.append((str(each.replica), *("-" if s is None else f"{s:.3f}" for s in times)))
     lines = align(rows, left=0)
     # Rows of data do not begin with `#`.
     return lines[:2] + [f" {line[1:]}" for line in lines[2:]]
 
 
-def _restores(result: FtResult) -> list[str]:
+def _restore_lines(result: FtResult) -> list[str]:
     """Return the lines about returns to a checkpoint."""
     return [
         line
         for each in result.restores
-        for line in wrapped(
+        for line in wrap_comment(
             f"at {each.at_s:.3f} s nobody had the job's state any more: it went back to the "
             f"checkpoint after {each.to_step} steps, and did {each.lost_steps} again"
         )
     ]
 
 
-def _parts(result: FtResult) -> list[str]:
+def _breakdown_table(result: FtResult) -> list[str]:
     """Return the table of productive, degraded and stalled time."""
     assert result.parts is not None and result.wall_s is not None
     rows = [("where the time went", "(s)", "")]
@@ -107,42 +119,42 @@ def _parts(result: FtResult) -> list[str]:
     return align(rows)
 
 
-def _views(result: FtResult) -> list[str]:
-    """Return the table of the first SHOWN_VIEWS views."""
+def _views_table(result: FtResult) -> list[str]:
+    """Return the table of the first MAX_VIEWS_SHOWN views."""
     rows = [("epoch", "from (s)", "members")]
-    for view in result.views[:SHOWN_VIEWS]:
+    for view in result.views[:MAX_VIEWS_SHOWN]:
         members = " ".join(map(str, view.replicas))
-        rows.append((str(view.epoch), number(round(view.at_s, 3)), members))
+        rows.append((str(view.epoch), format_number(round(view.at_s, 3)), members))
     width = max(len(row[2]) for row in rows)
     lines = align([(*row[:2], row[2].ljust(width)) for row in rows], left=0)
-    left = len(result.views) - SHOWN_VIEWS
+    left = len(result.views) - MAX_VIEWS_SHOWN
     return [*lines, f"# and {left} more"] if left > 0 else lines
 
 
 def _warnings(result: FtResult) -> list[str]:
     """Return the lines of all warnings."""
     texts = (f"WARNING {each.code}: {each.text}" for each in result.warnings)
-    return [line for text in texts for line in wrapped(text)]
+    return [line for text in texts for line in wrap_comment(text)]
 
 
 def render_fuzz(result: FuzzResult) -> str:
     """Return the text of a fuzzing result for stdout. It ends with a newline."""
     spec = result.spec
     assert spec is not None and result.seconds is not None
-    head = wrapped(
+    head = wrap_comment(
         f"{result.schedules} jobs of {spec.replicas} replicas × {spec.ranks_per_replica} ranks, "
         f"{spec.steps} steps, with drawn faults, policy {printable(spec.policy)}: simulated in "
         f"{result.seconds:.0f} s"
     )
-    head += wrapped(
+    head += wrap_comment(
         "nothing was broken" if result.ok else f"BROKEN in {result.violated}; one of each kind:"
     )
     found = [
         line
         for each in result.violations
-        for line in (*wrapped(f"seed {each.seed}: {each.what}"), f" {each.command}")
+        for line in (*wrap_comment(f"seed {each.seed}: {each.what}"), f" {each.command}")
     ]
-    return joined([head, found])
+    return join_blocks([head, found])
 
 
 def render_grid(result: GridResult) -> str:
@@ -152,11 +164,11 @@ def render_grid(result: GridResult) -> str:
     spec = result.spec
     assert spec is not None and result.job_length_s is not None
     faults = " ".join(f"--inject {format_fault(fault)}" for fault in spec.inject)
-    head = wrapped(
+    head = wrap_comment(
         f"{len(result.rows)} choices for a job of {spec.ranks_per_replica} ranks a replica, policy "
         f"{printable(spec.policy)}, simulated on {printable(spec.cluster)}: {faults}"
     )
-    head += wrapped(
+    head += wrap_comment(
         f"ett and GPU-hours: {result.failures_per_1000_node_days:g} failures per 1,000 node-days, "
         f"{result.job_length_s / 86_400:g} days of work; calculated, not played"
     )
@@ -172,7 +184,8 @@ def render_grid(result: GridResult) -> str:
                 str(row.replicas),
                 str(row.spares),
                 *map(
-                    number, (row.join_timeout_s, row.heartbeat_timeout_s, row.collective_timeout_s)
+                    format_number,
+                    (row.join_timeout_s, row.heartbeat_timeout_s, row.collective_timeout_s),
                 ),
                 "-" if row.stall_s is None else f"{row.stall_s:.3f}",
                 row.largest or "-",
@@ -188,7 +201,7 @@ def render_grid(result: GridResult) -> str:
         line
         for index, row in enumerate(result.rows, 1)
         if row.error is not None
-        for line in wrapped(f"row {index}: {row.error}")
+        for line in wrap_comment(f"row {index}: {row.error}")
     ]
     best = ["# no choice came through with equal states"]
     if result.best is not None:
@@ -196,8 +209,8 @@ def render_grid(result: GridResult) -> str:
     musts = [
         line
         for must in result.musts
-        for line in wrapped(
+        for line in wrap_comment(
             f"{must.timeout} must exceed {format_time(must.exceed_s)}: {must.because}"
         )
     ]
-    return joined([head, table, errors, [*best, *musts]])
+    return join_blocks([head, table, errors, [*best, *musts]])

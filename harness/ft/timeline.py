@@ -14,31 +14,29 @@ from itertools import groupby, pairwise
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.harness.ft.account import StepAttempt, absences, last_absence
 from emucoll.harness.ft.course import History, IssuedView
-from emucoll.harness.ft.document import Doing, ReplicaTime, Stretch, Timeline
+from emucoll.harness.ft.document import Activity, ActivityPeriod, ReplicaTimeline, Timeline
 from emucoll.harness.ft.spec import FtSpec
 
-MOST_REPLICAS, MOST_STRETCHES = 24, 1500
+MAX_REPLICAS_SHOWN, MAX_PERIODS = 24, 1500
 """The largest number of replicas in a timeline, and of periods of all of them together."""
-_PIXELS = 2000
-"""The whole divided by this is the shortest period that is shown: a shorter one would be less than
-a pixel wide.
-"""
+_WIDTH_PIXELS = 2000
+"""The assumed width of the timeline in pixels. Periods narrower than a pixel are merged."""
 _DECIMALS = 6
 """The number of decimals of a time in seconds: microseconds."""
 
 
 @dataclass(slots=True)
-class Piece:
+class Period:
     """A period in the life of one replica, to which later ones can be added."""
 
     until_s: float
-    seconds: dict[Doing, float]
+    seconds: dict[Activity, float]
     """The total time of each activity in the period."""
     first_step: int | None
     last_step: int | None
 
     @property
-    def what(self) -> Doing:
+    def what(self) -> Activity:
         """The longest activity in the period."""
         return max(self.seconds, key=self.seconds.__getitem__)
 
@@ -47,7 +45,7 @@ class Piece:
         """The length of the period in seconds."""
         return sum(self.seconds.values())
 
-    def take_in(self, later: "Piece") -> None:
+    def absorb(self, later: "Period") -> None:
         """Add the period that follows to this one."""
         self.until_s = later.until_s
         for what, seconds in later.seconds.items():
@@ -66,10 +64,10 @@ class Lane:
     """The time up to which activities are recorded."""
     losses: list[tuple[float, float]]
     """Start and end of each remaining absence of the replica, in order of time."""
-    pieces: list[Piece] = field(default_factory=list)
+    pieces: list[Period] = field(default_factory=list)
     """The periods recorded so far."""
 
-    def record(self, what: Doing, until_s: float, step: int | None = None) -> None:
+    def record(self, what: Activity, until_s: float, step: int | None = None) -> None:
         """Record that the replica did `what` until `until_s`, except for the time in which it was
         lost.
         """
@@ -79,13 +77,13 @@ class Lane:
             self._add("lost", back_s, None)
         self._add(what, until_s, step)
 
-    def _add(self, what: Doing, until_s: float, step: int | None) -> None:
+    def _add(self, what: Activity, until_s: float, step: int | None) -> None:
         """Record one activity until `until_s`, if that is later than the time already recorded."""
         if until_s <= self.now_s:
             return
-        piece = Piece(until_s, {what: until_s - self.now_s}, step, step)
+        piece = Period(until_s, {what: until_s - self.now_s}, step, step)
         if self.pieces and what in self.pieces[-1].seconds:
-            self.pieces[-1].take_in(piece)
+            self.pieces[-1].absorb(piece)
         else:
             self.pieces.append(piece)
         self.now_s = until_s
@@ -109,20 +107,20 @@ def timeline_of(spec: FtSpec, history: History) -> Timeline | None:
         return None
     builder = _LaneBuilder(spec, history, end_s)
     lanes = {replica: builder.lane(replica, began_s) for replica in builder.replicas}
-    seconds = {replica: _seconds(lane.pieces) for replica, lane in lanes.items()}
+    seconds = {replica: _seconds_by_activity(lane.pieces) for replica, lane in lanes.items()}
     shown = _replicas_to_show(seconds)
-    most = MOST_STRETCHES // len(shown)
-    merged_below_s = max(_shorten(lanes[replica].pieces, most) for replica in shown)
+    most = MAX_PERIODS // len(shown)
+    merged_below_s = max(_coarsen_periods(lanes[replica].pieces, most) for replica in shown)
     return Timeline(
         until_s=round(end_s - began_s, _DECIMALS),
         merged_below_s=round(merged_below_s, _DECIMALS),
         seconds=_rounded(sum(seconds.values(), Counter())),
         left_out=len(lanes) - len(shown),
         replicas=[
-            ReplicaTime(
+            ReplicaTimeline(
                 replica=replica,
                 seconds=_rounded(seconds[replica]),
-                stretches=list(_stretches(lanes[replica].pieces, began_s)),
+                stretches=list(_to_activity_periods(lanes[replica].pieces, began_s)),
             )
             for replica in shown
         ],
@@ -178,26 +176,26 @@ class _LaneBuilder:
         for incarnation, tried in groupby(self._tried[replica], lambda each: each.incarnation):
             attempts = [each.attempt for each in tried]
             lane.record("start", attempts[0].began_s)
-            for tries in _computations(attempts):
-                self._step(lane, tries)
+            for tries in _group_by_computation(attempts):
+                self._record_step(lane, tries)
             last = attempts[-1]
             is_through = last.committed and last.step == self._spec.steps - 1
             # The lane is longer than the last attempt if the replica was lost during that attempt.
             if not is_through and lane.now_s <= last.voted_s:
-                self._unfinished(lane, (replica, incarnation))
+                self._record_unfinished_step(lane, (replica, incarnation))
         if not is_through:
             lane.record("start", self._end_s)
         return lane
 
-    def _step(self, lane: Lane, tries: Sequence[Attempt]) -> None:
+    def _record_step(self, lane: Lane, tries: Sequence[Attempt]) -> None:
         """Record one computation and all attempts to reduce and commit its gradients."""
         last = tries[-1]
-        work: Doing = "train" if last.committed and not last.heals else "repeat"
+        work: Activity = "train" if last.committed and not last.heals else "repeat"
         computed_s = min(tries[0].began_s + self._spec.step_time_s, last.voted_s)
         lane.record(work, computed_s, last.step)
         for in_vain in tries[:-1]:
-            self._wait(lane, in_vain.voted_s)
-        self._wait(lane, last.viewed_s)
+            self._record_view_wait(lane, in_vain.voted_s)
+        self._record_view_wait(lane, last.viewed_s)
         view, ready_s = (last.step, last.epoch), lane.now_s
         lane.record("reconfigure", min(ready_s + self._formed_s[view], last.voted_s))
         lane.record("wait", min(ready_s + last.reconfigure_s, last.voted_s))
@@ -207,12 +205,12 @@ class _LaneBuilder:
             waited_s = min(self._healed_s[view], last.heal_s + last.reduce_s)
             lane.record("wait", min(lane.now_s + waited_s, last.voted_s))
         absence = last_absence(self._absences, last.voted_s)
-        if absence is not None and absence.holds_up(last):
+        if absence is not None and absence.delays_attempt(last):
             lane.record(work, absence.from_s, last.step)
             lane.record("detect", min(absence.until_s, last.voted_s))
         lane.record(work, last.voted_s, last.step)
 
-    def _wait(self, lane: Lane, until_s: float) -> None:
+    def _record_view_wait(self, lane: Lane, until_s: float) -> None:
         """Record a wait for a view. If a replica is lost meanwhile, the wait counts as detecting
         the loss until the replica's heartbeats have timed out.
         """
@@ -222,7 +220,7 @@ class _LaneBuilder:
             lane.record("detect", min(absence.from_s + self._spec.heartbeat_timeout_s, until_s))
         lane.record("view", until_s)
 
-    def _unfinished(self, lane: Lane, member: tuple[int, int]) -> None:
+    def _record_unfinished_step(self, lane: Lane, member: tuple[int, int]) -> None:
         """Record the step in which a replica was lost or the job ended, of which there is no
         report.
 
@@ -234,7 +232,7 @@ class _LaneBuilder:
         first = bisect_right(self._views, since_s, key=lambda view: view.at_s)
         own = [each for each in self._views[first:] if each.at_s < end_s and member in each.members]
         if not own:
-            self._wait(lane, end_s)
+            self._record_view_wait(lane, end_s)
             return
         absence = last_absence(self._absences, end_s)
         if absence is not None and absence.replica in own[-1].replicas:
@@ -251,7 +249,7 @@ def _by_replica(tried: Iterable[StepAttempt]) -> defaultdict[int, list[StepAttem
     return by_replica
 
 
-def _computations(attempts: Sequence[Attempt]) -> Iterator[list[Attempt]]:
+def _group_by_computation(attempts: Sequence[Attempt]) -> Iterator[list[Attempt]]:
     """Group the attempts of one replica that share a computation. If a view fails at once because a
     member has died, the replica asks for another view, and its ranks do not compute again.
     """
@@ -267,19 +265,19 @@ def _computations(attempts: Sequence[Attempt]) -> Iterator[list[Attempt]]:
 # -- merging periods
 
 
-def _shorten(pieces: list[Piece], most: int) -> float:
+def _coarsen_periods(pieces: list[Period], most: int) -> float:
     """Merge periods in place that are too short to be seen, and then longer ones until at most
     `most` are left. Return the length below which periods were merged.
     """
-    short_s = sum(each.length_s for each in pieces) / _PIXELS
-    pieces[:] = _merged(pieces, short_s)
+    short_s = sum(each.length_s for each in pieces) / _WIDTH_PIXELS
+    pieces[:] = _merge_short_periods(pieces, short_s)
     while len(pieces) > most:
         short_s *= 2
-        pieces[:] = _merged(pieces, short_s)
+        pieces[:] = _merge_short_periods(pieces, short_s)
     return short_s
 
 
-def _merged(pieces: Iterable[Piece], short_s: float) -> list[Piece]:
+def _merge_short_periods(pieces: Iterable[Period], short_s: float) -> list[Period]:
     """Merge each period shorter than `short_s` with the next one, and then neighbours with the same
     activity.
     """
@@ -288,13 +286,13 @@ def _merged(pieces: Iterable[Piece], short_s: float) -> list[Piece]:
 
 
 def _merge_while(
-    pieces: Iterable[Piece], belong_together: Callable[[Piece, Piece], bool]
-) -> list[Piece]:
+    pieces: Iterable[Period], belong_together: Callable[[Period, Period], bool]
+) -> list[Period]:
     """Merge each period with the next one as long as `belong_together` returns True for the two."""
-    kept: list[Piece] = []
+    kept: list[Period] = []
     for each in pieces:
         if kept and belong_together(kept[-1], each):
-            kept[-1].take_in(each)
+            kept[-1].absorb(each)
         else:
             kept.append(each)
     return kept
@@ -303,34 +301,34 @@ def _merge_while(
 # -- the form of the result
 
 
-def _seconds(pieces: Iterable[Piece]) -> Counter[Doing]:
+def _seconds_by_activity(pieces: Iterable[Period]) -> Counter[Activity]:
     """Return the total time of each activity."""
-    seconds: Counter[Doing] = Counter()
+    seconds: Counter[Activity] = Counter()
     for piece in pieces:
         seconds.update(piece.seconds)
     return seconds
 
 
-def _replicas_to_show(seconds: Mapping[int, Counter[Doing]]) -> list[int]:
+def _replicas_to_show(seconds: Mapping[int, Counter[Activity]]) -> list[int]:
     """Choose the replicas to show: those that were lost, then those that trained least, and for
     comparison the one that trained most.
     """
     by_worth = sorted(seconds, key=lambda each: (not seconds[each]["lost"], seconds[each]["train"]))
-    return sorted({*by_worth[: MOST_REPLICAS - 1], by_worth[-1]})
+    return sorted({*by_worth[: MAX_REPLICAS_SHOWN - 1], by_worth[-1]})
 
 
-def _rounded(seconds: Mapping[Doing, float]) -> dict[Doing, float]:
+def _rounded(seconds: Mapping[Activity, float]) -> dict[Activity, float]:
     """Return the times rounded to microseconds, the longest first."""
     longest = sorted(seconds, key=lambda what: -seconds[what])
     return {what: round(seconds[what], _DECIMALS) for what in longest}
 
 
-def _stretches(pieces: Iterable[Piece], began_s: float) -> Iterator[Stretch]:
+def _to_activity_periods(pieces: Iterable[Period], began_s: float) -> Iterator[ActivityPeriod]:
     """Convert periods to the form of the result, with times from the start of the first step."""
     from_s = 0.0
     for piece in pieces:
         until_s = round(piece.until_s - began_s, _DECIMALS)
-        yield Stretch(
+        yield ActivityPeriod(
             what=piece.what,
             from_s=from_s,
             until_s=until_s,

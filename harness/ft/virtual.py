@@ -18,14 +18,14 @@ import numpy as np
 from emucoll.errors import EmucollError
 from emucoll.faulttolerance.checkpoint import Checkpoint, is_due
 from emucoll.faulttolerance.coordinator import Coordinator
-from emucoll.faulttolerance.leader import beat
+from emucoll.faulttolerance.leader import run_heartbeats
 from emucoll.faulttolerance.manager import Manager
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.rounds import Round
+from emucoll.faulttolerance.rounds import QuorumState
 from emucoll.faulttolerance.trainer import Trainer, Training
 from emucoll.faulttolerance.views import BEGINNING, Limits
-from emucoll.harness.control.signals import between_events
-from emucoll.harness.ft.course import Course, History, IssuedView, WrongSum
+from emucoll.harness.control.signals import interrupt_between_events
+from emucoll.harness.ft.course import History, IssuedView, JobTracker, WrongSum
 from emucoll.harness.ft.spec import (
     FtSpec,
     ReplicaFault,
@@ -33,11 +33,11 @@ from emucoll.harness.ft.spec import (
     heal_s,
     heartbeat_s,
     kill_delay_s,
-    killed_at,
-    required,
+    kill_step,
+    min_view_size,
 )
-from emucoll.harness.ft.survival import Conclude, Instruction, Launch, Signal, Started, Wait
-from emucoll.harness.run.virtual import without_collection
+from emucoll.harness.ft.survival import EndJob, Instruction, Launch, Signal, Started, Wait
+from emucoll.harness.run.virtual import pause_gc
 from emucoll.harness.spec.late import skew_s
 from emucoll.harness.values.clusters import Cluster
 from emucoll.harness.work import Work
@@ -86,10 +86,10 @@ class VirtualJob:
         draws = random.Random(f"job {spec.seed}")
         jitter = partial(cluster.jitter.draw, draws) if cluster.jitter else None
         silences = [fault for fault in spec.inject if fault.what != "kill"]
-        rules = [rule for fault in silences for rule in self._silence(fault)]
+        rules = [rule for fault in silences for rule in self._links_cut_by(fault)]
         links = Links(rules, draws.random) if rules else None
         self.world = VirtualWorld(self.loop, cluster.costs(), jitter, links)
-        self._course = Course(spec, self.loop.time, self._carry_out)
+        self._course = JobTracker(spec, self.loop.time, self._carry_out)
         self._magic = draws.randbytes(8)
         self._incarnations: dict[int, _Incarnation] = {}
         """The running incarnation of each replica."""
@@ -101,7 +101,7 @@ class VirtualJob:
         self._checkpoint: Checkpoint | None = None
         """The job's latest checkpoint. None: there is none yet."""
 
-    def _silence(self, fault: ReplicaFault) -> list[Link]:
+    def _links_cut_by(self, fault: ReplicaFault) -> list[Link]:
         """Return the links that a pause, deafness or muteness cuts between a replica's hosts and
         all others.
         """
@@ -125,8 +125,8 @@ class VirtualJob:
         SIGTERM, and return its history.
         """
         with (
-            without_collection(),
-            between_events(self.loop, self._interrupt),
+            pause_gc(),
+            interrupt_between_events(self.loop, self._interrupt),
             asyncio.Runner(loop_factory=lambda: self.loop) as runner,
         ):
             try:
@@ -142,21 +142,21 @@ class VirtualJob:
         spec = self.spec
         self._done = self.loop.create_future()
         network = self.world.network(COORDINATOR_HOST)
-        limits = Limits(required(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
+        limits = Limits(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
         coordinator = Coordinator(
             self.world.clock,
-            Round(find_policy(spec.policy), limits, BEGINNING),
+            QuorumState(find_policy(spec.policy), limits, BEGINNING),
             self._magic,
-            self._note_view,
+            self._record_view,
             fresh_ids=spec.policy == "torchft",
-            on_state_lost=None if spec.checkpoint_every else self._course.state_lost,
+            on_state_lost=None if spec.checkpoint_every else self._course.record_state_loss,
         )
         listener = network.listen()
         self._coordinator = listener.address
         serving = DirectTask(self._fail_on_error("the coordinator", coordinator.serve(listener)))
-        self.loop.end_at(spec.deadline_s, self._too_long)
+        self.loop.end_at(spec.deadline_s, self._on_deadline)
         self._course.launch()
-        self._course.take(Started())
+        self._course.handle_event(Started())
         try:
             await self._done
         finally:
@@ -174,7 +174,7 @@ class VirtualJob:
             serving.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _note_view(self, at_s: float, issued: Issued) -> None:
+    def _record_view(self, at_s: float, issued: Issued) -> None:
         """Record a view that the coordinator issued."""
         members = tuple((member.replica, member.incarnation) for member in issued.members)
         self._course.history.views.append(IssuedView(at_s, issued.epoch, members))
@@ -184,7 +184,7 @@ class VirtualJob:
         self._course.history.interrupted = True
         self._conclude()
 
-    def _too_long(self) -> None:
+    def _on_deadline(self) -> None:
         """Fail the job because it has reached its deadline."""
         history = self._course.history
         history.failure = f"the job was not through after {self.spec.deadline_s:g} s (--deadline)"
@@ -202,23 +202,23 @@ class VirtualJob:
         match instruction:
             case Launch(replica, incarnation):
                 if incarnation:
-                    self._course.returned(replica)
+                    self._course.record_return(replica)
                 skew = None if incarnation else self.spec.start_skew
                 late_s = skew_s(skew, replica, self.spec.seed)
                 self.loop.call_later(late_s, self._launch, replica, incarnation)
             case Wait(seconds, event):
-                self.loop.call_later(seconds, self._course.take, event)
+                self.loop.call_later(seconds, self._course.handle_event, event)
             case Signal(replica, what):
                 if what == "kill":  # other faults are built into the links
                     self._kill(replica)
-            case Conclude():
+            case EndJob():
                 self._conclude()
 
     def _kill(self, replica: int) -> None:
         """End a replica's processes, and report the loss in the next turn of the event loop."""
         self._incarnations.pop(replica).end()
         incarnation = self._course.survival.incarnations[replica]
-        self.loop.call_soon(self._course.lost, replica, incarnation)
+        self.loop.call_soon(self._course.record_loss, replica, incarnation)
 
     def _kill_at_step(self, replica: int, life: _Incarnation) -> None:
         """Kill a replica that has committed its last step, unless it was lost in the meantime."""
@@ -253,8 +253,8 @@ class VirtualJob:
             life.tasks.append(DirectTask(self._fail_on_error(f"replica {number}", coroutine)))
 
         clock = self.world.clock
-        start(beat(network(0), clock, replica, heartbeat_s(spec)))
-        last_step = killed_at(spec, number, incarnation)
+        start(run_heartbeats(network(0), clock, replica, heartbeat_s(spec)))
+        last_step = kill_step(spec, number, incarnation)
 
         trainers: list[Trainer] = []
 
@@ -268,7 +268,7 @@ class VirtualJob:
                 states = np.stack([trainer.state for trainer in trainers])
                 self._checkpoint = Checkpoint(step, manager.epoch, states)
 
-        attempted = partial(self._course.attempted, number, incarnation)
+        attempted = partial(self._course.record_attempt, number, incarnation)
         manager = Manager(network(0), clock, replica, attempted, ready)
         start(manager.serve())
         training = Training(
@@ -285,15 +285,15 @@ class VirtualJob:
         for position in range(spec.ranks_per_replica):
             own = network(position // self._ranks_per_host)
             rank = Rank(position, position, own, clock, trace, draws)
-            wrong = partial(self._note_wrong, number)
+            wrong = partial(self._record_wrong_sum, number)
             trainer = Trainer(rank, training, wrong, self._checkpoint)
             trainers.append(trainer)
             start(trainer.run(manager.address))
-        start(self._lead(number, manager))
+        start(self._run_manager(number, manager))
 
-    async def _lead(self, number: int, manager: Manager) -> None:
+    async def _run_manager(self, number: int, manager: Manager) -> None:
         """Run a replica's manager for all steps, and report the final state."""
-        self._course.trained(number, await manager.run(self.spec.steps))
+        self._course.record_completion(number, await manager.run(self.spec.steps))
 
     async def _fail_on_error(self, who: str, coroutine: Coroutine[Any, Any, Any]) -> None:
         """Await the coroutine, and fail the job if it raises an exception. `who` names the process
@@ -307,7 +307,7 @@ class VirtualJob:
             history.failure = history.failure or f"{who} could not go on: {what}"
             self._conclude()
 
-    def _note_wrong(self, replica: int, position: int, step: int) -> None:
+    def _record_wrong_sum(self, replica: int, position: int, step: int) -> None:
         """Record that the rank at `position` got a wrong sum."""
         self._course.history.wrong.append(WrongSum(replica, position, step))
 

@@ -13,18 +13,18 @@ from emucoll.harness.options.options import (
     COUNTS,
     NAMES,
     SIZES,
-    Parsed,
+    ParsedType,
     make_spec,
     spec_options,
 )
 from emucoll.harness.spec.files import read_toml
-from emucoll.harness.spec.numbers import parts_of
+from emucoll.harness.spec.numbers import split_list
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.spec.suggest import nearest
+from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.typed import quoted
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
-_LIST_TYPES: dict[str, Parsed] = {
+_LIST_TYPES: dict[str, ParsedType] = {
     "nranks": COUNTS,
     "plan": NAMES,
     "formation": NAMES,
@@ -43,7 +43,7 @@ _HELP = {
     "seed": "Seed of the records that ranks contribute, and of the order of the runs [1].",
 }
 """Help texts of the options that mean something else here than in `run`."""
-RUNS = "np = [256, 1024] and what to run"
+RUNS_EXAMPLE = "np = [256, 1024] and what to run"
 """An example of a file's content, for errors."""
 _SWEEP_KEYS = ("repeat", "seed")
 """The keys of a file that apply to all its runs."""
@@ -86,7 +86,7 @@ class Command(NamedTuple):
     spec: Spec
 
 
-class File(NamedTuple):
+class RunsFile(NamedTuple):
     """The content of a file of runs."""
 
     specs: list[Spec]
@@ -97,7 +97,7 @@ class File(NamedTuple):
     """The seed of the whole sweep; None: the file does not say."""
 
 
-def read_grids(name: str) -> File:
+def read_grids(name: str) -> RunsFile:
     """Read a TOML file: `[[runs]]` tables with the options of `run` as keys, each with a value or a
     list, and above them `repeat` and `seed`. Raises UsageError, which names file and key.
     """
@@ -106,14 +106,16 @@ def read_grids(name: str) -> File:
     for key, value in content.items():
         if key not in _SWEEP_KEYS:
             raise UsageError(
-                f"{name}: unknown key {quoted(key)}: {nearest(key, (*_SWEEP_KEYS, 'runs'))}"
+                f"{name}: unknown key {quoted(key)}: {suggest_name(key, (*_SWEEP_KEYS, 'runs'))}"
             )
         if not isinstance(value, int) or isinstance(value, bool):
             raise UsageError(f"{name}: {key} is {value!r}: expected a whole number")
     specs = [
-        each.spec for table in tables(name, "runs", RUNS, runs) for each in commands_of(name, table)
+        each.spec
+        for table in parse_tables(name, "runs", RUNS_EXAMPLE, runs)
+        for each in commands_of(name, table)
     ]
-    return File(specs, content.get("repeat"), content.get("seed"))
+    return RunsFile(specs, content.get("repeat"), content.get("seed"))
 
 
 class Table(NamedTuple):
@@ -124,7 +126,7 @@ class Table(NamedTuple):
     content: dict[str, Any]
 
 
-def tables(file: str, name: str, example: str, found: object) -> list[Table]:
+def parse_tables(file: str, name: str, example: str, found: object) -> list[Table]:
     """Return the tables that a file has as `[[name]]`; `found` is what was read under that name.
     Raises UsageError, which shows `example` as the expected content.
     """
@@ -176,7 +178,9 @@ def _combinations(table: Mapping[str, object]) -> Iterator[dict[str, _OptionValu
     for key, value in table.items():
         name = names.get(key.replace("-", "_"))
         if name is None:
-            raise UsageError(f"unknown key {quoted(key)}: {nearest(key.replace('-', '_'), names)}")
+            raise UsageError(
+                f"unknown key {quoted(key)}: {suggest_name(key.replace('-', '_'), names)}"
+            )
         option = _OPTIONS[name]
         if option.is_flag:
             if not isinstance(value, bool):
@@ -186,8 +190,8 @@ def _combinations(table: Mapping[str, object]) -> Iterator[dict[str, _OptionValu
         several = [str(each) for each in (value if isinstance(value, list | tuple) else [value])]
         if name in _LIST_TYPES:
             for text in several:
-                _LIST_TYPES[name].tell_reading(key, text)
-            axes.append([(name, each) for text in several for each in parts_of(text)])
+                _LIST_TYPES[name].warn_if_ambiguous(key, text)
+            axes.append([(name, each) for text in several for each in split_list(text)])
         else:
             axes.append([(name, tuple(several) if option.multiple else ",".join(several))])
     if not any(name == "nranks" for axis in axes for name, _ in axis[:1]):
@@ -210,12 +214,12 @@ def _arguments(given: Mapping[str, _OptionValue]) -> tuple[str, ...]:
 
 def _spec_of(given: Mapping[str, _OptionValue]) -> Spec:
     options = dict(_run_command.make_context("runs", []).params)  # the defaults
-    options |= {name: _converted(_OPTIONS[name], value) for name, value in given.items()}
+    options |= {name: _convert_value(_OPTIONS[name], value) for name, value in given.items()}
     (spec,) = make_specs(options)
     return spec
 
 
-def _converted(option: click.Option, value: object) -> Any:
+def _convert_value(option: click.Option, value: object) -> Any:
     """Convert a value as the command line would. Raises UsageError, which names the option."""
     try:
         if isinstance(value, tuple):

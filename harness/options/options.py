@@ -48,7 +48,7 @@ between a rank's connect and its hello.
 """
 
 
-class Parsed(click.ParamType[Any]):
+class ParsedType(click.ParamType[Any]):
     """The type of an option whose text is read by one of emucoll's own parsers."""
 
     def __init__(
@@ -72,10 +72,10 @@ class Parsed(click.ParamType[Any]):
             parsed = self._parse(value)
         except UsageError as error:
             self.fail(str(error), param, ctx)
-        self.tell_reading(param.opts[0] if param else self.name, value)
+        self.warn_if_ambiguous(param.opts[0] if param else self.name, value)
         return parsed
 
-    def tell_reading(self, option: str, text: str) -> None:
+    def warn_if_ambiguous(self, option: str, text: str) -> None:
         """Tell the user how the text of `option` was understood, if it can be understood in another
         way, too.
         """
@@ -83,22 +83,22 @@ class Parsed(click.ParamType[Any]):
             remark(f"{option} {said}")
 
 
-COUNT = Parsed("number", parse_count, remark_on_number)
-COUNTS = Parsed("numbers", parse_counts, remark_on_numbers)
-NUMBER = Parsed("number", parse_number, remark_on_number)
-SHARE = Parsed("share", parse_share)
-RANKS = Parsed("ranks", parse_ranks, remark_on_list)
-NAMES = Parsed("names", parse_names)
-TIME = Parsed("time", parse_time, remark_on_thousands)
-TIMES = Parsed("times", parse_times, remark_on_list)
-TIME_OR_AUTO = Parsed("time", parse_time_or_auto, remark_on_thousands)
-SIZE = Parsed("size", parse_size, remark_on_number)
-SIZES = Parsed("sizes", parse_sizes, remark_on_numbers)
-BANDWIDTH = Parsed("bandwidth", parse_bandwidth)
-HOP_DELAY = Parsed("time", parse_hop_delay)
-START_SKEW = Parsed("skew", parse_start_skew)
-INJECTION = Parsed("what", parse_injection)
-GROUPS = Parsed("groups", parse_groups)
+COUNT = ParsedType("number", parse_count, remark_on_number)
+COUNTS = ParsedType("numbers", parse_counts, remark_on_numbers)
+NUMBER = ParsedType("number", parse_number, remark_on_number)
+SHARE = ParsedType("share", parse_share)
+RANKS = ParsedType("ranks", parse_ranks, remark_on_list)
+NAMES = ParsedType("names", parse_names)
+TIME = ParsedType("time", parse_time, remark_on_thousands)
+TIMES = ParsedType("times", parse_times, remark_on_list)
+TIME_OR_AUTO = ParsedType("time", parse_time_or_auto, remark_on_thousands)
+SIZE = ParsedType("size", parse_size, remark_on_number)
+SIZES = ParsedType("sizes", parse_sizes, remark_on_numbers)
+BANDWIDTH = ParsedType("bandwidth", parse_bandwidth)
+HOP_DELAY = ParsedType("time", parse_hop_delay)
+START_SKEW = ParsedType("skew", parse_start_skew)
+INJECTION = ParsedType("what", parse_injection)
+GROUPS = ParsedType("groups", parse_groups)
 
 
 SPEC_OPTIONS = [

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from emucoll.harness.page.document import Missing
 from emucoll.harness.page.material import Material
-from emucoll.harness.page.parts import Block, Section, Table, count, seconds
+from emucoll.harness.page.parts import Block, Section, Table, format_count, format_seconds
 from emucoll.harness.results.schema import AllGather, RunResult
-from emucoll.harness.text.table import size
+from emucoll.harness.text.table import format_bytes
 from emucoll.harness.work import Work
 
 _ROLES = "ranks", "root", "store", "controller"
@@ -28,11 +28,11 @@ def section(material: Material) -> Section | Missing:
     blocks: list[Block] = [
         table
         for table in (
-            _work(result),
-            _memory(result),
-            _allgathers(result.allgathers),
-            _groups(result),
-            _restarts(result),
+            _run_work_table(result),
+            _memory_table(result),
+            _allgathers_table(result.allgathers),
+            _groups_table(result),
+            _restarts_table(result),
         )
         if table.rows
     ]
@@ -45,7 +45,7 @@ def section(material: Material) -> Section | Missing:
     return Section("counts", "Work, memory, descriptors", blocks)
 
 
-def _work(result: RunResult) -> Table:
+def _run_work_table(result: RunResult) -> Table:
     """Return a table of the run's work by role."""
     roles = {role: getattr(result.work, role) for role in _ROLES}
     times = len(result.restarts)
@@ -59,10 +59,13 @@ def work_table(roles: Mapping[str, Work | None], caption: str = "Work") -> Table
     rows = [
         (
             role,
-            *map(count, (work.messages, work.bytes, work.connections, work.retries, work.requests)),
-            count(work.syscalls),
-            seconds(work.cpu_s),
-            size(work.peak_rss_bytes),
+            *map(
+                format_count,
+                (work.messages, work.bytes, work.connections, work.retries, work.requests),
+            ),
+            format_count(work.syscalls),
+            format_seconds(work.cpu_s),
+            format_bytes(work.peak_rss_bytes),
         )
         for role, work in roles.items()
         if work is not None
@@ -74,35 +77,35 @@ def work_table(roles: Mapping[str, Work | None], caption: str = "Work") -> Table
     return Table(head, rows, caption=caption)
 
 
-def _memory(result: RunResult) -> Table:
+def _memory_table(result: RunResult) -> Table:
     """Return a table of memory and descriptors; values that are not known are left out."""
     memory, descriptors = result.memory, result.descriptors
     held = descriptors.held_per_rank
     whose = "rank" if result.kind == "simulated" else "worker"
     values = (
-        ("worker memory per rank", memory.rss_bytes_per_rank, size),
-        ("memory of all processes at their peaks", memory.peak_rss_bytes, size),
-        ("the kernel's sockets beside", memory.kernel_socket_bytes, size),
+        ("worker memory per rank", memory.rss_bytes_per_rank, format_bytes),
+        ("memory of all processes at their peaks", memory.peak_rss_bytes, format_bytes),
+        ("the kernel's sockets beside", memory.kernel_socket_bytes, format_bytes),
         ("descriptors that a rank holds", held, lambda value: f"{value:g}"),
-        (f"descriptors of a {whose} at its peak", descriptors.peak_per_worker, count),
+        (f"descriptors of a {whose} at its peak", descriptors.peak_per_worker, format_count),
     )
     rows = [(name, show(value)) for name, value, show in values if value is not None]
     return Table(("memory and descriptors", ""), rows)
 
 
-def _allgathers(gathers: list[AllGather]) -> Table:
+def _allgathers_table(gathers: list[AllGather]) -> Table:
     """Return a table with a row for each AllGather."""
     rows = [
         (
             each.name,
             each.phase or "-",
             " ".join(filter(None, (each.flow, each.frames))) or "-",
-            count(each.record_bytes),
-            seconds(each.seconds),
-            count(each.steps) + (f" of {each.of_steps:,}" if _is_partial(each) else ""),
-            count(each.transfers),
+            format_count(each.record_bytes),
+            format_seconds(each.seconds),
+            format_count(each.steps) + (f" of {each.of_steps:,}" if _is_partial(each) else ""),
+            format_count(each.transfers),
             "-" if each.busbw is None else f"{each.busbw:.3g}",
-            count(each.wrong),
+            format_count(each.wrong),
         )
         for each in gathers
     ]
@@ -113,14 +116,14 @@ def _allgathers(gathers: list[AllGather]) -> Table:
     return Table(head, rows, words=3)
 
 
-def _groups(result: RunResult) -> Table:
+def _groups_table(result: RunResult) -> Table:
     """Return a table with a row for each kind of process group."""
     rows = [
         (
             each.kind,
-            *map(count, (each.count, each.size)),
-            seconds(each.seconds),
-            *map(count, (each.connections, each.requests, each.wrong)),
+            *map(format_count, (each.count, each.size)),
+            format_seconds(each.seconds),
+            *map(format_count, (each.connections, each.requests, each.wrong)),
         )
         for each in result.groups
     ]
@@ -128,13 +131,13 @@ def _groups(result: RunResult) -> Table:
     return Table(head, rows)
 
 
-def _restarts(result: RunResult) -> Table:
+def _restarts_table(result: RunResult) -> Table:
     """Return a table with a row for each time that the ranks were brought up."""
     rows = [
         (
             str(number),
-            *map(seconds, (each.formation_s, each.total_s, each.mean_total_s)),
-            *map(count, (each.connections, each.retries, each.wrong)),
+            *map(format_seconds, (each.formation_s, each.total_s, each.mean_total_s)),
+            *map(format_count, (each.connections, each.retries, each.wrong)),
         )
         for number, each in enumerate(result.restarts)
     ]

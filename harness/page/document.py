@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from emucoll.harness.profile.document import Link
+from emucoll.harness.profile.document import PathSegment
 from emucoll.harness.results.schema import Document
 
 
@@ -34,7 +34,7 @@ class ReportResult(Document, kw_only=True, tag="emucoll.report/1"):
     missing: list[Missing] = msgspec.field(default_factory=list)
     beside: list[str] = msgspec.field(default_factory=list)
     """The files written beside the report: a flame graph and a speedscope file for each role."""
-    critical_path: list[Link] = msgspec.field(default_factory=list)
+    critical_path: list[PathSegment] = msgspec.field(default_factory=list)
     """The chain of ranks and servers that all others waited for, in a run or at a profile's
     target.
     """

@@ -7,9 +7,9 @@ import msgspec
 from emucoll.harness.page.material import Material
 from emucoll.harness.page.parts import Block, Folded, Section, Table, Text
 from emucoll.harness.profile.document import ProfileResult
-from emucoll.harness.profile.text import CANNOT_TELL as PROFILE_CANNOT_TELL
+from emucoll.harness.profile.text import CAVEAT as PROFILE_CANNOT_TELL
 from emucoll.harness.results.schema import Document
-from emucoll.harness.text.table import cannot_tell, of_environment
+from emucoll.harness.text.table import caveat_text, describe_environment
 from emucoll.harness.values.inputs import Input
 
 
@@ -18,7 +18,7 @@ def section(material: Material) -> Section:
     result = material.result
     if isinstance(result, ProfileResult):
         return environment_section(result, PROFILE_CANNOT_TELL, inputs_table(result.inputs))
-    return environment_section(result, cannot_tell(result))
+    return environment_section(result, caveat_text(result))
 
 
 def environment_section(
@@ -34,7 +34,7 @@ def environment_section(
     if caveat is not None:
         blocks.append(Text(f"What this cannot tell: {caveat}"))
     if result.environment is not None:
-        blocks.append(Text(of_environment(result.environment), "quiet"))
+        blocks.append(Text(describe_environment(result.environment), "quiet"))
         if result.environment.command is not None:
             blocks.append(Text(result.environment.command, "code"))
     if inputs is not None:

@@ -46,7 +46,7 @@ def flame_svg(flame: Flame, title: str) -> str:
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
         f'viewBox="{-_MARGIN_PX} 0 {width} {height}">\n<style>{_STYLE}</style>\n'
         f'<rect class="page" x="{-_MARGIN_PX}" width="{width}" height="{height}"/>\n'
-        f'<text class="title" x="0" y="{_MARGIN_PX + 14}">{_text(title)}</text>\n'
+        f'<text class="title" x="0" y="{_MARGIN_PX + 14}">{_escape_text(title)}</text>\n'
     )
     return head + "".join(bars) + "</svg>\n"
 
@@ -71,10 +71,10 @@ def _bar(name: str, x: float, y: int, width: float, seconds: float, whole_s: flo
     shown = ""
     if letters >= 3:
         short = name if len(name) <= letters else f"{name[: letters - 1]}…"
-        shown = f'<text x="{x + 3:.1f}" y="{y + 12}">{_text(short)}</text>'
+        shown = f'<text x="{x + 3:.1f}" y="{y + 12}">{_escape_text(short)}</text>'
     tip = f"{name}: {seconds:.4g} s, {seconds / whole_s:.1%}"
     return (
-        f'<g><title>{_text(tip)}</title><rect x="{x:.2f}" y="{y}" width="{width:.2f}" '
+        f'<g><title>{_escape_text(tip)}</title><rect x="{x:.2f}" y="{y}" width="{width:.2f}" '
         f'height="{_ROW_PX - 1}" fill="{_colour(name)}"/>{shown}</g>\n'
     )
 
@@ -87,6 +87,6 @@ def _colour(name: str) -> str:
     return "#" + "".join(f"{round(255 * each):02x}" for each in shade)  # every viewer reads hex
 
 
-def _text(text: str) -> str:
+def _escape_text(text: str) -> str:
     """Return `text` escaped for SVG, without control characters."""
     return escape(printable(text), quote=True)

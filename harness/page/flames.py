@@ -1,7 +1,7 @@
 """The report's section about CPU: which functions of each role used it, and which of them will
 matter at the target.
 
-`files_beside` gives the same samples to other programs: a flame graph as SVG and a speedscope file
+`export_files` gives the same samples to other programs: a flame graph as SVG and a speedscope file
 for each role.
 """
 
@@ -10,9 +10,9 @@ import msgspec
 from emucoll import __version__
 from emucoll.errors import UsageError
 from emucoll.harness.analysis.flames import (
-    UNKNOWN,
-    Carried,
+    UNKNOWN_GROWTH,
     Flame,
+    FunctionGrowth,
     Profile,
     merge,
     prune,
@@ -30,17 +30,17 @@ from emucoll.harness.page.parts import (
     Legend,
     Section,
     Text,
-    count,
-    label,
+    escape_label,
+    format_count,
+    format_seconds,
     layout,
-    seconds,
 )
-from emucoll.harness.profile.document import Growing, ProfileResult
+from emucoll.harness.profile.document import GrowthFigure, ProfileResult
 from emucoll.harness.profile.functions import counts_for_all_steps, role_cpu_s, seconds_per_sample
-from emucoll.harness.profile.samples import Sampled
+from emucoll.harness.profile.samples import RoleSamples
 from emucoll.harness.profile.spec import ProfileSpec
-from emucoll.harness.results.newer import names_not_known
-from emucoll.harness.results.storage import FLAMES, ROLES, SPEEDSCOPE
+from emucoll.harness.results.newer import unknown_names
+from emucoll.harness.results.storage import FLAMES_SUFFIX, ROLES, SPEEDSCOPE_SUFFIX
 
 _ROW_PX = 22
 _MIN_SHARE_DRAWN = 0.002
@@ -70,7 +70,7 @@ def section(material: Material) -> Section | Missing:
             Text(
                 "At the target: as wide as a function's own CPU would be there, by the law of that "
                 "function, as a share of its role's; coloured by the exponent with which it, and "
-                "all that it calls, grows. " + _describe_cut(material.result.spec),
+                "all that it calls, grows. " + _describe_step_limit(material.result.spec),
                 "quiet",
             )
         )
@@ -99,24 +99,27 @@ def _missing(material: Material) -> Missing:
     return Missing(what="flames", why=why, next=next)
 
 
-def files_beside(material: Material) -> dict[str, bytes]:
+def export_files(material: Material) -> dict[str, bytes]:
     """Return the files for other programs, by name: two for each role."""
     files = {}
     for role, sampled in _samples_by_role(material).items():
         last = sampled[-1]
         flame = prune(merge(role, last.stacks, _seconds_by_stack(last)), least_share=0.0005)
-        title = f"{role}, {count(last.n)} ranks: {seconds(flame.total_s[0])} of CPU a bring-up"
+        title = (
+            f"{role}, {format_count(last.n)} ranks: {format_seconds(flame.total_s[0])} of "
+            "CPU a bring-up"
+        )
         profiles = [
-            Profile(f"{role}, {count(each.n)} ranks", each.stacks, _seconds_by_stack(each))
+            Profile(f"{role}, {format_count(each.n)} ranks", each.stacks, _seconds_by_stack(each))
             for each in sampled
         ]
         document = speedscope(f"emucoll {role}", profiles, f"emucoll {__version__}")
-        files[f"{role}{FLAMES}"] = flame_svg(flame, title).encode(errors="backslashreplace")
-        files[f"{role}{SPEEDSCOPE}"] = msgspec.json.encode(document)
+        files[f"{role}{FLAMES_SUFFIX}"] = flame_svg(flame, title).encode(errors="backslashreplace")
+        files[f"{role}{SPEEDSCOPE_SUFFIX}"] = msgspec.json.encode(document)
     return files
 
 
-def _samples_by_role(material: Material) -> dict[str, list[Sampled]]:
+def _samples_by_role(material: Material) -> dict[str, list[RoleSamples]]:
     """Return the samples of each role that did something, in ascending order of size."""
     samples = [] if material.samples is None else material.samples.sampled
     found = {}
@@ -127,28 +130,30 @@ def _samples_by_role(material: Material) -> dict[str, list[Sampled]]:
     return found
 
 
-def _describe_cut(spec: ProfileSpec) -> str:
+def _describe_step_limit(spec: ProfileSpec) -> str:
     """Say how many steps of the AllGathers were run where they were cut; "" where they were not."""
-    if names_not_known(spec):
+    if unknown_names(spec):
         return ""
     try:
-        steps = spec.run_of(max(spec.n)).steps
+        steps = spec.real_run_spec(max(spec.n)).steps
     except UsageError:  # a plan or cluster of the user's own, looked for elsewhere
         return ""
     return "" if steps is None else f"What AllGathers call counts for all steps; {steps} were run."
 
 
-def _seconds_by_stack(sampled: Sampled) -> list[float]:
+def _seconds_by_stack(sampled: RoleSamples) -> list[float]:
     """Return the CPU seconds of each stack in one bring-up, all processes of the role together."""
     each_s = sampled.every_s / max(1, sampled.bring_ups)
     return [number * each_s for number in sampled.counts]
 
 
-def _sampled_chart(role: str, sampled: Sampled) -> Chart:
+def _sampled_chart(role: str, sampled: RoleSamples) -> Chart:
     """Return a flame graph of a role's samples as they were taken."""
     flame = prune(merge(role, sampled.stacks, _seconds_by_stack(sampled)), _MIN_SHARE_DRAWN)
     colours = [_PACKAGE_COLOURS[_package(name)] for name in flame.names]
-    caption = f"{role}: {count(sum(sampled.counts))} samples at {count(sampled.n)} ranks"
+    caption = (
+        f"{role}: {format_count(sum(sampled.counts))} samples at {format_count(sampled.n)} ranks"
+    )
     figure = _icicle(flame, {"colors": colours})
     return Chart(f"flame-{role}", figure, _height(flame), caption)
 
@@ -160,11 +165,13 @@ def _package(function: str) -> str:
     return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), "everything else")
 
 
-def _target_blocks(role: str, sampled: Sampled, figures: list[Growing], target: int) -> list[Block]:
+def _target_blocks(
+    role: str, sampled: RoleSamples, figures: list[GrowthFigure], target: int
+) -> list[Block]:
     """Return a flame graph of a role's CPU extrapolated to the target, with notes on its limits. It
     is one rank's CPU, or one server's.
     """
-    laws = _laws(role, sampled.n, figures)
+    laws = _function_laws(role, sampled.n, figures)
     if not laws:
         return [Text(f"{role}: no law is known of any of its functions.", "quiet")]
     # One rank or root is shown, because that is what grows; the samples are of all of them
@@ -172,7 +179,7 @@ def _target_blocks(role: str, sampled: Sampled, figures: list[Growing], target: 
     whole = counts_for_all_steps(sampled)
     spent_s = [number * seconds_per_sample(sampled) for number in whole]
     of_role = role_cpu_s(figures, role, sampled.n)
-    other = UNKNOWN if of_role is None else Carried(of_role[1] / of_role[0], None)
+    other = UNKNOWN_GROWTH if of_role is None else FunctionGrowth(of_role[1] / of_role[0], None)
     flame = merge(role, sampled.stacks, spent_s, laws, other)
     if of_role is not None:  # the role's total is known more exactly than the functions' sum
         scale = of_role[1] / flame.total_s[0]
@@ -182,8 +189,10 @@ def _target_blocks(role: str, sampled: Sampled, figures: list[Growing], target: 
     whose = f"one {role}" if role == "rank" or sampled.roots > 1 else f"the {role}"
     samples = sum(sampled.counts)
     caption = (
-        f"{role} at {count(target)} ranks: {seconds(flame.total_s[0])} of CPU of {whose}, by the "
-        f"laws of its functions ({count(samples)} samples at {count(sampled.n)} ranks)"
+        f"{role} at {format_count(target)} ranks: {format_seconds(flame.total_s[0])} of CPU "
+        f"of {whose}, by the "
+        f"laws of its functions ({format_count(samples)} samples at {format_count(sampled.n)} "
+        "ranks)"
     )
     blocks: list[Block] = [
         Chart(f"scaling-{role}", _icicle(flame, marker), _height(flame), caption)
@@ -197,7 +206,7 @@ def _target_blocks(role: str, sampled: Sampled, figures: list[Growing], target: 
             Text(
                 f"{unknown:.0%} of the samples of {role} are in functions of which no law is "
                 + (
-                    f"known: they are as wide as at {count(sampled.n)} ranks."
+                    f"known: they are as wide as at {format_count(sampled.n)} ranks."
                     if of_role is None
                     else f"known: they are taken to grow as all CPU of {role} does."
                 ),
@@ -237,7 +246,7 @@ def _exponent_colours(flame: Flame) -> Json:
     }
 
 
-def _laws(role: str, n: int, figures: list[Growing]) -> dict[str, Carried]:
+def _function_laws(role: str, n: int, figures: list[GrowthFigure]) -> dict[str, FunctionGrowth]:
     """Return the growth laws of functions that were measured at `n` ranks, the size of the
     samples.
     """
@@ -247,16 +256,16 @@ def _laws(role: str, n: int, figures: list[Growing]) -> dict[str, Carried]:
             continue
         value = dict(zip(each.sizes, each.values, strict=True)).get(n, 0.0)
         if value > 0:
-            found[each.function] = Carried(each.at_target / value, each.exponent)
+            found[each.function] = FunctionGrowth(each.at_target / value, each.exponent)
     return found
 
 
 def _icicle(flame: Flame, marker: Json) -> Json:
     """Return a figure of the tree `flame`. `marker` colours its bars."""
-    names = [label(name) for name in flame.names]
+    names = [escape_label(name) for name in flame.names]
     whole_s = flame.total_s[0] or 1.0
     hover_texts = [
-        f"{seconds(total)}, {total / whole_s:.1%}; itself {seconds(own)}"
+        f"{format_seconds(total)}, {total / whole_s:.1%}; itself {format_seconds(own)}"
         + ("" if exponent is None else f"; exponent {exponent:.2f}")
         for total, own, exponent in zip(flame.total_s, flame.own_s, flame.exponents, strict=True)
     ]

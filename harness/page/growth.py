@@ -17,15 +17,15 @@ from emucoll.harness.page.parts import (
     Section,
     Table,
     Text,
-    count,
-    label,
+    escape_label,
+    format_count,
+    format_seconds,
+    hover_template,
     layout,
-    seconds,
-    value_of,
 )
-from emucoll.harness.profile.document import Finding, Growing, ProfileResult
+from emucoll.harness.profile.document import Finding, GrowthFigure, ProfileResult
 from emucoll.harness.profile.text import format_laws
-from emucoll.harness.text.table import size
+from emucoll.harness.text.table import format_bytes
 
 _MAX_VISIBLE = 12
 """The series of a chart that are visible at first; the reader switches on others in its legend."""
@@ -54,7 +54,7 @@ def growth_section(material: Material) -> Section | Missing:
         )
     target = result.spec.target
     figures = [each for each in result.figures if each.function is None]
-    blocks: list[Block] = _stacked(figures, target)
+    blocks: list[Block] = _stacked_phase_blocks(figures, target)
     for name, unit, what in (
         ("growth-seconds", "s", "Seconds of one rank or server"),
         ("growth-bytes", "B", "Bytes of all ranks, or of a server"),
@@ -62,14 +62,14 @@ def growth_section(material: Material) -> Section | Missing:
     ):
         group = [each for each in figures if each.unit == unit and any(each.values)]
         if group:
-            blocks.append(_series(name, unit, what, group, target))
+            blocks.append(_series_chart(name, unit, what, group, target))
     if result.findings:
-        blocks.append(_findings(result.findings))
-    blocks.append(_figures(result.figures, result.spec.n))
+        blocks.append(_findings_table(result.findings))
+    blocks.append(_figures_table(result.figures, result.spec.n))
     return Section("time", "What grows, and to what", blocks)
 
 
-def _stacked(figures: Sequence[Growing], target: int) -> list[Block]:
+def _stacked_phase_blocks(figures: Sequence[GrowthFigure], target: int) -> list[Block]:
     """Return bars of the simulated seconds by phase. They add up to the time until the last rank is
     done.
     """
@@ -77,7 +77,7 @@ def _stacked(figures: Sequence[Growing], target: int) -> list[Block]:
     if not parts:
         return [Text("Virtual time told nothing: there is no time to stack.", "quiet")]
     sizes = sorted({n for each in parts for n in each.sizes} | {target})
-    by_name = {_name(each): _values_by_size(each, target) for each in parts}
+    by_name = {_series_name(each): _values_by_size(each, target) for each in parts}
     largest = sorted(by_name, key=lambda name: -max(by_name[name].get(n, 0.0) for n in sizes[-1:]))
     total_s = sum(by_name[name].get(sizes[-1], 0.0) for name in by_name)
     named = [name for name in largest if by_name[name].get(sizes[-1], 0.0) >= 0.005 * total_s]
@@ -96,7 +96,7 @@ def _stacked(figures: Sequence[Growing], target: int) -> list[Block]:
             "name": name,
             "x": x,
             "y": [values.get(n) for n in sizes],
-            "customdata": [seconds(values.get(n)) for n in sizes],  # y may be a share
+            "customdata": [format_seconds(values.get(n)) for n in sizes],  # y may be a share
             "marker": {"color": colour},
             "hovertemplate": "%{x} ranks: %{customdata}<extra>%{fullData.name}</extra>",
         }
@@ -118,7 +118,7 @@ def _stacked(figures: Sequence[Growing], target: int) -> list[Block]:
     return [Chart("stacked", figure, 430, caption)]
 
 
-def _values_by_size(each: Growing, target: int) -> dict[int, float]:
+def _values_by_size(each: GrowthFigure, target: int) -> dict[int, float]:
     """Return a series' values by size, the target's included."""
     by_size = dict(zip(each.sizes, each.values, strict=True))
     if each.at_target is not None:
@@ -155,7 +155,9 @@ def _menu(choices: Sequence[tuple[str, Json]]) -> Json:
     }
 
 
-def _series(name: str, unit: str, what: str, group: Sequence[Growing], target: int) -> Chart:
+def _series_chart(
+    name: str, unit: str, what: str, group: Sequence[GrowthFigure], target: int
+) -> Chart:
     """Return a chart with points where something was run or simulated, and dashed lines of the laws
     from there to the target.
     """
@@ -169,7 +171,7 @@ def _series(name: str, unit: str, what: str, group: Sequence[Growing], target: i
             {
                 "type": "scatter",
                 "mode": "lines+markers" if each.simulated_at_target else "markers",
-                "name": f"{_name(each)}, {each.resource} {each.kind}",
+                "name": f"{_series_name(each)}, {each.resource} {each.kind}",
                 "x": [n for n, _ in points],
                 "y": [value for _, value in points],
                 "marker": {"color": colour, "symbol": _SYMBOLS.get(each.kind, "circle"), "size": 8},
@@ -214,7 +216,7 @@ def _scales_menu(dtick: int | str) -> Json:
     return _menu([(name, dict(zip(keys, each, strict=True))) for name, each in scales.items()])
 
 
-def _line_to_target(each: Growing, target: int) -> tuple[list[float], list[float]] | None:
+def _line_to_target(each: GrowthFigure, target: int) -> tuple[list[float], list[float]] | None:
     """Return the line (sizes, values) by which a law leads from the largest size below the target
     to the target; None where no law does.
     """
@@ -225,14 +227,14 @@ def _line_to_target(each: Growing, target: int) -> tuple[list[float], list[float
 
 
 def _law_trace(
-    each: Growing, line: tuple[list[float], list[float]], colour: str, unit: str, shared: Json
+    each: GrowthFigure, line: tuple[list[float], list[float]], colour: str, unit: str, shared: Json
 ) -> Json:
     """Return the dashed line by which a law leads to the target."""
-    exponent = "" if each.exponent is None else f", exponent {_exponent(each)}"
+    exponent = "" if each.exponent is None else f", exponent {_format_exponent(each)}"
     return {
         "type": "scatter",
         "mode": "lines",
-        "name": f"{_name(each)}: {label(each.law)}{exponent}",
+        "name": f"{_series_name(each)}: {escape_label(each.law)}{exponent}",
         "showlegend": False,
         "x": line[0],
         "y": line[1],
@@ -244,7 +246,7 @@ def _law_trace(
 
 def _hover(unit: str) -> str:
     """Return the hovertemplate of a point's size and value."""
-    value = value_of(_HOVER_UNITS[unit])
+    value = hover_template(_HOVER_UNITS[unit])
     return f"%{{x:,.0f}} ranks: {value}<extra>%{{fullData.name}}</extra>"
 
 
@@ -261,12 +263,12 @@ def _target_line(target: int) -> Json:
     }
 
 
-def _name(each: Growing) -> str:
+def _series_name(each: GrowthFigure) -> str:
     """Return the name of a series: its entity and phase."""
-    return label(f"{each.entity} {each.phase}")
+    return escape_label(f"{each.entity} {each.phase}")
 
 
-def _findings(findings: Sequence[Finding]) -> Table:
+def _findings_table(findings: Sequence[Finding]) -> Table:
     """Return a table of the findings."""
     rows = []
     for each in findings:
@@ -278,9 +280,9 @@ def _findings(findings: Sequence[Finding]) -> Table:
                 format_laws(each),
                 each.kind,
                 " · ".join(filter(None, (each.location, each.known_fix))) or "-",
-                _exponent(each),
-                _amount(each.at_target, each.resource),
-                _shares(each),
+                _format_exponent(each),
+                _format_amount(each.at_target, each.resource),
+                _format_shares(each),
             )
         )
     head = (
@@ -290,14 +292,14 @@ def _findings(findings: Sequence[Finding]) -> Table:
     return Table(head, rows, words=6, caption="Findings, the worst at the target first")
 
 
-def _shares(each: Finding) -> str:
+def _format_shares(each: Finding) -> str:
     """Return the share at the target, or one for each law where several fit equally well."""
     if each.shares_by_law:
         return " or ".join(f"{share:.1%} as {law}" for law, share in each.shares_by_law.items())
     return "-" if each.share_at_target is None else f"{each.share_at_target:.1%}"
 
 
-def _figures(figures: Sequence[Growing], sizes: Sequence[int]) -> Table:
+def _figures_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Table:
     """Return a table of all figures, including functions, at the least and the largest size run
     here.
     """
@@ -308,9 +310,9 @@ def _figures(figures: Sequence[Growing], sizes: Sequence[int]) -> Table:
             each.resource,
             format_laws(each),
             each.kind,
-            _exponent(each),
+            _format_exponent(each),
             *_amounts_at_ends(each, sizes),
-            "-" if each.at_target is None else _amount(each.at_target, each.resource),
+            "-" if each.at_target is None else _format_amount(each.at_target, each.resource),
         )
         for each in figures
         if each.values
@@ -318,19 +320,19 @@ def _figures(figures: Sequence[Growing], sizes: Sequence[int]) -> Table:
     head = (
         *("who", "phase or function", "of", "law", "kind"),
         "exponent",
-        *(f"at {count(n)}" for n in (min(sizes), max(sizes))),
+        *(f"at {format_count(n)}" for n in (min(sizes), max(sizes))),
         "at the target",
     )
     return Table(head, rows, words=5, caption="All figures", is_folded=True)
 
 
-def _amounts_at_ends(each: Growing, sizes: Sequence[int]) -> tuple[str, ...]:
+def _amounts_at_ends(each: GrowthFigure, sizes: Sequence[int]) -> tuple[str, ...]:
     """Return the values at the least and the largest size that were run here."""
     values = map(each.at, (min(sizes), max(sizes)))
-    return tuple("-" if value is None else _amount(value, each.resource) for value in values)
+    return tuple("-" if value is None else _format_amount(value, each.resource) for value in values)
 
 
-def _exponent(each: Finding | Growing) -> str:
+def _format_exponent(each: Finding | GrowthFigure) -> str:
     """Format the exponent with its range, as in "1.02 [0.98, 1.05]"."""
     if each.exponent is None:
         return "-"
@@ -339,8 +341,8 @@ def _exponent(each: Finding | Growing) -> str:
     return f"{each.exponent:.2f} [{each.low:.2f}, {each.high:.2f}]".replace("-0.00", "0.00")
 
 
-def _amount(value: float, resource: str) -> str:
+def _format_amount(value: float, resource: str) -> str:
     """Format a value with the unit of its resource."""
     if resource in ("cpu", "wait"):
-        return seconds(value)
-    return size(value) if resource in ("memory", "bytes") else count(value)
+        return format_seconds(value)
+    return format_bytes(value) if resource in ("memory", "bytes") else format_count(value)

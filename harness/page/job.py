@@ -5,13 +5,13 @@ time went.
 from collections.abc import Callable
 
 from emucoll.harness.ft.document import FtResult, ViewMembers
-from emucoll.harness.ft.text import CANNOT_TELL
+from emucoll.harness.ft.text import LIMITATIONS
 from emucoll.harness.page import environment, replicas
 from emucoll.harness.page.counts import work_table
 from emucoll.harness.page.document import Missing
 from emucoll.harness.page.material import JobMaterial
-from emucoll.harness.page.parts import Block, Section, Table, Text, count, seconds
-from emucoll.harness.page.verdict import failure
+from emucoll.harness.page.parts import Block, Section, Table, Text, format_count, format_seconds
+from emucoll.harness.page.verdict import failure_blocks
 
 _MAX_VIEWS = 100
 """The most views that are listed."""
@@ -19,20 +19,20 @@ _MAX_UNFOLDED_VIEWS = 24
 """The most views that are listed without a click."""
 
 
-def _verdict(material: JobMaterial) -> Section:
+def _verdict_section(material: JobMaterial) -> Section:
     """Return the section with the verdict."""
     result = material.result
     blocks: list[Block] = []
     if result.wall_s is not None:
-        blocks.append(Text(_sentence(result), "lead"))
-    blocks += failure(result)
+        blocks.append(Text(_verdict_text(result), "lead"))
+    blocks += failure_blocks(result)
     if len(result.broken) > 1:
         rows = [(each,) for each in result.broken[:_MAX_VIEWS]]
         blocks.append(Table(("what must hold in every job, and did not",), rows))
     return Section("verdict", "Verdict", blocks)
 
 
-def _sentence(result: FtResult) -> str:
+def _verdict_text(result: FtResult) -> str:
     """Return the verdict in words: whether the job survived, how much of the time trained, and how
     long a failure stopped it.
     """
@@ -40,26 +40,26 @@ def _sentence(result: FtResult) -> str:
     losses = len(result.failures)
     is_through = result.steps == result.spec.steps
     if result.ok:
-        text = f"The job survived {_times(losses)}" if losses else "No replica was lost"
+        text = f"The job survived {_describe_losses(losses)}" if losses else "No replica was lost"
     elif is_through:
         text = "The job did all its steps, but is not to be trusted"
     else:
         text = "The job did not come to its end"
-    steps = f"{count(result.steps)} of {count(result.spec.steps)} steps"
-    text += f": {steps} in {seconds(result.wall_s)}, of which {result.ett or 0:.1%} trained."
+    steps = f"{format_count(result.steps)} of {format_count(result.spec.steps)} steps"
+    text += f": {steps} in {format_seconds(result.wall_s)}, of which {result.ett or 0:.1%} trained."
     if losses and is_through:
         stalls_s = [each.stall_s for each in result.failures]
-        text += f" A failure stopped it for {seconds(sum(stalls_s) / losses)}"
-        text += "." if losses == 1 else f" in the mean, {seconds(max(stalls_s))} at most."
+        text += f" A failure stopped it for {format_seconds(sum(stalls_s) / losses)}"
+        text += "." if losses == 1 else f" in the mean, {format_seconds(max(stalls_s))} at most."
     return text
 
 
-def _times(losses: int) -> str:
+def _describe_losses(losses: int) -> str:
     """Return "the loss of a replica", or how many were lost."""
     return "the loss of a replica" if losses == 1 else f"{losses:,} losses of replicas"
 
 
-def _time(material: JobMaterial) -> Section | Missing:
+def _time_section(material: JobMaterial) -> Section | Missing:
     """Return the section about where the job's time went, or why it is missing."""
     result = material.result
     if not result.wall_s:
@@ -73,7 +73,7 @@ def _time(material: JobMaterial) -> Section | Missing:
     return Section("time", "Where the time went", blocks)
 
 
-def _replicas(material: JobMaterial) -> Section | Missing:
+def _replicas_section(material: JobMaterial) -> Section | Missing:
     """Return the section about what each replica did when, or why it is missing."""
     timeline = material.result.timeline
     if timeline is None:
@@ -82,7 +82,7 @@ def _replicas(material: JobMaterial) -> Section | Missing:
     return Section("replicas", "Replicas over time", blocks)
 
 
-def _views(material: JobMaterial) -> Section | Missing:
+def _views_section(material: JobMaterial) -> Section | Missing:
     """Return the section with a table of the views, or why it is missing."""
     views = material.result.views
     if not views:
@@ -105,11 +105,19 @@ def _views(material: JobMaterial) -> Section | Missing:
 def _row(view: ViewMembers, before: set[int]) -> tuple[str, ...]:
     """Return a view's row of the table. `before` are the members of the view before it."""
     now = set(view.replicas)
-    came, left = (replicas.members(sorted(each)) or "-" for each in (now - before, before - now))
-    return replicas.members(view.replicas), came, left, count(view.epoch), seconds(view.at_s)
+    came, left = (
+        replicas.format_replicas(sorted(each)) or "-" for each in (now - before, before - now)
+    )
+    return (
+        replicas.format_replicas(view.replicas),
+        came,
+        left,
+        format_count(view.epoch),
+        format_seconds(view.at_s),
+    )
 
 
-def _counts(material: JobMaterial) -> Section | Missing:
+def _counts_section(material: JobMaterial) -> Section | Missing:
     """Return the section with the job's counts, or why it is missing."""
     result = material.result
     work = work_table({"ranks": result.work.ranks, "coordinator": result.work.coordinator})
@@ -121,14 +129,14 @@ def _counts(material: JobMaterial) -> Section | Missing:
         ("replicas lost", len(result.failures)),
         ("wrong sums", result.wrong),
     )
-    rows = [(name, count(value)) for name, value in counts]
+    rows = [(name, format_count(value)) for name, value in counts]
     return Section("counts", "Counts", [Table(("", ""), rows), work])
 
 
-def _environment(material: JobMaterial) -> Section:
+def _job_environment_section(material: JobMaterial) -> Section:
     """Return the section about the input and the machine."""
     result = material.result
-    caveat = CANNOT_TELL["loopback"] if result.kind == "measured" else None
+    caveat = LIMITATIONS["loopback"] if result.kind == "measured" else None
     return environment.environment_section(result, caveat)
 
 
@@ -138,11 +146,11 @@ def _missing(material: JobMaterial, what: str, why: str) -> Missing:
 
 
 SECTIONS: tuple[Callable[[JobMaterial], Section | Missing], ...] = (
-    _verdict,
-    _time,
-    _replicas,
-    _views,
-    _counts,
-    _environment,
+    _verdict_section,
+    _time_section,
+    _replicas_section,
+    _views_section,
+    _counts_section,
+    _job_environment_section,
 )
 """The functions that make the sections, in the page's order."""

@@ -13,12 +13,12 @@ from emucoll.errors import UsageError
 from emucoll.harness.ett.document import EttResult
 from emucoll.harness.ft.document import FtResult
 from emucoll.harness.page.document import Missing
-from emucoll.harness.profile.document import Link, ProfileResult
-from emucoll.harness.profile.links import links_of_run
+from emucoll.harness.profile.document import PathSegment, ProfileResult
+from emucoll.harness.profile.links import critical_path_of_run
 from emucoll.harness.profile.samples import Samples, load_samples
 from emucoll.harness.project.document import ProjectResult
 from emucoll.harness.results.codec import decode, schema_of
-from emucoll.harness.results.newer import keys_not_known, writer_of
+from emucoll.harness.results.newer import unknown_keys, writer_release
 from emucoll.harness.results.recording import Recording, load_recording
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import (
@@ -31,9 +31,9 @@ from emucoll.harness.sweep.document import SweepResult
 from emucoll.harness.text.failure import printable
 
 Result: TypeAlias = RunResult | ProfileResult
-OverSizes: TypeAlias = ProjectResult | SweepResult | EttResult
+MultiSizeResult: TypeAlias = ProjectResult | SweepResult | EttResult
 """Results over many sizes, which a report shows as a chart over n."""
-AnyResult: TypeAlias = Result | FtResult | OverSizes
+AnyResult: TypeAlias = Result | FtResult | MultiSizeResult
 _REPORTABLE: dict[str, type[AnyResult]] = {
     each.schema: each
     for each in (RunResult, ProfileResult, FtResult, ProjectResult, SweepResult, EttResult)
@@ -57,7 +57,7 @@ class Material:
     samples: Samples | None = None
 
     @cached_property
-    def path(self) -> list[Link]:
+    def path(self) -> list[PathSegment]:
         """Return the critical path: of a profile's target, or of a run. Raises UsageError where the
         run used a plan of the user's own that is not found from here.
         """
@@ -71,7 +71,7 @@ class Material:
             for role in ("root", "store")
             if role in queue.who.split()
         }
-        return links_of_run(self.result.spec, self.recording, full)
+        return critical_path_of_run(self.result.spec, self.recording, full)
 
     @property
     def command(self) -> str:
@@ -103,19 +103,19 @@ class SizesMaterial:
     """The contents of a directory that `emucoll project`, `sweep` or `ett` wrote."""
 
     directory: str
-    result: OverSizes
+    result: MultiSizeResult
 
 
-def parts_not_known(directory: str, result: AnyResult) -> list[Missing]:
+def unknown_parts(directory: str, result: AnyResult) -> list[Missing]:
     """Return the parts of the result that a newer release wrote and this release does not know."""
     data = (Path(directory) / RESULT_FILE).read_bytes()
     return [
         Missing(
             what=name,
             why="this release of emucoll does not know it",
-            next=f"{writer_of(result)}, which wrote it, shows it",
+            next=f"{writer_release(result)}, which wrote it, shows it",
         )
-        for name in keys_not_known(data, type(result))
+        for name in unknown_keys(data, type(result))
     ]
 
 
@@ -126,7 +126,7 @@ def load_material(directory: str) -> Material | JobMaterial | SizesMaterial:
     result, run, at = _load_result(directory), None, directory
     if isinstance(result, FtResult):
         return JobMaterial(directory, result)
-    if isinstance(result, OverSizes):
+    if isinstance(result, MultiSizeResult):
         return SizesMaterial(directory, result)
     if isinstance(result, RunResult):
         run = result
@@ -186,14 +186,14 @@ def _load_result(directory: str) -> AnyResult:
             f"{name}/{RESULT_FILE} is cut or is no result of emucoll ({error.__cause__}): {made_by}"
         ) from None
     if schema in _REPORTABLE:
-        return _decoded(data, _REPORTABLE[schema], name)
+        return _decode_result(data, _REPORTABLE[schema], name)
     raise UsageError(
         f"{name} holds {printable(schema)}: expected {' or '.join(_REPORTABLE)}, as this version's "
         "commands write with --out"
     )
 
 
-def _decoded(data: bytes, expected: type[AnyResult], name: str) -> AnyResult:
+def _decode_result(data: bytes, expected: type[AnyResult], name: str) -> AnyResult:
     """Decode a result of type `expected`. Raises UsageError where fields are missing or wrong."""
     try:
         return decode(data, expected)

@@ -25,10 +25,10 @@ from emucoll.harness.page.document import Missing, ReportResult
 from emucoll.harness.page.material import (
     JobMaterial,
     Material,
-    OverSizes,
+    MultiSizeResult,
     SizesMaterial,
     load_material,
-    parts_not_known,
+    unknown_parts,
 )
 from emucoll.harness.page.parts import Section, Text
 from emucoll.harness.results.storage import REPORT_FILE, check_file_writable, save_file
@@ -60,13 +60,13 @@ def write_report(directory: str, out: str | None = None) -> ReportResult:
     material = load_material(directory)
     file = str(Path(directory) / REPORT_FILE) if out is None else out
     check_file_writable(file)
-    parts = _parts(material)
+    parts = _build_sections(material)
     shown = [each for each in parts if isinstance(each, Section)]
     missing = [each for each in parts if isinstance(each, Missing)]
     page = render_page(_title(material), shown, missing).encode(errors="backslashreplace")
-    missing += parts_not_known(directory, material.result)
+    missing += unknown_parts(directory, material.result)
     of_ranks = material if isinstance(material, Material) else None
-    beside = flames.files_beside(of_ranks) if of_ranks is not None and out is None else {}
+    beside = flames.export_files(of_ranks) if of_ranks is not None and out is None else {}
     names = [each.name for each in shown]
     for name, data in beside.items():
         save_file(data, str(Path(directory) / name))
@@ -84,24 +84,24 @@ def write_report(directory: str, out: str | None = None) -> ReportResult:
     )
 
 
-def render_picture(result: OverSizes) -> str:
+def render_picture(result: MultiSizeResult) -> str:
     """Return the page that `emucoll project`, `sweep` and `ett` keep beside their result, as HTML.
     Raises UsageError where plotly or jinja2 is missing.
     """
     return render_page(pictures.title_of(result), pictures.sections(result), [])
 
 
-def _parts(material: Material | JobMaterial | SizesMaterial) -> list[Section | Missing]:
+def _build_sections(material: Material | JobMaterial | SizesMaterial) -> list[Section | Missing]:
     """Return every section of the report, or the reason why it is missing."""
     if isinstance(material, SizesMaterial):
         return [*pictures.sections(material.result)]
     if isinstance(material, JobMaterial):
         return [make(material) for make in job.SECTIONS]
     parts = [make(material) for make in _SECTIONS]
-    return [_name_run(each, material) if isinstance(each, Section) else each for each in parts]
+    return [_add_run_note(each, material) if isinstance(each, Section) else each for each in parts]
 
 
-def _name_run(section: Section, material: Material) -> Section:
+def _add_run_note(section: Section, material: Material) -> Section:
     """Add a note to a section that is about one run of a profile, whose AllGathers may be cut
     short.
     """
@@ -132,7 +132,7 @@ def render_page(title: str, shown: list[Section], missing: list[Missing]) -> str
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    templates.filters["json"] = _json
+    templates.filters["json"] = _script_safe_json
     return templates.get_template("page.html").render(
         title=title,
         sections=shown,
@@ -149,7 +149,7 @@ def _printable_value(value: Any) -> Any:
     return "\n".join(map(printable, value.expandtabs(4).split("\n")))
 
 
-def _json(value: object) -> str:
+def _script_safe_json(value: object) -> str:
     """Return `value` as JSON in which nothing can end the script element that holds it."""
     text = msgspec.json.encode(value).decode()
     return text.replace("<", "\\u003c").replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")

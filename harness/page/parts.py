@@ -1,8 +1,8 @@
 """The building blocks of sections: text, tables, charts and their legends.
 
-Every text is plain: the template escapes it, and `label` escapes what goes into a chart. A chart is
-a plotly.js figure as a dict. A colour in it is the name of a CSS variable, which the page's script
-looks up, so that charts follow the page's light or dark mode.
+Every text is plain: the template escapes it, and `escape_label` escapes what goes into a chart. A
+chart is a plotly.js figure as a dict. A colour in it is the name of a CSS variable, which the
+page's script looks up, so that charts follow the page's light or dark mode.
 """
 
 import base64
@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.harness.text.failure import printable
-from emucoll.harness.text.picture import escaped
+from emucoll.harness.text.picture import escape_html
 
 Json: TypeAlias = dict[str, Any]
 
@@ -87,17 +87,17 @@ class Section:
     blocks: Sequence[Block]
 
 
-def label(text: str) -> str:
+def escape_label(text: str) -> str:
     """Return `text` escaped for a chart: plotly takes some tags for markup."""
-    return escaped(printable(text))
+    return escape_html(printable(text))
 
 
-def colours_of(names: Sequence[str]) -> dict[str, str]:
+def assign_colours(names: Sequence[str]) -> dict[str, str]:
     """Give the first names a colour each; names beyond the palette's end get none."""
     return dict(zip(names, PALETTE, strict=False))
 
 
-def packed(values: npt.NDArray[Any]) -> Json:
+def pack_array(values: npt.NDArray[Any]) -> Json:
     """Return an array in plotly.js's binary form, which takes only a few bytes per value."""
     code = {"float64": "f8", "float32": "f4", "int32": "i4", "uint8": "u1"}[values.dtype.name]
     array: Json = {
@@ -142,7 +142,7 @@ def axis(title: str, **more: Any) -> Json:
     }
 
 
-def seconds(value: float | None) -> str:
+def format_seconds(value: float | None) -> str:
     """Format seconds with four significant digits, in s, ms or µs; None becomes "-"."""
     if value is None:
         return "-"
@@ -152,7 +152,7 @@ def seconds(value: float | None) -> str:
     return f"{value / 1e-6:.3g} µs"
 
 
-def value_of(unit: str) -> str:
+def hover_template(unit: str) -> str:
     """Return the hovertemplate of a point's y value with its unit. Counts are shown as whole
     numbers.
     """
@@ -162,6 +162,6 @@ def value_of(unit: str) -> str:
     return f"%{{y:{digits}}} {unit}"
 
 
-def count(value: float | None) -> str:
+def format_count(value: float | None) -> str:
     """Format a whole number with commas between thousands; None becomes "-"."""
     return "-" if value is None else f"{value:,.0f}"

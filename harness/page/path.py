@@ -14,14 +14,14 @@ from emucoll.harness.page.parts import (
     Section,
     Table,
     Text,
-    colours_of,
-    count,
-    label,
+    assign_colours,
+    escape_label,
+    format_count,
+    format_seconds,
     layout,
-    seconds,
 )
-from emucoll.harness.profile.document import Link, ProfileResult
-from emucoll.harness.results.newer import names_not_known, writer_of
+from emucoll.harness.profile.document import PathSegment, ProfileResult
+from emucoll.harness.results.newer import unknown_names, writer_release
 
 _MAX_DRAWN = 400
 """The most stretches of the path that the chart shows; the longest are chosen."""
@@ -40,9 +40,11 @@ def section(material: Material) -> Section | Missing:
     if material.recording is None or result.spec is None:
         why, next = "no span was kept", f"{material.command} keeps them"
         return Missing(what="path", why=why, next=next)
-    if unknown := names_not_known(result.spec):
+    if unknown := unknown_names(result.spec):
         why = f"this release of emucoll does not know {' and '.join(unknown)}"
-        return Missing(what="path", why=why, next=f"{writer_of(result)}, which wrote it, shows it")
+        return Missing(
+            what="path", why=why, next=f"{writer_release(result)}, which wrote it, shows it"
+        )
     try:
         links = material.path
     except UsageError as error:  # a plan of the user's own, looked for elsewhere
@@ -54,7 +56,7 @@ def section(material: Material) -> Section | Missing:
     return path_section(links, f"From the last rank done back to the start{kind}:")
 
 
-def path_section(links: Sequence[Link], text: str) -> Section:
+def path_section(links: Sequence[PathSegment], text: str) -> Section:
     """Return the section: the path as one row of bars, coloured by what took the time, and as a
     table.
     """
@@ -64,10 +66,12 @@ def path_section(links: Sequence[Link], text: str) -> Section:
     spent: dict[str, float] = {}
     for each in links:
         spent[each.what] = spent.get(each.what, 0.0) + _length_s(each)
-    colours = colours_of(sorted(spent, key=lambda what: -spent[what]))
+    colours = assign_colours(sorted(spent, key=lambda what: -spent[what]))
     blocks: list[Block] = [
         Text(f"{text} whom everybody waited for.", "quiet"),
-        Legend([(f"{what}: {seconds(spent[what])}", colour) for what, colour in colours.items()]),
+        Legend(
+            [(f"{what}: {format_seconds(spent[what])}", colour) for what, colour in colours.items()]
+        ),
         Chart("path", _path_figure(drawn, colours), 150),
         _entities_table(links, whole_s),
         _table(links, longest, whole_s),
@@ -75,12 +79,12 @@ def path_section(links: Sequence[Link], text: str) -> Section:
     return Section("path", "The critical path", blocks)
 
 
-def _length_s(each: Link) -> float:
+def _length_s(each: PathSegment) -> float:
     """Return the length of a stretch in seconds."""
     return each.until_s - each.from_s
 
 
-def _entities_table(links: Sequence[Link], whole_s: float) -> Table:
+def _entities_table(links: Sequence[PathSegment], whole_s: float) -> Table:
     """Return a table of the time by entity (rank, root, store) and phase. Its rows add up to the
     whole.
     """
@@ -89,14 +93,14 @@ def _entities_table(links: Sequence[Link], whole_s: float) -> Table:
         key = each.who.partition(" ")[0], each.phase
         spent[key] = spent.get(key, 0.0) + _length_s(each)
     rows = [
-        (*key, seconds(took), f"{took / whole_s:.1%}" if whole_s else "-")
+        (*key, format_seconds(took), f"{took / whole_s:.1%}" if whole_s else "-")
         for key, took in sorted(spent.items(), key=lambda item: -item[1])
     ]
-    caption = f"Whose time it was, together {seconds(whole_s)}"
+    caption = f"Whose time it was, together {format_seconds(whole_s)}"
     return Table(("entity", "phase", "time", "of the whole"), rows, words=2, caption=caption)
 
 
-def _path_figure(links: Sequence[Link], colours: dict[str, str]) -> dict[str, object]:
+def _path_figure(links: Sequence[PathSegment], colours: dict[str, str]) -> dict[str, object]:
     """Return a figure of the path as one row of bars."""
     bars = {
         "type": "bar",
@@ -104,12 +108,14 @@ def _path_figure(links: Sequence[Link], colours: dict[str, str]) -> dict[str, ob
         "base": [each.from_s for each in links],
         "x": [_length_s(each) for each in links],
         "y": [""] * len(links),
-        "text": [f"{label(each.phase)}<br>{label(each.who)}" for each in links],
+        "text": [f"{escape_label(each.phase)}<br>{escape_label(each.who)}" for each in links],
         "textposition": "inside",
         "insidetextanchor": "middle",
         "textangle": 0,
         "constraintext": "inside",
-        "customdata": [f"{label(each.what)}, {seconds(_length_s(each))}" for each in links],
+        "customdata": [
+            f"{escape_label(each.what)}, {format_seconds(_length_s(each))}" for each in links
+        ],
         "marker": {
             "color": [colours.get(each.what, "var(--other)") for each in links],
             "line": {"color": "var(--page)", "width": 1},
@@ -128,7 +134,7 @@ def _path_figure(links: Sequence[Link], colours: dict[str, str]) -> dict[str, ob
     }
 
 
-def _table(links: Sequence[Link], longest: Sequence[Link], whole_s: float) -> Table:
+def _table(links: Sequence[PathSegment], longest: Sequence[PathSegment], whole_s: float) -> Table:
     """Return a table of the longest stretches in the order of time."""
     listed = sorted(longest[:_MAX_LISTED], key=lambda each: each.from_s)
     rows = [
@@ -136,12 +142,14 @@ def _table(links: Sequence[Link], longest: Sequence[Link], whole_s: float) -> Ta
             each.who,
             each.phase,
             each.what,
-            *map(seconds, (each.from_s, each.until_s, _length_s(each))),
+            *map(format_seconds, (each.from_s, each.until_s, _length_s(each))),
             f"{_length_s(each) / whole_s:.1%}" if whole_s else "-",
         )
         for each in listed
     ]
     left_out = len(links) - len(listed)
-    caption = f"The {count(len(listed))} longest of {count(len(links))}" if left_out else ""
+    caption = (
+        f"The {format_count(len(listed))} longest of {format_count(len(links))}" if left_out else ""
+    )
     head = ("who", "phase", "what", "from", "until", "took", "of the whole")
     return Table(head, rows, words=3, caption=caption)

@@ -23,8 +23,8 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.harness.analysis.curves import Counter, counters_of
-from emucoll.harness.analysis.nesting import Nested, nest
-from emucoll.harness.analysis.notable import natural
+from emucoll.harness.analysis.nesting import SpanTree, nest
+from emucoll.harness.analysis.notable import natural_sort_key
 from emucoll.harness.results.recording import Recording
 from emucoll.harness.results.schema import RunResult
 from emucoll.spans import PEER_ALL, PEER_ROOT, PEER_STORE
@@ -78,7 +78,7 @@ class PerfettoTrace:
     """The number of slices by server."""
 
 
-def perfetto(result: RunResult, recording: Recording, ranks: dict[int, str]) -> PerfettoTrace:
+def build_trace(result: RunResult, recording: Recording, ranks: dict[int, str]) -> PerfettoTrace:
     """Return a trace of the ranks in `ranks`, which maps each to its name in the trace (see
     `emucoll.harness.analysis.notable`), and of all servers and workers.
     """
@@ -104,7 +104,7 @@ def perfetto(result: RunResult, recording: Recording, ranks: dict[int, str]) -> 
                 tracks.append(_track(uuid, f"{ranks[rank]}, side by side {lane}", _RANK | rank))
             events += strings.slices(uuid, top, spans)
     counters = {}
-    for index, name in enumerate(sorted(recording.series, key=natural)):
+    for index, name in enumerate(sorted(recording.series, key=natural_sort_key)):
         found = counters_of(recording.series[name])
         counters[name] = [counter.name for counter in found]
         tracks += _server_tracks(index, name, found)
@@ -115,7 +115,7 @@ def perfetto(result: RunResult, recording: Recording, ranks: dict[int, str]) -> 
         uuid = _SERVED | (int(iroot) + 1 if iroot else 0)
         parent = _SERVER | list(counters).index(role) if role in counters else None
         tracks.append(_track(uuid, server, parent, number(12, _CHILDREN)))
-        top = [Nested(at, *each, []) for at, each in enumerate(spans.named)]
+        top = [SpanTree(at, *each, []) for at, each in enumerate(spans.named)]
         events += strings.slices(uuid, top, spans)
         served[server] = len(top)
     first = _packet(strings.interned(), flags=_FIRST_PACKET)
@@ -141,7 +141,7 @@ def _spans_by_rank(recording: Recording, ranks: Iterable[int]) -> Iterator[tuple
     for rank, (first, last) in zip(chosen.tolist(), itertools.pairwise(bounds), strict=True):
         of_rank = order[first:last]
         phases = recording.phase[of_rank].tolist()
-        begins, ends = _ns(recording.begin[of_rank]), _ns(recording.end[of_rank])
+        begins, ends = _to_ns(recording.begin[of_rank]), _to_ns(recording.end[of_rank])
         names = (recording.names[phase] for phase in phases)
         named = list(zip(names, begins, ends, strict=True))
         yield rank, _Spans(named, phases, recording.peer[of_rank].tolist())
@@ -160,14 +160,14 @@ def _spans_by_server(recording: Recording, ranks: Iterable[int]) -> Iterator[tup
     for server in np.unique(served.server[shown]).tolist():
         mine = np.flatnonzero(shown & (served.server == server))
         phases = served.phase[mine].tolist()
-        begins, ends = _ns(served.begin[mine]), _ns(served.end[mine])
+        begins, ends = _to_ns(served.begin[mine]), _to_ns(served.end[mine])
         names = (recording.names[phase] for phase in phases)
         named = list(zip(names, begins, ends, strict=True))
         name = "store" if server == PEER_STORE else f"root {server}"
         yield name, _Spans(named, phases, served.peer[mine].tolist())
 
 
-def _ns(times_s: npt.NDArray[np.float64]) -> list[int]:
+def _to_ns(times_s: npt.NDArray[np.float64]) -> list[int]:
     """Convert seconds to whole ns. Rounding keeps spans nested that were nested."""
     whole: list[int] = np.rint(np.maximum(times_s, 0.0) * 1e9).astype(np.int64).tolist()
     return whole
@@ -192,7 +192,7 @@ class _Strings:
         strings = [message(29, number(1, iid), text(2, name)) for name, iid in values.items()]
         return message(12, *names, *annotations, *strings)
 
-    def slices(self, track: int, top: list[Nested], spans: _Spans) -> Iterator[bytes]:
+    def slices(self, track: int, top: list[SpanTree], spans: _Spans) -> Iterator[bytes]:
         """Yield the events of nested spans: each begins before those within it, and ends after
         them.
         """
@@ -203,7 +203,7 @@ class _Strings:
             yield from self.slices(track, each.within, spans)
             yield _event(each.end, _SLICE_END, on_track)
 
-    def _details(self, each: Nested, spans: _Spans) -> Iterator[bytes]:
+    def _details(self, each: SpanTree, spans: _Spans) -> Iterator[bytes]:
         """Yield a slice's name and annotations."""
         iid, peer = spans.phases[each.index] + 1, spans.peers[each.index]
         yield number(10, iid)
@@ -222,7 +222,7 @@ def _run_slices(result: RunResult, recording: Recording) -> Iterator[bytes]:
     """
     last_s = float(recording.end.max()) if len(recording.end) else 0.0
     total_s = last_s if result.total_s is None else result.total_s
-    [end] = _ns(np.array([total_s]))
+    [end] = _to_ns(np.array([total_s]))
     said: dict[str, Any] = {
         "kind": result.kind,
         "saturated": result.saturated,
@@ -233,10 +233,10 @@ def _run_slices(result: RunResult, recording: Recording) -> Iterator[bytes]:
     }
     del said["spec"]["out"]  # says nothing about the run, and is wrong once the directory is moved
     track = number(11, _RUN)
-    annotations = _entries(4, said)
+    annotations = _debug_annotations(4, said)
     yield _event(0, _SLICE_BEGIN, track, text(23, "run"), annotations)
     if result.formation is not None and result.formation.seconds is not None:
-        [formed] = _ns(np.array([min(result.formation.seconds, total_s)]))
+        [formed] = _to_ns(np.array([min(result.formation.seconds, total_s)]))
         yield _event(0, _SLICE_BEGIN, track, text(23, f"formation {result.formation.name}"))
         yield _event(formed, _SLICE_END, track)
     yield _event(end, _SLICE_END, track)
@@ -247,7 +247,7 @@ def _fields(value: msgspec.Struct | None) -> Any:
     return {} if value is None else msgspec.to_builtins(value)
 
 
-def _entries(field: int, values: Mapping[str, Any]) -> bytes:
+def _debug_annotations(field: int, values: Mapping[str, Any]) -> bytes:
     """Return a DebugAnnotation for each name; values that are None or empty are left out."""
     return b"".join(
         _annotation(field, value, text(10, name))
@@ -266,7 +266,7 @@ def _annotation(field: int, value: Any, name: bytes = b"") -> bytes:
         case float():
             packed = double(5, value)
         case dict():
-            packed = _entries(11, value)
+            packed = _debug_annotations(11, value)
         case list() | tuple():
             packed = b"".join(_annotation(12, each) for each in value)
         case _:
@@ -289,7 +289,7 @@ def _server_events(index: int, counters: list[Counter]) -> Iterator[bytes]:
     """Yield an event for each value of the counters."""
     for place, counter in enumerate(counters):
         track = number(11, _counter_track(index, place))
-        for at_ns, value in zip(_ns(counter.at_s), counter.values.tolist(), strict=True):
+        for at_ns, value in zip(_to_ns(counter.at_s), counter.values.tolist(), strict=True):
             yield _event(max(at_ns, _FIRST_NS), _COUNTER, track, double(44, value))
 
 

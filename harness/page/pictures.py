@@ -11,7 +11,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.ett.document import Curve, EttResult
 from emucoll.harness.ett.text import render_ett
 from emucoll.harness.page import environment
-from emucoll.harness.page.material import OverSizes
+from emucoll.harness.page.material import MultiSizeResult
 from emucoll.harness.page.parts import (
     OTHER,
     PALETTE,
@@ -22,7 +22,7 @@ from emucoll.harness.page.parts import (
     Legend,
     Section,
     Text,
-    label,
+    escape_label,
     layout,
 )
 from emucoll.harness.project.document import ProjectedPlan, ProjectResult, PublishedPoint
@@ -33,13 +33,13 @@ from emucoll.harness.sweep.text import render_sweep
 _MIN_SHARE_COLOURED = 0.02
 """The least share of a plan's total time for which a phase gets a colour of its own."""
 _ALL_ELSE = "all else"
-_PUBLISHED = "var(--bad)"
+_PUBLISHED_COLOUR = "var(--bad)"
 _SYMBOLS = ("circle", "square", "diamond", "cross", "triangle-up", "star")
 _HEIGHT_PX = 340
 _NO_TOOLS = {"displayModeBar": False}
 
 
-def title_of(result: OverSizes) -> str:
+def title_of(result: MultiSizeResult) -> str:
     """Return the page's heading."""
     match result:
         case ProjectResult():
@@ -50,18 +50,18 @@ def title_of(result: OverSizes) -> str:
             return f"A sweep of {len(result.points)} runs"
 
 
-def sections(result: OverSizes) -> list[Section]:
+def sections(result: MultiSizeResult) -> list[Section]:
     """Return the page's sections. The chart is left out where the command failed before it had
     numbers.
     """
     found = []
     match result:
         case ProjectResult():
-            blocks, text, inputs = _projection(result), render_project(result), result.inputs
+            blocks, text, inputs = _projection_blocks(result), render_project(result), result.inputs
         case EttResult():
-            blocks, text, inputs = _training_time(result), render_ett(result), result.inputs
+            blocks, text, inputs = _training_time_blocks(result), render_ett(result), result.inputs
         case SweepResult():
-            blocks, text, inputs = _sweep(result), render_sweep(result), []
+            blocks, text, inputs = _sweep_blocks(result), render_sweep(result), []
     if blocks:
         found.append(Section("picture", "Over the sizes", blocks))
     found.append(Section("numbers", "In numbers", [Text(text, "lines")]))
@@ -69,30 +69,32 @@ def sections(result: OverSizes) -> list[Section]:
     return found
 
 
-def _projection(result: ProjectResult) -> list[Block]:
+def _projection_blocks(result: ProjectResult) -> list[Block]:
     """Return a chart for each plan, all with the same scale, so that their bars can be compared."""
     if not result.plans:
         return []
     colours = _phase_colours(result.plans)
     most_s = max(
         *(plan.total_s if plan.high_s is None else plan.high_s for plan in result.plans),
-        *(each.seconds for each in _published(result, result.plans)),
+        *(each.seconds for each in _published_points(result, result.plans)),
         0.0,
     )
     entries = [*colours.items(), ("total, with its 90 % interval", TEXT)]
-    if _published(result, result.plans):
-        entries.append(("published", _PUBLISHED))
+    if _published_points(result, result.plans):
+        entries.append(("published", _PUBLISHED_COLOUR))
     blocks: list[Block] = [] if result.cluster is None else [Text(result.cluster, "quiet")]
     blocks.append(Legend(entries))
     names = list(dict.fromkeys(plan.name for plan in result.plans))
     for number, name in enumerate(names):
         plans = [plan for plan in result.plans if plan.name == name]
-        figure = _plan_figure(plans, _published(result, plans), colours, 1.05 * most_s)
+        figure = _plan_figure(plans, _published_points(result, plans), colours, 1.05 * most_s)
         blocks.append(Chart(f"plan-{number}", figure, _HEIGHT_PX, name, is_half=len(names) > 1))
     return blocks
 
 
-def _published(result: ProjectResult, plans: Sequence[ProjectedPlan]) -> list[PublishedPoint]:
+def _published_points(
+    result: ProjectResult, plans: Sequence[ProjectedPlan]
+) -> list[PublishedPoint]:
     """Return the published measurements of these plans at these sizes."""
     here = {(plan.name, plan.n) for plan in plans}
     return [each for each in result.published if (each.plan, each.n) in here]
@@ -115,7 +117,7 @@ def _plan_figure(
     bars = [
         {
             "type": "bar",
-            "name": label(name),
+            "name": escape_label(name),
             "x": sizes,
             "y": stacks[name],
             "marker": {"color": colour},
@@ -144,8 +146,8 @@ def _plan_figure(
         "name": "published",
         "x": [f"{each.n:,}" for each in published],
         "y": [each.seconds for each in published],
-        "text": [label(each.system) for each in published],
-        "marker": {"color": _PUBLISHED, "symbol": "x", "size": 10},
+        "text": [escape_label(each.system) for each in published],
+        "marker": {"color": _PUBLISHED_COLOUR, "symbol": "x", "size": 10},
         "hovertemplate": "%{text}, %{x} ranks: %{y:.4g} s<extra>published</extra>",
     }
     return {
@@ -200,7 +202,7 @@ def _error_bars(
     }
 
 
-def _training_time(result: EttResult) -> list[Block]:
+def _training_time_blocks(result: EttResult) -> list[Block]:
     """Return lines of effective training time over the number of GPUs, and the points asked for.
     The lines with and without isolation of failures have the same colour.
     """
@@ -213,7 +215,7 @@ def _training_time(result: EttResult) -> list[Block]:
         {
             "type": "scatter",
             "mode": "lines",
-            "name": label(curve.name),
+            "name": escape_label(curve.name),
             "x": curve.n,
             "y": curve.ett,
             "line": {"color": colour, "dash": "dash" if curve.dashed else "solid"},
@@ -261,7 +263,7 @@ def _curves_of(result: EttResult) -> list[Curve]:
         return []
 
 
-def _sweep(result: SweepResult) -> list[Block]:
+def _sweep_blocks(result: SweepResult) -> list[Block]:
     """Return a chart for each metric, with a line for each series of runs."""
     laws = [law for law in result.laws if any(law.values)]
     names = list(dict.fromkeys(law.of for law in laws))
@@ -291,11 +293,11 @@ def _line(law: Law, colour: str, symbol: str) -> Json:
     return {
         "type": "scatter",
         "mode": "lines+markers",
-        "name": label(law.of),
+        "name": escape_label(law.of),
         "x": law.sizes,
         "y": law.values,
         "marker": {"color": colour, "symbol": symbol, "size": 7},
         "line": {"color": colour},
-        "hovertemplate": f"%{{x:,}} ranks: %{{y:.4g}} {law.unit}<br>{label(grows)}"
+        "hovertemplate": f"%{{x:,}} ranks: %{{y:.4g}} {law.unit}<br>{escape_label(grows)}"
         "<extra>%{fullData.name}</extra>",
     }

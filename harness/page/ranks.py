@@ -2,7 +2,14 @@
 
 import numpy as np
 
-from emucoll.harness.analysis.heat import NONE, Heat, Lane, heat, lane, spent_s
+from emucoll.harness.analysis.heat import (
+    NO_PHASE,
+    Heatmap,
+    Lane,
+    build_heatmap,
+    lane,
+    rank_totals_s,
+)
 from emucoll.harness.analysis.notable import extremes
 from emucoll.harness.control.ranks import START_SKEW
 from emucoll.harness.page.document import Missing
@@ -16,12 +23,12 @@ from emucoll.harness.page.parts import (
     Legend,
     Section,
     Text,
-    colours_of,
-    label,
+    assign_colours,
+    escape_label,
     layout,
-    packed,
+    pack_array,
 )
-from emucoll.harness.results.recorded import why_none
+from emucoll.harness.results.recorded import explain_no_recording
 from emucoll.harness.results.recording import Recording
 
 _NO_PHASE = "in no phase (not started, between phases, or done)"
@@ -35,14 +42,14 @@ _LEFT_MARGIN_PX = 140
 def section(material: Material) -> Section | Missing:
     """Return the section about ranks over time, or why it is missing: nothing was recorded."""
     recording = material.recording
-    seen = None if recording is None else heat(recording)
+    seen = None if recording is None else build_heatmap(recording)
     if recording is None or seen is None:
         return _missing(material)
     lanes = {name: lane(recording, rank) for name, rank in _notable_ranks(recording).items()}
     colours = _phase_colours(recording, seen, lanes)
     left_out = sum(each.left_out for each in lanes.values())
     shown = {recording.names[at] for each in lanes.values() for at in each.phase}
-    shown |= {recording.names[value - 1] for value in np.unique(seen.cells) if value != NONE}
+    shown |= {recording.names[value - 1] for value in np.unique(seen.cells) if value != NO_PHASE}
     blocks: list[Block] = [
         Text(
             "Above, each cell has the phase in which most of its ranks were at that time; below, "
@@ -64,7 +71,7 @@ def _notable_ranks(recording: Recording) -> dict[str, int]:
     """Return the ranks shown span by span, by name: the extremes, and rank 0. Each rank is there
     once.
     """
-    ranks, totals = spent_s(recording, (START_SKEW,))
+    ranks, totals = rank_totals_s(recording, (START_SKEW,))
     found: dict[str, int] = {}
     for name, rank in (extremes(ranks, totals) | ({"first": 0} if 0 in ranks else {})).items():
         if rank not in found.values():
@@ -72,7 +79,7 @@ def _notable_ranks(recording: Recording) -> dict[str, int]:
     return found
 
 
-def _phase_colours(recording: Recording, seen: Heat, lanes: dict[str, Lane]) -> dict[str, str]:
+def _phase_colours(recording: Recording, seen: Heatmap, lanes: dict[str, Lane]) -> dict[str, str]:
     """Give a colour to each phase that takes a large share of all ranks' time, or of one shown
     rank's.
     """
@@ -82,14 +89,14 @@ def _phase_colours(recording: Recording, seen: Heat, lanes: dict[str, Lane]) -> 
         own_s = np.bincount(each.phase, weights=each.own_s, minlength=len(shares))
         shares = np.maximum(shares, own_s / whole_s)
     largest = [at for at in np.argsort(-shares, kind="stable") if shares[at] > _MIN_SHARE_COLOURED]
-    return colours_of([recording.names[at] for at in largest])
+    return assign_colours([recording.names[at] for at in largest])
 
 
 def _missing(material: Material) -> Missing:
     """Return the reason why there is no recording, and what to do about it."""
     why = "there is no run of the profile's largest size"
     if material.run is not None:
-        why = f"no span was kept (recording.npz): {why_none(material.run)}"
+        why = f"no span was kept (recording.npz): {explain_no_recording(material.run)}"
     return Missing(
         what="ranks",
         why=why,
@@ -103,13 +110,13 @@ def _legend(colours: dict[str, str], has_others: bool) -> Legend:
     return Legend([*colours.items(), *others, (_NO_PHASE, NOTHING)])
 
 
-def _heat_map(recording: Recording, seen: Heat, colours: dict[str, str]) -> Json:
+def _heat_map(recording: Recording, seen: Heatmap, colours: dict[str, str]) -> Json:
     """Return the heat map. Its cells are numbers: 0 for no phase, then the coloured phases, then
     all others.
     """
     known = list(colours)
     code = np.full(len(recording.names) + 1, len(known) + 1, dtype=np.uint8)
-    code[NONE] = 0
+    code[NO_PHASE] = 0
     for number, name in enumerate(recording.names):
         if name in colours:
             code[number + 1] = known.index(name) + 1
@@ -122,9 +129,9 @@ def _heat_map(recording: Recording, seen: Heat, colours: dict[str, str]) -> Json
     middles_s = (seen.time_edges_s[:-1] + seen.time_edges_s[1:]) / 2
     trace = {
         "type": "heatmap",
-        "z": packed(code[seen.cells]),
-        "x": packed(middles_s),
-        "y": packed(((seen.rank_edges[:-1] + seen.rank_edges[1:] - 1) / 2).astype(np.float64)),
+        "z": pack_array(code[seen.cells]),
+        "x": pack_array(middles_s),
+        "y": pack_array(((seen.rank_edges[:-1] + seen.rank_edges[1:] - 1) / 2).astype(np.float64)),
         "zmin": -0.5,
         "zmax": len(shades) - 0.5,
         "colorscale": steps,
@@ -137,20 +144,20 @@ def _heat_map(recording: Recording, seen: Heat, colours: dict[str, str]) -> Json
             "seconds since the start",
             "rank",
             margin={"l": _LEFT_MARGIN_PX},
-            xaxis={"range": _range(seen), "automargin": False},
+            xaxis={"range": _time_range(seen), "automargin": False},
             yaxis={"automargin": False, "tickformat": ",d"},
         ),
-        "names": [label(each) for each in (_NO_PHASE, *known, "other phases")],
+        "names": [escape_label(each) for each in (_NO_PHASE, *known, "other phases")],
     }
 
 
-def _range(seen: Heat) -> list[float]:
+def _time_range(seen: Heatmap) -> list[float]:
     """Return the time that the charts show, in seconds."""
     return [float(seen.time_edges_s[0]), float(seen.time_edges_s[-1])]
 
 
 def _gantt(
-    recording: Recording, seen: Heat, lanes: dict[str, Lane], colours: dict[str, str]
+    recording: Recording, seen: Heatmap, lanes: dict[str, Lane], colours: dict[str, str]
 ) -> Json:
     """Return bars of the shown ranks' spans. Inner spans are drawn over outer ones, with a trace
     for each depth and phase.
@@ -165,7 +172,8 @@ def _gantt(
         for depth, at in zip(each.depth, each.phase, strict=True)
     }
     traces = [
-        _layer(lanes, rows, depth, at, recording.names[at], colours) for depth, at in sorted(layers)
+        _span_bars(lanes, rows, depth, at, recording.names[at], colours)
+        for depth, at in sorted(layers)
     ]
     return {
         "data": traces,
@@ -174,7 +182,7 @@ def _gantt(
             barmode="overlay",
             showlegend=False,
             margin={"l": _LEFT_MARGIN_PX},
-            xaxis={"range": _range(seen), "automargin": False},
+            xaxis={"range": _time_range(seen), "automargin": False},
             yaxis={
                 "automargin": False,
                 "type": "category",
@@ -185,7 +193,7 @@ def _gantt(
     }
 
 
-def _layer(
+def _span_bars(
     lanes: dict[str, Lane],
     rows: dict[str, str],
     depth: int,
@@ -203,7 +211,7 @@ def _layer(
     return {
         "type": "bar",
         "orientation": "h",
-        "name": label(phase),
+        "name": escape_label(phase),
         "x": lengths,
         "base": begins,
         "y": y,

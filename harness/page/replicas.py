@@ -5,8 +5,8 @@ failure cost.
 from collections.abc import Sequence
 
 from emucoll.harness.ft.document import (
+    Activity,
     Divergence,
-    Doing,
     FtResult,
     ReplicaFailure,
     Timeline,
@@ -24,13 +24,13 @@ from emucoll.harness.page.parts import (
     Legend,
     Table,
     Text,
+    format_seconds,
     layout,
-    seconds,
 )
 
 _BAD = "var(--bad)"
 _TRAINED, _DEGRADED = PALETTE[0], PALETTE[5]
-_DOING: dict[Doing, tuple[str, str]] = {
+_ACTIVITY_STYLES: dict[Activity, tuple[str, str]] = {
     "train": ("trains", _TRAINED),
     "repeat": ("works in vain: on a step that is done again, or before it has healed", PALETTE[1]),
     "detect": ("waits for a replica that is lost", PALETTE[4]),
@@ -42,7 +42,7 @@ _DOING: dict[Doing, tuple[str, str]] = {
     "lost": ("is lost", OTHER),
 }
 """The words and colour for each thing that a replica does."""
-_STALLS = {
+_STALL_STYLES = {
     "detect": ("waited until a loss was noticed", PALETTE[4]),
     "view": ("waited for a view", PALETTE[3]),
     "reconfigure": ("waited for new rings", PALETTE[7]),
@@ -65,8 +65,10 @@ _VIEWS_ROW = "views"
 
 def timeline_blocks(result: FtResult, timeline: Timeline) -> list[Block]:
     """Return a chart with a row for each replica, in which failures and views are marked."""
-    rows = [_row(each.replica) for each in timeline.replicas]
-    done = [what for what in _DOING if any(what in each.seconds for each in timeline.replicas)]
+    rows = [_row_name(each.replica) for each in timeline.replicas]
+    done = [
+        what for what in _ACTIVITY_STYLES if any(what in each.seconds for each in timeline.replicas)
+    ]
     views = result.views[:: -(-len(result.views) // _MAX_MARKED_VIEWS) or 1]
     figure = {
         "data": [
@@ -89,14 +91,16 @@ def timeline_blocks(result: FtResult, timeline: Timeline) -> list[Block]:
                 "ticks": "",
                 "showgrid": False,
             },
-            shapes=[_line(each.at_s) for each in views] if len(views) <= _MAX_VIEW_LINES else [],
+            shapes=[_view_line(each.at_s) for each in views]
+            if len(views) <= _MAX_VIEW_LINES
+            else [],
         ),
     }
     return [
-        Legend([_DOING[what] for what in done]),
+        Legend([_ACTIVITY_STYLES[what] for what in done]),
         Chart("replicas", figure, 110 + 26 * (len(rows) + 1)),
         Text(_explain_marks(result) + _explain_omissions(result, timeline, len(views)), "quiet"),
-        _totals(timeline),
+        _totals_table(timeline),
     ]
 
 
@@ -111,7 +115,8 @@ def _explain_marks(result: FtResult) -> str:
 def _explain_omissions(result: FtResult, timeline: Timeline, marked: int) -> str:
     """Return a text that says what the chart leaves out."""
     texts = [
-        f"Stretches shorter than {seconds(timeline.merged_below_s)} are merged with what follows "
+        f"Stretches shorter than {format_seconds(timeline.merged_below_s)} are merged with "
+        "what follows "
         "them."
     ]
     if timeline.left_out:
@@ -124,16 +129,16 @@ def _explain_omissions(result: FtResult, timeline: Timeline, marked: int) -> str
     return " ".join(texts)
 
 
-def _row(replica: int) -> str:
+def _row_name(replica: int) -> str:
     """Return the name of a replica's row."""
     return f"replica {replica}"
 
 
-def _bars(timeline: Timeline, what: Doing) -> Json:
+def _bars(timeline: Timeline, what: Activity) -> Json:
     """Return bars for all stretches in which a replica did `what`."""
-    rows = [(_row(of.replica), each) for of in timeline.replicas for each in of.stretches]
+    rows = [(_row_name(of.replica), each) for of in timeline.replicas for each in of.stretches]
     own = [(row, each) for row, each in rows if each.what == what]
-    name, colour = _DOING[what]
+    name, colour = _ACTIVITY_STYLES[what]
     return {
         "type": "bar",
         "orientation": "h",
@@ -142,8 +147,8 @@ def _bars(timeline: Timeline, what: Doing) -> Json:
         "base": [each.from_s for _, each in own],
         "y": [row for row, _ in own],
         "text": [
-            f"from {each.from_s:.4g} s, {seconds(each.until_s - each.from_s)} long"
-            + _steps(each.first_step, each.last_step)
+            f"from {each.from_s:.4g} s, {format_seconds(each.until_s - each.from_s)} long"
+            + _format_steps(each.first_step, each.last_step)
             for _, each in own
         ],
         "textposition": "none",
@@ -153,7 +158,7 @@ def _bars(timeline: Timeline, what: Doing) -> Json:
     }
 
 
-def _steps(first: int | None, last: int | None) -> str:
+def _format_steps(first: int | None, last: int | None) -> str:
     """Return the range of steps as text; "" where there is none."""
     if first is None:
         return ""
@@ -168,7 +173,7 @@ def _marks_of_views(views: Sequence[ViewMembers], divergence: Divergence | None)
         "mode": "markers",
         "x": [each.at_s for each in views],
         "y": [_VIEWS_ROW] * len(views),
-        "text": [f"view {each.epoch}: {members(each.replicas)}" for each in views],
+        "text": [f"view {each.epoch}: {format_replicas(each.replicas)}" for each in views],
         "marker": {
             "symbol": "diamond",
             "size": 9,
@@ -191,8 +196,10 @@ def _marks_of_failures(failures: Sequence[ReplicaFailure], shown: set[int]) -> l
             "type": "scatter",
             "mode": "markers",
             "x": [at_s for _, at_s in marked],
-            "y": [_row(each.replica) for each, _ in marked],
-            "text": [f"it stopped the job for {seconds(each.stall_s)}" for each, _ in marked],
+            "y": [_row_name(each.replica) for each, _ in marked],
+            "text": [
+                f"it stopped the job for {format_seconds(each.stall_s)}" for each, _ in marked
+            ],
             "marker": {
                 "symbol": symbol,
                 "size": 11,
@@ -207,7 +214,7 @@ def _marks_of_failures(failures: Sequence[ReplicaFailure], shown: set[int]) -> l
     ]
 
 
-def _line(at_s: float) -> Json:
+def _view_line(at_s: float) -> Json:
     """Return a vertical line where a view begins."""
     return {
         "type": "line",
@@ -220,30 +227,34 @@ def _line(at_s: float) -> Json:
     }
 
 
-def _totals(timeline: Timeline) -> Table:
+def _totals_table(timeline: Timeline) -> Table:
     """Return a table of each replica's times, without the merging of short stretches in the
     chart.
     """
     done = list(timeline.seconds)
-    rows = [("all replicas", *(seconds(timeline.seconds[what]) for what in done))]
+    rows = [("all replicas", *(format_seconds(timeline.seconds[what]) for what in done))]
     for each in timeline.replicas:
-        rows.append((_row(each.replica), *(seconds(each.seconds.get(what)) for what in done)))
+        rows.append(
+            (_row_name(each.replica), *(format_seconds(each.seconds.get(what)) for what in done))
+        )
     caption = "How long each replica did what, however short each time"
-    return Table(("", *(_short(what) for what in done)), rows, caption=caption, is_folded=True)
+    return Table(
+        ("", *(_short_label(what) for what in done)), rows, caption=caption, is_folded=True
+    )
 
 
-def _short(what: Doing) -> str:
+def _short_label(what: Activity) -> str:
     """Return the words for `what` without their explanation."""
-    words, _ = _DOING.get(what, (what, ""))
+    words, _ = _ACTIVITY_STYLES.get(what, (what, ""))
     return words.partition(":")[0]
 
 
 def legend(result: FtResult) -> Legend:
     """Return the legend that both bar charts share."""
-    return Legend([(name, colour) for name, colour, _ in _parts(result)])
+    return Legend([(name, colour) for name, colour, _ in _time_breakdown(result)])
 
 
-def _parts(result: FtResult) -> list[tuple[str, str, float]]:
+def _time_breakdown(result: FtResult) -> list[tuple[str, str, float]]:
     """Return the parts of the job's time: each with its words, its colour and its seconds."""
     assert result.parts is not None and result.stall is not None
     parts = [
@@ -253,7 +264,10 @@ def _parts(result: FtResult) -> list[tuple[str, str, float]]:
             _DEGRADED,
             result.parts.degraded,
         ),
-        *((text, colour, getattr(result.stall, name)) for name, (text, colour) in _STALLS.items()),
+        *(
+            (text, colour, getattr(result.stall, name))
+            for name, (text, colour) in _STALL_STYLES.items()
+        ),
     ]
     return [each for each in parts if each[-1] > 0]
 
@@ -263,25 +277,25 @@ def whole_job_chart(result: FtResult) -> Chart:
     assert result.wall_s is not None
     bars = [
         _bar(name, colour, ["job"], [value], [f"{value / result.wall_s:.1%}"])
-        for name, colour, value in _parts(result)
+        for name, colour, value in _time_breakdown(result)
     ]
-    return Chart("whole", _stacked(bars), _height(1), "The whole job", is_half=True)
+    return Chart("whole", _stacked_figure(bars), _height(1), "The whole job", is_half=True)
 
 
 def failures_chart(losses: Sequence[ReplicaFailure]) -> Chart:
     """Return a bar for each failure that shows what the job waited for after it."""
     costliest = sorted(losses, key=lambda each: -each.stall_s)[:_MAX_FAILURES]
     shown = sorted(costliest, key=lambda each: each.at_s)
-    rows = [f"{_row(each.replica)}, lost at {each.at_s:.4g} s" for each in shown]
-    shares = [f"of {seconds(each.stall_s)}" for each in shown]
+    rows = [f"{_row_name(each.replica)}, lost at {each.at_s:.4g} s" for each in shown]
+    shares = [f"of {format_seconds(each.stall_s)}" for each in shown]
     bars = [
         _bar(text, colour, rows, [getattr(each.parts, name) for each in shown], shares)
-        for name, (text, colour) in _STALLS.items()
+        for name, (text, colour) in _STALL_STYLES.items()
     ]
     caption = "How long each failure stopped the job"
     if len(shown) < len(losses):
         caption += f": the costliest {len(shown)} of {len(losses):,}"
-    return Chart("failures", _stacked(bars), _height(len(shown)), caption, is_half=True)
+    return Chart("failures", _stacked_figure(bars), _height(len(shown)), caption, is_half=True)
 
 
 def failures_table(losses: Sequence[ReplicaFailure]) -> Table:
@@ -291,14 +305,14 @@ def failures_table(losses: Sequence[ReplicaFailure]) -> Table:
     rows = [
         (
             str(each.replica),
-            *map(seconds, (each.at_s, each.back_s, each.out_s, each.stall_s)),
-            *(seconds(getattr(each.parts, name)) for name in _STALLS),
+            *map(format_seconds, (each.at_s, each.back_s, each.out_s, each.stall_s)),
+            *(format_seconds(getattr(each.parts, name)) for name in _STALL_STYLES),
         )
         for each in losses
     ]
     head = (
         *("replica", "lost at", "back at", "its work was missing for", "the job stopped for"),
-        *(text for text, _ in _STALLS.values()),
+        *(text for text, _ in _STALL_STYLES.values()),
     )
     return Table(head, rows, caption="Failures in numbers", is_folded=True)
 
@@ -313,14 +327,16 @@ def _bar(
         "name": name,
         "x": values,
         "y": rows,
-        "text": [f"{seconds(value)}, {share}" for value, share in zip(values, shares, strict=True)],
+        "text": [
+            f"{format_seconds(value)}, {share}" for value, share in zip(values, shares, strict=True)
+        ],
         "textposition": "none",
         "marker": {"color": colour, "line": {"width": 0}},
         "hovertemplate": "%{fullData.name}: %{text}<extra></extra>",
     }
 
 
-def _stacked(bars: list[Json]) -> Json:
+def _stacked_figure(bars: list[Json]) -> Json:
     """Return a figure of stacked bars, the first row on top."""
     rows = {"autorange": "reversed", "type": "category", "ticks": "", "showgrid": False}
     return {
@@ -341,7 +357,7 @@ def _height(rows: int) -> int:
     return 110 + 28 * rows
 
 
-def members(replicas: Sequence[int]) -> str:
+def format_replicas(replicas: Sequence[int]) -> str:
     """Format the numbers of replicas as ranges, as in `0–3, 5`."""
     runs: list[list[int]] = []
     for replica in replicas:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import numpy as np
 
 from emucoll.harness.analysis.curves import Counter, counters_of
-from emucoll.harness.analysis.notable import natural
+from emucoll.harness.analysis.notable import natural_sort_key
 from emucoll.harness.page.document import Missing
 from emucoll.harness.page.material import Material
 from emucoll.harness.page.parts import (
@@ -15,11 +15,11 @@ from emucoll.harness.page.parts import (
     Json,
     Section,
     Table,
-    count,
-    label,
+    escape_label,
+    format_count,
+    format_seconds,
+    hover_template,
     layout,
-    seconds,
-    value_of,
 )
 from emucoll.harness.results.recording import Recording
 from emucoll.spans import PEER_STORE, REQUESTS, SERVED
@@ -59,7 +59,7 @@ def section(material: Material) -> Section | Missing:
         )
     curves = {
         process: {each.name: each for each in counters_of(columns)}
-        for process, columns in sorted(series.items(), key=lambda item: natural(item[0]))
+        for process, columns in sorted(series.items(), key=lambda item: natural_sort_key(item[0]))
         if len(columns.get("t", ()))
     }
     ends = (columns["t"][-1:] for columns in series.values() if "t" in columns)
@@ -74,7 +74,9 @@ def section(material: Material) -> Section | Missing:
         }
         if any(len(each.at_s) for each in lines.values()):  # a short run has too few samples
             charts.append(_chart(name, caption, lines, until_s))
-    sums = {name: total for name in _SUMMED_CURVES if (total := _sum(name, curves)) is not None}
+    sums = {
+        name: total for name in _SUMMED_CURVES if (total := _sum_curves(name, curves)) is not None
+    }
     if sums:
         charts.append(_chart("progress", "Ranks formed and done", sums, until_s))
     return Section("servers", "Servers and workers over time", [*charts, *done])
@@ -99,8 +101,10 @@ def _activity_tables(recording: Recording | None) -> list[Table]:
                     "store" if server == PEER_STORE else f"root {server}",
                     _ACTIVITY_NAMES.get(recording.names[phase], recording.names[phase]),
                     "-" if peer < 0 else f"rank {peer:,}",
-                    count(len(these)),
-                    *map(seconds, (took_s[these].sum(), took_s[these].mean(), took_s[longest])),
+                    format_count(len(these)),
+                    *map(
+                        format_seconds, (took_s[these].sum(), took_s[these].mean(), took_s[longest])
+                    ),
                 )
             )
     left_out = len(names) - len(busiest)
@@ -111,7 +115,7 @@ def _activity_tables(recording: Recording | None) -> list[Table]:
     return [Table(head, rows, words=3, caption=caption)]
 
 
-def _sum(name: str, curves: _Curves) -> Counter | None:
+def _sum_curves(name: str, curves: _Curves) -> Counter | None:
     """Return the sum of a curve over all processes; None where no process has such a curve."""
     parts = [of_process[name] for of_process in curves.values() if name in of_process]
     if not parts:
@@ -153,11 +157,12 @@ def _line(process: str, curve: Counter, colour: str, until_s: float) -> Json:
     return {
         "type": "scatter",
         "mode": "lines",
-        "name": label(process),
+        "name": escape_label(process),
         "x": _with_end(curve.at_s, until_s),
         "y": _with_end(curve.values, *curve.values[-1:]),
         "line": {"color": colour, "width": 1.5, "shape": "hv"},
-        "hovertemplate": f"%{{x:.4g}} s: {value_of(curve.unit)}<extra>%{{fullData.name}}</extra>",
+        "hovertemplate": f"%{{x:.4g}} s: {hover_template(curve.unit)}"
+        "<extra>%{fullData.name}</extra>",
     }
 
 

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from emucoll.harness.compare.beside import OWN
+from emucoll.harness.compare.beside import EMUCOLL_ONLY_PHASES
 from emucoll.harness.page.document import Missing
 from emucoll.harness.page.growth import growth_section
 from emucoll.harness.page.material import Material
@@ -13,9 +13,9 @@ from emucoll.harness.page.parts import (
     Section,
     Table,
     Text,
-    label,
+    escape_label,
+    format_seconds,
     layout,
-    seconds,
 )
 from emucoll.harness.profile.document import ProfileResult
 from emucoll.harness.results.schema import Phase, RunResult
@@ -40,7 +40,7 @@ def section(material: Material) -> Section | Missing:
         )
     timed = [phase for phase in result.phases if phase.mean_s is not None]
     blocks: list[Block] = [_chart(timed, result), _table(result)]
-    own = [phase.name for phase in timed if phase.name in OWN]
+    own = [phase.name for phase in timed if phase.name in EMUCOLL_ONLY_PHASES]
     if own:
         blocks.append(
             Text(
@@ -124,9 +124,9 @@ def _row_name(phase: Phase, result: RunResult) -> str:
     """
     names = {each.name for each in result.phases}
     if phase.within is None:
-        return label(phase.name)
+        return escape_label(phase.name)
     inside = phase.within in names
-    return f"{label(phase.name)}  " if inside else f"(outside) {label(phase.name)}"
+    return f"{escape_label(phase.name)}  " if inside else f"(outside) {escape_label(phase.name)}"
 
 
 def _table(result: RunResult) -> Table:
@@ -135,9 +135,18 @@ def _table(result: RunResult) -> Table:
     for phase in result.phases:
         times = (getattr(phase, f"{name}_s") for name in _STATISTICS)
         rows.append(
-            (phase.name, phase.within or "-", phase.kind, *map(seconds, (*times, phase.cpu_s)))
+            (
+                phase.name,
+                phase.within or "-",
+                phase.kind,
+                *map(format_seconds, (*times, phase.cpu_s)),
+            )
         )
     head = ("phase", "within", "kind", *_STATISTICS, "CPU, all ranks")
-    total = "" if result.mean_total_s is None else f", {seconds(result.mean_total_s)} in the mean"
+    total = (
+        ""
+        if result.mean_total_s is None
+        else f", {format_seconds(result.mean_total_s)} in the mean"
+    )
     caption = f"The means of phases within nothing add up to a rank's own total{total}"
     return Table(head, rows, words=3, caption=caption)

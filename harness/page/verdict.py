@@ -1,17 +1,17 @@
 """The report's first section: the verdict, and why a run failed."""
 
-from emucoll.harness.compare.beside import OWN
+from emucoll.harness.compare.beside import EMUCOLL_ONLY_PHASES
 from emucoll.harness.page.material import Material
-from emucoll.harness.page.parts import Block, Section, Table, Text, count, seconds
+from emucoll.harness.page.parts import Block, Section, Table, Text, format_count, format_seconds
 from emucoll.harness.profile.document import ProfileResult
 from emucoll.harness.results.schema import Document, Phase, RunError, RunResult
 from emucoll.harness.run.queues import QUEUE_WARNING
 
-SATURATED = (
+SATURATED_NOTE = (
     "This run was saturated: the harness's own CPU was the limit, so its wall times are not a "
     "cluster's. Counts, bytes and the kernel's part of the CPU carry over, seconds do not."
 )
-MAX_WAITING = 20
+MAX_WAITING_SHOWN = 20
 """The most waiting ranks that are listed after a failure."""
 
 
@@ -19,43 +19,48 @@ def section(material: Material) -> Section:
     """Return the section with the verdict, which every report has."""
     result = material.result
     blocks = _run_blocks(result) if isinstance(result, RunResult) else _profile_blocks(result)
-    return Section("verdict", "Verdict", [*blocks, *failure(result)])
+    return Section("verdict", "Verdict", [*blocks, *failure_blocks(result)])
 
 
 def _run_blocks(result: RunResult) -> list[Block]:
     """Return the blocks of a run's verdict."""
     blocks: list[Block] = []
     if result.total_s is not None:
-        blocks.append(Text(_sentence(result), "lead"))
+        blocks.append(Text(_verdict_text(result), "lead"))
     if result.saturated:
-        blocks.append(Text(SATURATED, "bad"))
+        blocks.append(Text(SATURATED_NOTE, "bad"))
     blocks += [Text(each.text, "bad") for each in result.warnings if each.code == QUEUE_WARNING]
     return blocks
 
 
-def _sentence(result: RunResult) -> str:
+def _verdict_text(result: RunResult) -> str:
     """Return the verdict as a sentence: the time, the largest phase, and whether all data was
     right.
     """
     kind = "" if result.kind is None else f" ({result.kind})"
-    text = f"{count(result.nranks)} ranks took {seconds(result.total_s)} to the last one done{kind}"
+    text = (
+        f"{format_count(result.nranks)} ranks took {format_seconds(result.total_s)} to the "
+        f"last one done{kind}"
+    )
     largest = largest_phase(result)
     if largest is not None and largest.mean_s is not None:
-        text += f"; the largest phase was {largest.name}, {seconds(largest.mean_s)} in the mean"
+        text += (
+            f"; the largest phase was {largest.name}, {format_seconds(largest.mean_s)} in the mean"
+        )
         if result.mean_total_s:
             text += f", {largest.mean_s / result.mean_total_s:.0%} of a rank's own total"
         text += _note_own_barrier(result, largest.mean_s)
     if result.wrong is not None:
-        text += f"; {count(result.wrong)} blocks were wrong"
+        text += f"; {format_count(result.wrong)} blocks were wrong"
     return f"{text}. {'All is well.' if result.ok else 'It failed.'}"
 
 
 def _note_own_barrier(result: RunResult, largest_s: float) -> str:
     """Return a note where ranks spent longer in emucoll's own barrier than in the largest phase."""
     longer = [
-        f"{phase.name}, {seconds(phase.mean_s)}"
+        f"{phase.name}, {format_seconds(phase.mean_s)}"
         for phase in result.phases
-        if phase.name in OWN and (phase.mean_s or 0.0) > largest_s
+        if phase.name in EMUCOLL_ONLY_PHASES and (phase.mean_s or 0.0) > largest_s
     ]
     if not longer:
         return ""
@@ -71,7 +76,8 @@ def largest_phase(result: RunResult) -> Phase | None:
     own = [
         phase
         for phase in result.phases
-        if phase.name not in (*outer, *OWN) and (phase.within is None or phase.within in names)
+        if phase.name not in (*outer, *EMUCOLL_ONLY_PHASES)
+        and (phase.within is None or phase.within in names)
     ]
     return max(own, key=lambda phase: phase.mean_s or 0.0, default=None)
 
@@ -89,7 +95,7 @@ def _profile_blocks(result: ProfileResult) -> list[Block]:
         how = "in virtual time" if played else "carried on from smaller sizes, not played"
         blocks.append(
             Text(
-                f"{count(result.spec.target)} ranks take {seconds(whole_s)} "
+                f"{format_count(result.spec.target)} ranks take {format_seconds(whole_s)} "
                 f"({how})" + ("" if result.cluster is None else f" on: {result.cluster}"),
                 "plain",
             )
@@ -97,7 +103,7 @@ def _profile_blocks(result: ProfileResult) -> list[Block]:
     return blocks
 
 
-def failure(result: Document) -> list[Block]:
+def failure_blocks(result: Document) -> list[Block]:
     """Return blocks that say what failed, why, and what to do next; none where nothing failed."""
     if result.error is None:
         return [] if result.ok else [Text("FAILED", "bad")]
@@ -118,10 +124,10 @@ def failure(result: Document) -> list[Block]:
     blocks: list[Block] = [Text(f"FAILED: {error.what}", "bad")]
     if rows:
         blocks.append(Table(("", ""), rows, words=2))
-    return [*blocks, *_waiting(error), *_wrong(result)]
+    return [*blocks, *_waiting_ranks_table(error), *_wrong_blocks_table(result)]
 
 
-def _waiting(error: RunError) -> list[Block]:
+def _waiting_ranks_table(error: RunError) -> list[Block]:
     """Return a table of the ranks that waited when the run failed, and for which rank."""
     if not error.waiting:
         return []
@@ -131,14 +137,14 @@ def _waiting(error: RunError) -> list[Block]:
             each.phase or "-",
             "not told" if each.for_ is None else str(each.for_),
         )
-        for each in error.waiting[:MAX_WAITING]
+        for each in error.waiting[:MAX_WAITING_SHOWN]
     ]
     more = len(error.waiting) - len(rows)
     caption = "Who waited for whom" + (f" (and {more} more)" if more > 0 else "")
     return [Table(("rank", "in phase", "for"), rows, words=3, caption=caption)]
 
 
-def _wrong(result: Document) -> list[Block]:
+def _wrong_blocks_table(result: Document) -> list[Block]:
     """Return a table of the blocks whose data was wrong."""
     if not isinstance(result, RunResult) or not result.wrong_blocks:
         return []

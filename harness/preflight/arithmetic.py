@@ -1,8 +1,8 @@
 """Choose the number of workers and the start window with which a run fits a machine, or say why
 none does.
 
-`fit` turns a `Demand` (what the formation, the AllGathers and the flags ask for) and a `Machine`
-into a `Layout`.
+`choose_layout` turns a `Demand` (what the formation, the AllGathers and the flags ask for) and a
+`Machine` into a `Layout`.
 
 The functions are pure: equal arguments give equal answers. What fits, fits with fewer ranks too. A
 number that the machine doesn't tell refuses nothing. All ranks start together unless descriptors
@@ -28,9 +28,9 @@ __all__ = [
     "Limit",
     "Server",
     "Severity",
-    "fit",
+    "choose_layout",
     "fits",
-    "refusal",
+    "refusal_message",
 ]
 
 
@@ -109,7 +109,7 @@ class Layout:
         return tuple(share + (worker < rest) for worker in range(self.workers))
 
 
-def fit(demand: Demand, machine: Machine, costs: Costs | None = None) -> Layout:
+def choose_layout(demand: Demand, machine: Machine, costs: Costs | None = None) -> Layout:
     """Return the layout of `demand` on `machine`. If no layout fits, return the least demanding
     one, with the limits that refuse it.
 
@@ -133,10 +133,10 @@ def fits(demand: Demand, machine: Machine, costs: Costs | None = None) -> bool:
 
     Raises UsageError for counts below 1.
     """
-    return _none_refuses(_first_that_fits(_base_case(demand, machine, costs))[1])
+    return _is_within_limits(_first_that_fits(_base_case(demand, machine, costs))[1])
 
 
-def refusal(layout: Layout) -> str:
+def refusal_message(layout: Layout) -> str:
     """Return the message with which a refused run ends: the limits in the way, their arithmetic and
     remedies, and the most ranks that would fit.
     """
@@ -163,7 +163,7 @@ def _base_case(demand: Demand, machine: Machine, costs: Costs | None) -> Case:
     return Case(demand=demand, machine=machine, costs=costs or Costs())
 
 
-def _none_refuses(limits: tuple[Limit, ...]) -> bool:
+def _is_within_limits(limits: tuple[Limit, ...]) -> bool:
     return not any(limit.refuses for limit in limits)
 
 
@@ -173,7 +173,7 @@ def _first_that_fits(base: Case) -> tuple[Case, tuple[Limit, ...]]:
     """
     tried = ((case, limits_of(case)) for case in _candidates(base))
     case, limits = next(tried)
-    while not _none_refuses(limits):
+    while not _is_within_limits(limits):
         following = next(tried, None)
         if following is None:
             break
@@ -202,25 +202,25 @@ def _worker_counts(base: Case, window: int | None, wanted: int = 1) -> list[int]
     """
     if base.demand.workers is not None:
         return [min(base.demand.workers, base.nranks)]
-    fewest = max(base.fewest_by_descriptors(window), _fewest_by_ports(base))
+    fewest = max(base.min_workers_for_fds(window), _min_workers_for_ports(base))
     cores = whole_cores(base)
     useful = max(fewest, wanted, cores)
     if useful > cores:
         useful = ceil_div(useful, cores) * cores
-    useful = max(fewest, min(useful, _most_by_memory(base)))
+    useful = max(fewest, min(useful, _max_workers_for_memory(base)))
     return [min(useful, base.nranks), min(fewest, base.nranks)]
 
 
-def _fewest_by_ports(base: Case) -> int:
+def _min_workers_for_ports(base: Case) -> int:
     """Return the fewest workers whose source addresses hold all listeners in the half of the port
     range that the kernel gives to listeners. The other half is then left for connections.
     """
-    if not base.half_range or base.demand.ipv6:
+    if not base.half_port_range or base.demand.ipv6:
         return 1
-    return ceil_div(base.nranks * max(1, base.demand.listeners_per_rank), base.half_range)
+    return ceil_div(base.nranks * max(1, base.demand.listeners_per_rank), base.half_port_range)
 
 
-def _most_by_memory(base: Case) -> int:
+def _max_workers_for_memory(base: Case) -> int:
     """Return the most workers that there is memory for."""
     machine = base.machine
     haves = [] if machine.memory_available_bytes is None else [machine.memory_available_bytes]

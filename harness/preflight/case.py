@@ -21,7 +21,7 @@ read here.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Gathering:
+class GatherDemand:
     """What one AllGather takes of the machine."""
 
     record_bytes: int
@@ -50,7 +50,7 @@ class Demand:
     """What a run asks for. Counts are per rank unless the name says otherwise."""
 
     nranks: int
-    gathers: tuple[Gathering, ...]
+    gathers: tuple[GatherDemand, ...]
     """The AllGathers of the run, which run one after the other."""
     formed_descriptors: int
     """The descriptors that a rank holds once it has its place in the ring."""
@@ -168,17 +168,21 @@ class Case:
         return self.demand.nranks
 
     @property
-    def most_ranks(self) -> int:
+    def max_ranks_per_worker(self) -> int:
         """The number of ranks of the fullest worker."""
         return ceil_div(self.nranks, self.workers)
 
     @property
-    def forming_here(self) -> int:
+    def max_forming_per_worker(self) -> int:
         """The most ranks that are in formation at once in the fullest worker."""
-        return self.most_ranks if self.window is None else min(self.window, self.most_ranks)
+        return (
+            self.max_ranks_per_worker
+            if self.window is None
+            else min(self.window, self.max_ranks_per_worker)
+        )
 
     @property
-    def forming(self) -> int:
+    def max_forming_ranks(self) -> int:
         """The most ranks that are in formation at once in all workers together."""
         return self.nranks if self.window is None else min(self.window * self.workers, self.nranks)
 
@@ -189,9 +193,9 @@ class Case:
         hold, and what fits must not depend on that.
         """
         chosen = self.window is not None and self.demand.window is None
-        return self.store_capacity if chosen else self.forming
+        return self.store_capacity if chosen else self.max_forming_ranks
 
-    def blocks(self, gather: Gathering) -> int:
+    def blocks(self, gather: GatherDemand) -> int:
         """Return the number of blocks that the AllGather brings to one rank."""
         every = self.nranks - 1
         return every if gather.blocks is None else min(gather.blocks, every)
@@ -207,7 +211,7 @@ class Case:
         return [self.demand.uses_root, self.demand.uses_store].count("builtin")
 
     @property
-    def own_roots(self) -> int:
+    def world_roots(self) -> int:
         """The number of roots for the communicator of all ranks; 0 if there are none."""
         demand = self.demand
         if demand.uses_root == "none" or demand.nroots == 0:
@@ -218,14 +222,18 @@ class Case:
     @property
     def roots(self) -> int:
         """The number of all roots, process groups' roots included. They share one process."""
-        return self.own_roots + self.demand.group_roots
+        return self.world_roots + self.demand.group_roots
 
     @property
-    def ranks_of_a_root(self) -> int:
+    def max_ranks_per_root(self) -> int:
         """The number of ranks that check in with the busiest root. With several roots, one rank of
         the next root's share checks in too.
         """
-        return ceil_div(self.nranks, self.own_roots) + (self.own_roots > 1) if self.own_roots else 0
+        return (
+            ceil_div(self.nranks, self.world_roots) + (self.world_roots > 1)
+            if self.world_roots
+            else 0
+        )
 
     @property
     def processes(self) -> int:
@@ -287,9 +295,9 @@ class Case:
         """
         return 2 * self.roots if self.roots > 1 else 0
 
-    def fewest_by_descriptors(self, window: int | None) -> int:
-        """The ports that one address has for listeners and connections; None
-        if unknown.
+    def min_workers_for_fds(self, window: int | None) -> int:
+        """Return the fewest workers that have enough descriptors for all ranks, if `window` ranks
+        of each form at once (None: all of them).
         """
         if self.free_descriptors is None:
             return 1
@@ -311,7 +319,7 @@ class Case:
         return max(0, high - low + 1 - (self.machine.ports_reserved or 0))
 
     @property
-    def half_range(self) -> int | None:
+    def half_port_range(self) -> int | None:
         """Half of the port range: so many ports are for listeners, and as many for connections.
 
         A listener that leaves the choice to the kernel gets a port of odd offset in the range while
@@ -326,7 +334,7 @@ class Case:
         """The most ranks that share a source address: those of one worker, but all ranks with IPv6,
         which has ::1 alone.
         """
-        return self.nranks if self.demand.ipv6 else self.most_ranks
+        return self.nranks if self.demand.ipv6 else self.max_ranks_per_worker
 
     @property
     def listeners(self) -> int:
@@ -342,10 +350,10 @@ class Case:
         """
         if self.demand.uses_root == self.demand.uses_store == "none":
             return 0
-        most = self.nranks if self.demand.uses_store != "none" else self.ranks_of_a_root
+        most = self.nranks if self.demand.uses_store != "none" else self.max_ranks_per_root
         if self.demand.ipv6:
             return min(most, self.forming_bound)
-        return min(most, self.most_ranks, self.demand.window or self.most_ranks)
+        return min(most, self.max_ranks_per_worker, self.demand.window or self.max_ranks_per_worker)
 
     @property
     def connections_per_rank(self) -> int:
@@ -361,7 +369,7 @@ class Case:
         """The number of connections of all ranks in a whole run. With several roots, the first rank
         of each checks in twice.
         """
-        again = self.own_roots if self.own_roots > 1 else 0
+        again = self.world_roots if self.world_roots > 1 else 0
         return self.nranks * self.connections_per_rank + again
 
     # -- Bytes
@@ -372,7 +380,7 @@ class Case:
         worker's ranks, which are neighbours in the ring, can receive.
         """
         return sum(
-            min(self.nranks, self.most_ranks + self.blocks(gather)) * gather.record_bytes
+            min(self.nranks, self.max_ranks_per_worker + self.blocks(gather)) * gather.record_bytes
             for gather in self.demand.gathers
         )
 

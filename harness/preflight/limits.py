@@ -13,7 +13,7 @@ from typing import Literal
 
 from emucoll.harness.preflight.case import Case, ceil_div
 from emucoll.harness.spec.spec import INT_MAX, MIN_START_WINDOW
-from emucoll.harness.spec.units import counted, format_size
+from emucoll.harness.spec.units import format_size, pluralize
 
 Severity = Literal["refuse", "warn", "info"]
 """What follows when a limit is exceeded."""
@@ -21,7 +21,7 @@ Severity = Literal["refuse", "warn", "info"]
 Unit = Literal["", "bytes", "pages"]
 """The unit of an amount; empty for a plain count."""
 
-WIDEST_RANGE = 65535 - 1024 + 1
+MAX_PORT_RANGE = 65535 - 1024 + 1
 """The number of ports that a user may bind without privileges."""
 
 _WHY_NO_WINDOW = "this formation answers nobody before everybody has come"
@@ -67,7 +67,7 @@ def _with_unit(number: float, unit: Unit) -> str:
     return f"{number:,.1f}".removesuffix(".0") + f" {unit}".rstrip()
 
 
-def _limit(
+def _make_limit(
     name: str,
     most: float | None,
     need: float,
@@ -109,9 +109,9 @@ def _limit(
 # --- Ranks and descriptors -----------------------------------------------------------------------
 
 
-def _ranks(case: Case) -> Iterator[Limit]:
+def _check_ranks(case: Case) -> Iterator[Limit]:
     """Check the number of ranks against the largest that a message can hold."""
-    yield _limit(
+    yield _make_limit(
         "ranks",
         INT_MAX,
         case.nranks,
@@ -121,29 +121,33 @@ def _ranks(case: Case) -> Iterator[Limit]:
     )
 
 
-def _descriptors(case: Case) -> Iterator[Limit]:
+def _check_descriptors(case: Case) -> Iterator[Limit]:
     """Check the descriptors that the fullest worker needs for its ranks."""
     demand, machine, reserve = case.demand, case.machine, case.costs.reserve_descriptors
     extra, window = case.extra_descriptors, MIN_START_WINDOW if demand.windowable else None
-    need = case.most_ranks * demand.formed_descriptors + case.forming_here * extra + reserve
-    arithmetic = f"{counted(case.most_ranks, 'rank')} × {demand.formed_descriptors}"
+    need = (
+        case.max_ranks_per_worker * demand.formed_descriptors
+        + case.max_forming_per_worker * extra
+        + reserve
+    )
+    arithmetic = f"{pluralize(case.max_ranks_per_worker, 'rank')} × {demand.formed_descriptors}"
     if extra:
-        arithmetic += f" + {case.forming_here:,} in formation × {extra} more"
+        arithmetic += f" + {case.max_forming_per_worker:,} in formation × {extra} more"
     arithmetic += f" + {reserve} of the worker's own"
-    fewest = case.fewest_by_descriptors(demand.window or window)
-    remedy = _raise_nofile(need)
+    fewest = case.min_workers_for_fds(demand.window or window)
+    remedy = _nofile_advice(need)
     if demand.workers is not None and case.workers < fewest:
         remedy = f"--workers {fewest}, or {remedy}"
-    yield _limit(
+    yield _make_limit(
         "descriptors",
         machine.nofile_hard,
         need,
         arithmetic,
         remedy,
         source="hard limit of open files of a worker",
-        note=_why_all_at_once(case),
+        note=_explain_no_window(case),
     )
-    yield _limit(
+    yield _make_limit(
         "descriptors_soft",
         machine.nofile_soft,
         need,
@@ -155,33 +159,33 @@ def _descriptors(case: Case) -> Iterator[Limit]:
     )
 
 
-def _why_all_at_once(case: Case) -> str:
+def _explain_no_window(case: Case) -> str:
     """Return the reason why the ranks' formation can't be spread over time; empty if it can."""
     return "" if case.demand.windowable else f"{_WHY_NO_WINDOW}, so all ranks must fit at once"
 
 
-def _raise_nofile(need: int) -> str:
+def _nofile_advice(need: int) -> str:
     """Return how to raise the limit of open files to `need`."""
     return (
         f"ulimit -Hn {need} as root (systemd: LimitNOFILE={need}, docker: --ulimit nofile={need})"
     )
 
 
-def _store_descriptors(case: Case) -> Iterator[Limit]:
+def _check_store_descriptors(case: Case) -> Iterator[Limit]:
     """Check the descriptors that the store needs for ranks in formation."""
     demand, reserve = case.demand, case.costs.reserve_descriptors
     each = demand.store_descriptors_per_unformed_rank
     if demand.uses_store == "none" or each < 1:
         return
-    need = case.forming * each + reserve
-    who = f"{counted(case.forming, 'rank')} in formation"
+    need = case.max_forming_ranks * each + reserve
+    who = f"{pluralize(case.max_forming_ranks, 'rank')} in formation"
     if case.window is not None:
-        who += f" (at most {case.window:,} in each of {counted(case.workers, 'worker')})"
-    remedy = _raise_nofile(need)
+        who += f" (at most {case.window:,} in each of {pluralize(case.workers, 'worker')})"
+    remedy = _nofile_advice(need)
     if demand.windowable and (demand.window is not None or demand.workers is not None):
         remedy = f"fewer --workers or a smaller --start-window, or {remedy}"
     external = demand.uses_store == "external"
-    yield _limit(
+    yield _make_limit(
         "store_descriptors",
         None if external else case.machine.nofile_hard,
         need,
@@ -191,45 +195,45 @@ def _store_descriptors(case: Case) -> Iterator[Limit]:
     )
 
 
-def _roots(case: Case) -> Iterator[Limit]:
+def _check_roots(case: Case) -> Iterator[Limit]:
     """Check the limits of several roots, which share one process and one address."""
     roots, reserve = case.roots, case.costs.reserve_descriptors
     if roots < 2:
         return
     need = case.root_descriptors + reserve
-    yield _limit(
+    yield _make_limit(
         "root_descriptors",
         case.machine.nofile_hard,
         need,
         f"{roots:,} roots × (a listener + a connection) + {reserve} of their process's own",
-        f"fewer --roots, or {_raise_nofile(need)}",
+        f"fewer --roots, or {_nofile_advice(need)}",
         source="hard limit of open files of the roots' process",
     )
-    yield _limit(
+    yield _make_limit(
         "root_ports",
-        case.half_range,
+        case.half_port_range,
         roots,
         f"{roots:,} roots × a listener, all on one address",
-        "fewer --roots" + _or_wider_range(roots),
+        "fewer --roots" + _port_range_advice(roots),
         source="the half of the ports that the kernel gives to listeners first",
     )
 
 
-def _or_wider_range(need: int) -> str:
+def _port_range_advice(need: int) -> str:
     """Return, as the end of a remedy, how to widen the port range; empty if even the widest range
     is too small.
     """
-    if need > WIDEST_RANGE // 2:
+    if need > MAX_PORT_RANGE // 2:
         return ""
     return ", or sysctl -w net.ipv4.ip_local_port_range='1024 65535'"
 
 
-def _start_window(case: Case) -> Iterator[Limit]:
+def _check_start_window(case: Case) -> Iterator[Limit]:
     """Check that the user's start window is large enough for the formation."""
     if case.demand.window is None:
         return
     if case.demand.windowable:
-        yield _limit(
+        yield _make_limit(
             "start_window",
             case.demand.window,
             MIN_START_WINDOW,
@@ -239,7 +243,7 @@ def _start_window(case: Case) -> Iterator[Limit]:
             note="rank r waits for rank r + 1 while it forms, so with 1 or 2 they wait forever",
         )
     else:
-        yield _limit(
+        yield _make_limit(
             "start_window",
             case.demand.window,
             case.nranks,
@@ -250,15 +254,15 @@ def _start_window(case: Case) -> Iterator[Limit]:
         )
 
 
-def _open_files(case: Case) -> Iterator[Limit]:
+def _check_open_files(case: Case) -> Iterator[Limit]:
     """Check the open files of all processes together."""
     reserve, machine = case.costs.reserve_descriptors, case.machine
     need = case.sockets + case.processes * reserve
-    yield _limit(
+    yield _make_limit(
         "open_files",
         machine.files_max,
         need,
-        f"{counted(case.sockets, 'socket')} + {case.processes:,} processes × {reserve}",
+        f"{pluralize(case.sockets, 'socket')} + {case.processes:,} processes × {reserve}",
         f"sysctl -w fs.file-max={need + (machine.files_open or 0)}",
         source="fs.file-max",
         used=machine.files_open,
@@ -268,10 +272,10 @@ def _open_files(case: Case) -> Iterator[Limit]:
 # --- Addresses, ports and connections ------------------------------------------------------------
 
 
-def _addresses(case: Case) -> Iterator[Limit]:
+def _check_addresses(case: Case) -> Iterator[Limit]:
     """Check that the loopback interface has the addresses that the run needs."""
     if case.machine.loopback_is_up is False:
-        yield _limit(
+        yield _make_limit(
             "loopback",
             0,
             1,
@@ -281,7 +285,7 @@ def _addresses(case: Case) -> Iterator[Limit]:
         )
     if case.demand.ipv6:
         there = case.machine.ipv6_loopback
-        yield _limit(
+        yield _make_limit(
             "ipv6_loopback",
             None if there is None else int(there),
             1,
@@ -290,57 +294,57 @@ def _addresses(case: Case) -> Iterator[Limit]:
             source="IPv6 on the loopback interface",
         )
         return
-    yield _limit(
+    yield _make_limit(
         "source_addresses",
         LOOPBACK_ADDRESSES,
         case.workers + case.servers,
-        f"{counted(case.workers, 'worker')} + {counted(case.servers, 'server')}",
+        f"{pluralize(case.workers, 'worker')} + {pluralize(case.servers, 'server')}",
         f"--workers {LOOPBACK_ADDRESSES - case.servers}",
         source="addresses in 127.0.0.0/8",
     )
 
 
-def _ports(case: Case) -> Iterator[Limit]:
-    """Check the ports of one address. `Case.half_range` explains how the kernel divides their
+def _check_ports(case: Case) -> Iterator[Limit]:
+    """Check the ports of one address. `Case.half_port_range` explains how the kernel divides their
     range.
     """
-    machine, half, connections = case.machine, case.half_range, case.server_connections
+    machine, half, connections = case.machine, case.half_port_range, case.server_connections
     each = case.demand.listeners_per_rank
-    listeners = f"{counted(case.ranks_per_address, 'rank')} × {counted(each, 'listener')}"
+    listeners = f"{pluralize(case.ranks_per_address, 'rank')} × {pluralize(each, 'listener')}"
     taken = f"ports of one address, ip_local_port_range {machine.port_low}-{machine.port_high}"
     if machine.ports_reserved:
         taken += f" less {machine.ports_reserved:,} in ip_local_reserved_ports"
-    to_server = f"{counted(connections, 'connection')} to one server at once"
-    yield _limit(
+    to_server = f"{pluralize(connections, 'connection')} to one server at once"
+    yield _make_limit(
         "ports",
         case.ports,
         case.listeners + connections,
         f"{listeners} + {to_server}",
-        _more_ports(case, case.listeners + connections, WIDEST_RANGE),
+        _ports_advice(case, case.listeners + connections, MAX_PORT_RANGE),
         source=taken,
-        note=_why_all_at_once(case),
+        note=_explain_no_window(case),
     )
-    yield _limit(
+    yield _make_limit(
         "listener_ports",
         half,
         case.listeners,
         listeners,
-        _more_ports(case, case.listeners, WIDEST_RANGE // 2),
+        _ports_advice(case, case.listeners, MAX_PORT_RANGE // 2),
         severity="warn",
         source="the half of the ports that the kernel gives to listeners first",
         note="the others take ports that connections from any address then lack",
     )
-    yield _limit(
+    yield _make_limit(
         "connection_ports",
         _ports_for_connections(case),
         connections,
         f"{to_server}, from one address",
-        _more_ports(case, max(case.listeners, connections), WIDEST_RANGE // 2),
+        _ports_advice(case, max(case.listeners, connections), MAX_PORT_RANGE // 2),
         source="ports that no listener on any address holds",
     )
 
 
-def _more_ports(case: Case, need: int, at_most: int) -> str:
+def _ports_advice(case: Case, need: int, at_most: int) -> str:
     """Return what makes more ports available. A wider range is proposed only if the widest one is
     enough (`at_most`).
     """
@@ -359,7 +363,7 @@ def _ports_for_connections(case: Case) -> int | None:
     what listeners take of it when the other half is full. Each address's listeners take such ports
     at random, and a port that is taken on any address is lost for connections from all of them.
     """
-    half = case.half_range
+    half = case.half_port_range
     if not half:
         return half
     excess = min(half, max(0, case.listeners - half))
@@ -367,7 +371,7 @@ def _ports_for_connections(case: Case) -> int | None:
     return int(half * (1 - excess / half) ** addresses)
 
 
-def _backlogs(case: Case) -> Iterator[Limit]:
+def _check_backlogs(case: Case) -> Iterator[Limit]:
     """Check the accept queues of the root and the store."""
     machine = case.machine
     overflow = (
@@ -386,9 +390,13 @@ def _backlogs(case: Case) -> Iterator[Limit]:
             continue
         external = kind == "external"
         several = name == "root" and case.roots > 1
-        need = min(case.forming, case.ranks_of_a_root) if name == "root" else case.forming
+        need = (
+            min(case.max_forming_ranks, case.max_ranks_per_root)
+            if name == "root"
+            else case.max_forming_ranks
+        )
         whom = f"one of {case.roots:,} roots" if several else f"the {name}"
-        yield _limit(
+        yield _make_limit(
             f"backlog_{name}",
             None if external else machine.somaxconn,
             need,
@@ -400,7 +408,7 @@ def _backlogs(case: Case) -> Iterator[Limit]:
         )
 
 
-def _connection_tables(case: Case) -> Iterator[Limit]:
+def _check_connection_tables(case: Case) -> Iterator[Limit]:
     """Check the kernel's tables of tracked connections and of those in TIME_WAIT."""
     machine, each = case.machine, case.connections_per_rank
     tracked, need, closed = (
@@ -412,22 +420,22 @@ def _connection_tables(case: Case) -> Iterator[Limit]:
     full = "a full table drops packets"
     if not tracked:
         full += ", if loopback is tracked: nothing is now"
-    yield _limit(
+    yield _make_limit(
         "conntrack",
         machine.conntrack_max,
         need,
-        f"{counted(case.nranks, 'rank')} × {counted(each, 'connection')}{again}",
+        f"{pluralize(case.nranks, 'rank')} × {pluralize(each, 'connection')}{again}",
         f"sysctl -w net.netfilter.nf_conntrack_max={need + (tracked or 0)}",
         severity="refuse" if tracked else "warn",
         source="nf_conntrack_max",
         used=tracked,
         note=full,
     )
-    yield _limit(
+    yield _make_limit(
         "time_wait",
         machine.tcp_max_tw_buckets,
         closed,
-        f"{counted(case.nranks, 'rank')} × {each - 1} closed while forming{again}",
+        f"{pluralize(case.nranks, 'rank')} × {each - 1} closed while forming{again}",
         f"sysctl -w net.ipv4.tcp_max_tw_buckets={closed}",
         severity="warn",
         source="net.ipv4.tcp_max_tw_buckets",
@@ -438,12 +446,12 @@ def _connection_tables(case: Case) -> Iterator[Limit]:
 # --- Memory --------------------------------------------------------------------------------------
 
 
-def _memory(case: Case) -> Iterator[Limit]:
+def _check_memory(case: Case) -> Iterator[Limit]:
     """Check the memory of the machine and of the cgroup."""
     machine, need = case.machine, case.memory_bytes
     arithmetic, used = _memory_arithmetic(case), machine.cgroup_memory_used_bytes
     note = "swapping would spoil every time measured" if machine.swap_bytes else ""
-    yield _limit(
+    yield _make_limit(
         "memory",
         machine.memory_available_bytes,
         need,
@@ -454,7 +462,7 @@ def _memory(case: Case) -> Iterator[Limit]:
         note=note,
     )
     raised = need + (used or 0)
-    yield _limit(
+    yield _make_limit(
         "cgroup_memory",
         machine.cgroup_memory_limit_bytes,
         need,
@@ -471,23 +479,23 @@ def _memory_arithmetic(case: Case) -> str:
     """Return how the needed memory was calculated."""
     costs, size = case.costs, format_size
     return (
-        f"{counted(case.workers, 'worker')} × ({size(costs.worker_base_bytes)} + table of "
-        f"{size(case.table_bytes)}) + {counted(case.nranks, 'rank')} × "
+        f"{pluralize(case.workers, 'worker')} × ({size(costs.worker_base_bytes)} + table of "
+        f"{size(case.table_bytes)}) + {pluralize(case.nranks, 'rank')} × "
         f"{size(case.bytes_per_rank)} + "
         f"{size(case.server_memory_bytes)} of servers and controller + kernel: "
-        f"{counted(case.sockets, 'socket')} × {size(costs.kernel_bytes_per_socket)} and "
-        f"{counted(case.ring_pages, 'page')} of buffers × {size(case.page_bytes)}"
+        f"{pluralize(case.sockets, 'socket')} × {size(costs.kernel_bytes_per_socket)} and "
+        f"{pluralize(case.ring_pages, 'page')} of buffers × {size(case.page_bytes)}"
     )
 
 
-def _tcp_memory(case: Case) -> Iterator[Limit]:
+def _check_tcp_memory(case: Case) -> Iterator[Limit]:
     """Check the kernel's memory for TCP buffers."""
     triple, used = case.machine.tcp_mem_pages, case.machine.tcp_mem_used_pages
     _, pressure, most = triple or (None, None, None)
-    ring, expected = counted(case.nranks, "ring connection"), case.ring_pages
+    ring, expected = pluralize(case.nranks, "ring connection"), case.ring_pages
     want = (used or 0) + expected
     remedy = f"sysctl -w net.ipv4.tcp_mem='{want} {ceil_div(want * 4, 3)} {2 * want}'"
-    yield _limit(
+    yield _make_limit(
         "tcp_mem",
         most,
         2 * case.nranks,
@@ -498,11 +506,11 @@ def _tcp_memory(case: Case) -> Iterator[Limit]:
         unit="pages",
         note="tcp_mem is too small: above it the kernel drops what is sent",
     )
-    yield _limit(
+    yield _make_limit(
         "tcp_mem_pressure",
         pressure,
         expected,
-        f"{ring} × {counted(expected // case.nranks, 'page')} for a record under way",
+        f"{ring} × {pluralize(expected // case.nranks, 'page')} for a record under way",
         remedy,
         severity="warn",
         source="pressure threshold of tcp_mem",
@@ -515,12 +523,12 @@ def _tcp_memory(case: Case) -> Iterator[Limit]:
 # --- CPU and processes ---------------------------------------------------------------------------
 
 
-def _cpu(case: Case) -> Iterator[Limit]:
+def _check_cpu(case: Case) -> Iterator[Limit]:
     """Check whether this process may use all cores. Fewer only make a run slower."""
     machine = case.machine
     online, allowed = machine.cores_online, machine.cores_allowed or machine.cores_online
     if online is not None:
-        yield _limit(
+        yield _make_limit(
             "cpu_affinity",
             machine.cores_allowed,
             online,
@@ -531,7 +539,7 @@ def _cpu(case: Case) -> Iterator[Limit]:
             note="expect the speed of these",
         )
     if allowed is not None:
-        yield _limit(
+        yield _make_limit(
             "cpu_quota",
             machine.cgroup_cores,
             allowed,
@@ -543,17 +551,17 @@ def _cpu(case: Case) -> Iterator[Limit]:
         )
 
 
-def _threads(case: Case) -> Iterator[Limit]:
+def _check_threads(case: Case) -> Iterator[Limit]:
     """Check the limits of processes and threads."""
     machine, each = case.machine, case.costs.threads_per_process
     of_roots = case.roots * case.demand.threads_per_root
     need = case.processes * each + of_roots
-    arithmetic = f"{case.processes:,} processes × {counted(each, 'thread')}"
+    arithmetic = f"{case.processes:,} processes × {pluralize(each, 'thread')}"
     if of_roots:
         arithmetic += f" + {of_roots:,} of roots"
     ceilings = [most for most in (machine.pid_max, machine.threads_max) if most is not None]
     in_cgroup, running = need + (machine.cgroup_pids_used or 0), need + (machine.threads_used or 0)
-    yield _limit(
+    yield _make_limit(
         "cgroup_pids",
         machine.cgroup_pids_limit,
         need,
@@ -562,7 +570,7 @@ def _threads(case: Case) -> Iterator[Limit]:
         source="pids.max of the cgroup",
         used=machine.cgroup_pids_used,
     )
-    yield _limit(
+    yield _make_limit(
         "threads",
         min(ceilings, default=None),
         need,
@@ -571,7 +579,7 @@ def _threads(case: Case) -> Iterator[Limit]:
         source="the smaller of kernel.pid_max and kernel.threads-max",
         used=machine.threads_used,
     )
-    yield _limit(
+    yield _make_limit(
         "user_threads",
         machine.nproc_soft,
         need,
@@ -583,18 +591,18 @@ def _threads(case: Case) -> Iterator[Limit]:
 
 
 _CHECKS: tuple[Callable[[Case], Iterator[Limit]], ...] = (
-    _ranks,
-    _descriptors,
-    _store_descriptors,
-    _roots,
-    _start_window,
-    _open_files,
-    _addresses,
-    _ports,
-    _backlogs,
-    _connection_tables,
-    _memory,
-    _tcp_memory,
-    _cpu,
-    _threads,
+    _check_ranks,
+    _check_descriptors,
+    _check_store_descriptors,
+    _check_roots,
+    _check_start_window,
+    _check_open_files,
+    _check_addresses,
+    _check_ports,
+    _check_backlogs,
+    _check_connection_tables,
+    _check_memory,
+    _check_tcp_memory,
+    _check_cpu,
+    _check_threads,
 )

@@ -88,12 +88,12 @@ def read_machine(root: Path = Path("/")) -> Machine:
     netfilter = root / "proc/sys/net/netfilter"
     kernel = root / "proc/sys/kernel"
     nofile_soft, nofile_hard = _rlimit(root, "Max open files", resource.RLIMIT_NOFILE, here)
-    files = _numbers(root / "proc/sys/fs/file-nr")
-    low, high = _pair(_numbers(ipv4 / "ip_local_port_range"))
+    files = _read_numbers(root / "proc/sys/fs/file-nr")
+    low, high = _pair(_read_numbers(ipv4 / "ip_local_port_range"))
     return Machine(
         nofile_soft=nofile_soft,
         nofile_hard=nofile_hard,
-        files_max=_number(root / "proc/sys/fs/file-max"),
+        files_max=_read_number(root / "proc/sys/fs/file-max"),
         files_open=files[0] - files[1] if len(files) >= 2 else None,
         cores_online=_cores_online(root, here),
         cores_allowed=_cores_allowed(root),
@@ -103,22 +103,22 @@ def read_machine(root: Path = Path("/")) -> Machine:
         port_high=high,
         ports_reserved=_ports_reserved(ipv4 / "ip_local_reserved_ports", low, high),
         loopback_is_up=_loopback_is_up(root),
-        ipv6_loopback=_ipv6_loopback(root),
-        somaxconn=_number(root / "proc/sys/net/core/somaxconn"),
-        tcp_max_syn_backlog=_number(ipv4 / "tcp_max_syn_backlog"),
-        tcp_abort_on_overflow=_number(ipv4 / "tcp_abort_on_overflow"),
-        tcp_max_tw_buckets=_number(ipv4 / "tcp_max_tw_buckets"),
-        tcp_mem_pages=_triple(ipv4 / "tcp_mem"),
+        ipv6_loopback=_has_ipv6_loopback(root),
+        somaxconn=_read_number(root / "proc/sys/net/core/somaxconn"),
+        tcp_max_syn_backlog=_read_number(ipv4 / "tcp_max_syn_backlog"),
+        tcp_abort_on_overflow=_read_number(ipv4 / "tcp_abort_on_overflow"),
+        tcp_max_tw_buckets=_read_number(ipv4 / "tcp_max_tw_buckets"),
+        tcp_mem_pages=_read_triple(ipv4 / "tcp_mem"),
         tcp_mem_used_pages=_tcp_mem_used_pages(root),
-        tcp_rmem_bytes=_triple(ipv4 / "tcp_rmem"),
-        tcp_wmem_bytes=_triple(ipv4 / "tcp_wmem"),
-        conntrack_max=_number(netfilter / "nf_conntrack_max"),
-        conntrack_count=_number(netfilter / "nf_conntrack_count"),
+        tcp_rmem_bytes=_read_triple(ipv4 / "tcp_rmem"),
+        tcp_wmem_bytes=_read_triple(ipv4 / "tcp_wmem"),
+        conntrack_max=_read_number(netfilter / "nf_conntrack_max"),
+        conntrack_count=_read_number(netfilter / "nf_conntrack_count"),
         nproc_soft=_rlimit(root, "Max processes", resource.RLIMIT_NPROC, here)[0],
-        pid_max=_number(kernel / "pid_max"),
-        threads_max=_number(kernel / "threads-max"),
+        pid_max=_read_number(kernel / "pid_max"),
+        threads_max=_read_number(kernel / "threads-max"),
         threads_used=_threads_used(root),
-        **_memory(root),
+        **_read_meminfo(root),
         **_cgroup_memory(root),
         **_cgroup_pids(root),
     )
@@ -127,7 +127,7 @@ def read_machine(root: Path = Path("/")) -> Machine:
 # --- Files of /proc and /sys ---------------------------------------------------------------------
 
 
-def _text(path: Path) -> str | None:
+def _read_text(path: Path) -> str | None:
     """Return the text of a file; None if it can't be read."""
     try:
         return path.read_text(encoding="utf-8", errors="replace")
@@ -135,8 +135,8 @@ def _text(path: Path) -> str | None:
         return None
 
 
-def _lines(path: Path) -> list[str]:
-    return (_text(path) or "").splitlines()
+def _read_lines(path: Path) -> list[str]:
+    return (_read_text(path) or "").splitlines()
 
 
 def _to_int(word: str) -> int | None:
@@ -149,17 +149,17 @@ def _to_int(word: str) -> int | None:
         return None
 
 
-def _numbers(path: Path) -> list[int]:
+def _read_numbers(path: Path) -> list[int]:
     """Return the numbers of a one-line file, or an empty list if any of its words isn't
     a number.
     """
-    numbers = [_to_int(word) for word in (_text(path) or "").split()]
+    numbers = [_to_int(word) for word in (_read_text(path) or "").split()]
     return [] if None in numbers else [number for number in numbers if number is not None]
 
 
-def _number(path: Path) -> int | None:
+def _read_number(path: Path) -> int | None:
     """Return the number in a file that holds a single one; None otherwise."""
-    numbers = _numbers(path)
+    numbers = _read_numbers(path)
     return numbers[0] if len(numbers) == 1 else None
 
 
@@ -167,8 +167,8 @@ def _pair(numbers: list[int]) -> tuple[int | None, int | None]:
     return (numbers[0], numbers[1]) if len(numbers) == 2 else (None, None)
 
 
-def _triple(path: Path) -> Triple | None:
-    numbers = _numbers(path)
+def _read_triple(path: Path) -> Triple | None:
+    numbers = _read_numbers(path)
     return (numbers[0], numbers[1], numbers[2]) if len(numbers) == 3 else None
 
 
@@ -177,7 +177,7 @@ def _rlimit(root: Path, title: str, which: int, here: bool) -> tuple[int | None,
     none, the C library is asked for the limit `which`, but only if `here`: if `root` is this
     machine's.
     """
-    for line in _lines(root / "proc/self/limits"):
+    for line in _read_lines(root / "proc/self/limits"):
         if line.startswith(title):
             words = line.removeprefix(title).split()
             return (_to_int(words[0]), _to_int(words[1])) if len(words) >= 2 else (None, None)
@@ -202,13 +202,13 @@ def _list_size(text: str) -> int | None:
 
 def _cores_online(root: Path, here: bool) -> int | None:
     """Return the number of cores that are online."""
-    size = _list_size(_text(root / "sys/devices/system/cpu/online") or "")
+    size = _list_size(_read_text(root / "sys/devices/system/cpu/online") or "")
     return size if size is not None or not here else os.cpu_count()
 
 
 def _cores_allowed(root: Path) -> int | None:
     """Return the number of cores on which this process may run."""
-    for line in _lines(root / "proc/self/status"):
+    for line in _read_lines(root / "proc/self/status"):
         if line.startswith("Cpus_allowed_list:"):
             return _list_size(line.partition(":")[2])
     return None
@@ -220,10 +220,10 @@ class _Memory(TypedDict):
     swap_bytes: int | None
 
 
-def _memory(root: Path) -> _Memory:
+def _read_meminfo(root: Path) -> _Memory:
     """Return the sizes of memory and swap that /proc/meminfo shows."""
     found: dict[str, int] = {}
-    for line in _lines(root / "proc/meminfo"):
+    for line in _read_lines(root / "proc/meminfo"):
         name, _, rest = line.partition(":")
         words = rest.split()
         kib = _to_int(words[0]) if words else None
@@ -240,7 +240,7 @@ def _ports_reserved(path: Path, low: int | None, high: int | None) -> int | None
     """Return how many ports of a list such as "8080,9148-9150" lie inside the ephemeral range. The
     others take nothing away.
     """
-    text = _text(path)
+    text = _read_text(path)
     if text is None or low is None or high is None:
         return None
     total = 0
@@ -257,22 +257,22 @@ def _loopback_is_up(root: Path) -> bool | None:
     multicast group and is therefore listed in /proc/net/igmp. (/sys may show another network
     namespace than the process's.)
     """
-    lines = _lines(root / "proc/net/igmp")
+    lines = _read_lines(root / "proc/net/igmp")
     return any(line.split()[1:2] == ["lo"] for line in lines) if lines else None
 
 
-def _ipv6_loopback(root: Path) -> bool | None:
+def _has_ipv6_loopback(root: Path) -> bool | None:
     """Return whether the address ::1 exists; None if unknown. A kernel without IPv6 has no if_inet6
     at all, so a missing file means no.
     """
     if not (root / "proc/net").is_dir():
         return None
-    return any(line.startswith("0" * 31 + "1 ") for line in _lines(root / "proc/net/if_inet6"))
+    return any(line.startswith("0" * 31 + "1 ") for line in _read_lines(root / "proc/net/if_inet6"))
 
 
 def _tcp_mem_used_pages(root: Path) -> int | None:
     """Return the pages of memory that TCP sockets use, those of IPv6 included."""
-    for line in _lines(root / "proc/net/sockstat"):
+    for line in _read_lines(root / "proc/net/sockstat"):
         words = line.split()
         if words[:1] == ["TCP:"] and "mem" in words[:-1]:
             return _to_int(words[words.index("mem") + 1])
@@ -283,7 +283,7 @@ def _threads_used(root: Path) -> int | None:
     """Return the number of threads in the whole system: the fourth word of /proc/loadavg is
     runnable/existing.
     """
-    words = (_text(root / "proc/loadavg") or "").split()
+    words = (_read_text(root / "proc/loadavg") or "").split()
     return _to_int(words[3].partition("/")[2]) if len(words) > 3 else None
 
 
@@ -300,12 +300,12 @@ class _Mount:
     point: Path
 
 
-def _mounts(root: Path) -> list[_Mount]:
+def _cgroup_mounts(root: Path) -> list[_Mount]:
     """Return the cgroup hierarchies that mountinfo lists. Its lines have the form: id parent device
     top point options… - type source super-options.
     """
     found = []
-    for line in _lines(root / "proc/self/mountinfo"):
+    for line in _read_lines(root / "proc/self/mountinfo"):
         left, _, right = line.partition(" - ")
         words, kind = left.split(), right.split()
         if len(words) < 5 or len(kind) < 3 or kind[0] not in ("cgroup", "cgroup2"):
@@ -327,23 +327,23 @@ def _usual_mounts(root: Path) -> list[_Mount]:
     return [*v1, _Mount(frozenset(), top, base / "unified"), _Mount(frozenset(), top, base)]
 
 
-def _groups(root: Path) -> Iterator[tuple[frozenset[str], PurePosixPath]]:
+def _own_cgroups(root: Path) -> Iterator[tuple[frozenset[str], PurePosixPath]]:
     """Yield the controllers and the path of each group of this process, from the lines
     `id:controllers:path` of /proc/self/cgroup. For v2 the controllers are empty.
     """
-    for line in _lines(root / "proc/self/cgroup"):
+    for line in _read_lines(root / "proc/self/cgroup"):
         words = line.split(":", 2)
         if len(words) == 3:
             controllers = frozenset(words[1].split(",")) if words[1] else frozenset[str]()
             yield controllers, PurePosixPath(words[2])
 
 
-def _levels(root: Path, controller: str) -> Iterator[Path]:
+def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     """Yield every directory whose limits of this controller apply to this process, its own group
     first.
     """
-    for mount in _mounts(root):
-        for controllers, group in _groups(root):
+    for mount in _cgroup_mounts(root):
+        for controllers, group in _own_cgroups(root):
             if mount.controllers:
                 applies = controller in mount.controllers and controller in controllers
             else:
@@ -359,7 +359,7 @@ def _levels(root: Path, controller: str) -> Iterator[Path]:
                 yield from own.parents[: len(own.relative_to(mount.point).parts)]
 
 
-def _tightest(levels: Iterator[tuple[int, int]]) -> tuple[int | None, int | None]:
+def _tightest_limit(levels: Iterator[tuple[int, int]]) -> tuple[int | None, int | None]:
     """Return the pair (limit, used) with the least room left; (None, None) if there is none."""
     return min(levels, key=lambda level: level[0] - level[1], default=(None, None))
 
@@ -375,15 +375,17 @@ def _cgroup_memory(root: Path) -> _CgroupMemory:
     """
 
     def levels() -> Iterator[tuple[int, int]]:
-        for group in _levels(root, "memory"):
-            used = _number(group / "memory.current") or _number(group / "memory.usage_in_bytes")
+        for group in _cgroup_directories(root, "memory"):
+            used = _read_number(group / "memory.current") or _read_number(
+                group / "memory.usage_in_bytes"
+            )
             working_set = max(0, (used or 0) - _inactive_file_bytes(group))
             for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-                limit = _number(group / name)
+                limit = _read_number(group / name)
                 if limit is not None and limit < _UNLIMITED_BYTES:
                     yield limit, working_set
 
-    limit, used = _tightest(levels())
+    limit, used = _tightest_limit(levels())
     return _CgroupMemory(cgroup_memory_limit_bytes=limit, cgroup_memory_used_bytes=used)
 
 
@@ -393,7 +395,7 @@ def _inactive_file_bytes(group: Path) -> int:
     includes them.
     """
     found = {}
-    for line in _lines(group / "memory.stat"):
+    for line in _read_lines(group / "memory.stat"):
         name, _, value = line.partition(" ")
         found[name] = _to_int(value) or 0
     return found.get("total_inactive_file", found.get("inactive_file", 0))
@@ -410,24 +412,24 @@ def _cgroup_pids(root: Path) -> _CgroupPids:
     """
 
     def levels() -> Iterator[tuple[int, int]]:
-        for group in _levels(root, "pids"):
-            limit = _number(group / "pids.max")
+        for group in _cgroup_directories(root, "pids"):
+            limit = _read_number(group / "pids.max")
             if limit is not None:
-                yield limit, _number(group / "pids.current") or 0
+                yield limit, _read_number(group / "pids.current") or 0
 
-    limit, used = _tightest(levels())
+    limit, used = _tightest_limit(levels())
     return _CgroupPids(cgroup_pids_limit=limit, cgroup_pids_used=used)
 
 
 def _cgroup_cores(root: Path) -> float | None:
     """Return the smallest CPU quota of all cgroup levels, in cores; None without a quota."""
     quotas = []
-    for group in _levels(root, "cpu"):
-        words = (_text(group / "cpu.max") or "").split()
+    for group in _cgroup_directories(root, "cpu"):
+        words = (_read_text(group / "cpu.max") or "").split()
         quota, period = (_to_int(words[0]), _to_int(words[1])) if len(words) == 2 else (None, None)
         if quota is None:
-            quota = _number(group / "cpu.cfs_quota_us")
-            period = _number(group / "cpu.cfs_period_us")
+            quota = _read_number(group / "cpu.cfs_quota_us")
+            period = _read_number(group / "cpu.cfs_period_us")
         if quota is not None and period is not None and quota > 0 and period > 0:
             quotas.append(quota / period)
     return min(quotas, default=None)

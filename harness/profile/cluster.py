@@ -13,18 +13,18 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import TooManyEvents
-from emucoll.harness.profile.places import place_of_span
+from emucoll.harness.profile.places import span_location
 from emucoll.harness.profile.spec import ProfileSpec
 from emucoll.harness.project.engine import setting_of
 from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.run.diagnose import diagnose
 from emucoll.harness.run.virtual import VirtualRun
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.values.clusters import Cluster, in_order
+from emucoll.harness.values.clusters import Cluster, sequential_hosts
 from emucoll.sim.path import Path, Piece, What
 from emucoll.trace import Timed
 
-_NEARLY_ALL, _SLOWER = 0.9, 3.0
+_MIN_STRAGGLER_SHARE, _MIN_STRAGGLER_FACTOR = 0.9, 3.0
 """A single rank is named as the cause of a part of the path if it has this share of the part's
 time, and took this many times as long over the phase as the median rank.
 """
@@ -83,7 +83,7 @@ class Blame:
         return bool(self.chain)
 
 
-def blame(
+def simulate_blame(
     spec: ProfileSpec,
     n: int,
     cluster: Cluster,
@@ -97,11 +97,11 @@ def blame(
     it is given up.
     """
     path = Path()
-    setting = setting_of(cluster, in_order(n, cluster.gpus_per_host))
-    run = VirtualRun(resolve(spec.virtual_of(n)), setting, path)
+    setting = setting_of(cluster, sequential_hosts(n, cluster.gpus_per_host))
+    run = VirtualRun(resolve(spec.virtual_run_spec(n)), setting, path)
     run.loop.looks_at, run.loop.looks = _REPORT_EVERY, partial(_report_events, seen)
     if places is not None:
-        run.trace.moved = partial(_note_place, places, run.trace.moved)
+        run.trace.moved = partial(_record_location, places, run.trace.moved)
     outcome = run.run()
     if outcome.trouble is not None:
         error, exit_code = diagnose(run.spec, outcome)
@@ -123,13 +123,15 @@ def blame(
         owned = owners.setdefault(part[:2], {})
         owned[piece.process] = owned.get(piece.process, 0.0) + took_s
         before = piece.until
-    alone = {key: owner for key, each in owners.items() if (owner := _alone(run, key, each))}
+    alone = {
+        key: owner for key, each in owners.items() if (owner := _find_straggler(run, key, each))
+    }
     servers = {"root": run.resolved.nroots}
     served_s = {
         role: (each.work.cpu_s or 0.0) / servers.get(role, 1)
         for role, each in outcome.servers.items()
     }
-    return Blame(before, parts, _stretches(run, pieces, local), alone, served_s)
+    return Blame(before, parts, _merge_pieces(run, pieces, local), alone, served_s)
 
 
 def _report_events(seen: Callable[[int], object], events: int) -> int:
@@ -142,33 +144,37 @@ def _report_events(seen: Callable[[int], object], events: int) -> int:
     return min(MAX_EVENTS, events + _REPORT_EVERY)
 
 
-def _alone(run: VirtualRun, key: tuple[str, str], owners: dict[int, float]) -> str | None:
+def _find_straggler(run: VirtualRun, key: tuple[str, str], owners: dict[int, float]) -> str | None:
     """Return the rank that has nearly all of a part's time, if it was much slower than the median
     rank.
     """
     owner = max(owners, key=lambda process: owners[process])
-    nearly_all = owners[owner] >= _NEARLY_ALL * sum(owners.values())
+    nearly_all = owners[owner] >= _MIN_STRAGGLER_SHARE * sum(owners.values())
     entity, phase = key
     if entity != "rank" or not nearly_all or phase not in run.trace.names:
         return None
     walls = np.frombuffer(run.trace.wall[run.trace.phase(phase)])
-    return f"rank {owner}" if walls[owner] > _SLOWER * float(np.median(walls)) else None
+    return (
+        f"rank {owner}" if walls[owner] > _MIN_STRAGGLER_FACTOR * float(np.median(walls)) else None
+    )
 
 
-def _note_place(places: dict[str, str], moved: Callable[[Timed], None] | None, rank: Timed) -> None:
+def _record_location(
+    places: dict[str, str], moved: Callable[[Timed], None] | None, rank: Timed
+) -> None:
     """Store in `places` where in the code the rank's phase begins, then call `moved`, which would
     have been called instead.
     """
     phase = rank.trace.names[rank.phase]
     if phase not in places:
-        place = place_of_span(sys._getframe(1))
+        place = span_location(sys._getframe(1))
         if place is not None:
             places[phase] = place
     if moved is not None:
         moved(rank)
 
 
-def _stretches(run: VirtualRun, pieces: Sequence[Piece], local: Set[str]) -> list[Stretch]:
+def _merge_pieces(run: VirtualRun, pieces: Sequence[Piece], local: Set[str]) -> list[Stretch]:
     """Join neighbouring pieces of one process in one phase. A stretch gets the activity that took
     most of its time.
     """

@@ -14,7 +14,7 @@ UNITS = {"cpu": "s", "wait": "s", "memory": "B", "bytes": "B"}
 """The units of resources. Resources that are not listed are plain numbers."""
 
 
-Scarce: TypeAlias = Literal["cpu", "wait", "memory", "connections", "bytes", "requests"]
+ScarceResource: TypeAlias = Literal["cpu", "wait", "memory", "connections", "bytes", "requests"]
 """The resources that a job can run out of."""
 
 
@@ -24,7 +24,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     entity: str
     """`rank` (each of them), `root` or `store`; or a single rank, as in `rank 7`."""
     phase: str
-    resource: Scarce
+    resource: ScarceResource
     law: str
     """The growth law, or `none fits`. Where several fit equally well, the first of them."""
     laws: list[str] = []
@@ -56,7 +56,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     text: str
 
 
-class Growing(msgspec.Struct, frozen=True, kw_only=True):
+class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     """A figure at each size, and what it would be at the target."""
 
     entity: str
@@ -88,7 +88,7 @@ class Growing(msgspec.Struct, frozen=True, kw_only=True):
         return dict(zip(self.sizes, self.values, strict=True)).get(n)
 
 
-class Link(msgspec.Struct, frozen=True, kw_only=True):
+class PathSegment(msgspec.Struct, frozen=True, kw_only=True):
     """A stretch of the critical path at the target."""
 
     who: str
@@ -109,8 +109,8 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     fastest_growing: Finding | None = None
     """The finding that grows fastest, unless that is the verdict."""
     findings: list[Finding] = msgspec.field(default_factory=list)
-    figures: list[Growing] = msgspec.field(default_factory=list)
-    critical_path: list[Link] = msgspec.field(default_factory=list)
+    figures: list[GrowthFigure] = msgspec.field(default_factory=list)
+    critical_path: list[PathSegment] = msgspec.field(default_factory=list)
     total_at_target_s: float | None = None
     whole_at_target_s: float | None = None
     """The time of which findings are shares: `total_at_target_s`, plus CPU that was measured to be

@@ -20,46 +20,46 @@ import msgspec
 import psutil
 
 from emucoll.errors import HarnessError, TooManyEvents, UsageError
-from emucoll.harness.analysis.growth import FEWEST_SIZES, Growth, growth
-from emucoll.harness.analysis.laws import exponent_between, times_more
+from emucoll.harness.analysis.growth import MIN_SIZES, Growth, fit_growth
+from emucoll.harness.analysis.laws import exponent_between, predict_growth_factor
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.exits import INTERRUPTED
-from emucoll.harness.profile.cluster import SERVING, Blame, blame
-from emucoll.harness.profile.document import UNITS, Finding, Growing, ProfileResult
+from emucoll.harness.profile.cluster import SERVING, Blame, simulate_blame
+from emucoll.harness.profile.document import UNITS, Finding, GrowthFigure, ProfileResult
 from emucoll.harness.profile.findings import (
     Evidence,
-    Timed,
+    PhaseTimes,
+    estimate_exponent,
     exponent_fields,
     fastest_growing,
     growth_of,
     law_over_sizes,
-    ranked,
-    slopes,
+    ranked_findings,
 )
-from emucoll.harness.profile.functions import own_times
-from emucoll.harness.profile.known import names_of
-from emucoll.harness.profile.links import links
-from emucoll.harness.profile.loops import own_loops
+from emucoll.harness.profile.functions import self_times
+from emucoll.harness.profile.known import gather_phase_names
+from emucoll.harness.profile.links import merge_short_stretches
+from emucoll.harness.profile.loops import time_user_loops
 from emucoll.harness.profile.measure import (
-    Measured,
     Metric,
+    RunsSummary,
     Series,
-    Sides,
-    beyond_thresholds,
+    TargetRegime,
+    filter_to_target_regime,
     measure,
-    record,
+    record_largest_run,
 )
-from emucoll.harness.profile.places import places_of_plan
-from emucoll.harness.profile.samples import Sampled, Samples, save_samples
+from emucoll.harness.profile.places import plan_locations
+from emucoll.harness.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.profile.sampling import sample
 from emucoll.harness.profile.spec import ProfileSpec, check_profile
 from emucoll.harness.project.engine import inputs_of, with_values
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.keeping import claimed, keep
-from emucoll.harness.results.schema import RunError, RunFailed, RunWarning, why_failed
-from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, make_room, save_file
-from emucoll.harness.run.layout import laid_out
+from emucoll.harness.results.keeping import lock_directory, try_save
+from emucoll.harness.results.schema import RunError, RunFailed, RunWarning, error_from_exception
+from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, prepare_directory, save_file
+from emucoll.harness.run.layout import lay_out_or_refuse
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.usage import peak_rss_bytes
 from emucoll.harness.values.clusters import Cluster, find_cluster
@@ -101,20 +101,20 @@ def profile(
     result.spec, result.seed = spec, spec.seed
     check_profile(spec)
     for n in spec.n:
-        laid_out(resolve(spec.run_of(n)))
+        lay_out_or_refuse(resolve(spec.real_run_spec(n)))
     cluster = find_cluster(spec.cluster, spec.target)
-    with claimed(spec.out):
-        _profile_and_keep(result, spec, cluster, progress)
+    with lock_directory(spec.out):
+        _profile_and_save(result, spec, cluster, progress)
     return result
 
 
-def _profile_and_keep(
+def _profile_and_save(
     result: ProfileResult, spec: ProfileSpec, cluster: Cluster, progress: Progress
 ) -> None:
     """Make the profile, and write it to `spec.out` whatever happens."""
     if spec.out is not None:
         for directory in (spec.out, os.path.join(spec.out, RUN_FOLDER)):
-            make_room(directory)
+            prepare_directory(directory)
     try:
         _profile(result, spec, cluster, progress)
     except KeyboardInterrupt:
@@ -126,18 +126,18 @@ def _profile_and_keep(
         result.error = error.result.error
         raise
     except (UsageError, HarnessError) as error:
-        result.error = why_failed(error)
+        result.error = error_from_exception(error)
         raise
     finally:
         if spec.out is not None:
-            _keep(result, spec.out)
+            _save_result(result, spec.out)
 
 
-def _keep(result: ProfileResult, directory: str) -> None:
+def _save_result(result: ProfileResult, directory: str) -> None:
     """Write the result to `directory`, and remove the folder for a recorded run if it is empty."""
     with contextlib.suppress(OSError):
         os.rmdir(os.path.join(directory, RUN_FOLDER))  # empty where no run was recorded
-    keep(result, lambda: save_file(to_json(result), os.path.join(directory, RESULT_FILE)))
+    try_save(result, lambda: save_file(to_json(result), os.path.join(directory, RESULT_FILE)))
 
 
 def _profile(
@@ -145,7 +145,7 @@ def _profile(
 ) -> None:
     """Fill `result` with all evidence and the findings. Raises what `profile` raises."""
     result.environment = read_environment(LOOP)
-    known, own = cluster.profile.values, own_loops(spec)
+    known, own = cluster.profile.values, time_user_loops(spec)
     result.cluster = cluster.profile.text
     result.inputs = [*inputs_of(known), *inputs_of(own, "measured")]
     cluster = with_values(cluster, known | own)
@@ -155,23 +155,25 @@ def _profile(
     )
     taken: Series = {}
     try:
-        measured = _measure(result, spec, taken, _stage(progress, 0.0, 0.5))
+        measured = _measure(result, spec, taken, _stage_progress(progress, 0.0, 0.5))
     except RunFailed as failed:
         if failed.result.exit_code != INTERRUPTED:
-            _conclude_without_runs(result, spec, cluster, taken, _stage(progress, 0.5, 1.0))
+            _add_simulated_findings(
+                result, spec, cluster, taken, _stage_progress(progress, 0.5, 1.0)
+            )
         raise
-    series = beyond_thresholds(spec, taken)
+    series = filter_to_target_regime(spec, taken)
     result.warnings = [
-        *_saturated(measured.saturated),
-        *_left_out(measured.left_out),
-        *_too_few(spec),
+        *_saturation_warnings(measured.saturated),
+        *_omission_warnings(measured.left_out),
+        *_few_sizes_warnings(spec),
     ]
     if spec.out is not None:
         progress(f"every span: {max(spec.n)} ranks", 0.5)
-        result.warnings += record(spec, os.path.join(spec.out, RUN_FOLDER))
-    sampled: list[Sampled] = []
+        result.warnings += record_largest_run(spec, os.path.join(spec.out, RUN_FOLDER))
+    sampled: list[RoleSamples] = []
     if spec.sample:
-        sampled, unseen = sample(spec, measured.totals_s, _stage(progress, 0.5, 0.7))
+        sampled, unseen = sample(spec, measured.totals_s, _stage_progress(progress, 0.5, 0.7))
         result.warnings += unseen
     functions = _function_figures(sampled, spec)
     result.figures += functions
@@ -181,12 +183,12 @@ def _profile(
         except UsageError as error:  # the findings are still worth having
             result.warnings += [RunWarning(code="not-sampled", text=str(error))]
     evidence = replace(
-        simulated_evidence(spec, cluster, _stage(progress, 0.7, 1.0)),
+        simulated_evidence(spec, cluster, _stage_progress(progress, 0.7, 1.0)),
         series=series,
         sampled=sampled,
         hot_keys=measured.hot_keys,
     )
-    _conclude(result, evidence)
+    _add_findings(result, evidence)
     result.figures += functions
     if result.verdict is not None:
         result.ok = True
@@ -199,19 +201,19 @@ def _profile(
 
 def _measure(
     result: ProfileResult, spec: ProfileSpec, taken: Series, progress: Progress
-) -> Measured:
+) -> RunsSummary:
     """Run all sizes. `result` gets the figures also where a run fails."""
     try:
         return measure(spec, progress, taken)
     finally:
-        result.figures = _measured_figures(beyond_thresholds(spec, taken), spec, [])
+        result.figures = _measured_figures(filter_to_target_regime(spec, taken), spec, [])
         result.kind = "measured" if taken else None
 
 
-def _conclude(result: ProfileResult, evidence: Evidence) -> None:
+def _add_findings(result: ProfileResult, evidence: Evidence) -> None:
     """Fill `result` with the findings, and with the figures behind them."""
     spec, there = evidence.spec, evidence.at_target
-    result.findings = ranked(evidence)
+    result.findings = ranked_findings(evidence)
     result.verdict = next(iter(result.findings), None)
     result.fastest_growing = fastest_growing(result.findings)
     result.warnings = [*_warnings(spec, evidence.is_simulated), *result.warnings]
@@ -219,11 +221,11 @@ def _conclude(result: ProfileResult, evidence: Evidence) -> None:
         *_simulated_figures(evidence),
         *_measured_figures(evidence.series, spec, result.findings),
     ]
-    result.critical_path = links(there.chain, there.total_s)
+    result.critical_path = merge_short_stretches(there.chain, there.total_s)
     result.total_at_target_s, result.whole_at_target_s = there.total_s, evidence.whole_s
 
 
-def _conclude_without_runs(
+def _add_simulated_findings(
     result: ProfileResult, spec: ProfileSpec, cluster: Cluster, taken: Series, progress: Progress
 ) -> None:
     """Fill `result` from the simulation alone, after a run has failed.
@@ -237,21 +239,21 @@ def _conclude_without_runs(
         )
         text = (
             "a run failed, and none came after it: what was measured is of "
-            f"{_sizes_of(taken) or 'no'} ranks, and all else is of virtual time"
+            f"{_format_sizes(taken) or 'no'} ranks, and all else is of virtual time"
         )
         result.warnings = [RunWarning(code="run-failed", text=text)]
-        _conclude(result, replace(evidence, series=beyond_thresholds(spec, taken)))
+        _add_findings(result, replace(evidence, series=filter_to_target_regime(spec, taken)))
         result.kind = result.kind or "simulated"
 
 
-def _sizes_of(taken: Series) -> str:
+def _format_sizes(taken: Series) -> str:
     """Return the measured sizes as text."""
     return ", ".join(str(n) for n in sorted({n for by_size in taken.values() for n in by_size}))
 
 
-def _stage(progress: Progress, begin: float, end: float) -> Progress:
-    """Return a progress function for a stage that takes the whole from `begin` to `end`, as
-    shares.
+def _stage_progress(progress: Progress, begin: float, end: float) -> Progress:
+    """Return a progress function that maps a stage's progress (0 to 1) to the range from `begin` to
+    `end` of the overall progress.
     """
     return lambda what, share: progress(what, begin + share * (end - begin))
 
@@ -262,9 +264,9 @@ def simulated_evidence(
     """Return the evidence that the simulation alone gives. Raises UsageError, HarnessError,
     RunFailed.
     """
-    places = places_of_plan(resolve(spec.run_of(spec.n[0])).plan)
+    places = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)
     blames = _simulate_sizes(spec, cluster, places, progress)
-    return Evidence(spec, {}, _timed(spec, blames), blames, places)
+    return Evidence(spec, {}, _phase_times(spec, blames), blames, places)
 
 
 def _simulate_sizes(
@@ -285,8 +287,10 @@ def _simulate_sizes(
     free, before = psutil.virtual_memory().available, peak_rss_bytes()
     for n in sizes:
         played = sizes[: len(took_s)]
-        is_too_long = _predict(played, took_s, n, MIN_CPU_S) > MAX_SIMULATION_S
-        is_too_large = _predict(played, grew, n, MIN_GROWTH_BYTES) > free * MAX_MEMORY_SHARE
+        is_too_long = _predict_simulation_cost(played, took_s, n, MIN_CPU_S) > MAX_SIMULATION_S
+        is_too_large = (
+            _predict_simulation_cost(played, grew, n, MIN_GROWTH_BYTES) > free * MAX_MEMORY_SHARE
+        )
         if n > max(spec.n) and (is_too_long or is_too_large):
             blames[spec.target] = extrapolated_blame(blames, spec.target)
             break
@@ -294,7 +298,7 @@ def _simulate_sizes(
         progress(what, share)
         began = process_time()
         try:
-            blames[n] = blame(
+            blames[n] = simulate_blame(
                 spec,
                 n,
                 cluster,
@@ -319,7 +323,9 @@ def _report_events(progress: Progress, what: str, share: float, events: int) -> 
     progress(f"{what}, {events:,} events", share)
 
 
-def _predict(sizes: Sequence[int], took: Sequence[float], n: int, least: float) -> float:
+def _predict_simulation_cost(
+    sizes: Sequence[int], took: Sequence[float], n: int, least: float
+) -> float:
     """Return what simulating `n` ranks takes, predicted from the two largest sizes so far.
 
     Returns 0 where the largest took less than `least`, which is too little to predict from.
@@ -346,25 +352,27 @@ def extrapolated_blame(blames: dict[int, Blame], n: int) -> Blame:
         for role, served_s in each.served_s.items():
             servers.setdefault(role, {})[size] = served_s
     largest = blames[max(blames)]
-    times = {key: times_more(seconds, n) for key, seconds in phases.items()}
+    times = {key: predict_growth_factor(seconds, n) for key, seconds in phases.items()}
     parts = {part: took_s * times[part[:2]] for part, took_s in largest.parts.items()}
-    served = {role: s * times_more(servers[role], n) for role, s in largest.served_s.items()}
+    served = {
+        role: s * predict_growth_factor(servers[role], n) for role, s in largest.served_s.items()
+    }
     return Blame(sum(parts.values()), parts, [], largest.alone, served)
 
 
-def _timed(spec: ProfileSpec, blames: dict[int, Blame]) -> list[Timed]:
+def _phase_times(spec: ProfileSpec, blames: dict[int, Blame]) -> list[PhaseTimes]:
     """Return the time of each phase on the critical path by size. All AllGathers count as one
     phase.
     """
-    names = names_of(resolve(spec.run_of(spec.n[0])).plan)
+    names = gather_phase_names(resolve(spec.real_run_spec(spec.n[0])).plan)
     skipped_size = None if blames[spec.target].is_simulated else spec.target
-    found: dict[tuple[str, str], Timed] = {}
+    found: dict[tuple[str, str], PhaseTimes] = {}
     for n, each in blames.items():
         for part, seconds in each.parts.items():
             phase = names.get(part.phase, part.phase)
             key = part.entity, phase
             nothing = dict.fromkeys(blames, 0.0)
-            timed = found.setdefault(key, Timed(*key, nothing, {}, skipped_size=skipped_size))
+            timed = found.setdefault(key, PhaseTimes(*key, nothing, {}, skipped_size=skipped_size))
             timed.seconds[n] += seconds
             if n == spec.target:
                 timed.activities[part.what] = timed.activities.get(part.what, 0.0) + seconds
@@ -375,12 +383,12 @@ def _timed(spec: ProfileSpec, blames: dict[int, Blame]) -> list[Timed]:
 # -- figures
 
 
-def _simulated_figures(evidence: Evidence) -> list[Growing]:
+def _simulated_figures(evidence: Evidence) -> list[GrowthFigure]:
     """Return the simulated seconds of each phase as figures."""
     is_simulated = evidence.is_simulated
     sizes = sorted(n for n in evidence.blames if is_simulated or n != evidence.spec.target)
     return [
-        Growing(
+        GrowthFigure(
             entity=each.entity,
             phase=each.phase,
             resource=each.resource,
@@ -389,7 +397,7 @@ def _simulated_figures(evidence: Evidence) -> list[Growing]:
             sizes=sizes,
             values=[each.seconds[n] for n in sizes],
             law=law_over_sizes(each),
-            **exponent_fields(slopes(each)),
+            **exponent_fields(estimate_exponent(each)),
             at_target=each.seconds[evidence.spec.target],
             simulated_at_target=is_simulated,
         )
@@ -399,7 +407,7 @@ def _simulated_figures(evidence: Evidence) -> list[Growing]:
 
 def _measured_figures(
     series: Series, spec: ProfileSpec, findings: Sequence[Finding]
-) -> list[Growing]:
+) -> list[GrowthFigure]:
     """Return the measured values as figures, with the laws by which they grow."""
     in_findings = {
         (each.entity, each.phase, each.resource) for each in findings if each.kind == "measured"
@@ -408,7 +416,7 @@ def _measured_figures(
     for metric, by_size in series.items():
         grown = growth_of(by_size)
         found.append(
-            Growing(
+            GrowthFigure(
                 entity=metric.entity,
                 phase=metric.phase,
                 resource=metric.resource,
@@ -444,19 +452,19 @@ def _target_fields(grown: Growth, target: int, is_finding: bool = False) -> dict
     }
 
 
-def _function_figures(sampled: Sequence[Sampled], spec: ProfileSpec) -> list[Growing]:
+def _function_figures(sampled: Sequence[RoleSamples], spec: ProfileSpec) -> list[GrowthFigure]:
     """Return the own CPU of functions as figures, from samples."""
-    found, sides = [], Sides(spec)
-    for (role, function), own in own_times(sampled).items():
-        there = sides.of(Metric(role, SERVING, "cpu"))
+    found, sides = [], TargetRegime(spec)
+    for (role, function), own in self_times(sampled).items():
+        there = sides.usable_sizes(Metric(role, SERVING, "cpu"))
         sizes = sorted(there & own.seconds.keys())
         if not sizes:
             continue
         values = [own.seconds[n] for n in sizes]
         samples = [[value] for value in values]
-        grown = growth(sizes, samples, [own.relative_error[n] for n in sizes])
+        grown = fit_growth(sizes, samples, [own.relative_error[n] for n in sizes])
         found.append(
-            Growing(
+            GrowthFigure(
                 entity=role,
                 phase="",
                 resource="cpu",
@@ -474,38 +482,38 @@ def _function_figures(sampled: Sequence[Sampled], spec: ProfileSpec) -> list[Gro
     return found
 
 
-def _left_out(left_out: Sequence[RunWarning]) -> list[RunWarning]:
-    """Add to each warning that only measured figures lack what was left out: the simulation plays
-    the whole plan.
+def _omission_warnings(left_out: Sequence[RunWarning]) -> list[RunWarning]:
+    """Add a note to each warning about a skipped part of the plan: only the measured figures lack
+    that part, since the simulation runs the whole plan.
     """
     text = "; so its CPU and connections are in nothing that was measured, but in virtual time"
     return [RunWarning(code=each.code, text=each.text + text) for each in left_out]
 
 
-def _too_few(spec: ProfileSpec) -> list[RunWarning]:
+def _few_sizes_warnings(spec: ProfileSpec) -> list[RunWarning]:
     """Return a warning where there are too few sizes for a law: for all figures, or for those of a
     server that works differently below a threshold.
     """
-    if len(spec.n) < FEWEST_SIZES:
+    if len(spec.n) < MIN_SIZES:
         text = (
             f"{len(spec.n)} sizes cannot tell n from n²: what was measured is not carried to "
-            f"{spec.target}, and all that is said of it is of virtual time; name {FEWEST_SIZES} "
+            f"{spec.target}, and all that is said of it is of virtual time; name {MIN_SIZES} "
             "sizes or more"
         )
         return [RunWarning(code="too-few-sizes", text=text)]
     warnings = []
-    for whose, (kept, first) in Sides(spec).too_few().items():
+    for whose, (kept, first) in TargetRegime(spec).servers_lacking_sizes().items():
         other = ", ".join(map(str, sorted(set(spec.n) - kept)))
         text = (
             f"the CPU of {whose} is not carried to {spec.target}: at {other} ranks it does "
-            f"something else than there, and {len(kept)} sizes are too few; name {FEWEST_SIZES} "
+            f"something else than there, and {len(kept)} sizes are too few; name {MIN_SIZES} "
             f"from {first} on, powers of two for instance"
         )
         warnings.append(RunWarning(code="below-threshold", text=text))
     return warnings
 
 
-def _saturated(sizes: Sequence[int]) -> list[RunWarning]:
+def _saturation_warnings(sizes: Sequence[int]) -> list[RunWarning]:
     """Return a warning about the sizes at which this machine's CPU was the limit."""
     if not sizes:
         return []

@@ -13,30 +13,30 @@ from functools import cached_property
 from statistics import median
 from typing import Any, Literal
 
-from emucoll.harness.analysis.growth import CONSTANT, Exponent, Extrapolated, Growth, growth
+from emucoll.harness.analysis.growth import CONSTANT, Exponent, Extrapolation, Growth, fit_growth
 from emucoll.harness.analysis.laws import (
-    FEWEST_SIZES,
+    ALL_ZERO,
+    MIN_SIZES,
     NONE_FITS,
-    NOT_ENOUGH,
-    NOTHING,
+    NOT_ENOUGH_SIZES,
     Law,
     exponent_between,
     law_of,
 )
 from emucoll.harness.profile.cluster import SERVING, Blame
-from emucoll.harness.profile.document import UNITS, Finding, Scarce
-from emucoll.harness.profile.functions import hottest
+from emucoll.harness.profile.document import UNITS, Finding, ScarceResource
+from emucoll.harness.profile.functions import hottest_function
 from emucoll.harness.profile.known import (
     GATHERS,
     MANY_KEYS,
-    Asked,
     Bottleneck,
+    BottleneckQuery,
     bottleneck_of_keys,
-    chain_of_steps,
     find_bottleneck,
+    ring_bottleneck,
 )
 from emucoll.harness.profile.measure import Metric, Series
-from emucoll.harness.profile.samples import Sampled
+from emucoll.harness.profile.samples import RoleSamples
 from emucoll.harness.profile.spec import ProfileSpec
 from emucoll.harness.results.schema import HotKey
 from emucoll.harness.spec.resolved import Resolved, resolve
@@ -79,7 +79,7 @@ _REAL_SERVER_OPTIONS = {"root": "--root libnccl", "store": "--store torch"}
 
 
 @dataclass(frozen=True)
-class Timed:
+class PhaseTimes:
     """The time of one phase on a cluster's critical path, by size."""
 
     entity: str
@@ -115,11 +115,11 @@ class Evidence:
 
     spec: ProfileSpec
     series: Series
-    timed: Sequence[Timed]
+    timed: Sequence[PhaseTimes]
     blames: dict[int, Blame]
     places: dict[str, str] = field(default_factory=dict)
     """The line of code where each phase begins."""
-    sampled: Sequence[Sampled] = ()
+    sampled: Sequence[RoleSamples] = ()
     hot_keys: Sequence[HotKey] = ()
     """The keys that the store was asked for most at the largest size that was run, the hottest
     first.
@@ -138,19 +138,19 @@ class Evidence:
     @cached_property
     def run_at_target(self) -> Resolved:
         """The run on this machine, as if it had as many ranks as the target."""
-        return resolve(self.spec.run_of(self.spec.target))
+        return resolve(self.spec.real_run_spec(self.spec.target))
 
     @cached_property
-    def grown(self) -> dict[Metric, Growth]:
+    def growth_by_metric(self) -> dict[Metric, Growth]:
         """How each measured figure grows."""
         return {metric: growth_of(by_size) for metric, by_size in self.series.items()}
 
     @cached_property
-    def there(self) -> dict[Metric, Extrapolated]:
+    def values_at_target(self) -> dict[Metric, Extrapolation]:
         """The value of each measured figure at the target, where its growth tells one."""
         return {
             metric: said
-            for metric, each in self.grown.items()
+            for metric, each in self.growth_by_metric.items()
             if (said := each.at(self.spec.target)) is not None
         }
 
@@ -166,7 +166,7 @@ class Evidence:
         simulated_s = {(each.entity, each.phase): each.seconds[target] for each in self.timed}
         declared = {each.phase for each in self.run_at_target.local_work}
         found = {}
-        for metric, said in self.there.items():
+        for metric, said in self.values_at_target.items():
             has_s = simulated_s.get(metric[:2], 0.0)
             times = self._min_excess(metric, declared)
             charged_s = max(has_s, self.at_target.served_s.get(metric.entity, 0.0))
@@ -193,16 +193,16 @@ class Evidence:
         return self.at_target.total_s + sum(self.excess_s.values())
 
 
-def ranked(evidence: Evidence) -> list[Finding]:
+def ranked_findings(evidence: Evidence) -> list[Finding]:
     """Return all findings, the worst at the target first."""
-    grown, there = evidence.grown, evidence.there
+    grown, there = evidence.growth_by_metric, evidence.values_at_target
     more, whole_s = evidence.excess_s, evidence.whole_s
     weighed: list[tuple[float, Finding]] = []
     for metric in more:  # all are part of the whole, so all are findings; sorted by lower bounds
         finding = _finding_of_measured(evidence, metric, grown[metric], there[metric], whole_s)
         weighed.append((there[metric].low / whole_s, finding))
     for metric, said in there.items():
-        limit = _limit(metric)
+        limit = _limit_per_rank(metric)
         if limit is None or not _grows_faster_than_ranks(grown[metric]):
             continue
         weight = said.low / evidence.spec.target / limit
@@ -237,10 +237,10 @@ def fastest_growing(findings: Sequence[Finding]) -> Finding | None:
 
 def growth_of(by_size: dict[int, list[float]]) -> Growth:
     """Return how a measured figure grows over the sizes."""
-    return growth(list(by_size), list(by_size.values()))
+    return fit_growth(list(by_size), list(by_size.values()))
 
 
-def _limit(metric: Metric) -> float | None:
+def _limit_per_rank(metric: Metric) -> float | None:
     """Return how much of a resource one rank may take before a job cannot start; None for no
     limit.
     """
@@ -256,7 +256,7 @@ def _grows_faster_than_ranks(grown: Growth) -> bool:
 
 
 def _finding_of_measured(
-    evidence: Evidence, metric: Metric, grown: Growth, there: Extrapolated, whole_s: float | None
+    evidence: Evidence, metric: Metric, grown: Growth, there: Extrapolation, whole_s: float | None
 ) -> Finding:
     """Return a finding about a measured figure. `whole_s` is the time of which it is a share, or
     None.
@@ -311,7 +311,7 @@ def _whole_s(evidence: Evidence, metric: Metric, n: int, measured_s: float) -> f
     return evidence.blames[n].total_s + max(0.0, measured_s - timed.get(metric[:2], 0.0))
 
 
-def _finding_of_time(evidence: Evidence, each: Timed, share: float) -> Finding:
+def _finding_of_time(evidence: Evidence, each: PhaseTimes, share: float) -> Finding:
     """Return a finding about a phase's simulated time."""
     largest = max(evidence.spec.n)
     law = law_over_sizes(each)
@@ -321,7 +321,7 @@ def _finding_of_time(evidence: Evidence, each: Timed, share: float) -> Finding:
         resource=each.resource,
         law=law,
         laws=[law],
-        exponent=slopes(each),
+        exponent=estimate_exponent(each),
         at_target=each.seconds[evidence.spec.target],
         share_at_target=share,
         share=each.seconds[largest] / evidence.blames[largest].total_s,
@@ -332,7 +332,7 @@ def _finding_of_time(evidence: Evidence, each: Timed, share: float) -> Finding:
     return _finding(evidence, draft)
 
 
-def _entity_of(evidence: Evidence, each: Timed) -> str:
+def _entity_of(evidence: Evidence, each: PhaseTimes) -> str:
     """Return the entity of a phase: its role, or a single rank that is the cause at every size."""
     key = (each.entity, each.phase)
     names = {blamed.alone.get(key) for blamed in evidence.blames.values()}
@@ -346,7 +346,7 @@ class _Draft:
 
     entity: str
     phase: str
-    resource: Scarce
+    resource: ScarceResource
     kind: Literal["measured", "simulated"]
     law: str
     laws: list[str]
@@ -369,10 +369,10 @@ def _finding(evidence: Evidence, draft: _Draft) -> Finding:
     """Put a draft into words, with the known remedy and the place in the code."""
     run, target = evidence.run_at_target, evidence.spec.target
     least = 0.0 if draft.exponent is None else draft.exponent.low
-    asked = Asked(draft.entity, draft.phase, draft.resource, draft.what, least)
+    asked = BottleneckQuery(draft.entity, draft.phase, draft.resource, draft.what, least)
     likely = find_bottleneck(asked, run.plan, run.nroots)
     if likely is None and draft.phase in (GATHERS, *(each.phase for each in run.plan.gathers)):
-        likely = chain_of_steps(_heaviest(evidence, run.plan.gathers), target)
+        likely = ring_bottleneck(_slowest_gathers(evidence, run.plan.gathers), target)
     keys = evidence.hot_keys if draft.entity == "store" else ()
     of_store = bottleneck_of_keys([each.requests for each in keys], max(evidence.spec.n))
     likely = of_store or likely
@@ -421,19 +421,22 @@ def _describe_amount(evidence: Evidence, draft: _Draft, likely: Bottleneck | Non
     name = draft.phase if likely is None else f"{likely.name} ({draft.phase})"
     text = (
         f"{name}, {_describe_resource(draft.entity, draft.resource, draft.what)}: "
-        f"{_amount(here, unit)} at {size} ranks"
+        f"{_format_amount(here, unit)} at {size} ranks"
     )
     if draft.share is not None:
         text += f" ({draft.share:.1%} of the whole)"
-    is_late = _is_late(evidence, draft.entity, draft.phase)
+    is_late = _is_only_at_large_sizes(evidence, draft.entity, draft.phase)
     text += f", {_describe_growth(draft.laws or [draft.law], draft.exponent, is_late)}"
-    text += f", {_amount(draft.at_target, unit)} at {evidence.spec.target}"
+    text += f", {_format_amount(draft.at_target, unit)} at {evidence.spec.target}"
     if draft.law == NONE_FITS and draft.latest_exponent is not None:
         text += f" (as n^{draft.latest_exponent:.2f} between the two largest sizes)"
     if draft.kind == "simulated" and not evidence.is_simulated:
         text += " (carried on, not played)"
     if draft.at_target_low is not None and draft.at_target_high is not None:
-        text += f" [{_amount(draft.at_target_low, unit)}, {_amount(draft.at_target_high, unit)}]"
+        text += (
+            f" [{_format_amount(draft.at_target_low, unit)}, "
+            f"{_format_amount(draft.at_target_high, unit)}]"
+        )
     if draft.shares_by_law:
         shares = (f"{share:.0%} (as {law})" for law, share in draft.shares_by_law.items())
         text += f", {' or '.join(shares)}"
@@ -455,7 +458,7 @@ def _describe_resource(entity: str, resource: str, what: str | None) -> str:
     return f"{how} of {f'the {entity}' if entity in ('root', 'store') else f'{entity} alone'}"
 
 
-def _heaviest(evidence: Evidence, gathers: Sequence[Gather]) -> Sequence[Gather]:
+def _slowest_gathers(evidence: Evidence, gathers: Sequence[Gather]) -> Sequence[Gather]:
     """Return the AllGathers that take much of the time, the longest first."""
     took_s = next((each.phases for each in evidence.timed if each.phase == GATHERS), {})
     least_s = MIN_SHARE_TO_ADVISE * max(took_s.values(), default=0.0)
@@ -469,13 +472,13 @@ def _location(evidence: Evidence, entity: str, phase: str) -> str | None:
     """
     if phase == GATHERS:
         gathers = evidence.run_at_target.plan.gathers
-        phase = _heaviest(evidence, gathers)[0].phase
+        phase = _slowest_gathers(evidence, gathers)[0].phase
     if phase in evidence.places:
         return evidence.places[phase]
-    return hottest(evidence.sampled, entity) if phase == SERVING else None
+    return hottest_function(evidence.sampled, entity) if phase == SERVING else None
 
 
-def _is_late(evidence: Evidence, entity: str, phase: str) -> bool:
+def _is_only_at_large_sizes(evidence: Evidence, entity: str, phase: str) -> bool:
     """Return whether the phase takes no time at most of the simulated sizes below the target."""
     took_s = [
         each.seconds for each in evidence.timed if (each.entity, each.phase) == (entity, phase)
@@ -486,16 +489,16 @@ def _is_late(evidence: Evidence, entity: str, phase: str) -> bool:
 
 def _describe_growth(laws: Sequence[str], exponent: Exponent | None, is_late: bool) -> str:
     """Return in words how an amount grows. Several laws may fit equally well."""
-    if NOT_ENOUGH in laws and not is_late:
+    if NOT_ENOUGH_SIZES in laws and not is_late:
         return "too few sizes tell how it grows"
-    if NOT_ENOUGH in laws:
+    if NOT_ENOUGH_SIZES in laws:
         slope = "" if exponent is None else f"; there as n^{exponent.value:.2f}"
         return f"begins above most sizes that were run{slope}"
     growing = " or ".join(law for law in laws if law != CONSTANT)
     if CONSTANT in laws:
         return f"does not grow, or as {growing}" if growing else "does not grow"
     grows = (
-        "grows by none of the laws" if growing in (NONE_FITS, NOTHING) else f"grows as {growing}"
+        "grows by none of the laws" if growing in (NONE_FITS, ALL_ZERO) else f"grows as {growing}"
     )
     return grows if exponent is None else f"{grows} [{exponent.low:.2f}, {exponent.high:.2f}]"
 
@@ -507,14 +510,14 @@ def exponent_fields(exponent: Exponent | None) -> dict[str, Any]:
     return {"exponent": exponent.value, "low": exponent.low, "high": exponent.high}
 
 
-def _amount(value: float, unit: str) -> str:
+def _format_amount(value: float, unit: str) -> str:
     """Format an amount with its unit."""
     if unit == "B":
         return format_size(value)
     return f"{value:.3g} {unit}".rstrip()
 
 
-def law_over_sizes(each: Timed) -> str:
+def law_over_sizes(each: PhaseTimes) -> str:
     """Return the law by which a phase's time grows, from the largest sizes at which it takes any.
 
     At the target, a part of the time may be hidden, because other ranks are waited for at the same
@@ -522,11 +525,11 @@ def law_over_sizes(each: Timed) -> str:
     MIN_VISIBLE_SHARE of the time that it predicts is there.
     """
     known_at = each.simulated_points
-    law = _law_of(known_at[-FEWEST_SIZES:])
-    if law.text == NONE_FITS and len(known_at) > FEWEST_SIZES:
+    law = _law_of(known_at[-MIN_SIZES:])
+    if law.text == NONE_FITS and len(known_at) > MIN_SIZES:
         *_, (largest, seconds), (target, at_target) = known_at
-        before = _law_of(known_at[-FEWEST_SIZES - 1 : -1])
-        grown = before.times(largest, target)
+        before = _law_of(known_at[-MIN_SIZES - 1 : -1])
+        grown = before.growth_factor(largest, target)
         if MIN_VISIBLE_SHARE * grown <= at_target / seconds <= grown:
             law = before
     return CONSTANT if law.text == "1" else law.text
@@ -537,7 +540,7 @@ def _law_of(known_at: Sequence[tuple[int, float]]) -> Law:
     return law_of([n for n, _ in known_at], [seconds for _, seconds in known_at])
 
 
-def slopes(each: Timed) -> Exponent | None:
+def estimate_exponent(each: PhaseTimes) -> Exponent | None:
     """Return the exponent between the two largest sizes, with a range.
 
     The range is that of the exponents between the largest size and each of the three before it.

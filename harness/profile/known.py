@@ -13,7 +13,7 @@ GATHERS = "AllGathers"
 """The name for all AllGathers of a plan together, where it has several."""
 
 
-def names_of(plan: Plan) -> dict[str, str]:
+def gather_phase_names(plan: Plan) -> dict[str, str]:
     """Return the name in a profile of each AllGather's phase, where that differs from the phase."""
     phases = [gather.phase for gather in plan.gathers]
     return dict.fromkeys(phases, GATHERS) if len(phases) > 1 else {}
@@ -54,12 +54,12 @@ POLLED_KEY = Bottleneck(
 RING_CHECK = Bottleneck(
     "ring check by nested loops", "a bitmap (nccl #1789; nccl-2.28.9 and ncclx)"
 )
-PAIRS = Bottleneck("a loop over pairs of ranks", "a hash, or one pass (nccl #1789)")
+PAIRWISE_LOOP = Bottleneck("a loop over pairs of ranks", "a hash, or one pass (nccl #1789)")
 BACKLOG = Bottleneck(
     "a connect storm overflows a backlog",
     "a larger somaxconn, retries with jitter, a ping after connecting",
 )
-LATE = Bottleneck("one rank is late", "a deadline, and an error that reaches its neighbours")
+LATE_RANK = Bottleneck("one rank is late", "a deadline, and an error that reaches its neighbours")
 CONNECTIONS = Bottleneck("connections grow with the ranks", "keep them, or connect when needed")
 MEMORY = Bottleneck(
     "each rank keeps what grows with the ranks", "trim the record, share what is alike"
@@ -70,15 +70,15 @@ STEEP_EXPONENT = 1.5
 _BY_PHASE = {
     "bootstrap.delay": STAGGER,
     "allgathers.ring_check": RING_CHECK,
-    "rest.same_process": PAIRS,
-    "allgathers.duplicate_gpu": PAIRS,
+    "rest.same_process": PAIRWISE_LOOP,
+    "allgathers.duplicate_gpu": PAIRWISE_LOOP,
 }
 """The bottlenecks by the phase in which they appear."""
 _BY_ENTITY = {"root": ONE_ROOT, "store": STORE}
 _BY_RESOURCE = {"connections": CONNECTIONS, "memory": MEMORY}
 
 
-def chain_of_steps(gathers: Sequence[Gather], n: int) -> Bottleneck:
+def ring_bottleneck(gathers: Sequence[Gather], n: int) -> Bottleneck:
     """Return the bottleneck of ring AllGathers at `n` ranks, with the remedies that these
     AllGathers do not use yet.
     """
@@ -107,7 +107,7 @@ def bottleneck_of_keys(requests: Sequence[int], nranks: int) -> Bottleneck | Non
     return MANY_KEYS if len(by_all) >= TOLD_KEYS else HOT_KEY
 
 
-class Asked(NamedTuple):
+class BottleneckQuery(NamedTuple):
     """The finding for which a bottleneck is looked up."""
 
     entity: str
@@ -119,7 +119,7 @@ class Asked(NamedTuple):
     """The lower bound of the exponent with which it grows."""
 
 
-def find_bottleneck(asked: Asked, plan: Plan, nroots: int) -> Bottleneck | None:
+def find_bottleneck(asked: BottleneckQuery, plan: Plan, nroots: int) -> Bottleneck | None:
     """Return the bottleneck behind a finding; None where none is known.
 
     Remedies that the plan, with its `nroots` roots, already uses are not advised.
@@ -127,7 +127,7 @@ def find_bottleneck(asked: Asked, plan: Plan, nroots: int) -> Bottleneck | None:
     if asked.what == "syn-retry":
         return BACKLOG
     if asked.entity not in ("rank", "root", "store"):
-        return LATE
+        return LATE_RANK
     tables = (
         (_BY_RESOURCE, asked.resource),
         (_BY_PHASE, asked.phase),
@@ -144,7 +144,7 @@ def find_bottleneck(asked: Asked, plan: Plan, nroots: int) -> Bottleneck | None:
     if found is STORE and is_steep:
         return SCANNED_STORE
     if found is None and is_steep and asked.entity == "rank":
-        return PAIRS
+        return PAIRWISE_LOOP
     works = {each.phase: each.work for each in plan.locals}
     if found is RING_CHECK and works.get(asked.phase) is RING_CHECK_BITMAP:
         return None

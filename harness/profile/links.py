@@ -3,19 +3,19 @@
 from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
-from emucoll.harness.analysis.waits import chain
-from emucoll.harness.profile.document import Link
+from emucoll.harness.analysis.waits import find_critical_path
+from emucoll.harness.profile.document import PathSegment
 from emucoll.harness.results.recording import Recording
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
 from emucoll.plans.steps import Barrier, host_of
 
-_MIN_SHARE_OF_LONG = 0.005
+_MIN_UNMERGED_SHARE = 0.005
 """The share of the whole path below which a stretch is short."""
 
 
 class Stretch(Protocol):
-    """A piece of the path as `links` takes it."""
+    """A piece of the path as `merge_short_stretches` takes it."""
 
     @property
     def who(self) -> str: ...  # noqa: D102
@@ -29,20 +29,20 @@ class Stretch(Protocol):
     def until_s(self) -> float: ...  # noqa: D102
 
 
-def links(stretches: Iterable[Stretch], total_s: float) -> list[Link]:
+def merge_short_stretches(stretches: Iterable[Stretch], total_s: float) -> list[PathSegment]:
     """Return the path, which takes `total_s` seconds. Neighbouring short stretches become one."""
-    least_s = _MIN_SHARE_OF_LONG * total_s
-    found: list[Link] = []
+    least_s = _MIN_UNMERGED_SHARE * total_s
+    found: list[PathSegment] = []
     for each in stretches:
         last = found[-1] if found else None
         what = each.what if each.until_s - each.from_s >= least_s else "short"
-        link = Link(
+        link = PathSegment(
             who=each.who, phase=each.phase, what=what, from_s=each.from_s, until_s=each.until_s
         )
         if what != "short" or last is None or last.what != "short":
             found.append(link)
             continue
-        found[-1] = Link(
+        found[-1] = PathSegment(
             who=last.who if last.who == link.who else "several",
             phase=last.phase if last.phase == link.phase else "several",
             what="short",
@@ -52,7 +52,9 @@ def links(stretches: Iterable[Stretch], total_s: float) -> list[Link]:
     return found
 
 
-def links_of_run(spec: Spec, recording: Recording, full_queues: Collection[str] = ()) -> list[Link]:
+def critical_path_of_run(
+    spec: Spec, recording: Recording, full_queues: Collection[str] = ()
+) -> list[PathSegment]:
     """Return the critical path of a recorded run, real or simulated. `full_queues` is explained in
     `emucoll.harness.analysis.waits.chain`.
     """
@@ -77,5 +79,5 @@ def links_of_run(spec: Spec, recording: Recording, full_queues: Collection[str] 
             return None
         return places[kind][rank].members
 
-    stretches = chain(recording, meetings, together, full_queues)
-    return links(stretches, stretches[-1].until_s if stretches else 0.0)
+    stretches = find_critical_path(recording, meetings, together, full_queues)
+    return merge_short_stretches(stretches, stretches[-1].until_s if stretches else 0.0)

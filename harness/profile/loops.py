@@ -5,19 +5,19 @@ iterations cost, and one loop's iteration may take ten times as long as another'
 from emucoll.harness.profile.spec import ProfileSpec
 from emucoll.harness.run.local import time_one_rank
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.values.clusters import KNOWN_LOOPS, LOOPS
+from emucoll.harness.values.clusters import KNOWN_LOOPS, LOOPS_PREFIX
 from emucoll.harness.values.file import Value
 
-_HOW = "an iteration, timed here on one rank: no cluster's file knows this loop"
+_SOURCE_NOTE = "an iteration, timed here on one rank: no cluster's file knows this loop"
 
 
-def own_loops(spec: ProfileSpec) -> dict[str, Value]:
+def time_user_loops(spec: ProfileSpec) -> dict[str, Value]:
     """Return the seconds per iteration of each of the user's own loops, as values of a cluster's
     file.
 
     The loops are timed on one rank at the largest size. Raises the errors of `time_one_rank`.
     """
-    resolved = resolve(spec.run_of(max(spec.n)))
+    resolved = resolve(spec.real_run_spec(max(spec.n)))
     extent = resolved.extent
     own = {
         each.phase: (each.work.name, each.work.iterations(extent) * each.work.calls(extent))
@@ -28,4 +28,7 @@ def own_loops(spec: ProfileSpec) -> dict[str, Value]:
         return {}
     took_s = time_one_rank(resolved.spec)
     each_s = {name: took_s[phase] / count for phase, (name, count) in own.items() if count}
-    return {f"{LOOPS}{name}": Value(s, s, s, _HOW, _HOW) for name, s in each_s.items()}
+    return {
+        f"{LOOPS_PREFIX}{name}": Value(s, s, s, _SOURCE_NOTE, _SOURCE_NOTE)
+        for name, s in each_s.items()
+    }

@@ -8,13 +8,19 @@ from typing import Literal, NamedTuple, TypeAlias
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.analysis.growth import FEWEST_SIZES
+from emucoll.harness.analysis.growth import MIN_SIZES
 from emucoll.harness.exits import INTERRUPTED
 from emucoll.harness.profile.cluster import SERVING
-from emucoll.harness.profile.known import names_of
+from emucoll.harness.profile.known import gather_phase_names
 from emucoll.harness.profile.spec import ProfileSpec
 from emucoll.harness.progress import Silent
-from emucoll.harness.results.schema import HotKey, RunFailed, RunResult, RunWarning, why_failed
+from emucoll.harness.results.schema import (
+    HotKey,
+    RunFailed,
+    RunResult,
+    RunWarning,
+    error_from_exception,
+)
 from emucoll.harness.run.loopback import run
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
@@ -25,9 +31,9 @@ from emucoll.rank import Job
 from emucoll.wire.nccl import UniqueId
 
 Resource: TypeAlias = Literal["cpu", "memory", "connections", "messages", "bytes", "requests"]
-WHOLE = "all"
+ALL_PHASES = "all"
 """The phase of figures that are not divided by phase."""
-_HARNESS = ("bootstrap.barrier", "admission", "start-skew", "loop")
+_HARNESS_PHASES = ("bootstrap.barrier", "admission", "start-skew", "loop")
 """The phases of the harness itself, which no real job has."""
 
 
@@ -45,8 +51,8 @@ Series: TypeAlias = dict[Metric, dict[int, list[float]]]
 """The measured values by metric and size, one for each repeat."""
 
 
-class Measured(NamedTuple):
-    """What all runs together showed beside the series."""
+class RunsSummary(NamedTuple):
+    """The results of the measuring runs other than their series of metrics."""
 
     totals_s: dict[int, float]
     """The duration of the last run of each size, in seconds."""
@@ -58,7 +64,9 @@ class Measured(NamedTuple):
     """Warnings about steps of the plan that the runs at the largest size left out."""
 
 
-def measure(spec: ProfileSpec, progress: Callable[[str, float], None], series: Series) -> Measured:
+def measure(
+    spec: ProfileSpec, progress: Callable[[str, float], None], series: Series
+) -> RunsSummary:
     """Run all sizes once, then again, `spec.repeat` times.
 
     Each run's values are added to `series` at once, so that they are there even where a later run
@@ -72,7 +80,7 @@ def measure(spec: ProfileSpec, progress: Callable[[str, float], None], series: S
     for repeat in range(spec.repeat):
         for n in spec.n:
             progress(f"repeat {repeat + 1} of {spec.repeat}: {n} ranks", done / total)
-            of_run = spec.run_of(n)
+            of_run = spec.real_run_spec(n)
             result = run(of_run, Silent())
             if not result.ok:
                 if result.error is not None and result.exit_code != INTERRUPTED:
@@ -88,10 +96,10 @@ def measure(spec: ProfileSpec, progress: Callable[[str, float], None], series: S
                 hot_keys = result.hot_keys
                 left_out = [each for each in result.warnings if each.code == "no-barrier"]
             done += n
-    return Measured(totals_s, sorted(saturated), hot_keys, left_out)
+    return RunsSummary(totals_s, sorted(saturated), hot_keys, left_out)
 
 
-class Sides:
+class TargetRegime:
     """Tells which sizes are on the target's side of all known thresholds.
 
     A growth law must not lead across a threshold: below some number of ranks, for example, no rank
@@ -103,11 +111,11 @@ class Sides:
         self._spec = spec
         self._regimes = {n: _regime(spec, n) for n in (*spec.n, spec.target)}
 
-    def of(self, metric: Metric) -> set[int]:
+    def usable_sizes(self, metric: Metric) -> set[int]:
         """Return the sizes from which the metric can be extrapolated to the target."""
-        return {n for n in self._spec.n if self._is_there(metric, self._regimes[n])}
+        return {n for n in self._spec.n if self._is_target_regime(metric, self._regimes[n])}
 
-    def _is_there(self, metric: Metric, regime: Mapping[str, object]) -> bool:
+    def _is_target_regime(self, metric: Metric, regime: Mapping[str, object]) -> bool:
         """Return whether `regime` is on the target's side of all thresholds that affect the
         metric.
         """
@@ -120,44 +128,44 @@ class Sides:
             and resource in (None, metric.resource)
         )
 
-    def too_few(self) -> dict[str, tuple[set[int], int]]:
+    def servers_lacking_sizes(self) -> dict[str, tuple[set[int], int]]:
         """Return the servers whose CPU has too few sizes on the target's side for a law.
 
         Each comes with these sizes, and with the least power of two from which on sizes are on that
-        side. Empty where fewer than FEWEST_SIZES sizes were asked for at all, which has a warning
+        side. Empty where fewer than MIN_SIZES sizes were asked for at all, which has a warning
         of its own.
         """
-        plan = resolve(self._spec.run_of(self._spec.target)).plan
+        plan = resolve(self._spec.real_run_spec(self._spec.target)).plan
         asked = {} if plan.front is None else {"the store": Metric("store", SERVING, "cpu")}
         asked |= {"a root": Metric("root", SERVING, "cpu")} if "root" in plan.servers else {}
-        if len(self._spec.n) < FEWEST_SIZES:
+        if len(self._spec.n) < MIN_SIZES:
             return {}
         return {
-            whose: (kept, self._first(metric))
+            whose: (kept, self._first_usable_size(metric))
             for whose, metric in asked.items()
-            if len(kept := self.of(metric)) < FEWEST_SIZES
+            if len(kept := self.usable_sizes(metric)) < MIN_SIZES
         }
 
-    def _first(self, metric: Metric) -> int:
-        """Return the least power of two from which on all powers of two up to the target are on its
-        side.
+    def _first_usable_size(self, metric: Metric) -> int:
+        """Return the smallest power of two such that it and all larger ones up to the target are on
+        the target's side of the metric's thresholds.
         """
         first = self._spec.target
         for exponent in reversed(range(1, first.bit_length())):
-            if not self._is_there(metric, _regime(self._spec, 1 << exponent)):
+            if not self._is_target_regime(metric, _regime(self._spec, 1 << exponent)):
                 break
             first = 1 << exponent
         return first
 
 
-def beyond_thresholds(spec: ProfileSpec, series: Series) -> Series:
+def filter_to_target_regime(spec: ProfileSpec, series: Series) -> Series:
     """Return the series without the sizes that are on another side of a threshold than the
     target.
     """
-    sides = Sides(spec)
+    sides = TargetRegime(spec)
     found: Series = {}
     for metric, by_size in series.items():
-        kept = {n: values for n, values in by_size.items() if n in sides.of(metric)}
+        kept = {n: values for n, values in by_size.items() if n in sides.usable_sizes(metric)}
         if kept:
             found[metric] = kept
     return found
@@ -182,7 +190,7 @@ _STORE_READS_BYTES = 4096
 
 def _regime(spec: ProfileSpec, n: int) -> dict[str, object]:
     """Return by threshold on which side of it `n` ranks are. Equal values are the same side."""
-    resolved = resolve(spec.run_of(n))
+    resolved = resolve(spec.real_run_spec(n))
     of_run, formation, nroots = resolved.spec, resolved.plan.formation, resolved.nroots
     owned = -(-n // max(1, nroots))
     last_s = formation.stagger_s(
@@ -193,11 +201,11 @@ def _regime(spec: ProfileSpec, n: int) -> dict[str, object]:
         "staggers": last_s > 0,
         "asked for ids": ids,
         "asks for ids": ids,
-        "roots are": _fullness(0 if spec.roots else formation.ranks_per_root, nroots, owned),
+        "roots are": _root_fullness(0 if spec.roots else formation.ranks_per_root, nroots, owned),
     }
 
 
-def _fullness(ranks_per_root: int, nroots: int, owned: int) -> str:
+def _root_fullness(ranks_per_root: int, nroots: int, owned: int) -> str:
     """Return whether the roots are full.
 
     A root that has `ranks_per_root` ranks gets no more: the next ranks get a new root. So a root's
@@ -218,17 +226,19 @@ def _is_read_in_pieces(plan: Plan, n: int, nroots: int) -> bool:
     return longest is None or longest > _STORE_READS_BYTES
 
 
-def record(spec: ProfileSpec, directory: str) -> list[RunWarning]:
+def record_largest_run(spec: ProfileSpec, directory: str) -> list[RunWarning]:
     """Run the largest size once more and keep every span in `directory`. Returns a warning where
     that failed. Raises RunFailed where it is interrupted.
     """
     try:
-        result = run(msgspec.structs.replace(spec.run_of(max(spec.n)), out=directory), Silent())
+        result = run(
+            msgspec.structs.replace(spec.real_run_spec(max(spec.n)), out=directory), Silent()
+        )
         if result.exit_code == INTERRUPTED:
             raise RunFailed(result)
         error = result.error
     except UsageError as refused:
-        error = why_failed(refused)
+        error = error_from_exception(refused)
     if error is None:
         return []
     text = f"the report does not show what each rank did when: the run for it failed: {error.what}"
@@ -243,7 +253,7 @@ def values_of(spec: Spec, result: RunResult) -> dict[Metric, float]:
     """
     resolved = resolve(spec)
     n, plan = spec.nranks, resolved.plan
-    names = names_of(plan)
+    names = gather_phase_names(plan)
     steps = {
         gather.phase: gather.schedule.rounds(n) / max(1, gather.rounds(n, spec.steps))
         for gather in plan.gathers
@@ -254,7 +264,7 @@ def values_of(spec: Spec, result: RunResult) -> dict[Metric, float]:
         inner[phase.within] = inner.get(phase.within, 0.0) + (phase.cpu_s or 0.0)
     local = {each.phase for each in plan.locals}
     for phase in result.phases:
-        if phase.name in _HARNESS:
+        if phase.name in _HARNESS_PHASES:
             continue
         if phase.name in local and phase.kind == "charged" and phase.mean_s is not None:
             values[Metric("rank", phase.name, "cpu")] = phase.mean_s  # it was timed on one rank
@@ -268,10 +278,10 @@ def values_of(spec: Spec, result: RunResult) -> dict[Metric, float]:
         if ranks.peak_rss_bytes is not None and ranks.idle_rss_bytes is not None:
             # Idle memory has the compiler in it, which is loaded where ranks run their own loops.
             grown = ranks.peak_rss_bytes - ranks.idle_rss_bytes
-            values[Metric("rank", WHOLE, "memory")] = float(grown)
+            values[Metric("rank", ALL_PHASES, "memory")] = float(grown)
         values |= _counts("rank", ranks)
-        for resource, more in _not_sent(spec, plan).items():
-            values[Metric("rank", WHOLE, resource)] += more
+        for resource, more in _skipped_traffic(spec, plan).items():
+            values[Metric("rank", ALL_PHASES, resource)] += more
     for entity, work in (("root", result.work.root), ("store", result.work.store)):
         if work is not None:
             values |= _counts(entity, work)
@@ -279,11 +289,11 @@ def values_of(spec: Spec, result: RunResult) -> dict[Metric, float]:
                 servers = resolved.nroots if entity == "root" else 1
                 values[Metric(entity, SERVING, "cpu")] = work.cpu_s / servers
             if work.peak_rss_bytes is not None:
-                values[Metric(entity, WHOLE, "memory")] = float(work.peak_rss_bytes)
+                values[Metric(entity, ALL_PHASES, "memory")] = float(work.peak_rss_bytes)
     return values
 
 
-def _not_sent(spec: Spec, plan: Plan) -> dict[Resource, int]:
+def _skipped_traffic(spec: Spec, plan: Plan) -> dict[Resource, int]:
     """Return the messages and bytes that all ranks would have sent in the steps that were left
     out.
     """
@@ -307,7 +317,7 @@ def _counts(entity: str, work: Work) -> dict[Metric, float]:
         "requests": work.requests,
     }
     return {
-        Metric(entity, WHOLE, resource): float(count)
+        Metric(entity, ALL_PHASES, resource): float(count)
         for resource, count in counts.items()
         if count is not None
     }

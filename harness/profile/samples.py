@@ -13,7 +13,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.storage import SAMPLES_FILE, save_file
 
 
-class Sampled(msgspec.Struct, frozen=True, kw_only=True):
+class RoleSamples(msgspec.Struct, frozen=True, kw_only=True):
     """The samples of one role at one size."""
 
     role: str
@@ -41,7 +41,7 @@ class Samples(msgspec.Struct, kw_only=True, tag_field="schema", tag="emucoll.sam
 
     schema: ClassVar[str] = "emucoll.samples/1"
 
-    sampled: list[Sampled]
+    sampled: list[RoleSamples]
 
 
 def save_samples(samples: Samples, directory: str) -> None:

@@ -18,9 +18,9 @@ from pathlib import Path
 import msgspec
 
 from emucoll.harness.exits import INTERRUPTED
-from emucoll.harness.profile.samples import Sampled
+from emucoll.harness.profile.samples import RoleSamples
 from emucoll.harness.profile.spec import ProfileSpec
-from emucoll.harness.profile.tools import EVERY_S, Perf, PySpy, Tool
+from emucoll.harness.profile.tools import SAMPLE_INTERVAL_S, Perf, PySpy, Tool
 from emucoll.harness.progress import Silent
 from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.run.loopback import run
@@ -32,7 +32,7 @@ MAX_BRING_UPS = 16
 """The most times that a sampled run brings its ranks up."""
 TOOL_TIMEOUT_S = 20.0
 """The seconds that a sampling tool has to begin, and to end."""
-_NO_WORK = ("<frozen importlib", "_run_module_code", "ThreadedChildWatcher._do_waitpid")
+_IGNORED_FRAMES = ("<frozen importlib", "_run_module_code", "ThreadedChildWatcher._do_waitpid")
 """Parts of stacks that are no work of a run: imports, and a thread that waits for a process to
 end.
 """
@@ -50,7 +50,7 @@ NO_PERF = (
 )
 
 
-class NotSampled(Exception):
+class SamplingFailed(Exception):
     """Raised where a run could not be sampled. Its text says why, and what to do."""
 
 
@@ -61,10 +61,10 @@ class Sampler:
         """Find the tools. `real` names the servers that do not run Python. Raises NotSampled where
         py-spy is missing.
         """
-        py_spy = PySpy.found()
+        py_spy = PySpy.find()
         if py_spy is None:
-            raise NotSampled("py-spy is missing: pip install py-spy")
-        self._py_spy, self._perf = py_spy, Perf.found() if real else None
+            raise SamplingFailed("py-spy is missing: pip install py-spy")
+        self._py_spy, self._perf = py_spy, Perf.find() if real else None
         self._real = real
         self._tools: dict[str, Tool] = {}
         self._running: dict[str, subprocess.Popen[bytes]] = {}
@@ -131,14 +131,14 @@ class Sampler:
             stacks = self._tools[name].stacks(output) if output.exists() else Counter[str]()
             if name in self._real and not stacks:
                 self.unseen[name] = f"perf saw nothing: {self._last_log_line(name)}"
-            elif of_run := during_bring_ups(stacks):
+            elif of_run := keep_bring_up_stacks(stacks):
                 role = "rank" if name.startswith("worker") else name
                 found.setdefault(role, Counter()).update(of_run)
         if not found:
-            raise NotSampled(self._why_not())
+            raise SamplingFailed(self._explain_no_samples())
         return found
 
-    def _why_not(self) -> str:
+    def _explain_no_samples(self) -> str:
         """Return the reason why py-spy saw nothing, with a remedy where it is known."""
         if "ermission" in self._log("worker 0"):
             return (
@@ -165,18 +165,19 @@ class Sampler:
         return Path(self._folder.name) / f"{name}.raw"
 
 
-def during_bring_ups(stacks: Mapping[str, int]) -> Counter[str]:
+def keep_bring_up_stacks(stacks: Mapping[str, int]) -> Counter[str]:
     """Return the stacks without those from before and between bring-ups."""
     return Counter(
         {
             stack: count
             for stack, count in stacks.items()
-            if not any(each in stack for each in _NO_WORK) and not _BETWEEN_BRING_UPS.search(stack)
+            if not any(each in stack for each in _IGNORED_FRAMES)
+            and not _BETWEEN_BRING_UPS.search(stack)
         }
     )
 
 
-def without_waiting(stacks: Counter[str], cpu_s: float | None) -> Counter[str]:
+def drop_idle_samples(stacks: Counter[str], cpu_s: float | None) -> Counter[str]:
     """Remove samples of the event loop that cannot have used CPU.
 
     A process that is woken often looks busy where it waits. So the loop keeps only as many samples
@@ -185,7 +186,7 @@ def without_waiting(stacks: Counter[str], cpu_s: float | None) -> Counter[str]:
     if cpu_s is None:
         return stacks
     waiting = {stack: count for stack, count in stacks.items() if _IN_EVENT_LOOP.search(stack)}
-    most = max(0.0, cpu_s / EVERY_S - stacks.total() + sum(waiting.values()))
+    most = max(0.0, cpu_s / SAMPLE_INTERVAL_S - stacks.total() + sum(waiting.values()))
     left = min(1.0, most / max(1, sum(waiting.values())))
     kept = {stack: round(count * left) for stack, count in waiting.items()}
     found = Counter({**stacks, **kept})
@@ -206,29 +207,29 @@ def sample(
     spec: ProfileSpec,
     totals_s: Mapping[int, float],
     progress: Callable[[str, float], None],
-) -> tuple[list[Sampled], list[RunWarning]]:
+) -> tuple[list[RoleSamples], list[RunWarning]]:
     """Run each size once more and sample it. `totals_s` is how long a run of each size takes.
 
     Returns the samples, and warnings for what was not sampled. Raises RunFailed where a run is
     interrupted.
     """
-    found: list[Sampled] = []
+    found: list[RoleSamples] = []
     unseen: dict[str, str] = {}
     warnings: list[RunWarning] = []
     for number, n in enumerate(spec.n):
         progress(f"samples: {n} ranks", number / len(spec.n))
         bring_ups = min(MAX_BRING_UPS, math.ceil(MIN_SAMPLED_S / max(totals_s[n], 1e-3)))
-        of_run = msgspec.structs.replace(spec.run_of(n), restarts=bring_ups - 1)
+        of_run = msgspec.structs.replace(spec.real_run_spec(n), restarts=bring_ups - 1)
         try:
             with Sampler(spec.real_servers) as sampler:
                 result = run(of_run, Silent(), sampler.attach)
                 if result.exit_code == INTERRUPTED:
                     raise RunFailed(result)
                 if result.error is not None:
-                    raise NotSampled(f"the run failed: {result.error.what}")
+                    raise SamplingFailed(f"the run failed: {result.error.what}")
                 by_role = sampler.collect()
                 unseen |= sampler.unseen
-        except NotSampled as error:
+        except SamplingFailed as error:
             sizes = ", ".join(map(str, spec.n[number:]))
             text = f"functions were not seen at {sizes} ranks: {error}"
             warnings.append(RunWarning(code="not-sampled", text=text))
@@ -239,15 +240,15 @@ def sample(
         steps = sum(gather.schedule.rounds(n) for gather in plan.gathers) / max(1, ran)
         for role, seen in by_role.items():
             took_s = _cpu_s(result, role, bring_ups)
-            counts = without_waiting(seen, took_s)
+            counts = drop_idle_samples(seen, took_s)
             found.append(
-                Sampled(
+                RoleSamples(
                     role=role,
                     n=n,
                     roots=roots if role == "root" else 1,
                     bring_ups=bring_ups,
                     steps=steps if ran else 1.0,
-                    every_s=took_s / counts.total() if took_s else EVERY_S,
+                    every_s=took_s / counts.total() if took_s else SAMPLE_INTERVAL_S,
                     stacks=[stack.split(";") for stack, _ in counts.most_common()],
                     counts=[count for _, count in counts.most_common()],
                 )

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.analysis.growth import FEWEST_SIZES
+from emucoll.harness.analysis.growth import MIN_SIZES
 from emucoll.harness.run.refuse import refuse_impossible
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.resolved import extent_of, resolve
@@ -19,7 +19,7 @@ STEPS = 64
 """The default for the most steps of an AllGather that a measured run does."""
 DEADLINE_S = 1e9
 """The deadline of simulated runs in seconds: none of them reaches it."""
-_STRIDE = 4
+_SIZE_RATIO = 4
 """The ratio between neighbouring sizes that are simulated on the way to the target."""
 _MAX_QUICK_BYTES = 1 << 20
 """The bytes per rank up to which a cut-through AllGather is always run whole. A rank takes so few
@@ -77,11 +77,11 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         of the target's time.
         """
         found = [self.target]
-        while found[0] // _STRIDE > max(self.n):
-            found.insert(0, found[0] // _STRIDE)
+        while found[0] // _SIZE_RATIO > max(self.n):
+            found.insert(0, found[0] // _SIZE_RATIO)
         return [*sorted(self.n), *(n for n in found if n > max(self.n))]
 
-    def run_of(self, n: int) -> Spec:
+    def real_run_spec(self, n: int) -> Spec:
         """Return the spec of a run of `n` ranks on this machine. Long AllGathers are cut to
         `steps`.
         """
@@ -114,14 +114,16 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(spec, steps=steps)
 
     def _is_quick(self, gather: Gather) -> bool:
-        """Return whether the AllGather takes no longer whole than in part."""
+        """Return whether running all steps of the AllGather is about as fast as running only
+        some.
+        """
         is_small = max(self.n) * gather.record_bytes <= _MAX_QUICK_BYTES
         return gather.schedule.flow == "cut-through" and is_small
 
-    def virtual_of(self, n: int) -> Spec:
+    def virtual_run_spec(self, n: int) -> Spec:
         """Return the spec of a simulated run of `n` ranks on the cluster, with whole AllGathers."""
         return msgspec.structs.replace(
-            self.run_of(n),
+            self.real_run_spec(n),
             steps=None,
             deadline_s=DEADLINE_S,
             handshake_s=DEADLINE_S,
@@ -154,7 +156,7 @@ def check_profile(spec: ProfileSpec) -> None:
     if not 2 <= len(spec.n) <= MAX_SIZES:
         raise UsageError(
             f"-np names {len(spec.n)} size{'s' * (len(spec.n) != 1)}: expected 2 to {MAX_SIZES}, "
-            f"and {FEWEST_SIZES} to tell n from n², as in -np 128,256,512,1024,2048"
+            f"and {MIN_SIZES} to tell n from n², as in -np 128,256,512,1024,2048"
         )
     for name, value, low, high in (
         *(("-np", n, 2, INT_MAX) for n in spec.n),
@@ -181,8 +183,8 @@ def check_profile(spec: ProfileSpec) -> None:
         refuse_unknown("AllGather", spec.allgather)
     find_cluster(spec.cluster, spec.target, "--target")
     for n in spec.n:
-        run = spec.run_of(n)
+        run = spec.real_run_spec(n)
         check(run)
         refuse_impossible(resolve(run))
     for n in spec.simulated_sizes:
-        refuse_impossible(resolve(spec.virtual_of(n)))
+        refuse_impossible(resolve(spec.virtual_run_spec(n)))

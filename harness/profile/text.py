@@ -7,15 +7,21 @@ It shows what the result holds, and calculates nothing.
 from collections.abc import Sequence
 
 from emucoll.harness.analysis.growth import TERMS
-from emucoll.harness.profile.document import UNITS, Finding, Growing, Link, ProfileResult
+from emucoll.harness.profile.document import (
+    UNITS,
+    Finding,
+    GrowthFigure,
+    PathSegment,
+    ProfileResult,
+)
 from emucoll.harness.results.storage import REPORT_FILE, RESULT_FILE
 from emucoll.harness.text.failure import printable
-from emucoll.harness.text.table import align, joined, kept, size, wrapped
+from emucoll.harness.text.table import align, format_bytes, join_blocks, saved_lines, wrap_comment
 
 _NONE = "-"
 _MAX_FUNCTIONS = 12
 """The most functions that are shown; the JSON has all."""
-CANNOT_TELL = (
+CAVEAT = (
     "GPU work, topology search and connections to peers are in no plan. A law carries what was "
     "measured here far beyond the sizes that were run; seconds of virtual time are played at the "
     "target itself, with the cluster's values."
@@ -26,38 +32,44 @@ def render_profile(result: ProfileResult) -> str:
     """Return the whole text for stdout. It ends with a newline."""
     ends = (0, 0) if result.spec is None else (min(result.spec.n), max(result.spec.n))
     blocks = [
-        _verdict(result),
-        _head(result),
-        _findings(result.findings),
+        _verdict_lines(result),
+        _header_lines(result),
+        _findings_table(result.findings),
         critical_path_lines(result.critical_path, "at the target"),
-        _figures([each for each in result.figures if each.function is None], ends),
-        _functions([each for each in result.figures if each.function is not None], ends),
-        [line for each in result.warnings for line in wrapped(f"WARNING {each.code}: {each.text}")],
-        wrapped(f"What this cannot tell: {CANNOT_TELL}"),
-        kept(result, None if result.spec is None else result.spec.out, RESULT_FILE, REPORT_FILE),
+        _figures_table([each for each in result.figures if each.function is None], ends),
+        _functions_table([each for each in result.figures if each.function is not None], ends),
+        [
+            line
+            for each in result.warnings
+            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        ],
+        wrap_comment(f"What this cannot tell: {CAVEAT}"),
+        saved_lines(
+            result, None if result.spec is None else result.spec.out, RESULT_FILE, REPORT_FILE
+        ),
     ]
-    return joined(blocks)
+    return join_blocks(blocks)
 
 
-def _verdict(result: ProfileResult) -> list[str]:
+def _verdict_lines(result: ProfileResult) -> list[str]:
     """Return the lines of the verdict, or why there is none."""
     if result.verdict is None:
         why = "" if result.error is None else f": {printable(result.error.what)}"
-        return wrapped(f"no verdict{why}")
-    lines = wrapped(f"VERDICT {printable(result.verdict.text)}")
+        return wrap_comment(f"no verdict{why}")
+    lines = wrap_comment(f"VERDICT {printable(result.verdict.text)}")
     if result.fastest_growing is not None:
-        lines += wrapped(f"FASTEST GROWING {printable(result.fastest_growing.text)}")
+        lines += wrap_comment(f"FASTEST GROWING {printable(result.fastest_growing.text)}")
     return lines
 
 
-def _head(result: ProfileResult) -> list[str]:
+def _header_lines(result: ProfileResult) -> list[str]:
     """Return the lines that say what was run and how long the target takes."""
     spec = result.spec
     if spec is None:
         return []
     sizes, did = ", ".join(map(str, spec.n)), "run" if result.error is None else "asked for"
     is_whole = result.total_at_target_s is not None
-    lines = wrapped(
+    lines = wrap_comment(
         f"{printable(spec.label)}: {sizes} ranks {did} here, "
         f"{spec.repeat} times each; {spec.target} in virtual time on {printable(spec.cluster)}"
         f"{'' if is_whole else ', which it did not come to'}"
@@ -71,7 +83,7 @@ def _head(result: ProfileResult) -> list[str]:
         more_s = whole_s - result.total_at_target_s
         took += f", of which {result.total_at_target_s:.4g} s"
         how += f"), and {more_s:.4g} s of CPU that was measured to be more (measured"
-    lines += wrapped(
+    lines += wrap_comment(
         f"{spec.target} ranks take {took} ({how}); shares are of this; below are seconds of "
         "the critical path, whereas emucoll project has means over the ranks"
     )
@@ -83,12 +95,12 @@ def _is_simulated(result: ProfileResult) -> bool:
     return all(each.code != "target-not-played" for each in result.warnings)
 
 
-def format_laws(each: Finding | Growing) -> str:
+def format_laws(each: Finding | GrowthFigure) -> str:
     """Return the laws that fit equally well; "cannot tell" where all of them do."""
     return "cannot tell" if len(each.laws) == len(TERMS) else " or ".join(each.laws) or each.law
 
 
-def _findings(findings: Sequence[Finding]) -> list[str]:
+def _findings_table(findings: Sequence[Finding]) -> list[str]:
     """Return the table of findings. Its rows do not begin with `#`."""
     rows: list[tuple[str, ...]] = [
         ("entity", "phase", "of", "law", "exponent", "at target", "that is", "share", "kind")
@@ -103,8 +115,8 @@ def _findings(findings: Sequence[Finding]) -> list[str]:
                 printable(each.phase),
                 each.resource,
                 format_laws(each),
-                _exponent(each),
-                f"{each.at_target:.4g} {unit}".rstrip() + _range(each),
+                _format_exponent(each),
+                f"{each.at_target:.4g} {unit}".rstrip() + _format_range(each),
                 _in_other_unit(each),
                 share,
                 each.kind,
@@ -123,19 +135,19 @@ def _in_other_unit(each: Finding) -> str:
         return _NONE
     unit = UNITS.get(each.resource, "")
     if unit != "s":
-        return f"{_amount(one, unit)} a rank"
+        return f"{_format_amount(one, unit)} a rank"
     hours = total / 3600
     return f"{hours:,.0f} h of all" if hours >= 100 else f"{hours:.3g} h of all"
 
 
-def _range(each: Finding) -> str:
+def _format_range(each: Finding) -> str:
     """Return the range of an extrapolated amount; "" where there is none."""
     if each.at_target_low is None or each.at_target_high is None:
         return ""
     return f" [{each.at_target_low:.3g}, {each.at_target_high:.3g}]"
 
 
-def _exponent(each: Finding | Growing) -> str:
+def _format_exponent(each: Finding | GrowthFigure) -> str:
     """Format the exponent with its range."""
     if each.exponent is None:
         return _NONE
@@ -145,7 +157,7 @@ def _exponent(each: Finding | Growing) -> str:
     return f"{value} [{low}, {high}]"
 
 
-def critical_path_lines(links: Sequence[Link], where: str) -> list[str]:
+def critical_path_lines(links: Sequence[PathSegment], where: str) -> list[str]:
     """Return the critical path as a table."""
     if not links:
         return []
@@ -157,37 +169,37 @@ def critical_path_lines(links: Sequence[Link], where: str) -> list[str]:
     return [f"# {title}", *align(_pad_left_columns(rows, (0, 1, 2)))]
 
 
-def _heads(ends: tuple[int, int]) -> tuple[str, ...]:
+def _size_headers(ends: tuple[int, int]) -> tuple[str, ...]:
     """Return the heads of the columns for the smallest and the largest size."""
     return tuple(f"at {n}" for n in ends)
 
 
-def _values(each: Growing, ends: tuple[int, int]) -> tuple[str, ...]:
+def _amounts_at_ends(each: GrowthFigure, ends: tuple[int, int]) -> tuple[str, ...]:
     """Return the amounts at the smallest and the largest size that were run here."""
     values = map(each.at, ends)
-    return tuple(_NONE if value is None else _amount(value, each.unit) for value in values)
+    return tuple(_NONE if value is None else _format_amount(value, each.unit) for value in values)
 
 
-def _amount(value: float, unit: str) -> str:
+def _format_amount(value: float, unit: str) -> str:
     """Format a value with its unit."""
-    return size(value) if unit == "B" else f"{value:.3g} {unit}".rstrip()
+    return format_bytes(value) if unit == "B" else f"{value:.3g} {unit}".rstrip()
 
 
-def _figures(figures: Sequence[Growing], ends: tuple[int, int]) -> list[str]:
+def _figures_table(figures: Sequence[GrowthFigure], ends: tuple[int, int]) -> list[str]:
     """Return the table of all figures but those of functions."""
     rows: list[tuple[str, ...]] = [
-        ("entity", "phase", "of", *_heads(ends), "law", "exponent", "at target", "kind")
+        ("entity", "phase", "of", *_size_headers(ends), "law", "exponent", "at target", "kind")
     ]
     for each in figures:
-        at_target = _NONE if each.at_target is None else _amount(each.at_target, each.unit)
+        at_target = _NONE if each.at_target is None else _format_amount(each.at_target, each.unit)
         rows.append(
             (
                 each.entity,
                 printable(each.phase),
                 each.resource,
-                *_values(each, ends),
+                *_amounts_at_ends(each, ends),
                 format_laws(each),
-                _exponent(each),
+                _format_exponent(each),
                 at_target,
                 each.kind,
             )
@@ -195,19 +207,19 @@ def _figures(figures: Sequence[Growing], ends: tuple[int, int]) -> list[str]:
     return align(_pad_left_columns(rows, (0, 1, 2, 5, 6)))
 
 
-def _functions(figures: Sequence[Growing], ends: tuple[int, int]) -> list[str]:
+def _functions_table(figures: Sequence[GrowthFigure], ends: tuple[int, int]) -> list[str]:
     """Return the table of functions' own CPU, the most at the target first."""
     if not figures:
         return []
     rows: list[tuple[str, ...]] = [
-        ("role", "function", *_heads(ends), "law", "exponent", "at target")
+        ("role", "function", *_size_headers(ends), "law", "exponent", "at target")
     ]
     for each in sorted(figures, key=lambda each: -(each.at_target or each.values[-1]))[
         :_MAX_FUNCTIONS
     ]:
         at_target = _NONE if each.at_target is None else f"{each.at_target:.3g} s"
         function = printable(each.function or "")
-        its = (*_values(each, ends), format_laws(each), _exponent(each), at_target)
+        its = (*_amounts_at_ends(each, ends), format_laws(each), _format_exponent(each), at_target)
         rows.append((each.entity, function, *its))
     return ["# own CPU of functions, by samples", *align(_pad_left_columns(rows, (0, 1, 4, 5)))]
 

@@ -15,11 +15,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import Protocol
 
-EVERY_S = 0.005
+SAMPLE_INTERVAL_S = 0.005
 """The seconds between two samples of a process."""
 STACK_BYTES = 8192
 """The bytes of a stack that perf copies to find the callers."""
-_RATE = str(round(1 / EVERY_S))
+_RATE = str(round(1 / SAMPLE_INTERVAL_S))
 _LINE = re.compile(r"(.*) (\d+)")
 _FRAME = re.compile(r"\s*[0-9a-f]+ (?P<name>.*) \((?P<file>.*)\)")
 _THREAD = re.compile(r"\s*(?P<process>\d+)/(?P<thread>\d+)\s*")
@@ -57,7 +57,7 @@ class PySpy:
         self._program = program
 
     @classmethod
-    def found(cls) -> "PySpy | None":
+    def find(cls) -> "PySpy | None":
         """Return the tool, or None where it is not installed."""
         program = _find("py-spy")
         return None if program is None else cls(program)
@@ -93,7 +93,7 @@ class Perf:
         self._program = program
 
     @classmethod
-    def found(cls) -> "Perf | None":
+    def find(cls) -> "Perf | None":
         """Return the tool, or None where it is not installed."""
         program = _find("perf")
         return None if program is None else cls(program)
@@ -120,10 +120,10 @@ class Perf:
         printed = subprocess.run(
             script, capture_output=True, text=True, errors="replace", check=False
         )
-        return folded_native(printed.stdout)
+        return fold_perf_stacks(printed.stdout)
 
 
-def folded_native(script: str) -> Counter[str]:
+def fold_perf_stacks(script: str) -> Counter[str]:
     """Return how often each stack was seen, from the output of `perf script`.
 
     That has a paragraph for each sample: the process and thread, then the frames, the innermost

@@ -14,9 +14,9 @@ import numpy as np
 
 from emucoll.harness.project.engine import (
     MAX_DRAWN_RANKS,
-    drawn_clusters,
-    parts,
+    exclusive_times,
     quantile,
+    sample_clusters,
     setting_of,
     spec_of,
 )
@@ -24,22 +24,22 @@ from emucoll.harness.project.published import (
     SIZES,
     SYSTEMS,
     published_values,
-    topology_at_most,
+    topology_at_largest,
     topology_s,
 )
 from emucoll.harness.project.simulate import Simulators, Task, Times
 from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.project.validation import PublishedRatio, PublishedRow
-from emucoll.harness.values.clusters import Cluster, find_cluster, in_order
+from emucoll.harness.values.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.values.file import Value
 
 CLUSTER = "h100-roce-98k"
 """The modelled cluster of the comparison."""
-FIXED = "fixed"
+FITTED_CONSTANT_NAME = "fixed"
 """The name of the fitted number in the result."""
 DRAWS = 60
 """The number of draws of the uncertain values."""
-LOW, HIGH = 0.05, 0.95
+LOW_QUANTILE, HIGH_QUANTILE = 0.05, 0.95
 """The quantiles of the draws that limit the interval."""
 WITH_TOPOLOGY_WORK = ("nccl",)
 """Systems whose topology work grows faster than the number of ranks. That of NCCLX does not, since
@@ -50,7 +50,7 @@ Totals: TypeAlias = Mapping[int, float]
 """Seconds, by number of ranks."""
 
 
-class Fitted(NamedTuple):
+class FittedTotals(NamedTuple):
     """The modelled totals of one system, including a constant that makes the smallest one equal to
     the published one.
     """
@@ -76,13 +76,13 @@ def compare_published(
             def tell(what: str, share: float, done: int = number) -> None:
                 progress(what, (done + share) / len(SYSTEMS))
 
-            centre, drawn = _totals(system, values, simulators, tell)
+            centre, drawn = _simulate_totals(system, values, simulators, tell)
             fitted[system] = fit(centre, drawn, values[f"{system}.{SIZES[0]}"].value)
     rows = [row for system, totals in fitted.items() for row in rows_of(system, values, totals)]
     return rows, ratios_of(fitted, values)
 
 
-def fit(centre: Totals, drawn: Sequence[Totals], smallest_s: float) -> Fitted:
+def fit(centre: Totals, drawn: Sequence[Totals], smallest_s: float) -> FittedTotals:
     """Add a constant to the totals of the centre, and another to those of each draw, so that each
     is `smallest_s` at the smallest size. Constants are never negative.
     """
@@ -93,12 +93,12 @@ def fit(centre: Totals, drawn: Sequence[Totals], smallest_s: float) -> Fitted:
     def with_constant(totals: Totals) -> Totals:
         return {n: total_s + constant_s(totals) for n, total_s in totals.items()}
 
-    return Fitted(
+    return FittedTotals(
         with_constant(centre), [with_constant(totals) for totals in drawn], constant_s(centre)
     )
 
 
-def rows_of(system: str, values: Mapping[str, Value], fitted: Fitted) -> list[PublishedRow]:
+def rows_of(system: str, values: Mapping[str, Value], fitted: FittedTotals) -> list[PublishedRow]:
     """Return a system's published totals, each beside the model's."""
     rows = []
     for n in SIZES:
@@ -115,7 +115,7 @@ def rows_of(system: str, values: Mapping[str, Value], fitted: Fitted) -> list[Pu
                 high_s=high_s,
                 residual=projected_s / published_s - 1,
                 inside=low_s <= published_s <= high_s,
-                knob=FIXED,
+                knob=FITTED_CONSTANT_NAME,
                 knob_value_s=fitted.constant_s,
                 fitted=n == SIZES[0],
             )
@@ -123,7 +123,9 @@ def rows_of(system: str, values: Mapping[str, Value], fitted: Fitted) -> list[Pu
     return rows
 
 
-def ratios_of(fitted: Mapping[str, Fitted], values: Mapping[str, Value]) -> list[PublishedRatio]:
+def ratios_of(
+    fitted: Mapping[str, FittedTotals], values: Mapping[str, Value]
+) -> list[PublishedRatio]:
     """Return the time of the first system divided by that of the second, at each size but the
     fitted one. Both used the same draws, so the ratio is more certain than either time.
     """
@@ -147,12 +149,12 @@ def ratios_of(fitted: Mapping[str, Fitted], values: Mapping[str, Value]) -> list
 
 
 def _interval(values: Sequence[float]) -> tuple[float, float]:
-    """Return the quantiles LOW and HIGH."""
-    low, high = np.quantile(values, (LOW, HIGH))
+    """Return the quantiles LOW_QUANTILE and HIGH_QUANTILE."""
+    low, high = np.quantile(values, (LOW_QUANTILE, HIGH_QUANTILE))
     return float(low), float(high)
 
 
-def above_neighbours_s(rows: Sequence[PublishedRow], row: PublishedRow) -> float:
+def excess_over_trend_s(rows: Sequence[PublishedRow], row: PublishedRow) -> float:
     """Return by how many seconds a published total exceeds the straight line between the system's
     next smaller and next larger size; 0.0 if one of these is missing.
     """
@@ -166,7 +168,7 @@ def above_neighbours_s(rows: Sequence[PublishedRow], row: PublishedRow) -> float
     return row.published_s - on_the_line_s
 
 
-def _totals(
+def _simulate_totals(
     system: str,
     values: Mapping[str, Value],
     simulators: Simulators,
@@ -179,18 +181,18 @@ def _totals(
     spec = ProjectSpec(plan=(plan,), n=SIZES, cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, max(SIZES))
     largest_first = sorted(SIZES, reverse=True)
-    times = simulators.all(
+    times = simulators.simulate_all(
         [_task(plan, n, spec, cluster) for n in largest_first],
         lambda count: progress(f"{plan}, its sizes", count / len(SIZES) / 2),
     )
     at_size = dict(zip(largest_first, times, strict=True))
-    clusters = [cluster, *drawn_clusters(cluster, DRAWS, spec.seed)]
-    times = simulators.all(
+    clusters = [cluster, *sample_clusters(cluster, DRAWS, spec.seed)]
+    times = simulators.simulate_all(
         [_task(plan, MAX_DRAWN_RANKS, spec, each) for each in clusters],
         lambda count: progress(f"{plan}, its draws", 0.5 + count / len(clusters) / 2),
     )
     draws = random.Random(f"published {spec.seed}")
-    uncertain = topology_at_most(values)
+    uncertain = topology_at_largest(values)
     found: list[Totals] = []
     for drawn in times:
         more_s = dict.fromkeys(SIZES, 0.0)
@@ -205,7 +207,11 @@ def scaled_total_s(large: Times, base: Times, changed: Times) -> float:
     """Return the total of `large`, after scaling each of its parts by the factor by which that part
     differs between `base` and `changed`.
     """
-    of_base, of_changed, here = parts(base), parts(changed), parts(large)
+    of_base, of_changed, here = (
+        exclusive_times(base),
+        exclusive_times(changed),
+        exclusive_times(large),
+    )
     whole = sum(
         seconds * (of_changed.get(name, 0.0) / of_base[name] if of_base.get(name) else 1.0)
         for name, seconds in here.items()
@@ -215,5 +221,5 @@ def scaled_total_s(large: Times, base: Times, changed: Times) -> float:
 
 def _task(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Task:
     """Return the simulation of `plan` with `n` ranks, which fill one host after another."""
-    hosts = in_order(n, cluster.gpus_per_host)
+    hosts = sequential_hosts(n, cluster.gpus_per_host)
     return Task(spec_of(plan, n, spec, cluster), setting_of(cluster, hosts))

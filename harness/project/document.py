@@ -84,7 +84,7 @@ class Sensitivity(msgspec.Struct, frozen=True, kw_only=True):
     """The change of the total in percent when the value changes by 1 %."""
 
 
-class Ground(msgspec.Struct, frozen=True, kw_only=True):
+class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     """The evidence for the model of one part of the plans: runs in which it was checked."""
 
     part: str
@@ -125,5 +125,5 @@ class ProjectResult(Document, kw_only=True, tag="emucoll.project/1"):
     plans: list[ProjectedPlan] = msgspec.field(default_factory=list)
     speed_ups: list[SpeedUp] = msgspec.field(default_factory=list)
     sensitivities: list[Sensitivity] = msgspec.field(default_factory=list)
-    grounds: list[Ground] = msgspec.field(default_factory=list)
+    grounds: list[Evidence] = msgspec.field(default_factory=list)
     published: list[PublishedPoint] = msgspec.field(default_factory=list)

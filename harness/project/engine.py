@@ -18,21 +18,21 @@ import numpy.typing as npt
 from emucoll.harness.analysis.laws import law_of
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.project.document import (
-    Ground,
+    Evidence,
     ProjectedPhase,
     ProjectedPlan,
     ProjectResult,
     Sensitivity,
     SpeedUp,
 )
-from emucoll.harness.project.ground import find_ground, parts_of
+from emucoll.harness.project.ground import find_evidence, parts_of
 from emucoll.harness.project.published import published_points, published_ratio
 from emucoll.harness.project.simulate import Simulators, Task, Times, simulate
 from emucoll.harness.project.spec import ProjectSpec, check, hosts_of
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.values.clusters import Cluster, Hosts, Setting, find_cluster, in_order
+from emucoll.harness.values.clusters import Cluster, Hosts, Setting, find_cluster, sequential_hosts
 from emucoll.harness.values.file import Value
 from emucoll.harness.values.inputs import Input, Origin
 from emucoll.loading import find_plan
@@ -45,20 +45,18 @@ requested one.
 """
 MIN_SIZES = 5
 """The number of sizes that are simulated at least, for the laws of growth."""
-LOW, HIGH = 0.05, 0.95
+LOW_QUANTILE, HIGH_QUANTILE = 0.05, 0.95
 """The quantiles of the draws that limit the interval."""
 _ENOUGH_DRAWS = 20
-"""The number of draws from which on one is expected beyond either end of the interval."""
+"""The fewest draws for which one is expected to fall beyond each end of the interval."""
 DEADLINE_S = 1e9
 """The deadline of simulated runs, in virtual seconds: so long that none reaches it."""
 _VALUE_CHANGE = 0.02
 """The relative change of a value with which its influence is measured."""
-_SHOWN_ELASTICITY = 0.01
+_MIN_ELASTICITY_SHOWN = 0.01
 """The smallest influence that is reported."""
-_LEAST_SHARE = 1e-6
-"""The smallest share of the total for which a part's factor of change means anything. Smaller parts
-keep their time.
-"""
+_MIN_SHARE_TO_SCALE = 1e-6
+"""Parts below this share of the total are not scaled: their factor would be meaningless."""
 
 Array = npt.NDArray[np.float64]
 
@@ -85,7 +83,7 @@ def warnings_of(spec: ProjectSpec) -> list[RunWarning]:
     """Return the warnings that the projection of `spec` would have, without projecting. Raises
     UsageError, Undecided.
     """
-    return _warnings(spec, find_cluster(spec.cluster, max(spec.n)), find_ground(spec))
+    return _warnings(spec, find_cluster(spec.cluster, max(spec.n)), find_evidence(spec))
 
 
 def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> float:
@@ -95,9 +93,9 @@ def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> floa
     """
     spec = ProjectSpec(plan=(plan,), n=(n,), cluster=cluster, draws=0, validation=validation)
     check(spec)
-    find_ground(spec)
+    find_evidence(spec)
     found = find_cluster(cluster, n)
-    setting = setting_of(found, in_order(n, found.gpus_per_host))
+    setting = setting_of(found, sequential_hosts(n, found.gpus_per_host))
     return simulate(Task(spec_of(plan, n, spec, found), setting)).total_s
 
 
@@ -109,12 +107,12 @@ def setting_of(cluster: Cluster, hosts: Hosts) -> Setting:
 
 
 @dataclass(frozen=True)
-class Drawn:
+class DrawFactors:
     """How much each draw changes one plan at one size."""
 
     factors: dict[str, Array]
     """The ratio of each part's time in every draw to its time with the cluster's own values. See
-    `parts`.
+    `exclusive_times`.
     """
 
 
@@ -126,17 +124,17 @@ def project(
     """
     check(spec)
     cluster = find_cluster(spec.cluster, max(spec.n))
-    grounds = find_ground(spec)
+    grounds = find_evidence(spec)
     # The hosts are needed later: here an invalid rank order fails before the long simulations.
     hosts_of(spec.rank_order, max(spec.n), cluster, spec.seed)
     sizes = _sizes(spec)
     with Simulators() as simulators:
-        simulated = _Simulated(spec, cluster, simulators, progress)
-        centres = simulated.sizes(sizes)
-        drawn = simulated.draws() if spec.draws else {}
+        simulated = _Simulations(spec, cluster, simulators, progress)
+        centres = simulated.simulate_sizes(sizes)
+        drawn = simulated.simulate_draws() if spec.draws else {}
         sensitivities = simulated.sensitivities(centres) if spec.draws else []
     plans = [
-        _projected(spec, plan, n, sizes, centres, drawn.get((plan, drawn_size(n))), grounds)
+        _project_plan(spec, plan, n, sizes, centres, drawn.get((plan, ranks_for_draws(n))), grounds)
         for plan in spec.plan
         for n in spec.n
     ]
@@ -157,7 +155,7 @@ def project(
     )
 
 
-def drawn_size(n: int) -> int:
+def ranks_for_draws(n: int) -> int:
     """Return the number of ranks with which drawn values are simulated for a projection to `n`
     ranks.
     """
@@ -176,7 +174,7 @@ def _sizes(spec: ProjectSpec) -> list[int]:
 
 
 @dataclass(frozen=True)
-class _Simulated:
+class _Simulations:
     """The simulations that a projection needs."""
 
     spec: ProjectSpec
@@ -184,24 +182,24 @@ class _Simulated:
     simulators: Simulators
     progress: Callable[[str, float], None]
 
-    def sizes(self, sizes: Sequence[int]) -> dict[tuple[str, int], Times]:
+    def simulate_sizes(self, sizes: Sequence[int]) -> dict[tuple[str, int], Times]:
         """Simulate every plan at every size, and return the times by plan and size. The largest
         runs come first, so that none of them occupies a single core at the end.
         """
         wanted = [(plan, n) for n in sorted(sizes, reverse=True) for plan in self.spec.plan]
         tasks = [self._task(plan, n, self.cluster) for plan, n in wanted]
         shares = np.cumsum([n for _, n in wanted]) / sum(n for _, n in wanted)
-        times = self.simulators.all(
+        times = self.simulators.simulate_all(
             tasks, lambda count: self.progress("sizes", float(shares[count - 1]))
         )
         return dict(zip(wanted, times, strict=True))
 
-    def draws(self) -> dict[tuple[str, int], Drawn]:
+    def simulate_draws(self) -> dict[tuple[str, int], DrawFactors]:
         """Simulate every plan with draws of the cluster's uncertain values, and return their
         influence by plan and size.
         """
-        clusters = drawn_clusters(self.cluster, self.spec.draws, self.spec.seed)
-        return self._changed("draws", {drawn_size(n) for n in self.spec.n}, clusters)
+        clusters = sample_clusters(self.cluster, self.spec.draws, self.spec.seed)
+        return self._simulate_variants("draws", {ranks_for_draws(n) for n in self.spec.n}, clusters)
 
     def sensitivities(self, centres: dict[tuple[str, int], Times]) -> list[Sensitivity]:
         """Return the influence of each uncertain value on each plan's total at the largest size. It
@@ -214,23 +212,23 @@ class _Simulated:
             value = values[key]._replace(value=values[key].value * (1 + _VALUE_CHANGE))
             nudged.append(with_values(self.cluster, {**values, key: value}))
         found = []
-        for (plan, _), changed in self._changed(
-            "sensitivities", {drawn_size(largest)}, nudged
+        for (plan, _), changed in self._simulate_variants(
+            "sensitivities", {ranks_for_draws(largest)}, nudged
         ).items():
             centre = centres[plan, largest]
-            totals = total_spread(centre, changed)
+            totals = total_time_per_draw(centre, changed)
             assert totals is not None
             for key, total_s in zip(uncertain, totals, strict=True):
                 elasticity = math.log(float(total_s) / centre.total_s) / math.log(1 + _VALUE_CHANGE)
-                if abs(elasticity) >= _SHOWN_ELASTICITY:
+                if abs(elasticity) >= _MIN_ELASTICITY_SHOWN:
                     found.append(
                         Sensitivity(plan=plan, n=largest, value=key, elasticity=elasticity)
                     )
         return found
 
-    def _changed(
+    def _simulate_variants(
         self, what: str, sizes: set[int], changed: Sequence[Cluster]
-    ) -> dict[tuple[str, int], Drawn]:
+    ) -> dict[tuple[str, int], DrawFactors]:
         """Simulate every plan on each of the `changed` clusters, and return the influence of the
         changes by plan and size.
         """
@@ -238,7 +236,7 @@ class _Simulated:
         clusters = [self.cluster, *changed]
         tasks = [self._task(plan, n, each) for plan, n in wanted for each in clusters]
         shares = np.cumsum([task.spec.nranks for task in tasks])
-        times = self.simulators.all(
+        times = self.simulators.simulate_all(
             tasks, lambda count: self.progress(what, float(shares[count - 1] / shares[-1]))
         )
         its = (times[at : at + len(clusters)] for at in range(0, len(times), len(clusters)))
@@ -260,7 +258,7 @@ def _is_uncertain(key: str, value: Value) -> bool:
     )
 
 
-def drawn_clusters(cluster: Cluster, draws: int, seed: int) -> list[Cluster]:
+def sample_clusters(cluster: Cluster, draws: int, seed: int) -> list[Cluster]:
     """Return `draws` copies of the cluster whose uncertain values are drawn from their ranges (see
     `quantile`), independently of each other.
 
@@ -270,7 +268,7 @@ def drawn_clusters(cluster: Cluster, draws: int, seed: int) -> list[Cluster]:
     """
     numbers = random.Random(f"project {seed}")
     drawn = {
-        key: [quantile(value, where) for where in _strata(draws, numbers)]
+        key: [quantile(value, where) for where in _stratified_sample(draws, numbers)]
         for key, value in cluster.profile.values.items()
         if _is_uncertain(key, value)
     }
@@ -280,7 +278,7 @@ def drawn_clusters(cluster: Cluster, draws: int, seed: int) -> list[Cluster]:
     ] or [cluster] * draws  # there are no combinations if no value is uncertain
 
 
-def _strata(count: int, numbers: random.Random) -> list[float]:
+def _stratified_sample(count: int, numbers: random.Random) -> list[float]:
     """Return `count` random numbers in random order, one from each of `count` equal sections
     between 0 and 1.
     """
@@ -307,18 +305,20 @@ def with_values(cluster: Cluster, values: dict[str, Value]) -> Cluster:
     return replace(cluster, profile=cluster.profile._replace(values=values))
 
 
-def factors_of(centre: Times, drawn: Sequence[Times]) -> Drawn:
-    """Return by how much each draw changes each part of the centre."""
-    names, of_draws = parts(centre), [parts(each) for each in drawn]
-    least_s = _LEAST_SHARE * centre.total_s
+def factors_of(centre: Times, drawn: Sequence[Times]) -> DrawFactors:
+    """Return the factor by which each draw changes each part's time, relative to `centre`, the run
+    with the cluster's nominal values.
+    """
+    names, of_draws = exclusive_times(centre), [exclusive_times(each) for each in drawn]
+    least_s = _MIN_SHARE_TO_SCALE * centre.total_s
     factors = {}
     for name, seconds in names.items():
         values = np.array([each.get(name, 0.0) for each in of_draws])
         factors[name] = values / seconds if seconds > least_s else np.ones(len(drawn))
-    return Drawn(factors)
+    return DrawFactors(factors)
 
 
-def parts(times: Times) -> dict[str, float]:
+def exclusive_times(times: Times) -> dict[str, float]:
     """Return the mean time of each phase without the phases within it. These parts add up to the
     mean of the ranks' total times.
     """
@@ -329,21 +329,21 @@ def parts(times: Times) -> dict[str, float]:
     return {name: seconds - within.get(name, 0.0) for name, seconds in times.phases.items()}
 
 
-def _projected(
+def _project_plan(
     spec: ProjectSpec,
     plan: str,
     n: int,
     sizes: Sequence[int],
     centres: dict[tuple[str, int], Times],
-    drawn: Drawn | None,
-    grounds: Sequence[Ground],
+    drawn: DrawFactors | None,
+    grounds: Sequence[Evidence],
 ) -> ProjectedPlan:
     """Return the prediction for one plan at one size. `drawn` is None if nothing was drawn."""
     times = centres[plan, n]
     known = [size for size in sizes if size <= max(spec.n)]
     phases = []
     for name, outer in times.within.items():
-        low, high = _interval(_spread(times, drawn, name))
+        low, high = _interval(_phase_time_per_draw(times, drawn, name))
         law = law_of(known, [centres[plan, size].phases.get(name, 0.0) for size in known])
         phases.append(
             ProjectedPhase(
@@ -355,7 +355,7 @@ def _projected(
                 within=outer,
             )
         )
-    low, high = _interval(total_spread(times, drawn))
+    low, high = _interval(total_time_per_draw(times, drawn))
     held_out = [each.error for each in grounds if each.part in parts_of(plan)]
     return ProjectedPlan(
         name=plan,
@@ -364,33 +364,33 @@ def _projected(
         low_s=low,
         high_s=high,
         held_out_error=max(held_out) if held_out else None,
-        largest_phase=max(_leaves(times), key=lambda name: times.phases[name]),
+        largest_phase=max(_leaf_phases(times), key=lambda name: times.phases[name]),
         phases=phases,
     )
 
 
-def _leaves(times: Times) -> list[str]:
+def _leaf_phases(times: Times) -> list[str]:
     """Return the phases that contain no others."""
     outer = set(times.within.values())
     return [name for name in times.phases if name not in outer]
 
 
-def _spread(times: Times, drawn: Drawn | None, phase: str) -> Array | None:
+def _phase_time_per_draw(times: Times, drawn: DrawFactors | None, phase: str) -> Array | None:
     """Return the time of one phase in every draw, including the phases within it."""
     if drawn is None:
         return None
     return _sum(
         seconds * drawn.factors[name]
-        for name, seconds in parts(times).items()
+        for name, seconds in exclusive_times(times).items()
         if name in drawn.factors and (name == phase or name.startswith(f"{phase}."))
     )
 
 
-def total_spread(times: Times, drawn: Drawn | None) -> Array | None:
+def total_time_per_draw(times: Times, drawn: DrawFactors | None) -> Array | None:
     """Return the total time in every draw."""
     if drawn is None:
         return None
-    here = parts(times)
+    here = exclusive_times(times)
     mean_s = sum(here.values())
     whole = _sum(
         seconds * drawn.factors[name] for name, seconds in here.items() if name in drawn.factors
@@ -410,14 +410,14 @@ def _interval(values: Array | None) -> tuple[float | None, float | None]:
     """Return the limits of the interval, or None for both if nothing was drawn."""
     if values is None:
         return None, None
-    low, high = np.quantile(values, (LOW, HIGH))
+    low, high = np.quantile(values, (LOW_QUANTILE, HIGH_QUANTILE))
     return float(low), float(high)
 
 
 def _speed_ups(
     spec: ProjectSpec,
     centres: dict[tuple[str, int], Times],
-    drawn: dict[tuple[str, int], Drawn],
+    drawn: dict[tuple[str, int], DrawFactors],
 ) -> list[SpeedUp]:
     """Compare each plan with the slowest one at the same size. Both used the same draws."""
     found = []
@@ -428,9 +428,9 @@ def _speed_ups(
                 continue
             low = high = None
             if drawn:
-                at = drawn_size(n)
+                at = ranks_for_draws(n)
                 ours, theirs = (
-                    total_spread(centres[each, n], drawn[each, at]) for each in (plan, base)
+                    total_time_per_draw(centres[each, n], drawn[each, at]) for each in (plan, base)
                 )
                 assert ours is not None and theirs is not None
                 low, high = _interval(theirs / ours)
@@ -465,7 +465,7 @@ def inputs_of(values: Mapping[str, Value], origin: Origin = "profile") -> list[I
     ]
 
 
-def _warnings(spec: ProjectSpec, cluster: Cluster, grounds: Sequence[Ground]) -> list[RunWarning]:
+def _warnings(spec: ProjectSpec, cluster: Cluster, grounds: Sequence[Evidence]) -> list[RunWarning]:
     """Warn of what the evidence for the model does not cover."""
     warnings = []
     largest = max((each.largest_n for each in grounds), default=0)

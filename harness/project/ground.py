@@ -14,7 +14,7 @@ from emucoll.collectives.schedule import Schedule
 from emucoll.errors import Undecided, UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation
-from emucoll.harness.project.document import Ground
+from emucoll.harness.project.document import Evidence
 from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.project.validate_spec import LATENCY_BOUND
 from emucoll.harness.project.validation import ValidatedPoint, ValidateResult
@@ -53,13 +53,13 @@ def parts_of(plan: str) -> list[str]:
     return list(dict.fromkeys((formation_part(found.formation), *schedules)))
 
 
-def find_ground(spec: ProjectSpec) -> list[Ground]:
+def find_evidence(spec: ProjectSpec) -> list[Evidence]:
     """Return the evidence for each part of the plans. Raises Undecided if a part was never checked,
     and UsageError if a file is not a result of `emucoll validate`.
     """
     points = [
         point
-        for point in _points(spec.validation)
+        for point in _load_validated_points(spec.validation)
         if point.regime == LATENCY_BOUND and point.phase in COUNTED_QUANTITIES
     ]
     grounds = []
@@ -70,10 +70,11 @@ def find_ground(spec: ProjectSpec) -> list[Ground]:
             raise Undecided(
                 f"{', '.join(users)}: the model of {part} was never checked against a run, so its "
                 f"projection would have no basis: run emucoll validate --regime latency-bound "
-                f"{_option(part, users[0])} --out FILE, then add --validation FILE here"
+                f"{_validate_option_for(part, users[0])} --out FILE, then add --validation "
+                "FILE here"
             )
         grounds.append(
-            Ground(
+            Evidence(
                 part=part,
                 points=len(of_part),
                 largest_n=max(point.n for point in of_part),
@@ -84,14 +85,14 @@ def find_ground(spec: ProjectSpec) -> list[Ground]:
     return grounds
 
 
-def _option(part: str, plan: str) -> str:
+def _validate_option_for(part: str, plan: str) -> str:
     """Return the option with which `emucoll validate` checks a part of `plan`."""
     if formation_part(find_plan(plan).formation) == part:
         return f"--formation {part}"
     return f"--allgather {part if part in ALLGATHERS else 'MODULE:NAME'}"
 
 
-def _points(more: tuple[str, ...]) -> list[ValidatedPoint]:
+def _load_validated_points(more: tuple[str, ...]) -> list[ValidatedPoint]:
     """Return the checks in the included results and in the files `more`. Raises UsageError."""
     points = []
     for each in files("emucoll.profiles").joinpath("validation").iterdir():

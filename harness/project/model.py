@@ -16,25 +16,27 @@ from emucoll.collectives.schedule import Traffic, both_ways
 from emucoll.errors import HarnessError
 from emucoll.harness.control.lifecycle import Interruption
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.run.layout import lay_out, place
-from emucoll.harness.run.simulated import run_in
+from emucoll.harness.run.layout import lay_out, place_ranks
+from emucoll.harness.run.simulated import run_on_cluster
 from emucoll.harness.run.virtual import VirtualRun
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.values.clusters import Setting, in_order
+from emucoll.harness.values.clusters import Setting, sequential_hosts
 from emucoll.sim.cost import Costs
 
 FORMATION, CPU, WALL, STEP = "formation", "cpu", "wall", "step"
 """The quantities that are predicted beside the phases of a formation: seconds until the ring has
 formed, CPU seconds of all processes, seconds of the run, and seconds of one step.
 """
-SHOWN_PHASE_S = 0.02
+MIN_PREDICTED_PHASE_S = 0.02
 """The shortest mean length, in seconds, of a formation's phase that is predicted: half of a
 message's delay.
 """
 
 
-def latency_bound(spec: Spec, costs: Mapping[str, float], gathers: bool) -> dict[str, float]:
+def predict_latency_bound(
+    spec: Spec, costs: Mapping[str, float], gathers: bool
+) -> dict[str, float]:
     """Predict a run whose messages are late, in seconds.
 
     If it `gathers`, the result is the time of one step of its AllGather. Otherwise it is the time
@@ -47,7 +49,7 @@ def latency_bound(spec: Spec, costs: Mapping[str, float], gathers: bool) -> dict
     if gathers and peers:  # each connection is opened and closed for one message
         connect_s = costs["cpu.peer"] - costs["cpu.accept"] - 2 * costs["cpu.message"]
     setting = Setting(
-        hosts=in_order(spec.nranks, spec.ranks_per_host),
+        hosts=sequential_hosts(spec.nranks, spec.ranks_per_host),
         costs=Costs(
             latency_s=spec.hop_delay_s,
             handshake_latency_s=0.0,
@@ -60,18 +62,18 @@ def latency_bound(spec: Spec, costs: Mapping[str, float], gathers: bool) -> dict
             listen_s=costs["cpu.rank"],
         ),
         iteration_s=0.0,
-        sharing=place(lay_out(resolved)).shares,
+        sharing=place_ranks(lay_out(resolved)).shares,
     )
     virtual = msgspec.structs.replace(spec, world="virtual", hop_delay_s=0.0)
-    result = run_in(resolve(virtual), setting)
+    result = run_on_cluster(resolve(virtual), setting)
     if not result.ok:
         raise HarnessError(f"the model of {spec.formation} and {spec.allgather} failed")
     return latency_bound_times(result, gathers)
 
 
 def latency_bound_times(result: RunResult, gathers: bool) -> dict[str, float]:
-    """Return the quantities that `latency_bound` predicts, from the result of a run, real or
-    simulated.
+    """Return the quantities that `predict_latency_bound` predicts, from the result of a run, real
+    or simulated.
     """
     if gathers:
         gather = result.allgathers[-1]
@@ -79,13 +81,18 @@ def latency_bound_times(result: RunResult, gathers: bool) -> dict[str, float]:
     assert result.formation is not None
     times = {FORMATION: result.formation.seconds or 0.0}
     for phase in result.phases:
-        inside = phase.within == "bootstrap" and phase.name not in NOT_FORMING
-        if inside and (phase.mean_s or 0.0) >= SHOWN_PHASE_S:
+        inside = phase.within == "bootstrap" and phase.name not in NON_FORMATION_PHASES
+        if inside and (phase.mean_s or 0.0) >= MIN_PREDICTED_PHASE_S:
             times[phase.name] = phase.mean_s or 0.0
     return times
 
 
-NOT_FORMING = ("bootstrap.ring", "bootstrap.barrier", "bootstrap.allgather", "bootstrap.addresses")
+NON_FORMATION_PHASES = (
+    "bootstrap.ring",
+    "bootstrap.barrier",
+    "bootstrap.allgather",
+    "bootstrap.addresses",
+)
 """Phases of the bootstrap that are not part of the formation."""
 
 
@@ -106,13 +113,13 @@ class Counts(NamedTuple):
     """Seconds that the formation takes if nothing costs CPU time: its timers alone."""
 
 
-def count(spec: Spec) -> Counts:
+def count_operations(spec: Spec) -> Counts:
     """Count the operations in the formation of `spec`. Raises HarnessError if the simulation fails,
     and KeyboardInterrupt if the user interrupts it.
     """
     virtual = msgspec.structs.replace(spec, world="virtual", steps=1)
     setting = Setting(
-        hosts=in_order(spec.nranks, spec.ranks_per_host), costs=Costs(), iteration_s=0.0
+        hosts=sequential_hosts(spec.nranks, spec.ranks_per_host), costs=Costs(), iteration_s=0.0
     )
     run = VirtualRun(resolve(virtual), setting)
     outcome = run.run()
@@ -141,7 +148,7 @@ def traffic(resolved: Resolved) -> Traffic:
     return Traffic(*(spec.nranks * one for one in each))
 
 
-def emulated_formation(
+def predict_formation(
     spec: Spec, counts: Counts, costs: Mapping[str, float], cores: int
 ) -> dict[str, float]:
     """Predict the CPU seconds of ranks and servers, and the duration in seconds, of a formation
@@ -156,7 +163,7 @@ def emulated_formation(
     return {CPU: cpu_s, WALL: max(busy_s, counts.timers_s)}
 
 
-def emulated_allgather(spec: Spec, costs: Mapping[str, float], cores: int) -> dict[str, float]:
+def predict_allgather(spec: Spec, costs: Mapping[str, float], cores: int) -> dict[str, float]:
     """Predict the CPU seconds of the ranks, and the duration in seconds, of the steps of an
     AllGather whose ranks share `cores`.
     """

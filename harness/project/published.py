@@ -14,11 +14,11 @@ TOPOLOGY_SIZES = (49152, 98304)
 """The numbers of ranks for which the time of NCCL's topology work is published. No plan contains
 this work.
 """
-_TOPOLOGY = tuple(f"nccl.topology_{n}" for n in TOPOLOGY_SIZES)
+_TOPOLOGY_KEYS = tuple(f"nccl.topology_{n}" for n in TOPOLOGY_SIZES)
 """The keys of the topology work's times."""
-_TOTALS = tuple(f"{system}.{n}" for system in SYSTEMS for n in SIZES)
+_TOTAL_KEYS = tuple(f"{system}.{n}" for system in SYSTEMS for n in SIZES)
 """The keys of the total times."""
-_LAYOUT: dict[str, Kind] = dict.fromkeys((*_TOTALS, *_TOPOLOGY), "time")
+_LAYOUT: dict[str, Kind] = dict.fromkeys((*_TOTAL_KEYS, *_TOPOLOGY_KEYS), "time")
 """The keys that the file must have, all of which are times."""
 
 
@@ -29,11 +29,11 @@ def published_values() -> dict[str, Value]:
     return read("published", "init-times", _LAYOUT, set()).values
 
 
-def topology_at_most(values: Mapping[str, Value]) -> Value:
+def topology_at_largest(values: Mapping[str, Value]) -> Value:
     """Return the time of topology work at the larger of TOPOLOGY_SIZES. Only this one of the two is
     uncertain.
     """
-    return values[_TOPOLOGY[1]]
+    return values[_TOPOLOGY_KEYS[1]]
 
 
 def topology_s(values: Mapping[str, Value], at_most_s: float, n: int) -> float:
@@ -41,7 +41,7 @@ def topology_s(values: Mapping[str, Value], at_most_s: float, n: int) -> float:
     the published time at the smaller of TOPOLOGY_SIZES and `at_most_s` at the larger.
     """
     smaller, larger = TOPOLOGY_SIZES
-    at_smaller_s = values[_TOPOLOGY[0]].value
+    at_smaller_s = values[_TOPOLOGY_KEYS[0]].value
     exponent = math.log(at_most_s / at_smaller_s) / math.log(larger / smaller)
     return float(at_smaller_s * (n / smaller) ** exponent)
 

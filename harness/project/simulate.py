@@ -13,14 +13,14 @@ from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.control.crowd import ask_all
 from emucoll.harness.control.helper import Helper
 from emucoll.harness.run.assemble import OUTSIDE
-from emucoll.harness.run.simulated import run_in
+from emucoll.harness.run.simulated import run_on_cluster
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.values.clusters import Setting
 from emucoll.harness.values.jitter import Jitter
 from emucoll.sim.cost import Costs
 
-WORKER = "emucoll.harness.project.worker"
+WORKER_MODULE = "emucoll.harness.project.worker"
 """The module that helper processes run."""
 RUN_TIMEOUT_S = 3600.0
 """Seconds after which a single run fails. One with 98,304 ranks takes one to two minutes."""
@@ -125,7 +125,7 @@ class Simulators:
         """End all processes."""
         self._stack.__exit__(kind, error, traceback)
 
-    def all(self, tasks: Sequence[Task], done: Callable[[int], None]) -> list[Times]:
+    def simulate_all(self, tasks: Sequence[Task], done: Callable[[int], None]) -> list[Times]:
         """Return the times of all tasks, in their order. `done` is told the number of finished
         tasks.
 
@@ -141,7 +141,7 @@ class Simulators:
                 done(len(times))
             return times
         while len(self._helpers) < min(self._count, len(tasks)):
-            self._helpers.append(self._stack.enter_context(Helper(WORKER, os.getcwd())))
+            self._helpers.append(self._stack.enter_context(Helper(WORKER_MODULE, os.getcwd())))
         questions = [msgspec.to_builtins(Request.of(task)) for task in tasks]
 
         def check(count: int, told: Any) -> None:
@@ -163,7 +163,7 @@ def _times_of(answer: Answer) -> Times:
 
 def simulate(task: Task) -> Times:
     """Simulate one run. Raises HarnessError if it fails."""
-    result = run_in(resolve(task.spec), task.setting)
+    result = run_on_cluster(resolve(task.spec), task.setting)
     if not result.ok or result.total_s is None:
         why = "no word why" if result.error is None else result.error.what
         raise HarnessError(

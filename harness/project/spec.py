@@ -9,7 +9,7 @@ import numpy as np
 from emucoll.errors import UsageError
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.spec import INT_MAX, MAX_CHANNELS
-from emucoll.harness.values.clusters import Cluster, Hosts, in_order
+from emucoll.harness.values.clusters import Cluster, Hosts, sequential_hosts
 from emucoll.harness.values.rank_order import read_rank_order
 from emucoll.loading import find_plan
 
@@ -77,11 +77,11 @@ def hosts_of(order: str, nranks: int, cluster: Cluster, seed: int) -> Hosts:
     UsageError.
     """
     per_host = cluster.gpus_per_host
-    filled = in_order(nranks, per_host)
+    filled = sequential_hosts(nranks, per_host)
     if order == "host":
         return filled
     if order == "rack":
-        return _dealt(nranks, per_host, cluster.hosts_per_rack)
+        return _round_robin_hosts(nranks, per_host, cluster.hosts_per_rack)
     if order == "random":
         return np.random.default_rng(seed).permutation(filled)
     if "/" not in order and not Path(order).suffix and not os.path.isfile(order):
@@ -89,7 +89,7 @@ def hosts_of(order: str, nranks: int, cluster: Cluster, seed: int) -> Hosts:
     return read_rank_order(order, nranks, cluster)
 
 
-def _dealt(nranks: int, per_host: int, hosts_per_rack: int) -> Hosts:
+def _round_robin_hosts(nranks: int, per_host: int, hosts_per_rack: int) -> Hosts:
     """Return the host of each rank in the order `rack`. Raises UsageError if the cluster has no
     racks.
     """

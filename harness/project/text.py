@@ -9,12 +9,18 @@ from collections.abc import Sequence
 from emucoll.harness.project.document import ProjectedPhase, ProjectedPlan, ProjectResult
 from emucoll.harness.results.storage import PROJECTION_FILE, RESULT_FILE
 from emucoll.harness.text.failure import printable
-from emucoll.harness.text.table import align, joined, kept_with_picture, number, wrapped
+from emucoll.harness.text.table import (
+    align,
+    format_number,
+    join_blocks,
+    saved_picture_lines,
+    wrap_comment,
+)
 from emucoll.harness.values.inputs import Input
 
 _NONE = "-"
 """The text of a missing value."""
-_LEAST_SHARE = 0.001
+_MIN_SHARE_SHOWN = 0.001
 """The smallest share of the total with which a phase is shown. The JSON has all phases."""
 
 
@@ -22,32 +28,36 @@ def render_project(result: ProjectResult) -> str:
     """Return the text of a projection for stdout. It ends with a newline."""
     blocks = [
         _head(result),
-        _plans(result.plans),
-        *(_phases(plan) for plan in result.plans),
-        _speed_ups(result),
-        _published(result),
-        _sensitivities(result),
-        _inputs(result.inputs),
-        _grounds(result),
-        [line for each in result.warnings for line in wrapped(f"WARNING {each.code}: {each.text}")],
-        _what_it_cannot_tell(),
-        kept_with_picture(
+        _plans_table(result.plans),
+        *(_phases_table(plan) for plan in result.plans),
+        _speed_up_lines(result),
+        _published_table(result),
+        _sensitivity_table(result),
+        _inputs_table(result.inputs),
+        _evidence_table(result),
+        [
+            line
+            for each in result.warnings
+            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        ],
+        _limitations(),
+        saved_picture_lines(
             result, None if result.spec is None else result.spec.out, RESULT_FILE, PROJECTION_FILE
         ),
     ]
-    return joined(blocks)
+    return join_blocks(blocks)
 
 
 def _head(result: ProjectResult) -> list[str]:
     """Return the lines that say what was projected."""
     lines = ["# initialization: projected, no rank was run on such a cluster"]
     if result.spec is not None:
-        lines += wrapped(f"cluster {printable(result.spec.cluster)}: {result.cluster}")
-        lines += wrapped(f"rank order: {printable(result.spec.rank_order)}")
+        lines += wrap_comment(f"cluster {printable(result.spec.cluster)}: {result.cluster}")
+        lines += wrap_comment(f"rank order: {printable(result.spec.rank_order)}")
     return lines
 
 
-def _plans(plans: Sequence[ProjectedPlan]) -> list[str]:
+def _plans_table(plans: Sequence[ProjectedPlan]) -> list[str]:
     """Return the table of plans."""
     rows: list[tuple[str, ...]] = [
         ("plan", "n", "total", "low", "high", "held-out", "largest phase"),
@@ -69,11 +79,11 @@ def _plans(plans: Sequence[ProjectedPlan]) -> list[str]:
     return lines[:2] + [f" {line[1:]}" for line in lines[2:]]
 
 
-def _phases(plan: ProjectedPlan) -> list[str]:
+def _phases_table(plan: ProjectedPlan) -> list[str]:
     """Return the table of one plan's phases."""
     rows: list[tuple[str, ...]] = [("phase", "seconds", "low", "high", "share", "law")]
-    for phase in _in_order(plan.phases):
-        if phase.seconds < _LEAST_SHARE * plan.total_s:
+    for phase in _in_tree_order(plan.phases):
+        if phase.seconds < _MIN_SHARE_SHOWN * plan.total_s:
             continue
         name = phase.name if phase.within is None else f"  {phase.name}"
         share = phase.seconds / plan.total_s if plan.total_s else 0.0
@@ -85,7 +95,7 @@ def _phases(plan: ProjectedPlan) -> list[str]:
     return [f"# {title}", *(line.rstrip() for line in align(flush))]
 
 
-def _in_order(phases: Sequence[ProjectedPhase]) -> list[ProjectedPhase]:
+def _in_tree_order(phases: Sequence[ProjectedPhase]) -> list[ProjectedPhase]:
     """Return the outermost phases, each followed by those within it."""
     outermost = [phase for phase in phases if phase.within is None]
     return [
@@ -95,20 +105,20 @@ def _in_order(phases: Sequence[ProjectedPhase]) -> list[ProjectedPhase]:
     ]
 
 
-def _speed_ups(result: ProjectResult) -> list[str]:
+def _speed_up_lines(result: ProjectResult) -> list[str]:
     """Return the lines that compare plans with each other."""
     lines: list[str] = []
     for each in result.speed_ups:
         between = "" if each.low is None else f" (between {each.low:.3g} and {each.high:.3g})"
         beside = "" if each.published is None else f"; published: {each.published:.3g} times"
-        lines += wrapped(
+        lines += wrap_comment(
             f"{each.n} ranks: {printable(each.base)} takes {each.ratio:.3g} times as long as "
             f"{printable(each.plan)}{between}{beside}"
         )
     return lines
 
 
-def _published(result: ProjectResult) -> list[str]:
+def _published_table(result: ProjectResult) -> list[str]:
     """Return the table of published times."""
     if not result.published:
         return []
@@ -120,10 +130,10 @@ def _published(result: ProjectResult) -> list[str]:
         "These are totals with a GPU's own work in them, which plans leave out: emucoll validate "
         "--published lays both side by side."
     )
-    return align(rows) + wrapped(f"{'; '.join(sources)}. {text}")
+    return align(rows) + wrap_comment(f"{'; '.join(sources)}. {text}")
 
 
-def _sensitivities(result: ProjectResult) -> list[str]:
+def _sensitivity_table(result: ProjectResult) -> list[str]:
     """Return the table of the values that influence the result."""
     if not result.sensitivities:
         return []
@@ -134,16 +144,16 @@ def _sensitivities(result: ProjectResult) -> list[str]:
     return align([(row[0].ljust(names), row[1].ljust(plans), row[2]) for row in rows])
 
 
-def _inputs(inputs: Sequence[Input]) -> list[str]:
+def _inputs_table(inputs: Sequence[Input]) -> list[str]:
     """Return the table of the cluster's values."""
     rows: list[tuple[str, ...]] = [("value", "is", "low", "high")]
     for each in inputs:
-        rows.append((each.name, *(number(one) for one in (each.value, each.low, each.high))))
+        rows.append((each.name, *(format_number(one) for one in (each.value, each.low, each.high))))
     names = max(len(row[0]) for row in rows)
     return align([(row[0].ljust(names), *row[1:]) for row in rows])
 
 
-def _grounds(result: ProjectResult) -> list[str]:
+def _evidence_table(result: ProjectResult) -> list[str]:
     """Return the table of the runs in which the model was checked."""
     rows: list[tuple[str, ...]] = [
         ("checked against runs", "points", "at most n", "error", "worst")
@@ -155,9 +165,9 @@ def _grounds(result: ProjectResult) -> list[str]:
     return align([(row[0].ljust(names), *row[1:]) for row in rows])
 
 
-def _what_it_cannot_tell() -> list[str]:
+def _limitations() -> list[str]:
     """Return the lines about the limits of a projection."""
-    return wrapped(
+    return wrap_comment(
         "What this cannot tell: GPU work, topology search and connections to peers are in no plan; "
         "networks are taken to have no queues, hosts to have a core for every rank. Between low "
         "and high lie 90 % of what the cluster's ranges allow; the held-out error is how far the "

@@ -8,14 +8,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
-from emucoll.harness.calibrate.costs import RING, costs_of, over_repeats
-from emucoll.harness.calibrate.engine import Measuring, Sizes
+from emucoll.harness.calibrate.costs import RING, cost_ranges, costs_of
+from emucoll.harness.calibrate.engine import Calibrator, Sizes
 from emucoll.harness.calibrate.hosts import find_host
-from emucoll.harness.calibrate.others import Others
+from emucoll.harness.calibrate.others import BackgroundLoad
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.progress import Progress, Silent
 from emucoll.harness.project import model
-from emucoll.harness.project.beside_published import above_neighbours_s, compare_published
+from emucoll.harness.project.beside_published import compare_published, excess_over_trend_s
 from emucoll.harness.project.ground import allgather_part, formation_part
 from emucoll.harness.project.model import CPU, STEP, WALL
 from emucoll.harness.project.validate_spec import (
@@ -24,7 +24,7 @@ from emucoll.harness.project.validate_spec import (
     Regime,
     ValidateSpec,
     check,
-    held_out,
+    held_out_runs,
 )
 from emucoll.harness.project.validation import (
     PublishedRow,
@@ -38,11 +38,11 @@ from emucoll.harness.run.loopback import run
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
 
-MOST_BUSY = 0.5
+MAX_LATENCY_BOUND_LOAD = 0.5
 """The largest share of the cores' time that a latency-bound run may use. One that uses more is
 bound by CPU.
 """
-OTHERS_BUSY = 0.1
+MAX_LOAD_OF_OTHERS = 0.1
 """The largest share of the cores' time that other processes may use."""
 RATIO_BASE = "ring"
 """The AllGather with whose steps others are compared."""
@@ -75,14 +75,14 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
             spec=spec,
             environment=environment,
             ok=True,
-            warnings=_outside(rows),
+            warnings=_out_of_range_warnings(rows),
             published=rows,
             published_ratios=ratios,
         )
     host = None if spec.calibration is None else find_host(spec.calibration)
-    cases = [_Case(*each) for each in held_out(spec)]
-    measuring = Measuring(sizes or Sizes()) if host is None else None
-    others = Others()
+    cases = [_Case(*each) for each in held_out_runs(spec)]
+    measuring = Calibrator(sizes or Sizes()) if host is None else None
+    others = BackgroundLoad()
     calibrations: list[Mapping[str, float]] = []
     if host is not None:
         calibrations.append({name: each.value for name, each in host.measured.items()})
@@ -93,13 +93,17 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
             told = f"repeat {index + 1} of {spec.repeat}: "
             if measuring is not None and size != (case.regime, case.spec.nranks):
                 progress.step("validating", done, f"{told}calibration", None)
-                calibrations += [costs_of(each) for each in measuring.repeats(1, Silent())]
+                calibrations += [costs_of(each) for each in measuring.measure_repeats(1, Silent())]
             size = case.regime, case.spec.nranks
-            progress.step("validating", done, told + _in_words(case.spec), None)
+            progress.step("validating", done, told + _describe_run(case.spec), None)
             _measure(case)
-    points = [point for case in cases for point in _points(case, calibrations, environment.cores)]
+    points = [
+        point
+        for case in cases
+        for point in _compare_with_model(case, calibrations, environment.cores)
+    ]
     warnings = _warnings(points, others.share())
-    differs = None if host is None else host.differs_from(environment)
+    differs = None if host is None else host.describe_difference(environment)
     if differs is not None:
         warnings.append(RunWarning(code="other-machine", text=differs))
     undecided = [each.text for each in warnings if each.code in ("busy", "not-latency-bound")]
@@ -125,7 +129,7 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
     )
 
 
-def _outside(rows: Sequence[PublishedRow]) -> list[RunWarning]:
+def _out_of_range_warnings(rows: Sequence[PublishedRow]) -> list[RunWarning]:
     """Warn of published totals that lie outside of the model's interval."""
     outside = [row for row in rows if not (row.inside or row.fitted)]
     if not outside:
@@ -133,7 +137,7 @@ def _outside(rows: Sequence[PublishedRow]) -> list[RunWarning]:
     places = ", ".join(f"{row.system} at {row.n}" for row in outside)
     text = f"published totals outside of the projection's interval: {places}"
     for row in outside:
-        excess_s = above_neighbours_s(rows, row)
+        excess_s = excess_over_trend_s(rows, row)
         if excess_s > 0:
             text += (
                 f"; {row.system} at {row.n} lies {excess_s:.2g} s above the line between its "
@@ -143,7 +147,7 @@ def _outside(rows: Sequence[PublishedRow]) -> list[RunWarning]:
     return [RunWarning(code="outside", text=text)]
 
 
-def _in_words(spec: Spec) -> str:
+def _describe_run(spec: Spec) -> str:
     """Describe a run in the progress display."""
     late = f", messages {spec.hop_delay_s * 1e3:g} ms late" if spec.hop_delay_s else ""
     return f"{spec.label}, {spec.nranks} ranks{late}"
@@ -162,17 +166,17 @@ def _measure(case: _Case) -> None:
     if case.regime == LATENCY_BOUND:
         case.measured.append(model.latency_bound_times(result, case.gathers))
     else:
-        case.measured.append(_emulated(result, case.gathers))
+        case.measured.append(_emulation_times(result, case.gathers))
 
 
-def _emulated(result: RunResult, gathers: bool) -> dict[str, float]:
+def _emulation_times(result: RunResult, gathers: bool) -> dict[str, float]:
     """Return the CPU time and the duration of the part of the run that is checked, in seconds."""
     cpu = {phase.name: phase.cpu_s or 0.0 for phase in result.phases}
     if gathers:
         gather = result.allgathers[-1]
         return {CPU: cpu[gather.phase or RING], WALL: gather.seconds or 0.0}
     assert result.formation is not None
-    gathering_s = sum(cpu.get(name, 0.0) for name in model.NOT_FORMING)
+    gathering_s = sum(cpu.get(name, 0.0) for name in model.NON_FORMATION_PHASES)
     ranks_s = cpu["bootstrap"] + cpu.get("loop", 0.0) - gathering_s
     servers = (result.work.root, result.work.store)
     servers_s = sum(each.cpu_s or 0.0 for each in servers if each is not None)
@@ -190,17 +194,17 @@ def _predict(
     """
     spec = case.spec
     if case.regime == LATENCY_BOUND:
-        middle = {name: each.value for name, each in over_repeats(calibrations).items()}
-        return model.latency_bound(spec, middle, case.gathers)
+        middle = {name: each.value for name, each in cost_ranges(calibrations).items()}
+        return model.predict_latency_bound(spec, middle, case.gathers)
     if case.gathers:
-        said = [model.emulated_allgather(spec, costs, cores) for costs in calibrations]
+        said = [model.predict_allgather(spec, costs, cores) for costs in calibrations]
     else:
-        counts = model.count(spec)
-        said = [model.emulated_formation(spec, counts, costs, cores) for costs in calibrations]
+        counts = model.count_operations(spec)
+        said = [model.predict_formation(spec, counts, costs, cores) for costs in calibrations]
     return {what: median(each[what] for each in said) for what in said[0]}
 
 
-def _points(
+def _compare_with_model(
     case: _Case, calibrations: Sequence[Mapping[str, float]], cores: int
 ) -> list[ValidatedPoint]:
     """Compare the measurements of a case with the model's predictions."""
@@ -259,7 +263,7 @@ def _warnings(points: Sequence[ValidatedPoint], others: float) -> list[RunWarnin
     that other processes used.
     """
     warnings = []
-    if others > OTHERS_BUSY:
+    if others > MAX_LOAD_OF_OTHERS:
         text = (
             f"other processes took {others:.0%} of the cores' time meanwhile: what was measured "
             "includes their effect; run it again when nothing else runs"
@@ -268,7 +272,7 @@ def _warnings(points: Sequence[ValidatedPoint], others: float) -> list[RunWarnin
     busy = [
         f"{each.formation or each.allgather} at {each.n}"
         for each in points
-        if each.regime == LATENCY_BOUND and (each.cores_busy or 0.0) > MOST_BUSY
+        if each.regime == LATENCY_BOUND and (each.cores_busy or 0.0) > MAX_LATENCY_BOUND_LOAD
     ]
     if busy:
         text = (

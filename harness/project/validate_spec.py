@@ -10,7 +10,7 @@ from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.spec.suggest import unknown
+from emucoll.harness.spec.suggest import unknown_name_error
 from emucoll.loading import find_formation, find_schedule
 
 Regime: TypeAlias = Literal["emulation", "latency-bound"]
@@ -76,7 +76,7 @@ def check(spec: ValidateSpec) -> None:
     """Raise UsageError if the specification is invalid."""
     for regime in spec.regime:
         if regime not in REGIMES:
-            raise unknown("regime", regime, REGIMES)
+            raise unknown_name_error("regime", regime, REGIMES)
     if not 1 <= spec.repeat <= MAX_REPEAT:
         raise UsageError(f"--repeat is {spec.repeat}: expected 1 to {MAX_REPEAT}")
     for name in spec.formation:
@@ -89,7 +89,7 @@ def check(spec: ValidateSpec) -> None:
         raise UsageError("--out is empty: expected a file")
 
 
-def held_out(spec: ValidateSpec) -> Iterator[tuple[Regime, bool, Spec]]:
+def held_out_runs(spec: ValidateSpec) -> Iterator[tuple[Regime, bool, Spec]]:
     """Yield the runs, each with its regime and True if it checks its AllGather, False if it checks
     its formation. The latter run a single step of an AllGather.
     """
@@ -99,16 +99,16 @@ def held_out(spec: ValidateSpec) -> Iterator[tuple[Regime, bool, Spec]]:
         for n in SIZES[regime]:
             for formation in spec.formations:
                 late_s = CONNECTING_HOP_DELAY_S if regime == LATENCY_BOUND else 0.0
-                yield regime, False, _run(n, late_s, formation=formation, steps=1)
+                yield regime, False, _make_run_spec(n, late_s, formation=formation, steps=1)
             for allgather in spec.allgathers:
                 steps = STEPS if regime == EMULATION else None
                 connects = bool(find_schedule(allgather).peers(n))
                 late_s = CONNECTING_HOP_DELAY_S if connects else HOP_DELAY_S
                 late_s = late_s if regime == LATENCY_BOUND else 0.0
-                yield regime, True, _run(n, late_s, allgather=allgather, steps=steps)
+                yield regime, True, _make_run_spec(n, late_s, allgather=allgather, steps=steps)
 
 
-def _run(
+def _make_run_spec(
     n: int,
     late_s: float,
     formation: str = "tcpstore",

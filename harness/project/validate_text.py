@@ -14,7 +14,7 @@ from emucoll.harness.project.validation import (
     ValidateResult,
 )
 from emucoll.harness.text.failure import printable
-from emucoll.harness.text.table import align, joined, wrapped
+from emucoll.harness.text.table import align, join_blocks, wrap_comment
 
 _TITLES: dict[Regime, str] = {
     EMULATION: "regime emulation: ranks share these cores, which are busy all the time",
@@ -27,14 +27,18 @@ def render_validate(result: ValidateResult) -> str:
     """Return the text of the result for stdout. It ends with a newline."""
     blocks = [
         _head(result),
-        *(_points(regime, result.points) for regime in _TITLES),
-        _ratios(result.ratios),
-        _published(result.published),
-        _published_ratios(result.published_ratios),
-        [line for each in result.warnings for line in wrapped(f"WARNING {each.code}: {each.text}")],
-        _where(result),
+        *(_points_table(regime, result.points) for regime in _TITLES),
+        _ratios_table(result.ratios),
+        _published_table(result.published),
+        _published_ratio_lines(result.published_ratios),
+        [
+            line
+            for each in result.warnings
+            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        ],
+        _saved_to_line(result),
     ]
-    return joined(blocks)
+    return join_blocks(blocks)
 
 
 def _head(result: ValidateResult) -> list[str]:
@@ -43,11 +47,13 @@ def _head(result: ValidateResult) -> list[str]:
         return ["# what others published beside what the model says: projected"]
     lines = ["# the model beside runs that it did not see: measured"]
     if result.calibration is not None:
-        return lines + wrapped(f"costs: calibration {printable(result.calibration)}")
-    return lines + wrapped("costs: calibrated with at most 1,024 ranks, in turns with the runs")
+        return lines + wrap_comment(f"costs: calibration {printable(result.calibration)}")
+    return lines + wrap_comment(
+        "costs: calibrated with at most 1,024 ranks, in turns with the runs"
+    )
 
 
-def _points(regime: Regime, points: Sequence[ValidatedPoint]) -> list[str]:
+def _points_table(regime: Regime, points: Sequence[ValidatedPoint]) -> list[str]:
     """Return the table of one regime, followed by the errors of each quantity."""
     here = [point for point in points if point.regime == regime]
     if not here:
@@ -78,16 +84,16 @@ def _points(regime: Regime, points: Sequence[ValidatedPoint]) -> list[str]:
     for kind in kinds:
         errors = [abs(each.error) for each in here if each.phase == kind]
         text = f"{kind}: median error {median(errors):.1%}, worst {max(errors):.1%}"
-        summary += wrapped(f"{text}, of {len(errors)} points")
+        summary += wrap_comment(f"{text}, of {len(errors)} points")
     return [
-        *wrapped(_TITLES[regime]),
+        *wrap_comment(_TITLES[regime]),
         *lines[:2],
         *(f" {line[1:]}" for line in lines[2:]),
         *summary,
     ]
 
 
-def _ratios(ratios: Sequence[RatioPoint]) -> list[str]:
+def _ratios_table(ratios: Sequence[RatioPoint]) -> list[str]:
     """Return the table that compares steps of AllGathers with each other."""
     if not ratios:
         return []
@@ -99,7 +105,7 @@ def _ratios(ratios: Sequence[RatioPoint]) -> list[str]:
     return align([(row[0].ljust(names), *row[1:]) for row in rows])
 
 
-def _published(rows: Sequence[PublishedRow]) -> list[str]:
+def _published_table(rows: Sequence[PublishedRow]) -> list[str]:
     """Return the table of published total times beside the model's."""
     if not rows:
         return []
@@ -125,19 +131,19 @@ def _published(rows: Sequence[PublishedRow]) -> list[str]:
     return [
         *lines[:2],
         *(f" {line[1:]}" for line in lines[2:]),
-        *wrapped(
+        *wrap_comment(
             "projected: with a constant time for what no plan has (GPU work), fitted at the "
             f"smallest size: {', '.join(constants.values())}"
         ),
     ]
 
 
-def _published_ratios(ratios: Sequence[PublishedRatio]) -> list[str]:
+def _published_ratio_lines(ratios: Sequence[PublishedRatio]) -> list[str]:
     """Return the lines that compare the two published systems with each other."""
     return [
         line
         for each in ratios
-        for line in wrapped(
+        for line in wrap_comment(
             f"{each.n} ranks: {each.base} takes {each.projected:.3g} times as long as "
             f"{each.system} (between {each.low:.3g} and {each.high:.3g}); published: "
             f"{each.published:.3g} times"
@@ -145,7 +151,7 @@ def _published_ratios(ratios: Sequence[PublishedRatio]) -> list[str]:
     ]
 
 
-def _where(result: ValidateResult) -> list[str]:
+def _saved_to_line(result: ValidateResult) -> list[str]:
     """Return the line that says where the result was saved."""
     if result.spec is None or result.spec.out is None:
         return ["# Result: not kept (--out FILE keeps it)"]

@@ -10,7 +10,7 @@ import sys
 import msgspec
 
 from emucoll.errors import EmucollError, UsageError
-from emucoll.harness.control.helper import begin, tell
+from emucoll.harness.control.helper import init_helper, send_to_parent
 from emucoll.harness.project.simulate import Answer, Request, simulate
 from emucoll.loading import look_in
 
@@ -24,9 +24,9 @@ def main() -> None:
             answer = Answer(times=simulate(request.task()))
         except EmucollError as error:
             answer = Answer(error=str(error), usage=isinstance(error, UsageError))
-        tell(msgspec.to_builtins(answer))
+        send_to_parent(msgspec.to_builtins(answer))
 
 
 if __name__ == "__main__":
-    begin()
+    init_helper()
     main()

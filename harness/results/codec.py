@@ -11,7 +11,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.results.newer import decode_newer
 from emucoll.harness.results.schema import Document, RunResult
-from emucoll.harness.spec.files import utf8
+from emucoll.harness.spec.files import to_utf8
 
 AnyDocument = TypeVar("AnyDocument", bound=Document)
 
@@ -39,7 +39,7 @@ def to_json(result: Document) -> bytes:
     return msgspec.json.format(encoded, indent=2) + b"\n"
 
 
-def to_lines(result: Document) -> bytes:
+def to_diffable_json(result: Document) -> bytes:
     """Return the document as JSON with each innermost list on one line, for files under version
     control.
     """
@@ -71,7 +71,7 @@ def schema_of(data: bytes) -> str:
     if _HUGE_INTEGER.search(data):
         raise UsageError("not a result of emucoll: a number in it has more than 300 digits")
     try:
-        return msgspec.json.decode(utf8(data), type=_Tagged).schema
+        return msgspec.json.decode(to_utf8(data), type=_Tagged).schema
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UsageError(f"not a result of emucoll: {error}") from error
     except RecursionError:
@@ -84,7 +84,7 @@ def decode(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
     Values that only a newer release knows are kept, and a warning is added to the document. Raises
     UsageError if `data` is not JSON, has another schema, or lacks a required field.
     """
-    data = utf8(data)
+    data = to_utf8(data)
     schema = schema_of(data)
     if schema != expected.schema:
         raise UsageError(f"this is a result of {schema}, not of {expected.schema}")

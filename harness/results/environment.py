@@ -47,7 +47,7 @@ _COMPARED_FIELDS = ("cpu_model", "cores", "kernel", "python", "loop")
 """Fields that must be equal for CPU and wall times of two results to be comparable."""
 
 
-def told_apart(base: Environment | None, candidate: Environment | None) -> list[str]:
+def environment_differences(base: Environment | None, candidate: Environment | None) -> list[str]:
     """Return a text for each way in which the two machines differ, as `cores 2 and 4`; an empty
     list if either machine is not known.
     """

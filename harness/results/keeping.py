@@ -13,7 +13,7 @@ from emucoll.harness.results.storage import check_writable
 
 
 @contextmanager
-def claimed(directory: str | os.PathLike[str] | None) -> Iterator[None]:
+def lock_directory(directory: str | os.PathLike[str] | None) -> Iterator[None]:
     """Lock a folder of results while the `with` block runs, so that no other command writes to it;
     do nothing if `directory` is None. The lock is the kernel's (flock), so it ends with this
     process and leaves no file.
@@ -47,7 +47,7 @@ NOT_SAVED = "not-saved"
 """The code of the warning that a result could not be saved."""
 
 
-def keep(result: Document, save: Callable[[], object]) -> bool:
+def try_save(result: Document, save: Callable[[], object]) -> bool:
     """Save a result by calling `save`, and return whether that worked. If it fails, for example
     because the disk is full, the result gets a warning and is no longer ok, but no error is raised:
     the run may have taken minutes, and its result can still be printed.
@@ -63,6 +63,6 @@ def keep(result: Document, save: Callable[[], object]) -> bool:
     return True
 
 
-def is_kept(result: Document) -> bool:
-    """Return whether the result was saved, that is, `keep` added no warning to it."""
+def is_saved(result: Document) -> bool:
+    """Return whether the result was saved, that is, `try_save` added no warning to it."""
     return all(warning.code != NOT_SAVED for warning in result.warnings)

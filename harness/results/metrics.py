@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.spec.suggest import nearest
+from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.typed import quoted
 from emucoll.harness.work import Work
 
@@ -92,18 +92,18 @@ def _sum_known(values: Iterable[int | None]) -> int | None:
 
 
 def is_count(name: str) -> bool:
-    """Return whether a metric is a count, which has no noise. A run that does not report a count
-    has none of what it counts.
+    """Return whether a metric is a count, which has no noise. A count that a run does not report is
+    zero.
     """
     return name.rpartition(".")[2] in (*COUNTS, *_OTHER_COUNTS)
 
 
-def is_of_any_run(name: str) -> bool:
+def is_common_metric(name: str) -> bool:
     """Return whether any run can have this metric, independent of the names of its phases."""
     return name in _RUN_METRICS or name in _ROLE_METRICS
 
 
-def names_like(name: str) -> list[str]:
+def expand_metric_name(name: str) -> list[str]:
     """Return the names of all metrics that `name` stands for. `messages` stands for that metric of
     every role; a phase's metric, or a pattern such as `*.mean_s`, is returned unchanged. Raises
     UsageError if no metric has this name.
@@ -111,9 +111,9 @@ def names_like(name: str) -> list[str]:
     begin = name.partition(".")[0]
     is_misspelt = begin not in _ROLES and get_close_matches(begin, _ROLES, cutoff=0.8)
     of_phase = name.endswith((".cpu_s", ".mean_s")) and begin not in _ROLES and not is_misspelt
-    if is_of_any_run(name) or of_phase or "*" in name:
+    if is_common_metric(name) or of_phase or "*" in name:
         return [name]
     if name in (*COUNTS, "cpu_s"):
         return [f"{role}.{name}" for role in _ROLES]
     known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS)
-    raise UsageError(f"no metric is called {quoted(name)}: {nearest(name, known, '.cpu_s')}")
+    raise UsageError(f"no metric is called {quoted(name)}: {suggest_name(name, known, '.cpu_s')}")

@@ -30,7 +30,7 @@ _Unknown: TypeAlias = dict[str, list[str]]
 """The places in the document where each unknown value stands, by value."""
 
 
-class Named(Protocol):
+class AlgorithmNames(Protocol):
     """The names in a spec that refer to plans and algorithms."""
 
     @property
@@ -48,19 +48,19 @@ def decode_newer(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
     Raises msgspec.DecodeError if the document does not fit for another reason.
     """
     unknown: _Unknown = {}
-    document = _read_struct(msgspec.json.decode(data), expected, "", unknown)
-    warning = RunWarning(code=NOT_KNOWN, text=_warning_text(unknown, writer_of(document)))
+    document = _convert_struct(msgspec.json.decode(data), expected, "", unknown)
+    warning = RunWarning(code=NOT_KNOWN, text=_warning_text(unknown, writer_release(document)))
     document.warnings = [*document.warnings, warning]
     return document
 
 
-def writer_of(document: Document) -> str:
+def writer_release(document: Document) -> str:
     """Return the release of emucoll that wrote the document, as text."""
     environment = document.environment
     return "a newer emucoll" if environment is None else f"emucoll {environment.version}"
 
 
-def names_not_known(spec: Named) -> list[str]:
+def unknown_names(spec: AlgorithmNames) -> list[str]:
     """Return the plan, or the formation and the AllGather, that `spec` names and this release does
     not have.
     """
@@ -83,7 +83,7 @@ def _is_known(what: Literal["plan", "formation", "AllGather"], name: str) -> boo
     return True
 
 
-def keys_not_known(data: bytes, expected: type[msgspec.Struct]) -> list[str]:
+def unknown_keys(data: bytes, expected: type[msgspec.Struct]) -> list[str]:
     """Return the keys of the document in `data` that hold something and are no fields of
     `expected`.
     """
@@ -109,7 +109,7 @@ def _warning_text(unknown: _Unknown, writer: str) -> str:
     )
 
 
-def _read(value: Any, expected: Any, place: str, unknown: _Unknown) -> Any:
+def _convert(value: Any, expected: Any, place: str, unknown: _Unknown) -> Any:
     """Convert `value` to the type `expected`, or return `_LEFT_OUT` if its type is not known."""
     try:
         return msgspec.convert(value, expected)
@@ -119,26 +119,26 @@ def _read(value: Any, expected: Any, place: str, unknown: _Unknown) -> Any:
             unknown.setdefault(value, []).append(place)
             return value
         if form in (Union, types.UnionType):
-            return _read_one_of(value, arguments, place, unknown)
+            return _convert_union(value, arguments, place, unknown)
         if form in (list, tuple) and isinstance(value, list) and arguments[1:] in ((), (...,)):
             items = (
-                _read(each, arguments[0], f"{place}[{at}]", unknown)
+                _convert(each, arguments[0], f"{place}[{at}]", unknown)
                 for at, each in enumerate(value)
             )
             return form(each for each in items if each is not _LEFT_OUT)
         if form is dict and isinstance(value, dict):
             return {
-                _read(key, arguments[0], place, unknown): _read(
+                _convert(key, arguments[0], place, unknown): _convert(
                     each, arguments[1], f"{place}.{key}", unknown
                 )
                 for key, each in value.items()
             }
         if isinstance(expected, type) and issubclass(expected, msgspec.Struct):
-            return _read_struct(value, expected, place, unknown)
+            return _convert_struct(value, expected, place, unknown)
         raise
 
 
-def _read_one_of(value: Any, expected: tuple[Any, ...], place: str, unknown: _Unknown) -> Any:
+def _convert_union(value: Any, expected: tuple[Any, ...], place: str, unknown: _Unknown) -> Any:
     """Convert `value` to one of several types. Among structs with tags its tag decides; among other
     types the first one that has its form is used.
     """
@@ -148,22 +148,24 @@ def _read_one_of(value: Any, expected: tuple[Any, ...], place: str, unknown: _Un
     if isinstance(value, dict) and structs:
         tag_field = structs[0].__struct_config__.tag_field
         if tag_field is None:
-            return _read(value, structs[0], place, unknown)
+            return _convert(value, structs[0], place, unknown)
         tag = value.get(tag_field)
         for each in structs:
             if each.__struct_config__.tag == tag:
-                return _read(value, each, place, unknown)
+                return _convert(value, each, place, unknown)
         if isinstance(tag, str):
             unknown.setdefault(tag, []).append(f"{place}.{tag_field}")
             return None if type(None) in expected else _LEFT_OUT
     for each in expected:
         form = get_origin(each)
         if (form is Literal and isinstance(value, str)) or form is type(value):
-            return _read(value, each, place, unknown)
+            return _convert(value, each, place, unknown)
     return msgspec.convert(value, Union[expected])  # noqa: UP007  # raises, and says why
 
 
-def _read_struct(value: Any, expected: type[AnyStruct], place: str, unknown: _Unknown) -> AnyStruct:
+def _convert_struct(
+    value: Any, expected: type[AnyStruct], place: str, unknown: _Unknown
+) -> AnyStruct:
     """Convert a JSON object field by field. Raises msgspec.ValidationError if a required field is
     missing.
     """
@@ -174,7 +176,7 @@ def _read_struct(value: Any, expected: type[AnyStruct], place: str, unknown: _Un
         inner = f"{place}.{each.encode_name}".removeprefix(".")
         taken: Any = _LEFT_OUT
         if each.encode_name in value:
-            taken = _read(value[each.encode_name], each.type, inner, unknown)
+            taken = _convert(value[each.encode_name], each.type, inner, unknown)
         if taken is not _LEFT_OUT:
             found[each.name] = taken
         elif each.required or each.encode_name in value:

@@ -18,11 +18,11 @@ from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, load
 from emucoll.harness.spec.files import is_file, is_folder
 from emucoll.harness.spec.spec import Spec
 
-_WANTED = "expected the directory that emucoll run --out wrote"
+_EXPECTED_DIRECTORY = "expected the directory that emucoll run --out wrote"
 
 
 @dataclass(frozen=True)
-class Recorded:
+class RecordedRun:
     """A run with all its spans."""
 
     result: RunResult
@@ -34,10 +34,10 @@ class Recorded:
     """The total time of each of `ranks`, in seconds."""
 
 
-def load_recorded(directory: str) -> Recorded:
+def load_recorded(directory: str) -> RecordedRun:
     """Load the run that `emucoll run --out DIR` saved in `directory`. Raises UsageError."""
     if not is_folder(directory):
-        raise UsageError(f"--from {directory}: there is no such directory; {_WANTED}")
+        raise UsageError(f"--from {directory}: there is no such directory; {_EXPECTED_DIRECTORY}")
     try:
         result, times = load(directory)
     except UsageError as error:
@@ -46,10 +46,12 @@ def load_recorded(directory: str) -> Recorded:
             raise UsageError(
                 f"--from {directory}: that is a profile's directory; its largest run: {largest}"
             ) from error
-        raise UsageError(f"--from {directory}: {error}; {_WANTED}") from error
+        raise UsageError(f"--from {directory}: {error}; {_EXPECTED_DIRECTORY}") from error
     recording = load_recording(directory)
     if recording is None:
-        raise UsageError(f"--from {directory}: the run has no recording: {why_none(result)}")
+        raise UsageError(
+            f"--from {directory}: the run has no recording: {explain_no_recording(result)}"
+        )
     spec = result.spec
     external = () if spec is None else spec.external_ranks
     nranks = 0 if spec is None else spec.nranks
@@ -59,10 +61,10 @@ def load_recorded(directory: str) -> Recorded:
         raise UsageError(
             f"--from {directory}: its files do not belong together; run again with --out"
         )
-    return Recorded(result, spec, recording, ranks, totals[ranks])
+    return RecordedRun(result, spec, recording, ranks, totals[ranks])
 
 
-def refuse_ranks(run: Recorded, asked: Sequence[int]) -> None:
+def check_ranks_recorded(run: RecordedRun, asked: Sequence[int]) -> None:
     """Raise UsageError if one of the ranks `asked` for does not exist or was an external
     program.
     """
@@ -78,7 +80,7 @@ def refuse_ranks(run: Recorded, asked: Sequence[int]) -> None:
             )
 
 
-def why_none(result: RunResult) -> str:
+def explain_no_recording(result: RunResult) -> str:
     """Return the reason why a run has no recording, and how to get one."""
     if result.spec is not None and not result.spec.record:
         return "it was made with --no-record; run again without"

@@ -42,12 +42,12 @@ class Recording:
     (`t`, `cpu_s`, …) an array with one value per sample. Columns that a process cannot measure are
     missing.
     """
-    served: "Served | None" = None
+    served: "ServerSpans | None" = None
     """The work of the built-in servers; None if nothing of it was recorded."""
 
 
 @dataclass(frozen=True)
-class Served:
+class ServerSpans:
     """The work of servers: which rank each of them served, and when. The arrays have one entry per
     span, and each server's spans are in the order of time.
     """
@@ -64,7 +64,7 @@ class Served:
     end: npt.NDArray[np.float64]
 
 
-def packed_recording(recording: Recording) -> bytes:
+def pack_recording(recording: Recording) -> bytes:
     """Return the recording as the bytes of the file recording.npz."""
     packed = io.BytesIO()
     arrays = {name: getattr(recording, name) for name in _COLUMNS}
@@ -100,7 +100,7 @@ def load_recording(directory: str) -> Recording | None:
                 [str(name) for name in packed["names"]],
                 **columns,
                 series=series,
-                served=Served(**served) if served else None,
+                served=ServerSpans(**served) if served else None,
             )
     except Exception as error:  # zipfile, zlib and numpy have a dozen kinds for a damaged archive
         raise UsageError(f"cannot read {path}: {error}") from error

@@ -388,7 +388,7 @@ def bandwidth(
     return (received + record_bytes) / seconds / 1e9, received / seconds / 1e9
 
 
-def why_failed(error: EmucollError) -> RunError:
+def error_from_exception(error: EmucollError) -> RunError:
     """Return the error that an exception's message describes: its first line says what happened,
     and the following lines are the evidence.
     """
@@ -396,7 +396,7 @@ def why_failed(error: EmucollError) -> RunError:
     return RunError(what=what, evidence=evidence or None)
 
 
-def failure(
+def failure_result(
     what: str,
     *,
     exit_code: int = USAGE,

@@ -43,7 +43,7 @@ SWEEP_PICTURE_FILE = "sweep.html"
 REPORT_FILE = "report.html"
 ROLES = ("rank", "root", "store", "controller")
 """The roles whose functions may have been sampled; a report has files for each."""
-FLAMES, SPEEDSCOPE = ".svg", ".speedscope.json"
+FLAMES_SUFFIX, SPEEDSCOPE_SUFFIX = ".svg", ".speedscope.json"
 """The endings of a flame graph's and a speedscope file's name, after the role."""
 _KEPT_NAME_CHARACTERS = 50
 """The number of characters of a file's name that its temporary name keeps. A character may take
@@ -54,7 +54,7 @@ _PICTURES = (
     PROJECTION_FILE,
     SWEEP_PICTURE_FILE,
     REPORT_FILE,
-    *(f"{role}{ending}" for role in ROLES for ending in (FLAMES, SPEEDSCOPE)),
+    *(f"{role}{ending}" for role in ROLES for ending in (FLAMES_SUFFIX, SPEEDSCOPE_SUFFIX)),
 )
 
 
@@ -109,7 +109,7 @@ def check_writable(directory: str | os.PathLike[str]) -> None:
         ) from error
 
 
-def make_room(directory: str | os.PathLike[str]) -> None:
+def prepare_directory(directory: str | os.PathLike[str]) -> None:
     """Check that `directory` is writable, and remove the files that an earlier run left there, so
     that they cannot be taken for those of the run that begins now. Raises UsageError.
     """
@@ -164,7 +164,7 @@ def save_with_picture(
 ) -> None:
     """Write result.json and a picture, an HTML page, to `directory`. Raises UsageError."""
     path = Path(directory)
-    make_room(path)
+    prepare_directory(path)
     try:
         _write(path / name, picture.encode(errors="backslashreplace"))
         _write(path / RESULT_FILE, to_json(result))
@@ -180,7 +180,7 @@ def check_file_writable(file: str, flag: str = "--out") -> None:
     path = Path(file)
     probe = _temporary_path(path)
     try:
-        _refuse_special(path)
+        _check_regular_file(path)
         path.parent.mkdir(parents=True, exist_ok=True)
         with probe.open("wb") as opened:
             opened.write(b"?")
@@ -208,7 +208,7 @@ def save_lines(lines: Iterable[str], file: str) -> None:
     path = Path(file)
     try:
         if path.is_dir():
-            _refuse_special(path)
+            _check_regular_file(path)
         with (
             _open_atomically(path)
             if path.is_file() or not path.exists()
@@ -291,7 +291,7 @@ def _open_atomically(path: Path) -> Iterator[BinaryIO]:
         raise
 
 
-def _refuse_special(path: Path) -> None:
+def _check_regular_file(path: Path) -> None:
     """Raise OSError if `path` is a folder or a device: a device would be replaced by the renamed
     file.
     """

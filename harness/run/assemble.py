@@ -16,7 +16,7 @@ from emucoll.harness.exits import OK, WRONG
 from emucoll.harness.external.endpoints import external_servers
 from emucoll.harness.results import schema
 from emucoll.harness.results.environment import Environment
-from emucoll.harness.results.recording import Recording, Served
+from emucoll.harness.results.recording import Recording, ServerSpans
 from emucoll.harness.results.schema import (
     AllGather,
     Descriptors,
@@ -53,7 +53,7 @@ Times = dict[str, npt.NDArray[np.float64]]
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class EngineMeasurements:
     """The measurements that the engine makes itself, outside the workers and servers."""
 
     environment: Environment
@@ -91,7 +91,7 @@ def times_per_rank(spec: Spec, outcome: Outcome, placement: Placement) -> Times:
     return {name: each[here] for name, each in times.items()}
 
 
-def recording(placement: Placement, outcome: Outcome) -> Recording | None:
+def build_recording(placement: Placement, outcome: Outcome) -> Recording | None:
     """Return every span of every rank, and what processes did over time; None if a worker recorded
     no spans.
     """
@@ -114,7 +114,7 @@ def recording(placement: Placement, outcome: Outcome) -> Recording | None:
             )
         )
     rank, phase, peer, begin, end = (np.concatenate(each) for each in zip(*parts, strict=True))
-    served = _served(outcome, names, began)
+    served = _server_spans(outcome, names, began)
     reports: dict[str, m.Finished | m.ServerReport] = {**outcome.servers, **outcome.finished}
     zero = min(worker.started_at for worker in outcome.finished.values())
     series = {}
@@ -126,7 +126,7 @@ def recording(placement: Placement, outcome: Outcome) -> Recording | None:
     return Recording(list(names), rank, phase, peer, begin, end, series, served)
 
 
-def _served(outcome: Outcome, names: dict[str, int], began: float) -> Served | None:
+def _server_spans(outcome: Outcome, names: dict[str, int], began: float) -> ServerSpans | None:
     """Return what the servers did, in seconds since `began`, the time of the ranks' first span. New
     phases are added to `names`, which maps each to its number.
     """
@@ -146,11 +146,11 @@ def _served(outcome: Outcome, names: dict[str, int], began: float) -> Served | N
                 np.frombuffer(spans.ends, np.float64) - began,
             )
         )
-    return Served(*map(np.concatenate, zip(*parts, strict=True))) if parts else None
+    return ServerSpans(*map(np.concatenate, zip(*parts, strict=True))) if parts else None
 
 
-def result(
-    resolved: Resolved, placement: Placement, outcome: Outcome, measured: Measured
+def build_result(
+    resolved: Resolved, placement: Placement, outcome: Outcome, measured: EngineMeasurements
 ) -> tuple[RunResult, Times]:
     """Return the result of a run that was completed, and the times of every rank by phase."""
     spec = resolved.spec
@@ -163,14 +163,14 @@ def result(
     everybody = [worker for each in bring_ups for worker in each.finished]
     disputed = _contradictory_records(resolved.plan, finished)
     wrong = len(disputed)
-    wrong += sum(each.wrong for worker in everybody for each in _verified(worker))
+    wrong += sum(each.wrong for worker in everybody for each in _verified_reports(worker))
     reports: list[m.Finished | m.ServerReport] = [*everybody, *outcome.servers.values()]
     everything = total(report.work for report in reports)
     all_total_s = sum(max(each.total_s for each in up.finished) for up in bring_ups)
     cores_s = all_total_s * measured.environment.cores
     all_cpu_s = everything.cpu_s or 0.0
     busy = all_cpu_s / cores_s if cores_s else 0.0
-    saturated = _saturated(spec, bring_ups, outcome, measured, all_cpu_s, all_total_s)
+    saturated = _is_saturated(spec, bring_ups, outcome, measured, all_cpu_s, all_total_s)
     run = RunResult(
         kind="measured",
         spec=spec,
@@ -196,7 +196,7 @@ def result(
         restarts=[_bring_up(each) for each in bring_ups] if outcome.earlier else [],
         phases=phases,
         charged_s=sum(measured.charges.values()) if measured.charges else None,
-        work=_work(outcome, measured, finished),
+        work=_work_by_role(outcome, measured, finished),
         hot_keys=[
             schema.HotKey(key=key.decode(errors="backslashreplace"), requests=requests)
             for report in outcome.servers.values()
@@ -235,7 +235,7 @@ def _bring_up(bring_up: BringUp) -> schema.BringUp:
         mean_total_s=float(totals.mean()),
         connections=work.connections,
         retries=work.retries,
-        wrong=sum(each.wrong for worker in finished for each in _verified(worker)),
+        wrong=sum(each.wrong for worker in finished for each in _verified_reports(worker)),
     )
 
 
@@ -256,7 +256,7 @@ def _contradictory_records(plan: Plan, finished: list[m.Finished]) -> list[Wrong
     return disputed
 
 
-def _verified(worker: m.Finished) -> list[m.Gathered | m.GroupsUp]:
+def _verified_reports(worker: m.Finished) -> list[m.Gathered | m.GroupsUp]:
     """Return what a worker has verified: the AllGathers in the plan's order, then each kind of
     process group.
     """
@@ -271,7 +271,7 @@ def _wrong_blocks(resolved: Resolved, finished: list[m.Finished]) -> list[WrongB
     named = [
         (index, wrong)
         for worker in finished
-        for index, gathered in enumerate(_verified(worker))
+        for index, gathered in enumerate(_verified_reports(worker))
         for wrong in gathered.wrong_blocks
     ]
     named.sort(key=lambda each: (each[0], each[1].step, each[1].rank))
@@ -392,9 +392,11 @@ def _phases(
         if within[name] is None:
             top = top + each
         cpu_s = _cpu_of(name, cpu, within)
-        phases.append(_phase(name, each, cpu_s, within[name], _kind(name, charges)))
+        phases.append(_phase_statistics(name, each, cpu_s, within[name], _kind(name, charges)))
     rest_cpu_s = cpu.get(IDLE, 0.0) + _cpu_of(REST, cpu, within)
-    phases.append(_phase(REST, times["total"] - top, rest_cpu_s, None, _kind(REST, charges)))
+    phases.append(
+        _phase_statistics(REST, times["total"] - top, rest_cpu_s, None, _kind(REST, charges))
+    )
     loop = Phase(name="loop", cpu_s=cpu.get("loop", 0.0), within=OUTSIDE)
     return [*phases, loop]
 
@@ -430,7 +432,7 @@ def _kind(name: str, charges: dict[str, float]) -> Kind:
     return "charged" if charged else "measured"
 
 
-def _phase(
+def _phase_statistics(
     name: str, times: npt.NDArray[np.float64], cpu_s: float, within: str | None, kind: Kind
 ) -> Phase:
     # Not np.quantile: it imports numpy's masked arrays, a tenth of the start of a short run.
@@ -448,7 +450,9 @@ def _phase(
     )
 
 
-def _work(outcome: Outcome, measured: Measured, finished: list[m.Finished]) -> WorkByRole:
+def _work_by_role(
+    outcome: Outcome, measured: EngineMeasurements, finished: list[m.Finished]
+) -> WorkByRole:
     """Return the work of the ranks, the servers and the controller."""
     ranks = total(worker.work for worker in finished)
     controller = Work(
@@ -461,7 +465,9 @@ def _work(outcome: Outcome, measured: Measured, finished: list[m.Finished]) -> W
     )
 
 
-def _memory(spec: Spec, outcome: Outcome, measured: Measured, finished: list[m.Finished]) -> Memory:
+def _memory(
+    spec: Spec, outcome: Outcome, measured: EngineMeasurements, finished: list[m.Finished]
+) -> Memory:
     """Return the memory that the workers, the servers, the controller and the kernel's sockets
     took.
     """
@@ -475,11 +481,11 @@ def _memory(spec: Spec, outcome: Outcome, measured: Measured, finished: list[m.F
     )
 
 
-def _saturated(
+def _is_saturated(
     spec: Spec,
     bring_ups: list[BringUp],
     outcome: Outcome,
-    measured: Measured,
+    measured: EngineMeasurements,
     cpu_s: float,
     total_s: float,
 ) -> bool:

@@ -23,13 +23,13 @@ from emucoll.sim.naps import Nap
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
 from emucoll.trace import Trace
 
-_SAME_DIGITS = 12
+_ROUNDING_DIGITS = 12
 """The decimals that times are rounded to, in seconds: cases that differ by less than a picosecond
 count as equal.
 """
 
 
-class _Case(NamedTuple):
+class _BarrierInput(NamedTuple):
     """Everything that decides how a barrier goes. Times are seconds after the first rank has
     reached it, with one entry per rank.
     """
@@ -42,7 +42,7 @@ class _Case(NamedTuple):
     """The host of each rank; all 0 if the ranks are on one host."""
 
 
-class _End(NamedTuple):
+class _RankOutcome(NamedTuple):
     """The outcome of a barrier for one rank. Times are seconds after the first rank has reached
     it.
     """
@@ -59,7 +59,7 @@ class _End(NamedTuple):
 
 
 @dataclass(frozen=True)
-class _Waiting:
+class _WaitingRank:
     """A rank that has reached the barrier and waits."""
 
     rank: Rank
@@ -68,7 +68,7 @@ class _Waiting:
     since: float
 
 
-def _by_rank(waiting: _Waiting) -> int:
+def _by_rank(waiting: _WaitingRank) -> int:
     return waiting.rank.rank
 
 
@@ -81,8 +81,8 @@ class PlayedBarriers:
         self._costs = costs
         self._job = job
         self._tagged_apart = tagged_apart
-        self._waiting: dict[range, list[_Waiting]] = {}
-        self._known: dict[_Case, list[_End]] = {}
+        self._waiting: dict[range, list[_WaitingRank]] = {}
+        self._known: dict[_BarrierInput, list[_RankOutcome]] = {}
 
     def reach(self, rank: Rank, network: VirtualNetwork, members: range) -> Awaitable[None]:
         """Return an awaitable that ends when `rank` has passed the barrier. It is simulated when
@@ -90,7 +90,7 @@ class PlayedBarriers:
         """
         nap = Nap()
         waiting = self._waiting.setdefault(members, [])
-        waiting.append(_Waiting(rank, network, nap, self._loop.time()))
+        waiting.append(_WaitingRank(rank, network, nap, self._loop.time()))
         if len(waiting) == len(members):
             del self._waiting[members]
             # Not now, while the event loop resumes a rank: the barrier's own world does so, too.
@@ -98,7 +98,7 @@ class PlayedBarriers:
             self._loop.at(now, PlayedBarriers._play, self, sorted(waiting, key=_by_rank))
         return wait_readable(nap)
 
-    def _play(self, waiting: list[_Waiting]) -> None:
+    def _play(self, waiting: list[_WaitingRank]) -> None:
         """Simulate the barrier of these ranks, and let each go on when it has passed."""
         networks = [each.network for each in waiting]
         path = networks[0].world.path
@@ -125,9 +125,9 @@ class PlayedBarriers:
         """
         first = min(since)
         hosts = tuple(network.host for network in networks)
-        case = _Case(
-            tuple(round(each - first, _SAME_DIGITS) for each in since),
-            tuple(round(each - first, _SAME_DIGITS) for each in free),
+        case = _BarrierInput(
+            tuple(round(each - first, _ROUNDING_DIGITS) for each in since),
+            tuple(round(each - first, _ROUNDING_DIGITS) for each in free),
             hosts if len(set(hosts)) > 1 else (0,) * len(hosts),
         )
         ends = self._known.get(case)
@@ -143,13 +143,13 @@ class PlayedBarriers:
             )
         return [first + end.finish_s for end in ends]
 
-    def _run(self, case: _Case) -> list[_End]:
+    def _run(self, case: _BarrierInput) -> list[_RankOutcome]:
         """Simulate one case in a virtual world of its own."""
         loop = VirtualLoop()
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
             return runner.run(self._simulate(case, loop))
 
-    async def _simulate(self, case: _Case, loop: VirtualLoop) -> list[_End]:
+    async def _simulate(self, case: _BarrierInput, loop: VirtualLoop) -> list[_RankOutcome]:
         """Let ranks that have only a listener go through the barrier, and return how it went for
         each.
         """
@@ -160,13 +160,13 @@ class PlayedBarriers:
         for network, free_at in zip(networks, case.free, strict=True):
             network.cpu.free_at, network.cpu.busy_s = free_at, 0.0
 
-        async def go(number: int) -> _End:
+        async def go(number: int) -> _RankOutcome:
             network = networks[number]
             rank = Rank(number, number, network, world.clock, trace, numbers)
             ends = PointToPoint(rank, self._job, listeners[number], self._tagged_apart)
             await world.clock.sleep(case.starts[number])
             await barrier(rank, ends, range(count), lambda peer: listeners[peer].address)
             cpu, more = network.cpu, network.peak_descriptors - 1
-            return _End(loop.time(), cpu.free_at, cpu.busy_s, network.counters, more)
+            return _RankOutcome(loop.time(), cpu.free_at, cpu.busy_s, network.counters, more)
 
         return await asyncio.gather(*(go(number) for number in range(count)))

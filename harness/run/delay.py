@@ -20,7 +20,7 @@ from emucoll.harness.run.circumstances import (
     describe_injected_faults,
     describe_progress,
 )
-from emucoll.harness.run.faults import describe_faults, find_blamed_faults, is_at_rank
+from emucoll.harness.run.faults import affects_rank, describe_faults, find_blamed_faults
 from emucoll.harness.run.held_up import cause_of, evidence_of, is_root_held_up, remedy_of
 from emucoll.harness.run.together import name_ranks
 from emucoll.harness.spec.network_faults import HostFault, LinkFault, severs
@@ -29,7 +29,12 @@ from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE
 
 _MAX_WAITING_LISTED = 1000
 """The largest number of waiting ranks that a result lists; the error's text counts them all."""
-_CHECKED_IN = ("bootstrap.recv", "bootstrap.connect", "bootstrap.accept", "bootstrap.barrier")
+_CHECKED_IN_PHASES = (
+    "bootstrap.recv",
+    "bootstrap.connect",
+    "bootstrap.accept",
+    "bootstrap.barrier",
+)
 """The phases of a rank that has checked in with the root."""
 
 
@@ -55,7 +60,7 @@ _NOT_STARTED = {
 """The phases of ranks that have not started, each with the cause in words."""
 
 
-_MISSING = {"never-started": "never came", "start-skew": "had not started yet"}
+_ABSENCE_TEXTS = {"never-started": "never came", "start-skew": "had not started yet"}
 """The phases of ranks that are certainly absent, each with what is said of several such ranks. An
 external rank may be present: its phase does not tell.
 """
@@ -63,12 +68,12 @@ external rank may be present: its phase does not tell.
 
 def explain_delay(spec: Spec, outcome: Outcome) -> RunError:
     """Return the error of a run whose ranks still wait. It names what to look at first."""
-    waits = [wait for name, dump in outcome.waiting.items() for wait in _waits(name, dump)]
+    waits = [wait for name, dump in outcome.waiting.items() for wait in _decode_waits(name, dump)]
     waits.sort(key=lambda wait: wait.rank)
     done = {wait.rank for wait in waits if wait.phase == DONE}
     waits = [wait for wait in waits if wait.phase != DONE]
     absent = [wait for wait in waits if wait.phase in _NOT_STARTED]
-    missing = [wait for wait in absent if wait.phase in _MISSING]
+    missing = [wait for wait in absent if wait.phase in _ABSENCE_TEXTS]
     if len(missing) > 1:
         return _explain_missing_ranks(spec, outcome, waits, missing)
     if not absent and is_root_held_up(outcome.held_up, spec):
@@ -81,7 +86,7 @@ def explain_delay(spec: Spec, outcome: Outcome) -> RunError:
         silent,
     )
     is_standstill = isinstance(outcome.trouble, Standstill)
-    faults = [] if absent else _faults(spec, outcome, waits, only_stops=is_standstill)
+    faults = [] if absent else _blocking_faults(spec, outcome, waits, only_stops=is_standstill)
     server = _silent_server(waits, culprit)
     if culprit is not None and _is_cut_off(spec, outcome, culprit.rank):
         server = None  # the rank is cut off: the server that it waits for is not to blame
@@ -112,7 +117,7 @@ def explain_delay(spec: Spec, outcome: Outcome) -> RunError:
             f"{describe_faults(faults) or f'rank {culprit.rank} holds it up'}"
         ),
         evidence=_evidence(culprit, done, waiting_for_it, stuck)
-        + _circle_text(waits, culprit)
+        + _wait_cycle_text(waits, culprit)
         + _stuck_keys_text(outcome)
         + _silent_workers_text(silent),
         cause=injected
@@ -124,7 +129,8 @@ def explain_delay(spec: Spec, outcome: Outcome) -> RunError:
         peer=PEERS.get(culprit.peer, culprit.peer),
         worker=None if culprit.phase == "external" else culprit.worker,
         waiting=[
-            _waiting(wait) for wait in _sorted_waits(stuck, culprit.rank)[:_MAX_WAITING_LISTED]
+            _wait_for_result(wait)
+            for wait in _sorted_waits(stuck, culprit.rank)[:_MAX_WAITING_LISTED]
         ],
     )
 
@@ -155,7 +161,7 @@ def _explain_too_little_time(
         + (f"; every message is {spec.hop_delay_s:g} s late" if spec.hop_delay_s else ""),
         next="give more time with --deadline, or run fewer ranks or --steps",
         phase=outcome.stage.value,
-        waiting=[_waiting(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
+        waiting=[_wait_for_result(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
     )
 
 
@@ -174,8 +180,8 @@ def _explain_missing_ranks(
     }
     ranks, first = [wait.rank for wait in missing], missing[0]
     are_missing = set(ranks)
-    texts = [f"{whom} {_MISSING[phase]}" for phase, whom in named.items()]
-    if beside := _faults(spec, outcome, waits, only_stops=True):
+    texts = [f"{whom} {_ABSENCE_TEXTS[phase]}" for phase, whom in named.items()]
+    if beside := _blocking_faults(spec, outcome, waits, only_stops=True):
         texts.append(describe_faults(beside))
     stuck = [wait for wait in waits if wait.peer != NO_PEER]
     stuck.sort(key=lambda wait: (wait.peer not in are_missing, wait.rank))
@@ -201,7 +207,7 @@ def _explain_missing_ranks(
         rank=first.rank,
         phase=first.phase,
         worker=first.worker,
-        waiting=[_waiting(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
+        waiting=[_wait_for_result(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
         ranks=ranks,
     )
 
@@ -226,12 +232,14 @@ def _explain_silent_workers(
         rank=ranks[0] if ranks else None,
         phase=_UNKNOWN,
         worker=int(silent[0].split()[1]),
-        waiting=[_waiting(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
+        waiting=[_wait_for_result(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
         ranks=ranks,
     )
 
 
-def _faults(spec: Spec, outcome: Outcome, waits: list[Wait], only_stops: bool) -> list[Injection]:
+def _blocking_faults(
+    spec: Spec, outcome: Outcome, waits: list[Wait], only_stops: bool
+) -> list[Injection]:
     """Return the injected faults that keep ranks waiting; see `find_blamed_faults`."""
     pairs = ((wait.rank, wait.peer) for wait in waits)
     return find_blamed_faults(spec, pairs, _ended_s(spec, outcome), only_stops)
@@ -243,9 +251,11 @@ def _prefer_faulty_rank(
     """Return a rank that has one of the faults itself, or is on a host that has one: `culprit` if
     that is so, else the first such rank, else `culprit`.
     """
-    if any(is_at_rank(fault, culprit.rank, spec) for fault in faults):
+    if any(affects_rank(fault, culprit.rank, spec) for fault in faults):
         return culprit
-    faulty = (wait for wait in waits if any(is_at_rank(fault, wait.rank, spec) for fault in faults))
+    faulty = (
+        wait for wait in waits if any(affects_rank(fault, wait.rank, spec) for fault in faults)
+    )
     return next(faulty, culprit)
 
 
@@ -265,7 +275,7 @@ def _deadline_hint(outcome: Outcome) -> str:
     return "; if it only needs more time, give it with --deadline"
 
 
-def _circle_text(waits: list[Wait], culprit: Wait) -> str:
+def _wait_cycle_text(waits: list[Wait], culprit: Wait) -> str:
     """Return a text that lists the ranks that wait for each other in a circle; an empty text if the
     culprit is in none.
     """
@@ -367,7 +377,7 @@ def _explain_silent_server(
         phase=first.phase,
         peer=name,
         worker=first.worker,
-        waiting=[_waiting(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
+        waiting=[_wait_for_result(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
     )
 
 
@@ -388,7 +398,7 @@ def _explain_held_up_root(spec: Spec, outcome: Outcome, waits: list[Wait]) -> Ru
         next=remedy_of(spec),
         phase=outcome.stage.value,
         peer="root",
-        waiting=[_waiting(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
+        waiting=[_wait_for_result(wait) for wait in stuck[:_MAX_WAITING_LISTED]],
     )
 
 
@@ -415,7 +425,7 @@ def _count_by_phase(stuck: list[Wait]) -> str:
 
 
 def _injection_at(spec: Spec, rank: int) -> str | None:
-    """Return that a fault was injected into this rank, or None."""
+    """Return a note about the fault injected into this rank, or None if there is none."""
     faults = [
         format_injection(fault)
         for fault in spec.inject
@@ -424,7 +434,7 @@ def _injection_at(spec: Spec, rank: int) -> str | None:
     return f"injected: --inject {faults[0]}" if faults else None
 
 
-def _waits(name: str, dump: m.WaitingRanks) -> list[Wait]:
+def _decode_waits(name: str, dump: m.WaitingRanks) -> list[Wait]:
     """Return what each rank of the worker `name` waits for."""
     phases = array("H", dump.phases)
     peers = array("q", dump.peers)
@@ -439,7 +449,7 @@ def _redirect_waits_to_root(waits: list[Wait], nranks: int) -> list[Wait]:
     """Replace "waits for all ranks" with "waits for the root" once all ranks have checked in. A
     root that collects check-ins owes every rank its answer from then on.
     """
-    checked_in = sum(wait.phase in _CHECKED_IN for wait in waits)
+    checked_in = sum(wait.phase in _CHECKED_IN_PHASES for wait in waits)
     if checked_in < nranks:
         return waits
     return [
@@ -451,8 +461,8 @@ def _redirect_waits_to_root(waits: list[Wait], nranks: int) -> list[Wait]:
 
 
 def _find_slowest_rank(waits: list[Wait]) -> Wait | None:
-    """Return what `find_culprit` does, but never a rank for having formed: one in the barrier has
-    sent all that others wait for, and it is they who have not read it yet.
+    """Like `find_culprit`, but never blame a rank that has formed and waits in the barrier. It has
+    sent everything, so the delay is with the ranks that have not read it yet.
     """
     by_rank = {wait.rank: wait for wait in waits}
     formed = {wait.rank for wait in waits if wait.phase == "bootstrap.barrier"}
@@ -489,11 +499,11 @@ def find_culprit(waits: list[Wait]) -> Wait | None:
     if candidates:
         never = [end for end in candidates if end.phase in _NOT_STARTED]
         return max(never or candidates, key=lambda end: (waited_for[end.rank], -end.rank))
-    circle = _circle(by_rank, next(iter(waited_for)))
+    circle = _find_wait_cycle(by_rank, next(iter(waited_for)))
     return by_rank[max(circle, key=lambda rank: (waited_for[rank], -rank))]
 
 
-def _circle(by_rank: dict[int, Wait], start: int) -> list[int]:
+def _find_wait_cycle(by_rank: dict[int, Wait], start: int) -> list[int]:
     """Return the ranks that wait for each other in a circle, at the end of the chain that begins
     with `start`.
     """
@@ -569,7 +579,7 @@ def _sorted_waits(stuck: list[Wait], rank: int) -> list[Wait]:
     return sorted(stuck, key=lambda wait: (wait.peer != rank, wait.rank))
 
 
-def _waiting(wait: Wait) -> Waiting:
+def _wait_for_result(wait: Wait) -> Waiting:
     """Return a rank's wait in the form that results have."""
     return Waiting(rank=wait.rank, phase=wait.phase, for_=PEERS.get(wait.peer, wait.peer))
 

@@ -28,7 +28,7 @@ from emucoll.harness.run.circumstances import (
     describe_progress,
 )
 from emucoll.harness.run.delay import explain_delay
-from emucoll.harness.run.faults import describe_faults, find_blamed_faults, is_at_rank
+from emucoll.harness.run.faults import affects_rank, describe_faults, find_blamed_faults
 from emucoll.harness.spec.spec import (
     Injection,
     RankFault,
@@ -86,7 +86,7 @@ def _cause_and_remedy(spec: Spec) -> tuple[str | None, str]:
     return None, "see what happened; `emucoll doctor` shows this machine's limits"
 
 
-def wrong_data(run: RunResult, placement: Placement) -> RunError:
+def explain_wrong_data(run: RunResult, placement: Placement) -> RunError:
     """Return the error of a run that was completed but delivered wrong blocks."""
     first = run.wrong_blocks[0]
     blocks = "1 block" if run.wrong == 1 else f"{run.wrong} blocks"
@@ -207,7 +207,7 @@ def _explain_injected_fault(spec: Spec, failure: RankFailure, faults: list[Injec
     """
     failed = failure.report
     at_fault = [
-        rank for rank in range(spec.nranks) if any(is_at_rank(f, rank, spec) for f in faults)
+        rank for rank in range(spec.nranks) if any(affects_rank(f, rank, spec) for f in faults)
     ]
     rank = failed.rank if failed.rank in at_fault or not at_fault else at_fault[0]
     who = ", and" if at_fault == [failed.rank] else f": rank {failed.rank}"

@@ -6,42 +6,45 @@ from collections.abc import Callable
 
 from emucoll.harness.control.controller import Outcome, Placement
 from emucoll.harness.exits import USAGE
-from emucoll.harness.results.keeping import keep
-from emucoll.harness.results.recording import Recording, packed_recording
+from emucoll.harness.results.keeping import try_save
+from emucoll.harness.results.recording import Recording, pack_recording
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import save
 from emucoll.harness.run import assemble
-from emucoll.harness.run.diagnose import diagnose, wrong_data
+from emucoll.harness.run.diagnose import diagnose, explain_wrong_data
 from emucoll.harness.run.warnings import warnings_of
 from emucoll.harness.spec.resolved import Resolved
 
 
-def conclude(
+def finish_run(
     resolved: Resolved,
     placement: Placement,
     outcome: Outcome,
-    measured: assemble.Measured,
+    measured: assemble.EngineMeasurements,
     adapt: Callable[[RunResult], None] = lambda _: None,
 ) -> RunResult:
     """Return the result of a run that has ended, and save it if its spec names a folder. `adapt`
     changes the fields that differ from those of a measured run.
     """
     if outcome.trouble is None:
-        result, times = assemble.result(resolved, placement, outcome, measured)
+        result, times = assemble.build_result(resolved, placement, outcome, measured)
         adapt(result)
         if not result.ok:
-            result.error = wrong_data(result, placement)
+            result.error = explain_wrong_data(result, placement)
     else:
-        result, times = _failed(resolved, placement, outcome, measured), {}
+        result, times = _failed_result(resolved, placement, outcome, measured), {}
         adapt(result)
     if resolved.spec.out is not None:
-        recording = assemble.recording(placement, outcome)
-        _keep(result, times, recording, resolved.spec.out)
+        recording = assemble.build_recording(placement, outcome)
+        _save_result(result, times, recording, resolved.spec.out)
     return result
 
 
-def _failed(
-    resolved: Resolved, placement: Placement, outcome: Outcome, measured: assemble.Measured
+def _failed_result(
+    resolved: Resolved,
+    placement: Placement,
+    outcome: Outcome,
+    measured: assemble.EngineMeasurements,
 ) -> RunResult:
     """Return the result of a run that was not completed, with the reason and the rank or server
     that caused it.
@@ -64,11 +67,11 @@ def _failed(
     )
 
 
-def _keep(
+def _save_result(
     result: RunResult, times: assemble.Times, recording: Recording | None, directory: str
 ) -> None:
     """Save the result. If that fails and the run was ok, its exit code becomes USAGE."""
-    packed = None if recording is None else packed_recording(recording)
+    packed = None if recording is None else pack_recording(recording)
     was_ok = result.ok
-    if not keep(result, lambda: save(result, times, directory, packed)) and was_ok:
+    if not try_save(result, lambda: save(result, times, directory, packed)) and was_ok:
         result.exit_code = USAGE

@@ -26,14 +26,14 @@ def find_blamed_faults(
     stops = [
         fault
         for fault in spec.inject
-        if any(_stops(fault, spec, rank, peer, now_s) for rank, peer in pairs)
+        if any(_blocks_traffic(fault, spec, rank, peer, now_s) for rank, peer in pairs)
     ]
     if stops or only_stops:
         return stops
-    return [fault for fault in spec.inject if _slows(fault)]
+    return [fault for fault in spec.inject if _is_slowdown(fault)]
 
 
-def _stops(fault: Injection, spec: Spec, rank: int, peer: int, now_s: float) -> bool:
+def _blocks_traffic(fault: Injection, spec: Spec, rank: int, peer: int, now_s: float) -> bool:
     """Return whether the fault lets nothing more pass between the two."""
     if isinstance(fault, RankFault):
         has_crashed = fault.what == "crash" and (fault.at_s or 0.0) <= now_s
@@ -46,14 +46,14 @@ def _stops(fault: Injection, spec: Spec, rank: int, peer: int, now_s: float) -> 
     return severs(fault, rank // spec.ranks_per_host, other, now_s)
 
 
-def _slows(fault: Injection) -> bool:
+def _is_slowdown(fault: Injection) -> bool:
     """Return whether the fault makes a link, host or rank slower."""
     if isinstance(fault, LinkFault):
         return bool(fault.delay_s or fault.loss)
     return isinstance(fault, HostFault | RankFault) and fault.what == "slow"
 
 
-def is_at_rank(fault: Injection, rank: int, spec: Spec) -> bool:
+def affects_rank(fault: Injection, rank: int, spec: Spec) -> bool:
     """Return whether the fault is that of this rank or its host."""
     if isinstance(fault, HostFault):
         return fault.host == rank // spec.ranks_per_host

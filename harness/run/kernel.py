@@ -35,14 +35,14 @@ class KernelMemory:
     def _read(self) -> int | None:
         """Return the bytes in buffers and slabs, or None if the kernel does not reveal them."""
         try:
-            return _buffers((self.root / "proc/net/sockstat").read_text()) + _slabs(
+            return _buffer_bytes((self.root / "proc/net/sockstat").read_text()) + _slab_bytes(
                 (self.root / "proc/slabinfo").read_text()
             )
         except (OSError, ValueError):
             return None
 
 
-def _buffers(sockstat: str) -> int:
+def _buffer_bytes(sockstat: str) -> int:
     """Return the bytes in TCP buffers. Raises ValueError if sockstat has no line about TCP."""
     for line in sockstat.splitlines():
         words = line.split()
@@ -51,7 +51,7 @@ def _buffers(sockstat: str) -> int:
     raise ValueError("no TCP line in sockstat")
 
 
-def _slabs(slabinfo: str) -> int:
+def _slab_bytes(slabinfo: str) -> int:
     """Return the bytes in the slab caches of TCP sockets."""
     total = 0
     for line in slabinfo.splitlines()[2:]:

@@ -11,8 +11,8 @@ from emucoll.formation.split import SPLIT_INFO_BYTES
 from emucoll.harness.control.controller import Placement
 from emucoll.harness.control.loops import raise_descriptor_limit
 from emucoll.harness.external.endpoints import external_servers
-from emucoll.harness.preflight.arithmetic import Demand, Layout, fit, refusal
-from emucoll.harness.preflight.case import Costs, Gathering, Server
+from emucoll.harness.preflight.arithmetic import Demand, Layout, choose_layout, refusal_message
+from emucoll.harness.preflight.case import Costs, GatherDemand, Server
 from emucoll.harness.preflight.machine import Machine, read_machine
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.run.local import estimate_s
@@ -23,7 +23,7 @@ from emucoll.harness.spec.spec import Spec
 from emucoll.plans.steps import Gather
 
 
-def demand(resolved: Resolved, machine: Machine) -> Demand:
+def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     """Return what a run needs of the machine."""
     spec, plan = resolved.spec, resolved.plan
     n, formation = spec.nranks, plan.formation
@@ -32,7 +32,7 @@ def demand(resolved: Resolved, machine: Machine) -> Demand:
     # Each kind of group has a ring and listeners of its own.
     kinds, listeners = len(spec.groups), len(plan.listeners)
     formed = formation.formed_descriptors + listeners
-    keeps_store = keeps_its_store(resolved, machine)
+    keeps_store = can_keep_store_open(resolved, machine)
     peers = max((len(each.schedule.peers(n)) for each in plan.gathers), default=0)
     barrier_rounds = _barrier_rounds(resolved)
     owned = -(-n // max(1, resolved.nroots))
@@ -43,8 +43,8 @@ def demand(resolved: Resolved, machine: Machine) -> Demand:
     return Demand(
         nranks=spec.nranks,
         gathers=(
-            *(_gathering(each, n, spec.steps) for each in plan.gathers),
-            *_groups_gatherings(resolved),
+            *(_gather_demand(each, n, spec.steps) for each in plan.gathers),
+            *_group_gather_demands(resolved),
         ),
         # Rounds with peers: one message out at a time, and perhaps one from each peer ahead.
         formed_descriptors=formed * (1 + kinds)
@@ -80,11 +80,11 @@ def _server_kind(needed: bool, is_external: bool) -> Server:
     return "external" if is_external else "builtin"
 
 
-def _gathering(gather: Gather, n: int, steps: int | None) -> Gathering:
+def _gather_demand(gather: Gather, n: int, steps: int | None) -> GatherDemand:
     """Return what one AllGather needs of the machine."""
     schedule, rounds = gather.schedule, gather.rounds(n, steps)
     traffic = schedule.traffic(n, rounds, 1)
-    return Gathering(
+    return GatherDemand(
         record_bytes=gather.record_bytes,
         blocks=traffic.blocks if rounds < schedule.rounds(n) else None,
         piece_bytes=PEER_CHUNK_BYTES if schedule.peers(n) else None,
@@ -93,15 +93,15 @@ def _gathering(gather: Gather, n: int, steps: int | None) -> Gathering:
     )
 
 
-def _groups_gatherings(resolved: Resolved) -> Iterator[Gathering]:
+def _group_gather_demands(resolved: Resolved) -> Iterator[GatherDemand]:
     """Return what the AllGathers of process groups need. All groups of a kind run at once."""
     spec, plan = resolved.spec, resolved.plan
     for kind in spec.groups:
         if spec.group_init == "split":
             colors = Gather("", plan.gathers[0].schedule, SPLIT_INFO_BYTES)
-            yield _gathering(colors, spec.nranks, None)
+            yield _gather_demand(colors, spec.nranks, None)
         for gather in plan.gathers:
-            ours = _gathering(gather, kind.size, spec.steps)
+            ours = _gather_demand(gather, kind.size, spec.steps)
             blocks = kind.size - 1 if ours.blocks is None else ours.blocks
             yield replace(ours, blocks=blocks)
 
@@ -141,7 +141,7 @@ def _latency_s(resolved: Resolved) -> float:
     return seconds
 
 
-def past_deadline(spec: Spec, layout: Layout) -> RunWarning | None:
+def deadline_warning(spec: Spec, layout: Layout) -> RunWarning | None:
     """Return a warning if the run is expected to take longer than its deadline. The run is not
     refused, because the estimate can be wrong.
     """
@@ -162,22 +162,22 @@ def lay_out(resolved: Resolved, machine: Machine | None = None) -> Layout:
     """Return the layout of the run on this machine, whether it fits or not."""
     raise_descriptor_limit()
     machine = machine or read_machine()
-    return fit(demand(resolved, machine), machine)
+    return choose_layout(resource_demand(resolved, machine), machine)
 
 
-def laid_out(resolved: Resolved, machine: Machine | None = None) -> Layout:
+def lay_out_or_refuse(resolved: Resolved, machine: Machine | None = None) -> Layout:
     """Return the layout of a run that fits this machine. Raises UsageError if the run is
     impossible, PreflightRefused among them if the machine is too small.
     """
     refuse_impossible(resolved)
     layout = lay_out(resolved, machine)
     if not layout.fits:
-        raise PreflightRefused(refusal(layout))
+        raise PreflightRefused(refusal_message(layout))
     refuse_missing_worker(resolved.spec, layout)
     return layout
 
 
-def keeps_its_store(resolved: Resolved, machine: Machine) -> bool:
+def can_keep_store_open(resolved: Resolved, machine: Machine) -> bool:
     """Return whether all ranks can keep the connection to the store that the plan's front opens.
     The store needs a descriptor for each of them.
     """
@@ -187,7 +187,7 @@ def keeps_its_store(resolved: Resolved, machine: Machine) -> bool:
     return free is None or resolved.spec.nranks + Costs().reserve_descriptors <= free
 
 
-def place(layout: Layout) -> Placement:
+def place_ranks(layout: Layout) -> Placement:
     """Return which ranks each worker runs, as contiguous ranges, and how many ranks of a worker may
     be in formation at once.
     """

@@ -42,7 +42,7 @@ def is_charged(resolved: Resolved) -> bool:
     return resolved.spec.nranks * resolved.iterations > MAX_EXECUTED_ITERATIONS
 
 
-def charges(resolved: Resolved) -> dict[str, float]:
+def measure_charges(resolved: Resolved) -> dict[str, float]:
     """Return by phase the seconds of local work that each rank is charged; empty if ranks run their
     own loops. Raises the errors of `time_one_rank`.
     """

@@ -18,22 +18,27 @@ from emucoll.harness.preflight.arithmetic import Layout
 from emucoll.harness.preflight.machine import Machine, read_machine
 from emucoll.harness.progress import Progress, Silent
 from emucoll.harness.results.environment import Environment, read_environment
-from emucoll.harness.results.keeping import claimed
+from emucoll.harness.results.keeping import lock_directory
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.storage import (
     Pids,
     Rendezvous,
-    make_room,
+    prepare_directory,
     remove_rendezvous,
     save_pids,
     save_rendezvous,
 )
 from emucoll.harness.run.advance import StageTimeLeft, formed_share, share_with_groups
-from emucoll.harness.run.assemble import Measured
-from emucoll.harness.run.ending import conclude
+from emucoll.harness.run.assemble import EngineMeasurements
+from emucoll.harness.run.ending import finish_run
 from emucoll.harness.run.kernel import KernelMemory
-from emucoll.harness.run.layout import keeps_its_store, laid_out, past_deadline, place
-from emucoll.harness.run.local import charges, is_charged
+from emucoll.harness.run.layout import (
+    can_keep_store_open,
+    deadline_warning,
+    lay_out_or_refuse,
+    place_ranks,
+)
+from emucoll.harness.run.local import is_charged, measure_charges
 from emucoll.harness.run.queues import add_full_queues, find_full_queue, listen_overflows
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.spec import Spec
@@ -50,8 +55,8 @@ def run(
     described in the result.
     """
     machine, resolved = read_machine(), resolve(spec)
-    layout = laid_out(resolved, machine)
-    with claimed(spec.out):
+    layout = lay_out_or_refuse(resolved, machine)
+    with lock_directory(spec.out):
         return _run(resolved, machine, layout, progress, on_pids)
 
 
@@ -65,24 +70,24 @@ def _run(
     """Run a spec that fits this machine and whose folder is locked."""
     spec = resolved.spec
     if spec.out is not None:
-        make_room(spec.out)
+        prepare_directory(spec.out)
     environment = read_environment(LOOP)
     warnings = [
         RunWarning(code=limit.name, text=f"{limit.because}; {limit.remedy}")
         for limit in layout.warnings
     ]
-    too_long = past_deadline(spec, layout)
+    too_long = deadline_warning(spec, layout)
     if too_long is not None:
         progress.note(f"WARNING {too_long.code}: {too_long.text}")
         warnings.append(too_long)
-    placement = place(layout)
+    placement = place_ranks(layout)
     if is_charged(resolved):
         progress.note("timing one rank's local work, which all ranks are charged")
-    charged = charges(resolved)
+    charged = measure_charges(resolved)
     kernel = KernelMemory()
     before, overflows_before = cpu_s(), listen_overflows()
-    watch = _Watch(resolved, layout, progress, kernel, on_pids)
-    keep_store = keeps_its_store(resolved, machine)
+    watch = _RunObserver(resolved, layout, progress, kernel, on_pids)
+    keep_store = can_keep_store_open(resolved, machine)
     if resolved.plan.front is not None and not keep_store:
         text = (
             f"ranks close their connection to the store once formed, which PyTorch keeps: the "
@@ -90,11 +95,17 @@ def _run(
         )
         warnings.append(RunWarning(code="store-not-kept", text=text))
     controller = Controller(
-        resolved, placement, watch.update, watch.pids, watch.rendezvous, charged, keep_store
+        resolved,
+        placement,
+        watch.update,
+        watch.report_pids,
+        watch.report_rendezvous,
+        charged,
+        keep_store,
     )
     outcome = asyncio.run(controller.run())
     kernel.sample()
-    measured = Measured(
+    measured = EngineMeasurements(
         environment=_with_loop(environment, outcome),
         controller_cpu_s=cpu_s() - before,
         kernel_socket_bytes=kernel.peak_bytes,
@@ -104,7 +115,7 @@ def _run(
     if spec.out is not None:
         remove_rendezvous(spec.out)
     full = find_full_queue(layout, overflows_before, listen_overflows())
-    result = conclude(
+    result = finish_run(
         resolved, placement, outcome, measured, lambda result: add_full_queues(result, full)
     )
     if controller.interrupted_late and isinstance(progress, Silent):
@@ -122,13 +133,13 @@ def _with_loop(environment: Environment, outcome: Outcome) -> Environment:
     )
 
 
-SHOWN_EXTERNAL = 16
+MAX_EXTERNAL_SHOWN = 16
 """The largest number of external ranks whose environment is printed; rendezvous.json has all of
 them.
 """
 
 
-class _Watch:
+class _RunObserver:
     """Receives the controller's calls during a run: progress, process ids, and moments to measure
     the kernel's memory.
     """
@@ -151,7 +162,7 @@ class _Watch:
         self._advance = StageTimeLeft()
         self._sampled = 0.0
 
-    def pids(self, pids: dict[str, int]) -> None:
+    def report_pids(self, pids: dict[str, int]) -> None:
         """Report the process ids on stderr and in the output folder."""
         text = ", ".join(f"{name} {pid}" for name, pid in pids.items())
         self._progress.note(f"process ids: {text}")
@@ -169,7 +180,7 @@ class _Watch:
                 self._spec.out,
             )
 
-    def rendezvous(self, rendezvous: Rendezvous) -> None:
+    def report_rendezvous(self, rendezvous: Rendezvous) -> None:
         """Report on stderr and in the output folder how external ranks can join."""
         where = [f"store {rendezvous.store}"] if rendezvous.store else []
         where += [f"root {root}" for root in rendezvous.roots]
@@ -180,7 +191,7 @@ class _Watch:
         )
         for unique_id in rendezvous.unique_ids[:1]:
             self._progress.note(f"unique id {unique_id}")
-        for environment in rendezvous.environment[:SHOWN_EXTERNAL]:
+        for environment in rendezvous.environment[:MAX_EXTERNAL_SHOWN]:
             words = (f"{name}={value}" for name, value in sorted(environment.items()))
             self._progress.note(" ".join(words))
         if self._spec.out is not None:

@@ -23,7 +23,7 @@ import numpy.typing as npt
 from emucoll.collectives.driver import Collective
 from emucoll.collectives.table import RecordTable
 from emucoll.harness.control import messages as m
-from emucoll.harness.control.initialization import BOOTSTRAP, Call, Initialization
+from emucoll.harness.control.initialization import BOOTSTRAP, GatherCall, Initialization
 from emucoll.harness.run.barriers import PlayedBarriers
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.values.clusters import Setting
@@ -71,7 +71,9 @@ class PlayedInitialization(Initialization):
             attempt=0,
             charges=run.charges,
         )
-        super().__init__(setup, run.resolved, run.ranks, run.faults, run.loop.time, self._meet)
+        super().__init__(
+            setup, run.resolved, run.ranks, run.faults, run.loop.time, self._publish_addresses
+        )
         self._plays = {
             gather.phase: is_played(run.spec, run.setting, gather) for gather in self.plan.gathers
         }
@@ -105,22 +107,22 @@ class PlayedInitialization(Initialization):
             else:
                 table = RecordTable.derived(n, size, spec.seed, index, range(n), (n, n))
             collective = Collective(gather.schedule, n, rounds, table)
-            self._calls[gather.phase] = Call(gather, collective, n)
+            self._calls[gather.phase] = GatherCall(gather, collective, n)
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
         """Return the coroutine of one rank; see Initialization.run."""
-        return self._run_once(rank) if self._at_once else super().run(rank)
+        return self._run_parking_once(rank) if self._at_once else super().run(rank)
 
-    async def _run_once(self, rank: Rank) -> None:
+    async def _run_parking_once(self, rank: Rank) -> None:
         """Run a rank that parks only once, for all steps after its formation."""
         await self._start_front(rank)
         phase, now = rank.phase, self._run.loop.time
         rank.phase, began = rank.trace.phase(BOOTSTRAP), now()
         ring = await self.plan.formation.form(rank, self.job)
-        await self._formed(rank, ring)
+        await self._finish_formation(rank, ring)
         rank.phase = rank.trace.phase(self._first_phase)
         rank.peer = (rank.rank - 1) % self._spec.nranks
-        await self._reach_steps(rank.slot, began, now())
+        await self._park_after_formation(rank.slot, began, now())
         rank.phase, rank.peer = phase, None
         await self._bring_up_groups(rank, ring)
 
@@ -158,7 +160,7 @@ class PlayedInitialization(Initialization):
             ],
             requests.told_bytes,
             requests.awaiting,
-            [rank.slot for rank in run.in_start_order()],
+            [rank.slot for rank in run.ranks_in_start_order()],
             np.array([costs.latency_between(each.host, server.host) for each in run.networks]),
             costs,
             LISTEN_BACKLOG,
@@ -175,7 +177,7 @@ class PlayedInitialization(Initialization):
         _add_spans(run.trace, front.name, NO_PEERS, np.zeros(len(since)), since)
         return since
 
-    async def _meet(self, rank: Rank) -> None:
+    async def _publish_addresses(self, rank: Rank) -> None:
         """Publish the addresses of a rank that has formed."""
         listeners = self._listeners[rank.slot]
         for gather in self.plan.gathers:
@@ -186,7 +188,7 @@ class PlayedInitialization(Initialization):
                     table.put(rank.rank, at, pack_address(listener.address))
         await self._run.note_formed(rank)
 
-    def _gather(self, rank: Rank, ring: Ring, call: Call) -> Awaitable[object]:
+    def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Return an awaitable of one AllGather of one rank."""
         if self._plays[call.gather.phase]:
             return self._park(rank, call)
@@ -200,11 +202,11 @@ class PlayedInitialization(Initialization):
         members = host_of(rank.rank, self._extent)
         await self._barriers.reach(rank, self._run.networks[rank.slot], members)
 
-    def _slow(self, rank: Rank) -> float:
+    def _slowdown_factor(self, rank: Rank) -> float:
         """Return the factor by which the rank's CPU is slower than others."""
         return self._run.networks[rank.slot].cpu.slow
 
-    def _park(self, rank: Rank, call: Call) -> Awaitable[None]:
+    def _park(self, rank: Rank, call: GatherCall) -> Awaitable[None]:
         """Park a rank that has reached an AllGather, and play it when the last rank has come."""
         phase, loop = call.gather.phase, self._run.loop
         parked = self._parked_at(phase)
@@ -265,7 +267,7 @@ class PlayedInitialization(Initialization):
 
     # -- all steps at once
 
-    def _reach_steps(self, slot: int, began: float, now: float) -> Awaitable[None]:
+    def _park_after_formation(self, slot: int, began: float, now: float) -> Awaitable[None]:
         """Park a rank that has formed; it began to do so at `began`. The steps are played when the
         last rank has come.
         """
@@ -321,7 +323,7 @@ class PlayedInitialization(Initialization):
             _add_spans(self._run.trace, step.phase, peers, since, times)
         return times
 
-    def _gather_at_once(self, call: Call, since: Times) -> Times:
+    def _gather_at_once(self, call: GatherCall, since: Times) -> Times:
         """Play an AllGather, and return when each rank has finished it. `since` has when each rank
         begins.
         """
@@ -359,7 +361,7 @@ class _ParkedRanks:
         self.waiting: dict[int, Nap] = {}
 
     def reach(self, slot: int, now: float) -> Nap:
-        """Add a rank, and return the nap that it waits for."""
+        """Park a rank, and return the awaitable on which it sleeps."""
         self.starts[slot] = now
         nap = self.waiting[slot] = Nap()
         return nap

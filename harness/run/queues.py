@@ -20,7 +20,7 @@ MAX_QUEUES_LISTED = 16
 """The largest number of queues that a result lists."""
 
 
-def fullest(queues: Iterable[FullQueue]) -> list[FullQueue]:
+def fullest_queues(queues: Iterable[FullQueue]) -> list[FullQueue]:
     """Return the queues that dropped the most requests, the worst first."""
     return sorted(queues, key=lambda queue: -queue.dropped_syns)[:MAX_QUEUES_LISTED]
 

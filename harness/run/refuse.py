@@ -9,10 +9,10 @@ from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.control.inject import RankFaults
 from emucoll.harness.external.endpoints import (
+    check_servers_listen,
     external_root,
     external_servers,
     external_store,
-    refuse_nobody,
 )
 from emucoll.harness.external.libnccl import find_library
 from emucoll.harness.external.torch_store import refuse_missing_torch
@@ -27,16 +27,16 @@ def refuse_impossible(resolved: Resolved) -> None:
     """Raise UsageError for a run that is impossible on any machine, for example because options
     contradict each other, there is nothing to corrupt, or libnccl is missing.
     """
-    _refuse_unsound(resolved)
+    _check_user_algorithms(resolved)
     RankFaults(resolved.spec, resolved.plan)
-    _refuse_roots(resolved)
-    _refuse_groups(resolved)
-    _refuse_servers(resolved)
-    _refuse_external(resolved)
-    _refuse_external_ranks(resolved)
+    _check_root_count(resolved)
+    _check_group_options(resolved)
+    _check_server_options(resolved)
+    _check_external_servers(resolved)
+    _check_external_ranks(resolved)
 
 
-def _refuse_unsound(resolved: Resolved) -> None:
+def _check_user_algorithms(resolved: Resolved) -> None:
     """Raise UsageError if a user's own AllGather or local work is wrong for this number of
     ranks.
     """
@@ -67,7 +67,7 @@ def _refuse_unsound(resolved: Resolved) -> None:
             )
 
 
-def _refuse_servers(resolved: Resolved) -> None:
+def _check_server_options(resolved: Resolved) -> None:
     """Raise UsageError if an option is about a server that the run does not have or cannot use."""
     spec, servers = resolved.spec, resolved.servers
     server_of_all = resolved.plan.formation.server
@@ -90,7 +90,7 @@ def _refuse_servers(resolved: Resolved) -> None:
             raise UsageError(f"--inject {fault.server}:kill: {formation} has no {fault.server}")
 
 
-def _refuse_external(resolved: Resolved) -> None:
+def _check_external_servers(resolved: Resolved) -> None:
     """Raise UsageError if a server at a given address cannot serve the run."""
     spec = resolved.spec
     external_store(spec)
@@ -106,10 +106,10 @@ def _refuse_external(resolved: Resolved) -> None:
             raise UsageError(
                 f"--inject {fault.server}:kill: the {fault.server} was not started here"
             )
-    refuse_nobody(spec)
+    check_servers_listen(spec)
 
 
-def _refuse_external_ranks(resolved: Resolved) -> None:
+def _check_external_ranks(resolved: Resolved) -> None:
     """Raise UsageError if the run has external ranks and an AllGather that does not deliver their
     records one by one. Their content is not known beforehand, so it must be possible to tell them
     apart on arrival.
@@ -127,7 +127,7 @@ def _refuse_external_ranks(resolved: Resolved) -> None:
             )
 
 
-def _refuse_groups(resolved: Resolved) -> None:
+def _check_group_options(resolved: Resolved) -> None:
     """Raise UsageError if the process groups cannot be created as the options say."""
     spec, plan = resolved.spec, resolved.plan
     if not spec.groups:
@@ -155,7 +155,7 @@ def _refuse_groups(resolved: Resolved) -> None:
             )
 
 
-def _refuse_roots(resolved: Resolved) -> None:
+def _check_root_count(resolved: Resolved) -> None:
     """Raise UsageError if several roots are asked for and the formation cannot use them."""
     spec, formation = resolved.spec, resolved.plan.formation
     if spec.roots is None or formation.ranks_per_root:

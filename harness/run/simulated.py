@@ -7,33 +7,35 @@ import time
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.control.abandoned import left_if_interrupted
+from emucoll.harness.control.abandoned import abandon_on_interrupt
 from emucoll.harness.control.controller import Placement
 from emucoll.harness.exits import INTERRUPTED
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.keeping import claimed
+from emucoll.harness.results.keeping import lock_directory
 from emucoll.harness.results.schema import Memory, RunResult, RunWarning, Simulation, WorkByRole
-from emucoll.harness.results.storage import make_room
-from emucoll.harness.run.assemble import Measured
-from emucoll.harness.run.ending import conclude
+from emucoll.harness.results.storage import prepare_directory
+from emucoll.harness.run.assemble import EngineMeasurements
+from emucoll.harness.run.ending import finish_run
 from emucoll.harness.run.played import is_played
 from emucoll.harness.run.queues import add_full_queues, blame_full_queue
 from emucoll.harness.run.refuse import refuse_impossible
 from emucoll.harness.run.simulated_progress import SimulatedProgress
-from emucoll.harness.run.virtual import VirtualRun, without_collection
+from emucoll.harness.run.virtual import VirtualRun, pause_gc
 from emucoll.harness.spec.network_faults import LinkFault
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.spec import ServerKill, Spec, WorkerKill, format_injection
 from emucoll.harness.usage import cpu_s, peak_rss_bytes
-from emucoll.harness.values.clusters import Setting, find_cluster, in_order
-from emucoll.harness.values.file import names
+from emucoll.harness.values.clusters import Setting, find_cluster, sequential_hosts
+from emucoll.harness.values.file import bundled_names
 
 
-def refuse_impossible_there(spec: Spec) -> None:
+def check_virtual_options(spec: Spec) -> None:
     """Raise UsageError if the spec has options that are impossible in virtual time."""
     if spec.cluster is None:
-        raise UsageError(f"--world virtual: --cluster is missing: {', '.join(names('clusters'))}")
+        raise UsageError(
+            f"--world virtual: --cluster is missing: {', '.join(bundled_names('clusters'))}"
+        )
     real = {
         f"--root {spec.root}": spec.root != "builtin",
         f"--store {spec.store}": spec.store != "builtin",
@@ -59,41 +61,45 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     """Run the spec on its simulated cluster and return the result. Raises UsageError if the run is
     impossible; every other failure is described in the result.
     """
-    refuse_impossible_there(spec)
+    check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
     resolved = resolve(spec)
     refuse_impossible(resolved)
-    setting = cluster.setting(in_order(spec.nranks, spec.ranks_per_host))
-    return _run_in(resolved, setting, progress)
+    setting = cluster.setting(sequential_hosts(spec.nranks, spec.ranks_per_host))
+    return _simulate_without_gc(resolved, setting, progress)
 
 
-def run_in(resolved: Resolved, setting: Setting, progress: Progress | None = None) -> RunResult:
+def run_on_cluster(
+    resolved: Resolved, setting: Setting, progress: Progress | None = None
+) -> RunResult:
     """Run a resolved spec on a given cluster, as a part of a larger command. Raises UsageError if
     its folder cannot be written to, and KeyboardInterrupt if the run was interrupted, so that the
     larger command ends, too.
     """
-    result = _run_in(resolved, setting, progress)
+    result = _simulate_without_gc(resolved, setting, progress)
     if result.exit_code == INTERRUPTED:
         raise KeyboardInterrupt
     return result
 
 
-def _run_in(resolved: Resolved, setting: Setting, progress: Progress | None) -> RunResult:
+def _simulate_without_gc(
+    resolved: Resolved, setting: Setting, progress: Progress | None
+) -> RunResult:
     # The collector stays off until the simulation's objects are freed: it would search them again.
-    with without_collection():
+    with pause_gc():
         return _simulate(resolved, setting, progress)
 
 
 def _simulate(resolved: Resolved, setting: Setting, progress: Progress | None) -> RunResult:
     """Lock and empty the folder of the result, run the simulation, and return its result."""
-    with claimed(resolved.spec.out):
+    with lock_directory(resolved.spec.out):
         if resolved.spec.out is not None:
-            make_room(resolved.spec.out)
+            prepare_directory(resolved.spec.out)
         virtual = VirtualRun(resolved, setting)
         if progress is not None:
             SimulatedProgress(virtual, progress)
-        with left_if_interrupted(virtual):
+        with abandon_on_interrupt(virtual):
             return _result_of(virtual)
 
 
@@ -108,14 +114,14 @@ def _result_of(virtual: VirtualRun) -> RunResult:
         peak_rss_bytes=peak_rss_bytes(),
         events=virtual.loop.events,
     )
-    measured = Measured(
+    measured = EngineMeasurements(
         environment=msgspec.structs.replace(read_environment("virtual"), loop="virtual"),
         controller_cpu_s=0.0,
         kernel_socket_bytes=None,
         warnings=[],
         charges=virtual.charges,
     )
-    return conclude(
+    return finish_run(
         resolved,
         Placement((range(spec.nranks),), None),
         outcome,

@@ -3,7 +3,7 @@ AllGathers is done.
 
 No process watches a simulation, and reading a clock at each of its millions of events would slow it
 down. So the progress is updated after a number of events, which the loop counts anyway; that number
-is chosen so that about LOOK_S seconds pass between two updates.
+is chosen so that about UPDATE_INTERVAL_S seconds pass between two updates.
 """
 
 import time
@@ -17,9 +17,9 @@ from emucoll.harness.run.advance import StageTimeLeft, formed_share, share_with_
 from emucoll.harness.run.played import is_played
 from emucoll.harness.run.virtual import VirtualRun
 
-LOOK_S = 1.0
+UPDATE_INTERVAL_S = 1.0
 """The seconds between two updates, approximately. One update takes 10 ms with 98,304 ranks."""
-FIRST_LOOK = 10_000
+FIRST_UPDATE_EVENTS = 10_000
 """The number of events before the first update."""
 MAX_INTERVAL_GROWTH = 4
 """The largest factor by which the number of events between two updates may grow from one update to
@@ -53,28 +53,30 @@ class SimulatedProgress:
                 traffic = gather.schedule.traffic(n, rounds, gather.record_bytes)
                 self._to_send_bytes += n * traffic.sent_bytes
         self._rounds_told_s = clock()
-        run.loop.looks_at, run.loop.looks = FIRST_LOOK, self._look
-        run.on_rounds = self._play
+        run.loop.looks_at, run.loop.looks = FIRST_UPDATE_EVENTS, self._on_events
+        run.on_rounds = self._on_rounds_played
 
-    def _look(self, events: int) -> int:
+    def _on_events(self, events: int) -> int:
         """Update the progress after `events` events, and return after how many events to do so
         again.
         """
         now = self._clock()
         since, took_s = events - self._last_events, now - self._last_s
         self._last_s, self._last_events = now, events
-        self._tell(now)
-        return events + max(1, int(since * min(MAX_INTERVAL_GROWTH, LOOK_S / max(took_s, 1e-6))))
+        self._show_progress(now)
+        return events + max(
+            1, int(since * min(MAX_INTERVAL_GROWTH, UPDATE_INTERVAL_S / max(took_s, 1e-6)))
+        )
 
-    def _play(self, rounds: int) -> None:
+    def _on_rounds_played(self, rounds: int) -> None:
         """Record that `rounds` more rounds have been played, for all ranks at once."""
         self._rounds_played += rounds
         now = self._clock()
-        if now - self._rounds_told_s >= LOOK_S / 2:
+        if now - self._rounds_told_s >= UPDATE_INTERVAL_S / 2:
             self._rounds_told_s = now
-            self._tell(now)
+            self._show_progress(now)
 
-    def _tell(self, now: float) -> None:
+    def _show_progress(self, now: float) -> None:
         """Show the share of the current stage that is done, and its time left."""
         run, n = self._run, self._run.spec.nranks
         phases: Counter[str] = count_phases(run.ranks, run.totals, run.trace.names)

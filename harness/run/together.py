@@ -30,7 +30,7 @@ def name_numbers(noun: str, numbers: Iterable[int]) -> str:
     `ranks 1, 3, 5, 7, 9, 11 and 40 more`.
     """
     numbers = sorted(set(numbers))
-    runs = _runs(numbers)
+    runs = _consecutive_ranges(numbers)
     words = [
         f"{low}" if low == high else f"{low} to {high}" if high > low + 1 else f"{low}, {high}"
         for low, high in runs[:_MAX_SEQUENCES_NAMED]
@@ -43,7 +43,7 @@ def name_numbers(noun: str, numbers: Iterable[int]) -> str:
     return f"{noun}{plural} {', '.join(others)} and {last}" if others else f"{noun}{plural} {last}"
 
 
-def _runs(numbers: Sequence[int]) -> list[tuple[int, int]]:
+def _consecutive_ranges(numbers: Sequence[int]) -> list[tuple[int, int]]:
     """Return the first and last number of each sequence of consecutive numbers. `numbers` are
     ascending.
     """

@@ -21,9 +21,9 @@ import numpy as np
 
 from emucoll.errors import Deadlock, EmucollError, UsageError
 from emucoll.harness.control import messages as m
-from emucoll.harness.control.abandoned import leave, may_leave
+from emucoll.harness.control.abandoned import abandon, may_abandon
 from emucoll.harness.control.controller import Outcome
-from emucoll.harness.control.forgotten import forgotten_awaits
+from emucoll.harness.control.forgotten import report_missing_awaits
 from emucoll.harness.control.inject import RankFaults
 from emucoll.harness.control.lifecycle import (
     DeadlineMissed,
@@ -38,14 +38,14 @@ from emucoll.harness.control.rank_report import report_ranks
 from emucoll.harness.control.ranks import (
     NEVER_STARTED,
     START_SKEW,
-    rank_failed,
+    rank_failure_report,
     waiting_ranks,
 )
 from emucoll.harness.control.server_report import report_servers
-from emucoll.harness.control.signals import between_events
+from emucoll.harness.control.signals import interrupt_between_events
 from emucoll.harness.results.schema import FullQueue
 from emucoll.harness.run.played import PlayedInitialization
-from emucoll.harness.run.queues import fullest
+from emucoll.harness.run.queues import fullest_queues
 from emucoll.harness.spec.late import skew_s
 from emucoll.harness.spec.network_faults import HostFault, LinkFault, rule_of
 from emucoll.harness.spec.resolved import Resolved
@@ -140,9 +140,9 @@ class VirtualRun:
         SIGTERM end it with an outcome, too.
         """
         with (
-            without_collection(),
-            forgotten_awaits(self._fail_forgotten_await),
-            between_events(self.loop, self._interrupt),
+            pause_gc(),
+            report_missing_awaits(self._fail_forgotten_await),
+            interrupt_between_events(self.loop, self._interrupt),
         ):
             runner = asyncio.Runner(loop_factory=lambda: self.loop)
             try:
@@ -151,8 +151,8 @@ class VirtualRun:
                 self._note_standstill(error)
             except KeyboardInterrupt:
                 self._note_interruption()
-                if may_leave():
-                    leave((self, runner))
+                if may_abandon():
+                    abandon((self, runner))
                     return self.outcome
                 self._cancel_ranks()
             with suppress(Deadlock):  # raised if ranks go on waiting after they were cancelled
@@ -179,14 +179,14 @@ class VirtualRun:
         for ranks in self.setting.sharing:
             shared |= dict.fromkeys(ranks, shared[ranks[0]])
         for r, host in enumerate(self.setting.hosts.tolist()):
-            slow = self.faults.slow(r) * self._slow_hosts.get(host, 1.0)
+            slow = self.faults.slowdown_factor(r) * self._slow_hosts.get(host, 1.0)
             network = self.world.network(host, shared.get(r) or Serial(slow))
             self.networks.append(network)
             self.ranks.append(Rank(r, r, network, self.world.clock, self.trace, jitter))
         job = self._start_servers(draws)
         initialization = PlayedInitialization(self, job)
         self._troubled = self.loop.create_future()
-        for rank in self.in_start_order():
+        for rank in self.ranks_in_start_order():
             if not self._never_starts(rank):
                 task = DirectTask(self._run_rank(rank, initialization))
                 self._tasks.append((rank, task))
@@ -199,9 +199,9 @@ class VirtualRun:
         if self.done < spec.nranks and not self._troubled.done():
             await self._troubled  # a rank is missing: wait for the deadlock or the deadline
         if not self._troubled.done():
-            self.outcome.finished["worker 0"] = self._finished(initialization)
+            self.outcome.finished["worker 0"] = self._finished_message(initialization)
 
-    def in_start_order(self) -> list[Rank]:
+    def ranks_in_start_order(self) -> list[Rank]:
         """Return the ranks in the order in which a worker starts them: those first that all others
         wait for.
         """
@@ -344,7 +344,7 @@ class VirtualRun:
     def rank_failed(self, rank: Rank, error: Exception) -> None:
         """End the run with the exception that a rank's code raised."""
         if self.outcome.trouble is None:
-            self._fail(RankFailure("worker 0", rank_failed(rank, error), self.loop.time()))
+            self._fail(RankFailure("worker 0", rank_failure_report(rank, error), self.loop.time()))
 
     def _schedule_crash(self, rank: Rank, task: DirectTask) -> None:
         """Let the rank crash at the injected time, if such a fault was injected: its process ends,
@@ -378,7 +378,7 @@ class VirtualRun:
         """End the run between two events. If this process exits after an interrupted run, an
         exception ends the run at once; otherwise every rank is cancelled.
         """
-        if may_leave():
+        if may_abandon():
             raise KeyboardInterrupt
         self._note_interruption()
         self._cancel_ranks()
@@ -428,7 +428,7 @@ class VirtualRun:
 
     # -- what came of it
 
-    def _finished(self, initialization: PlayedInitialization) -> m.Finished:
+    def _finished_message(self, initialization: PlayedInitialization) -> m.Finished:
         """Return the report of all ranks, in the form of a worker's."""
         work = self._work(self.networks)
         return report_ranks(
@@ -471,7 +471,7 @@ class VirtualRun:
 
     def full_queues(self) -> list[FullQueue]:
         """Return the accept queues that were too short."""
-        return fullest(
+        return fullest_queues(
             FullQueue(
                 who=self.name_of(listener.network.number),
                 backlog=listener.backlog,
@@ -497,7 +497,7 @@ class VirtualRun:
 
 
 @contextmanager
-def without_collection() -> Iterator[None]:
+def pause_gc() -> Iterator[None]:
     """Turn Python's garbage collector off during a `with` block. It looks for cycles, which hardly
     any of a simulation's millions of objects are in. Searching them takes time that grows with the
     number of ranks, and the peak of memory is the same without it.
@@ -514,7 +514,7 @@ def without_collection() -> Iterator[None]:
 def _noise(seed: int, jitter: Jitter) -> Noise:
     """Return the source of the random delays in the rounds of played AllGathers."""
     draws = np.random.default_rng(seed)
-    pool = jitter.pool(draws, NOISE_DRAWS)
+    pool = jitter.draw_many(draws, NOISE_DRAWS)
     return Noise(pool, lambda below, count: draws.integers(below, size=count))
 
 

@@ -63,7 +63,7 @@ def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> l
         strangers = "1 stranger was" if count == 1 else f"{count} strangers were"
         text = f"{strangers} turned away by ranks or servers: {first}"
         warnings.append(RunWarning(code="strangers-dropped", text=text))
-    if (served := _served_strangers(outcome)) is not None:
+    if (served := _foreign_clients_text(outcome)) is not None:
         warnings.append(RunWarning(code="strangers-served", text=served))
     if outcome.strangers:
         text = f"{outcome.strangers} messages from strangers came to the controller: ignored"
@@ -71,7 +71,7 @@ def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> l
     if outcome.killed:
         text = f"{', '.join(outcome.killed)} did not stop when told to, and had to be killed"
         warnings.append(RunWarning(code="killed", text=text))
-    other = _root_version(resolved, outcome)
+    other = _root_mismatch_text(resolved, outcome)
     if other is not None:
         warnings.append(RunWarning(code="root-version", text=other))
     real = ", ".join(outcome.server_versions.values())
@@ -97,7 +97,7 @@ def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> l
     return warnings
 
 
-def _served_strangers(outcome: Outcome) -> str | None:
+def _foreign_clients_text(outcome: Outcome) -> str | None:
     """Return a text about clients that spoke the store's protocol and were answered but are no
     ranks of this run; None if there were none.
     """
@@ -113,7 +113,7 @@ def _served_strangers(outcome: Outcome) -> str | None:
     )
 
 
-def _root_version(resolved: Resolved, outcome: Outcome) -> str | None:
+def _root_mismatch_text(resolved: Resolved, outcome: Outcome) -> str | None:
     """Return a text that says that a real root is of another NCCL release than the plan or the
     formation; None if they fit.
     """

@@ -18,7 +18,7 @@ from emucoll.harness.spec.typed import quoted
 if TYPE_CHECKING:
     from importlib.resources.abc import Traversable
 
-MOST_BYTES = 1 << 28
+MAX_FILE_BYTES = 1 << 28
 """The most bytes that one file may have: enough for the hosts of a hundred million ranks."""
 
 
@@ -27,13 +27,13 @@ def read_text(file: "str | Traversable", called: str) -> str:
     path = Path(file) if isinstance(file, str) else file
     try:
         with path.open("rb") as opened:
-            data = opened.read(MOST_BYTES + 1)
+            data = opened.read(MAX_FILE_BYTES + 1)
     except (OSError, ValueError) as error:  # ValueError: the name has a NUL
         raise UsageError(f"{called}: {getattr(error, 'strerror', None) or error}") from None
-    if len(data) > MOST_BYTES:
-        raise UsageError(f"{called}: it has more than {MOST_BYTES >> 20} MiB")
+    if len(data) > MAX_FILE_BYTES:
+        raise UsageError(f"{called}: it has more than {MAX_FILE_BYTES >> 20} MiB")
     try:
-        return utf8(data).decode()
+        return to_utf8(data).decode()
     except UnicodeDecodeError as error:
         raise UsageError(
             f"{called}: it is no text in UTF-8: byte {error.start} is 0x{data[error.start]:02x}"
@@ -65,7 +65,7 @@ def _has_type(kind: Callable[[int], bool], path: str | Path) -> bool:
         raise UsageError(f"cannot read {quoted(str(path))}: {reason}") from None
 
 
-def utf8(data: bytes) -> bytes:
+def to_utf8(data: bytes) -> bytes:
     """Return text in UTF-8 without a byte-order mark, if `data` is text in UTF-8, UTF-16 or UTF-32.
     Other data is returned unchanged.
     """
@@ -83,7 +83,7 @@ def read_toml(file: "str | Traversable", called: str) -> dict[str, Any]:
     import tomllib  # workers read groups, but never TOML
 
     what = f"{called}: it is no TOML"
-    content: dict[str, Any] = _parsed(tomllib.loads, read_text(file, called), what)
+    content: dict[str, Any] = _parse_or_refuse(tomllib.loads, read_text(file, called), what)
     return content
 
 
@@ -91,10 +91,12 @@ def parse_json(text: str, called: str, **hooks: Any) -> Any:
     """Return the content of a JSON text. `hooks` are passed to json.loads. Raises UsageError, which
     begins with `called`.
     """
-    return _parsed(lambda given: json.loads(given, **hooks), text, f"{called}: it is no JSON")
+    return _parse_or_refuse(
+        lambda given: json.loads(given, **hooks), text, f"{called}: it is no JSON"
+    )
 
 
-def _parsed(parse: Callable[[str], Any], text: str, what: str) -> Any:
+def _parse_or_refuse(parse: Callable[[str], Any], text: str, what: str) -> Any:
     """Return what `parse` makes of a text. Raises UsageError, which begins with `what`."""
     try:
         return parse(text)

@@ -15,7 +15,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.files import parse_json, read_text
-from emucoll.harness.spec.numbers import first_repeated, parse_count, without_thousands
+from emucoll.harness.spec.numbers import first_repeated, parse_count, strip_thousands_commas
 from emucoll.harness.spec.typed import quoted
 
 GroupInit: TypeAlias = Literal["new", "split", "ncclx"]
@@ -96,8 +96,8 @@ class Listed(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="l
 
 GroupKind: TypeAlias = Grid | Listed
 
-_MOST_RANKS = 2**31 - 1
-_LONGEST_PATH = 4096
+_MAX_RANKS = 2**31 - 1
+_MAX_PATH_LENGTH = 4096
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,31}", re.ASCII)
 _DIMENSION = re.compile(rf"(?P<name>{_NAME.pattern})\s*=\s*(?P<size>\d[^=]*)", re.ASCII)
 
@@ -110,11 +110,11 @@ def parse_groups(text: str) -> tuple[GroupKind, ...]:
         raise UsageError(
             "--groups is empty: expected NAME=SIZE,…, as in tp=8,pp=16,dp=32, or a file"
         )
-    parts = [part.strip() for part in without_thousands(text).split(",")]
+    parts = [part.strip() for part in strip_thousands_commas(text).split(",")]
     found = [match for match in map(_DIMENSION.fullmatch, parts) if match is not None]
     if len(found) == len(parts):
         return _parse_grid([(match["name"], parse_count(match["size"])) for match in found], text)
-    if ("=" in text or len(text) > _LONGEST_PATH) and not os.path.exists(text):
+    if ("=" in text or len(text) > _MAX_PATH_LENGTH) and not os.path.exists(text):
         raise UsageError(f"--groups {quoted(text)}: expected NAME=SIZE,…, as in tp=8,pp=16,dp=32")
     return _parse_listed(text)
 
@@ -126,8 +126,8 @@ def _parse_grid(dimensions: list[tuple[str, int]], text: str) -> tuple[GroupKind
     if any(size < 1 for _, size in dimensions):
         raise UsageError(f"--groups {quoted(text)}: sizes are 1 and more")
     total = math.prod(size for _, size in dimensions)
-    if total > _MOST_RANKS:
-        raise UsageError(f"--groups {quoted(text)}: sizes multiply to more than {_MOST_RANKS}")
+    if total > _MAX_RANKS:
+        raise UsageError(f"--groups {quoted(text)}: sizes multiply to more than {_MAX_RANKS}")
     kinds, stride = [], 1
     for name, size in dimensions:
         kinds.append(Grid(name=name, size=size, stride=stride, count=total // size))

@@ -17,10 +17,10 @@ def skew_s(skew: StartSkew | None, rank: int, seed: int) -> float:
         case LateRanks(late_s=late_s):
             return late_s.get(rank, 0.0)
         case UniformSkew(high_s=high_s):
-            return _draw(seed, rank).uniform(0.0, high_s)
+            return _rank_rng(seed, rank).uniform(0.0, high_s)
         case NormalSkew(mean_s=mean_s, deviation_s=deviation_s):
-            return max(0.0, _draw(seed, rank).gauss(mean_s, deviation_s))
+            return max(0.0, _rank_rng(seed, rank).gauss(mean_s, deviation_s))
 
 
-def _draw(seed: int, rank: int) -> random.Random:
+def _rank_rng(seed: int, rank: int) -> random.Random:
     return random.Random(f"start-skew {seed} {rank}")

@@ -5,12 +5,12 @@ from typing import Literal
 from emucoll.collectives import ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
-from emucoll.harness.spec.suggest import unknown
+from emucoll.harness.spec.suggest import unknown_name_error
 from emucoll.loading import is_path
 from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT
 
-_YOUR_OWN = "module:name is your own"
+_CUSTOM_NAME_HINT = "module:name is your own"
 
 
 def refuse_unknown(what: Literal["plan", "formation", "AllGather"], name: str) -> None:
@@ -21,8 +21,10 @@ def refuse_unknown(what: Literal["plan", "formation", "AllGather"], name: str) -
         return
     if what == "plan":
         if name.removesuffix(MULTIROOT) not in PLANS:
-            raise UsageError(f"{unknown(what, name, PLANS, MULTIROOT)}; {_YOUR_OWN}")
+            raise UsageError(
+                f"{unknown_name_error(what, name, PLANS, MULTIROOT)}; {_CUSTOM_NAME_HINT}"
+            )
         return
     registry = FORMATIONS if what == "formation" else ALLGATHERS
     if name not in registry:
-        raise UsageError(f"{unknown(what, name, registry)}; {_YOUR_OWN}")
+        raise UsageError(f"{unknown_name_error(what, name, registry)}; {_CUSTOM_NAME_HINT}")

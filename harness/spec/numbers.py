@@ -14,15 +14,15 @@ from itertools import chain, pairwise
 from typing import NamedTuple, TypeVar
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.typed import plain, quoted
+from emucoll.harness.spec.typed import normalize_text, quoted
 
 _Value = TypeVar("_Value", bound=Hashable)
 
 MULTIPLES: dict[str, int] = {"K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
 """The factor of each letter that may follow a number of ranks or of bytes."""
-MOST_RANKS_OF_A_RANGE = 10_000
+MAX_RANKS_PER_RANGE = 10_000
 """The most ranks in one range such as 7-9."""
-MOST_RANKS_NAMED = 2**20
+MAX_RANKS_LISTED = 2**20
 """The most ranks that one list may name."""
 _MAX_SPELLED_OUT = 10**15
 """The limit up to which a remark spells a number out. Larger ones are unreadable digit by digit,
@@ -47,7 +47,7 @@ _THOUSANDS = re.compile(r"(?<![\d.])[1-9]\d{0,2}(?:,\d{3})+(?![\d=])", re.ASCII)
 `7=20,100=5` of ranks and their values.
 """
 _DIGITS = re.compile(r"\d{1,40}", re.ASCII)
-_WITH_A_POINT = re.compile(r"[+-]?\d{1,3}(?:\.\d{3})+", re.ASCII)
+_DOTTED_THOUSANDS = re.compile(r"[+-]?\d{1,3}(?:\.\d{3})+", re.ASCII)
 """A number such as `98.304`, which is 98,304 in half of Europe."""
 
 
@@ -58,11 +58,11 @@ class Quantity(NamedTuple):
     unit: str
 
 
-def quantities_in(text: str) -> list[Quantity]:
+def parse_quantities(text: str) -> list[Quantity]:
     """Return the quantities that make up a text such as `1h 30min`. The list is empty if any part
     of the text is no quantity.
     """
-    rest = plain(text).strip()
+    rest = normalize_text(text).strip()
     if len(rest) > _MAX_CHARACTERS:
         return []
     found: list[Quantity] = []
@@ -83,15 +83,15 @@ def parse_count(text: str) -> int:
     """
     if _DIGITS.fullmatch(text):  # a shortcut for nearly all numbers, in lists of thousands
         return int(text)
-    quantities = quantities_in(text)
+    quantities = parse_quantities(text)
     unit = quantities[0].unit.upper() if len(quantities) == 1 else None
     if unit is None or (unit and unit not in MULTIPLES):
         raise UsageError(
             f"{quoted(text)} is no whole number: expected one such as 1024, 98,304, 96K or 1e5"
         )
     count = quantities[0].number * MULTIPLES.get(unit, 1)
-    written = plain(text).strip()
-    if _WITH_A_POINT.fullmatch(written):
+    written = normalize_text(text).strip()
+    if _DOTTED_THOUSANDS.fullmatch(written):
         raise UsageError(
             f"{quoted(text)} is no whole number: a point separates decimals; expected "
             f"{written.replace('.', '')}, if that is meant"
@@ -105,7 +105,7 @@ def parse_count(text: str) -> int:
 
 def parse_number(text: str) -> float:
     """Return a number, which may have decimals. Raises UsageError."""
-    quantities = quantities_in(text)
+    quantities = parse_quantities(text)
     unit = quantities[0].unit.upper() if len(quantities) == 1 else None
     if unit is None or (unit and unit not in MULTIPLES):
         raise UsageError(f"{quoted(text)} is no number: expected one such as 6.5, 7000 or 1e-3")
@@ -117,7 +117,7 @@ def parse_number(text: str) -> float:
 
 def parse_share(text: str) -> float:
     """Return a share that is given as `0.9` or `90%`. Raises UsageError."""
-    written = plain(text).strip()
+    written = normalize_text(text).strip()
     if written.endswith("%"):
         return parse_number(written[:-1]) / 100
     return parse_number(written)
@@ -126,18 +126,21 @@ def parse_share(text: str) -> float:
 # -- lists
 
 
-def parts_of(text: str) -> list[str]:
+def split_list(text: str) -> list[str]:
     """Return the parts of a list that is separated by commas, without the blanks around them. The
     commas of `100,000` and `131,072` separate thousands, since no number of a list begins with a 0.
     """
-    return [part.strip() for part in _THOUSANDS.sub(_join_if_one_number, plain(text)).split(",")]
+    return [
+        part.strip()
+        for part in _THOUSANDS.sub(_join_if_one_number, normalize_text(text)).split(",")
+    ]
 
 
-def without_thousands(text: str) -> str:
+def strip_thousands_commas(text: str) -> str:
     """Return `text` with `98,304` as `98304`. This is for texts in which a comma never separates
     two numbers.
     """
-    return _THOUSANDS.sub(lambda found: found[0].replace(",", ""), plain(text))
+    return _THOUSANDS.sub(lambda found: found[0].replace(",", ""), normalize_text(text))
 
 
 def _join_if_one_number(found: re.Match[str]) -> str:
@@ -152,7 +155,7 @@ def parse_counts(text: str) -> tuple[int, ...]:
     UsageError.
     """
     try:
-        counts = tuple(map(parse_count, parts_of(text)))
+        counts = tuple(map(parse_count, split_list(text)))
     except UsageError as error:
         raise UsageError(
             f"{quoted(text)}: expected whole numbers, as in 16384,98304: {error}"
@@ -176,19 +179,19 @@ _RANKS = re.compile(r"(?P<first>\d{1,9})(?:\s*-\s*(?P<last>\d{1,9}))?", re.ASCII
 def parse_ranks(text: str) -> tuple[int, ...]:
     """Return the ranks of a list such as `3,7-9`, in ascending order. Raises UsageError."""
     ranges: list[range] = []
-    for part in parts_of(text):
+    for part in split_list(text):
         match = _RANKS.fullmatch(part)
         if match is None:
             raise UsageError(f"{quoted(text)}: expected ranks and ranges of them, as in 3,7-9")
         first = int(match["first"])
         last = first if match["last"] is None else int(match["last"])
-        if last < first or last - first >= MOST_RANKS_OF_A_RANGE:
+        if last < first or last - first >= MAX_RANKS_PER_RANGE:
             raise UsageError(
-                f"{quoted(text)}: {part} is no range of at most {MOST_RANKS_OF_A_RANGE} ranks"
+                f"{quoted(text)}: {part} is no range of at most {MAX_RANKS_PER_RANGE} ranks"
             )
         ranges.append(range(first, last + 1))
-    if (named := sum(map(len, ranges))) > MOST_RANKS_NAMED:
-        raise UsageError(f"{quoted(text)}: {named} ranks: expected at most {MOST_RANKS_NAMED}")
+    if (named := sum(map(len, ranges))) > MAX_RANKS_LISTED:
+        raise UsageError(f"{quoted(text)}: {named} ranks: expected at most {MAX_RANKS_LISTED}")
     ranks = sorted(chain.from_iterable(ranges))
     twice = next((rank for rank, other in pairwise(ranks) if rank == other), None)
     if twice is not None:
@@ -219,7 +222,7 @@ def remark_on_number(text: str) -> str | None:
     """Return how a number was understood, if its K could mean 1,000 or its comma could separate two
     numbers; otherwise None.
     """
-    quantities = quantities_in(text)
+    quantities = parse_quantities(text)
     if len(quantities) == 1 and (unit := quantities[0].unit.upper()) in MULTIPLES:
         taken = quantities[0].number * MULTIPLES[unit]
         if abs(taken) >= _MAX_SPELLED_OUT:
@@ -232,13 +235,15 @@ def remark_on_thousands(text: str) -> str | None:
     """Return how a number was understood, if it has commas. Its letters are ignored, because
     units of time and size may begin with M or T, too.
     """
-    joined = without_thousands(text).strip()
-    return None if joined == plain(text).strip() else f"{text.strip()} is taken for {joined}"
+    joined = strip_thousands_commas(text).strip()
+    return (
+        None if joined == normalize_text(text).strip() else f"{text.strip()} is taken for {joined}"
+    )
 
 
 def remark_on_numbers(text: str) -> str | None:
     """Return how a list of numbers was understood, if there is another way; otherwise None."""
-    of_parts = filter(None, map(remark_on_number, parts_of(text)))
+    of_parts = filter(None, map(remark_on_number, split_list(text)))
     return remark_on_list(text) or next(of_parts, None)
 
 
@@ -246,7 +251,7 @@ def remark_on_list(text: str) -> str | None:
     """Return how the commas of a list were understood, if one of them may separate thousands;
     otherwise None.
     """
-    for found in _THOUSANDS.finditer(plain(text)):
+    for found in _THOUSANDS.finditer(normalize_text(text)):
         joined = found[0].replace(",", "")
         if _join_if_one_number(found) == joined:
             return f"{found[0]} is taken for one number, {joined}"

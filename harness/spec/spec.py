@@ -25,7 +25,7 @@ from emucoll.harness.spec.network_faults import (
     format_network_fault,
     parse_network_fault,
 )
-from emucoll.harness.spec.numbers import parse_number, without_thousands
+from emucoll.harness.spec.numbers import parse_number, strip_thousands_commas
 from emucoll.harness.spec.skew import LateRanks, StartSkew
 from emucoll.harness.spec.typed import quoted
 from emucoll.harness.spec.units import parse_time
@@ -46,7 +46,7 @@ MAX_RESTARTS = 1000
 MAX_CHANNELS = 64
 """The most channels: NCCL's MAXCHANNELS."""
 
-_LOWEST_RATE = 1e-3
+_MIN_STAGGER_RATE = 1e-3
 """The lowest rate of `--uid-stagger-rate` apart from 0, in ranks per second."""
 MAX_HOP_DELAY_S = 10.0
 """The longest delay of a message, in seconds. A longer one can't be a network's latency."""
@@ -204,9 +204,10 @@ def check(spec: Spec) -> None:
             f"--start-skew: rank {max(spec.start_skew.late_s)} is none of 0 to {spec.nranks - 1}"
         )
     rate = spec.uid_stagger_rate
-    if not (math.isfinite(rate) and (rate == 0 or rate >= _LOWEST_RATE)):
+    if not (math.isfinite(rate) and (rate == 0 or rate >= _MIN_STAGGER_RATE)):
         raise UsageError(
-            f"--uid-stagger-rate is {rate:g}: expected ranks/s, at least {_LOWEST_RATE:g}, or 0 "
+            f"--uid-stagger-rate is {rate:g}: expected ranks/s, at least "
+            f"{_MIN_STAGGER_RATE:g}, or 0 "
             "for no stagger"
         )
     if spec.root not in ("builtin", "libnccl") and not (
@@ -219,7 +220,7 @@ def check(spec: Spec) -> None:
         raise UsageError("--unique-id belongs to a root that already runs; give --root HOST:PORT")
     paths = (("--root", spec.root), ("--out", spec.out), ("--unique-id", spec.unique_id))
     for flag, path in ((flag, path or "") for flag, path in paths):
-        if "\0" in path or not is_text(path):
+        if "\0" in path or not is_utf8(path):
             raise UsageError(f"{flag} {path!r}: expected a path in UTF-8, the encoding of results")
     if spec.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
@@ -313,7 +314,7 @@ def _check_counts(spec: Spec) -> None:
             raise UsageError(f"{name} is {value}: expected {expected}")
 
 
-def is_text(path: str) -> bool:
+def is_utf8(path: str) -> bool:
     """Return False for a path whose bytes are not UTF-8. Python has them as lone surrogates."""
     try:
         path.encode()
@@ -374,7 +375,7 @@ def parse_injection(text: str) -> Injection:
     similar valid text.
     """
     typed = text
-    text = re.sub(r"\s*([:=@/])\s*", r"\1", without_thousands(typed)).strip().lower()
+    text = re.sub(r"\s*([:=@/])\s*", r"\1", strip_thousands_commas(typed)).strip().lower()
     if match := _RANK_FAULT.fullmatch(text):
         rank = int(match["rank"])
         if match["factor"] is not None:
@@ -393,7 +394,7 @@ def parse_injection(text: str) -> Injection:
         return msgspec.convert({"target": "server", "server": match["server"]}, ServerKill)
     if match := _WORKER_KILL.fullmatch(text):
         return WorkerKill(worker=int(match["worker"]))
-    raise _not_an_injection(typed)
+    raise _bad_injection_error(typed)
 
 
 def format_injection(injection: Injection) -> str:
@@ -423,7 +424,7 @@ def _slow_factor(text: str, digits: str) -> float:
     return factor
 
 
-def _not_an_injection(text: str) -> UsageError:
+def _bad_injection_error(text: str) -> UsageError:
     """Return the error for a text that describes no fault. It shows the most similar valid text."""
     text = text[:_MAX_COMPARED_CHARACTERS]
     number = re.search(r"\d{1,9}", text, re.ASCII)

@@ -12,7 +12,7 @@ from emucoll.harness.spec.releases import nearest_release, release_of, without_r
 from emucoll.harness.spec.typed import quoted
 
 
-def nearest(name: str, names: Iterable[str], ending: str = "") -> str:
+def suggest_name(name: str, names: Iterable[str], ending: str = "") -> str:
     """Return a suggestion such as `did you mean 'ring'? (there are: ring, ring-pipelined)`, without
     the question if no name is similar. `ending` is a text that may follow a name.
     """
@@ -23,13 +23,13 @@ def nearest(name: str, names: Iterable[str], ending: str = "") -> str:
     candidates = [*known, *(each + ending for each in known)] if "+" in name else known
     folded = {candidate.casefold(): candidate for candidate in candidates}
     wanted = name.strip().casefold()
-    close = _of_nearest_release(wanted, folded) or difflib.get_close_matches(
+    close = _match_nearest_release(wanted, folded) or difflib.get_close_matches(
         wanted, folded, n=1, cutoff=0.4
     )
     return f"did you mean {folded[close[0]]!r}? {there_are}" if close else there_are
 
 
-def _of_nearest_release(wanted: str, names: Iterable[str]) -> list[str]:
+def _match_nearest_release(wanted: str, names: Iterable[str]) -> list[str]:
     """Return the name that differs from `wanted` only in its release, and has the nearest one. The
     list is empty if there is none.
     """
@@ -40,6 +40,6 @@ def _of_nearest_release(wanted: str, names: Iterable[str]) -> list[str]:
     return [] if found is None else [found]
 
 
-def unknown(what: str, name: str, names: Iterable[str], ending: str = "") -> UsageError:
+def unknown_name_error(what: str, name: str, names: Iterable[str], ending: str = "") -> UsageError:
     """Return the error for an unknown name of a `what`, such as "formation" or "AllGather"."""
-    return UsageError(f"no {what} is called {quoted(name)}: {nearest(name, names, ending)}")
+    return UsageError(f"no {what} is called {quoted(name)}: {suggest_name(name, names, ending)}")

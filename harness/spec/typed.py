@@ -5,19 +5,19 @@ errors.
 import reprlib
 import unicodedata
 
-_SHOWN = reprlib.Repr()
-_SHOWN.maxstring = _SHOWN.maxother = _SHOWN.maxlong = 80
+_SHORT_REPR = reprlib.Repr()
+_SHORT_REPR.maxstring = _SHORT_REPR.maxother = _SHORT_REPR.maxlong = 80
 
 
-def plain(text: str) -> str:
+def normalize_text(text: str) -> str:
     """Return `text` in the characters of a plain keyboard. Input methods, office programs and web
     pages insert digits of other scripts, full-width letters, long dashes, non-breaking blanks and
     invisible characters.
     """
-    return text if text.isascii() else "".join(map(_plain_character, text))
+    return text if text.isascii() else "".join(map(_normalize_character, text))
 
 
-def _plain_character(character: str) -> str:
+def _normalize_character(character: str) -> str:
     """Return the plain character for `character`, or an empty text if it is invisible."""
     if character.isascii():
         return character
@@ -39,4 +39,4 @@ def quoted(value: object) -> str:
     """Return `value` as errors show it. Of a long value, only the beginning and the end are
     shown.
     """
-    return _SHOWN.repr(value)
+    return _SHORT_REPR.repr(value)

@@ -12,13 +12,13 @@ from fractions import Fraction
 from emucoll.errors import UsageError
 from emucoll.harness.spec.numbers import (
     MULTIPLES,
-    parts_of,
-    quantities_in,
+    parse_quantities,
     refuse_repeated,
-    without_thousands,
+    split_list,
+    strip_thousands_commas,
 )
 from emucoll.harness.spec.skew import LateRanks, NormalSkew, StartSkew, UniformSkew
-from emucoll.harness.spec.typed import plain, quoted
+from emucoll.harness.spec.typed import normalize_text, quoted
 
 TIME_UNITS: dict[str, Fraction] = {
     "ns": Fraction(1, 10**9),
@@ -30,7 +30,7 @@ TIME_UNITS: dict[str, Fraction] = {
     "d": Fraction(86_400),
 }
 """The seconds in one of each unit."""
-_OTHER_NAMES: dict[str, str] = {
+_TIME_UNIT_ALIASES: dict[str, str] = {
     "ns": "nsec nanosecond nanoseconds",
     "us": "µs μs usec microsecond microseconds",
     "ms": "msec millisecond milliseconds",
@@ -40,9 +40,9 @@ _OTHER_NAMES: dict[str, str] = {
     "d": "day days",
 }
 """Other names of the units."""
-_SECONDS_IN = {
+_SECONDS_PER_UNIT = {
     name: TIME_UNITS[unit]
-    for unit, others in _OTHER_NAMES.items()
+    for unit, others in _TIME_UNIT_ALIASES.items()
     for name in (unit, *others.split())
 }
 
@@ -58,7 +58,7 @@ SIZE_UNITS: dict[str, Fraction] = {
     "TiB": Fraction(2**40),
 }
 """The bytes in one of each unit."""
-_BYTES_IN = {
+_BYTES_PER_UNIT = {
     **{unit.lower(): size for unit, size in SIZE_UNITS.items()},
     **{unit.lower(): Fraction(size) for unit, size in MULTIPLES.items()},
     "byte": Fraction(1),
@@ -75,14 +75,14 @@ def parse_time(text: str) -> float:
     number without a unit is in seconds. Raises UsageError.
     """
     expected = "a time such as 50us, 5ms, 10s, 5min, 1h or 2d (a bare number is seconds)"
-    quantities = quantities_in(text)
+    quantities = parse_quantities(text)
     if not quantities or (len(quantities) > 1 and not all(each.unit for each in quantities)):
         raise UsageError(f"{quoted(text)} is not {expected}")
     if quantities[0].number < 0:
         raise UsageError(f"{quoted(text)} is negative: expected {expected}")
     seconds, smaller_than = Fraction(0), None
     for number, unit in quantities:
-        one = _SECONDS_IN.get(unit.lower() or "s")
+        one = _SECONDS_PER_UNIT.get(unit.lower() or "s")
         if one is None:
             raise UsageError(
                 f"{quoted(text)}: no unit {unit!r}, expected {expected}; units are "
@@ -108,7 +108,7 @@ def parse_hop_delay(text: str) -> tuple[float, float | None]:
     """Return the delays in `5ms` or `5ms,intra-host=500us`: seconds between hosts, and seconds
     within a host or None if these are not given. Raises UsageError.
     """
-    between, *rest = (part.strip() for part in without_thousands(text).split(","))
+    between, *rest = (part.strip() for part in strip_thousands_commas(text).split(","))
     within: float | None = None
     for part in rest:
         name, _, value = part.partition("=")
@@ -122,7 +122,7 @@ def parse_start_skew(text: str) -> StartSkew:
     """Return the skew that `uniform:5s`, `normal:2s:500ms` (mean, standard deviation) or
     `ranks:7=20s,9=1s` describes. Raises UsageError.
     """
-    kind, _, rest = without_thousands(text).strip().partition(":")
+    kind, _, rest = strip_thousands_commas(text).strip().partition(":")
     values = [part.strip() for part in rest.split(":")]
     if kind == "uniform" and len(values) == 1 and values[0]:
         return UniformSkew(high_s=parse_time(values[0]))
@@ -147,7 +147,7 @@ def parse_size(text: str) -> int:
     kB, MB … are powers of 1,000; the letters K, M … alone are powers of 1,024. Raises UsageError.
     """
     expected = "a size such as 28, 64KiB, 1MiB or 4GB (a bare number is bytes)"
-    quantities = quantities_in(text)
+    quantities = parse_quantities(text)
     if len(quantities) != 1:
         raise UsageError(f"{quoted(text)} is not {expected}")
     [(number, unit)] = quantities
@@ -155,7 +155,7 @@ def parse_size(text: str) -> int:
         raise UsageError(f"{quoted(text)} is negative: expected {expected}")
     if _BITS.fullmatch(unit):
         raise UsageError(f"{quoted(text)}: {unit} are bits: expected bytes, as in 4{unit[:-1]}B")
-    one = _BYTES_IN.get(unit.lower() or "b")
+    one = _BYTES_PER_UNIT.get(unit.lower() or "b")
     if one is None:
         raise UsageError(
             f"{quoted(text)}: no unit {unit!r}, expected {expected}; units are "
@@ -174,7 +174,7 @@ def parse_size(text: str) -> int:
 
 def parse_sizes(text: str) -> tuple[int, ...]:
     """Return the sizes in a list such as `28,64KiB`, in their order. Raises UsageError."""
-    sizes = tuple(map(parse_size, parts_of(text)))
+    sizes = tuple(map(parse_size, split_list(text)))
     refuse_repeated(text, sizes)
     return sizes
 
@@ -192,7 +192,7 @@ def format_size(size_bytes: float, digits: int = 1) -> str:
 
 def parse_bandwidth(text: str) -> int:
     """Return the bytes per second in a text such as `2TB/s` or `500GB/s`. Raises UsageError."""
-    size, slash, per = plain(text).rpartition("/")
+    size, slash, per = normalize_text(text).rpartition("/")
     if not slash or per.strip().lower() not in ("s", "sec", "second"):
         raise UsageError(f"{quoted(text)}: expected bytes a second, as in 2TB/s or 500GB/s")
     if size.rstrip().endswith("b"):  # networks are sold by the bit, whatever the letters say
@@ -204,7 +204,7 @@ def parse_bandwidth(text: str) -> int:
 
 def parse_times(text: str) -> tuple[float, ...]:
     """Return the times in a list such as `5s,60s`, in their order. Raises UsageError."""
-    times = tuple(map(parse_time, parts_of(text)))
+    times = tuple(map(parse_time, split_list(text)))
     refuse_repeated(text, times)
     return times
 
@@ -214,6 +214,6 @@ def parse_time_or_auto(text: str) -> float | str:
     return "auto" if text.strip().lower() == "auto" else parse_time(text)
 
 
-def counted(count: int, noun: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     """Return a count with its noun, such as `1 rank` or `2,048 ranks`."""
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

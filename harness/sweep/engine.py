@@ -12,23 +12,23 @@ from emucoll.harness.control.loops import LOOP
 from emucoll.harness.exits import INTERRUPTED, exit_code_of
 from emucoll.harness.progress import Silent
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.keeping import claimed
-from emucoll.harness.results.metrics import Metric, is_of_any_run, metrics_of
+from emucoll.harness.results.keeping import lock_directory
+from emucoll.harness.results.metrics import Metric, is_common_metric, metrics_of
 from emucoll.harness.results.schema import (
     RunError,
     RunFailed,
     RunResult,
     RunWarning,
-    failure,
-    why_failed,
+    error_from_exception,
+    failure_result,
 )
-from emucoll.harness.results.storage import make_room, save
+from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.run import worlds
-from emucoll.harness.spec.series import names_of, series_of
-from emucoll.harness.spec.suggest import nearest
+from emucoll.harness.spec.series import series_key, series_names
+from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.sweep.document import Law, SweepResult
 from emucoll.harness.sweep.law import law_of
-from emucoll.harness.sweep.library import Library
+from emucoll.harness.sweep.library import RunLibrary
 from emucoll.harness.sweep.spec import Point, SweepSpec, check_sweep, in_random_order, points_of
 
 METRICS_WITH_LAWS = (
@@ -52,28 +52,28 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
     interrupted. A run that fails does not end the sweep: it is one of the result's points.
     """
     check_sweep(spec)
-    with claimed(spec.out):
+    with lock_directory(spec.out):
         return _sweep(spec, resume, progress)
 
 
 def _sweep(spec: SweepSpec, resume: bool, progress: OnProgress) -> SweepResult:
     """Carry out a sweep whose folder is locked."""
-    library = Library(spec.out)
+    library = RunLibrary(spec.out)
     there = [point for point in points_of(spec) if point.id in library]
     if not resume and (kept := library.ids()):
         raise UsageError(
             f"{spec.out} holds {len(kept)} runs already: go on with --resume, which keeps them, or "
             "choose another --out"
         )
-    make_room(spec.out)
-    _note_missing(library, there)
+    prepare_directory(spec.out)
+    _index_missing_runs(library, there)
     done = {point.id for point in there}
     try:
         _run_all(
             [point for point in in_random_order(spec) if point.id not in done], library, progress
         )
     except KeyboardInterrupt:  # Ctrl-C came between two runs
-        raise RunFailed(_interrupted(library)) from None
+        raise RunFailed(_interrupted_result(library)) from None
     results = {point: library.load(point.id) for point in points_of(spec)}
     failed = [point for point, result in results.items() if not result.ok]
     return SweepResult(
@@ -89,16 +89,16 @@ def _sweep(spec: SweepSpec, resume: bool, progress: OnProgress) -> SweepResult:
     )
 
 
-def _note_missing(library: Library, there: Sequence[Point]) -> None:
+def _index_missing_runs(library: RunLibrary, there: Sequence[Point]) -> None:
     """Add stored runs to the index if they are not in it: a sweep may have been killed after it
     saved a run and before it added it.
     """
-    noted = library.noted()
+    noted = library.indexed_ids()
     missing = [point for point in there if point.id not in noted]
-    library.note({point.id: (point.repeat, library.load(point.id)) for point in missing})
+    library.add_to_index({point.id: (point.repeat, library.load(point.id)) for point in missing})
 
 
-def _run_all(points: Sequence[Point], library: Library, progress: OnProgress) -> None:
+def _run_all(points: Sequence[Point], library: RunLibrary, progress: OnProgress) -> None:
     """Make and save these runs one after another. Raises RunFailed if the sweep was interrupted,
     and UsageError if a run could not be saved.
     """
@@ -111,16 +111,18 @@ def _run_all(points: Sequence[Point], library: Library, progress: OnProgress) ->
         progress(detail, done / whole, left_s)
         result = _run(point, library)
         if result.exit_code == INTERRUPTED:
-            make_room(library.folder(point.id))  # the files of an interrupted run are incomplete
-            raise RunFailed(_interrupted(library))
+            prepare_directory(
+                library.folder(point.id)
+            )  # the files of an interrupted run are incomplete
+            raise RunFailed(_interrupted_result(library))
         if point.id not in library:
             assert result.error is not None
             raise UsageError(f"{result.error.what}; what is there stays, go on with --resume")
-        library.note({point.id: (point.repeat, result)})
+        library.add_to_index({point.id: (point.repeat, result)})
         done += point.spec.nranks
 
 
-def _run(point: Point, library: Library) -> RunResult:
+def _run(point: Point, library: RunLibrary) -> RunResult:
     """Make one run and return its result, even if it failed. The result is saved unless the run was
     interrupted.
     """
@@ -129,17 +131,17 @@ def _run(point: Point, library: Library) -> RunResult:
     try:
         return worlds.run(spec, Silent())
     except (UsageError, HarnessError) as error:
-        why = why_failed(error)
+        why = error_from_exception(error)
         code = exit_code_of(error)
-        refused = failure(why.what, exit_code=code, evidence=why.evidence, spec=spec)
-        make_room(folder)
+        refused = failure_result(why.what, exit_code=code, evidence=why.evidence, spec=spec)
+        prepare_directory(folder)
         save(refused, {}, folder)
         return refused
 
 
-def _interrupted(library: Library) -> RunResult:
+def _interrupted_result(library: RunLibrary) -> RunResult:
     """Return the result of a sweep that was interrupted."""
-    return failure(
+    return failure_result(
         f"the sweep was interrupted; {len(library.ids())} runs are kept in {library.directory}",
         exit_code=INTERRUPTED,
         next="the same command with --resume goes on",
@@ -180,7 +182,7 @@ def laws_of(spec: SweepSpec, results: Mapping[Point, RunResult]) -> list[Law]:
     """Return the laws of growth of each series, that is, of runs that differ only in their number
     of ranks.
     """
-    names = names_of(spec.runs)
+    names = series_names(spec.runs)
     values: dict[tuple[str, str], dict[int, list[float]]] = {}
     units: dict[str, str] = {}
     for point, result in results.items():
@@ -189,7 +191,7 @@ def laws_of(spec: SweepSpec, results: Mapping[Point, RunResult]) -> list[Law]:
         metrics = metrics_of(result)
         for name in METRICS_WITH_LAWS:
             if name in metrics:
-                by_size = values.setdefault((names[series_of(point.spec)], name), {})
+                by_size = values.setdefault((names[series_key(point.spec)], name), {})
                 by_size.setdefault(point.spec.nranks, []).append(metrics[name].value)
                 units[name] = metrics[name].unit
     return [
@@ -209,8 +211,8 @@ def law_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
         if result.error is not None:
             raise UsageError(f"a run failed, so there is no law of growth: {result.error.what}")
         metrics = metrics_of(result)
-        if metric not in metrics and not is_of_any_run(metric):
-            raise UsageError(f"no metric is called {metric!r}: {nearest(metric, metrics)}")
+        if metric not in metrics and not is_common_metric(metric):
+            raise UsageError(f"no metric is called {metric!r}: {suggest_name(metric, metrics)}")
         # A count that is missing is 0.
         value, unit, _ = metrics.get(metric, Metric(0.0, unit, "exact"))
         assert result.nranks is not None

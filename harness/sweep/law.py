@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from statistics import median
 
-from emucoll.harness.analysis.growth import growth
+from emucoll.harness.analysis.growth import fit_growth
 from emucoll.harness.sweep.document import Law
 
 
@@ -12,7 +12,7 @@ def law_of(of: str, metric: str, unit: str, by_size: Mapping[int, Sequence[float
     number of ranks, one or several; `of` names the runs.
     """
     sizes = sorted(by_size)
-    grown = growth(sizes, [by_size[n] for n in sizes])
+    grown = fit_growth(sizes, [by_size[n] for n in sizes])
     exponent = grown.exponent
     return Law(
         of=of,

@@ -22,16 +22,16 @@ from emucoll.harness.sweep.document import StoredRun
 
 INDEX_FILE = "index.sqlite"
 RUNS_FOLDER = "runs"
-DEFAULT = "out/sweep"
+DEFAULT_FOLDER = "out/sweep"
 """The folder in which sweeps are saved and looked for unless the command line names another."""
 _COLUMNS = StoredRun.__struct_fields__
 """The columns of the index."""
 _TABLE = f"CREATE TABLE IF NOT EXISTS runs ({', '.join(_COLUMNS)}, PRIMARY KEY (id))"
-PATIENCE_S = 30.0
+LOCK_TIMEOUT_S = 30.0
 """The seconds to wait while another process writes to the index."""
 
 
-class Library:
+class RunLibrary:
     """The stored runs below one directory."""
 
     def __init__(self, directory: str) -> None:
@@ -59,7 +59,7 @@ class Library:
         except OSError as error:
             raise UsageError(f"cannot read {self.directory}: {error.strerror}") from None
 
-    def one(self, start: str) -> str:
+    def resolve_id(self, start: str) -> str:
         """Return the id of the only stored run whose id begins with `start`. Raises UsageError if
         there is none, or if there are several.
         """
@@ -88,7 +88,7 @@ class Library:
 
     # -- the index
 
-    def note(self, results: Mapping[str, tuple[int, RunResult]]) -> None:
+    def add_to_index(self, results: Mapping[str, tuple[int, RunResult]]) -> None:
         """Add runs to the index. `results` has by id the number of the repeat and the result."""
         rows = [
             msgspec.structs.astuple(_index_entry(run, repeat, result))
@@ -98,7 +98,7 @@ class Library:
         with self._open(create=True) as index:
             index.executemany(f"INSERT OR REPLACE INTO runs ({names}) VALUES ({places})", rows)
 
-    def noted(self) -> set[str]:
+    def indexed_ids(self) -> set[str]:
         """Return the ids of the runs in the index."""
         with self._open(create=True) as index:
             return {run for (run,) in index.execute("SELECT id FROM runs")}
@@ -133,7 +133,7 @@ class Library:
             )
         try:
             self._path.mkdir(parents=True, exist_ok=True)
-            with contextlib.closing(sqlite3.connect(path, timeout=PATIENCE_S)) as index, index:
+            with contextlib.closing(sqlite3.connect(path, timeout=LOCK_TIMEOUT_S)) as index, index:
                 if create:
                     index.execute(_TABLE)
                 yield index

@@ -7,16 +7,16 @@ from collections.abc import Sequence
 from datetime import datetime
 from statistics import median
 
-from emucoll.harness.analysis.growth import CONSTANT, FEWEST_SIZES, TERMS
-from emucoll.harness.results.keeping import is_kept
+from emucoll.harness.analysis.growth import CONSTANT, MIN_SIZES, TERMS
+from emucoll.harness.results.keeping import is_saved
 from emucoll.harness.results.metrics import metrics_of
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import RESULT_FILE, SWEEP_PICTURE_FILE
-from emucoll.harness.spec.series import names_of, series_of
+from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.sweep.document import Law, RunsResult, StoredRun, SweepResult
 from emucoll.harness.sweep.spec import SweepSpec, points_of
 from emucoll.harness.text.failure import failure_lines, printable
-from emucoll.harness.text.table import align, joined, number, size, wrapped
+from emucoll.harness.text.table import align, format_bytes, format_number, join_blocks, wrap_comment
 
 _COLUMNS: dict[str, tuple[str, str, float]] = {
     "total_s": ("total", "(s)", 1.0),
@@ -37,30 +37,34 @@ def render_sweep(result: SweepResult) -> str:
     assert spec is not None, "a sweep that has run has a spec"
     out = printable(spec.out).rstrip("/")
     blocks = [
-        wrapped(
+        wrap_comment(
             f"{len(result.points)} runs: {len(spec.runs)} specs, {spec.repeat} times each, in "
             "random order; the median of the repeats, and how far off the furthest is"
         ),
-        _points(spec, result.points),
-        _laws(result.laws),
-        [line for each in result.warnings for line in wrapped(f"WARNING {each.code}: {each.text}")],
+        _points_table(spec, result.points),
+        _laws_table(result.laws),
+        [
+            line
+            for each in result.warnings
+            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        ],
         failure_lines(result),
         [
             f"# Result: {out}/{RESULT_FILE}, picture: {out}/{SWEEP_PICTURE_FILE}"
-            if is_kept(result)
+            if is_saved(result)
             else f"# Result: not kept whole in {out}",
             f"# emucoll runs --in {out} lists the runs, emucoll show ID --in {out} shows one",
         ],
     ]
-    return joined(blocks)
+    return join_blocks(blocks)
 
 
-def _points(spec: SweepSpec, results: Sequence[RunResult]) -> list[str]:
+def _points_table(spec: SweepSpec, results: Sequence[RunResult]) -> list[str]:
     """Return the table of all runs, with a line for each size of each series."""
-    names = names_of(spec.runs)
+    names = series_names(spec.runs)
     groups: dict[tuple[str, int], list[RunResult]] = {}
     for point, result in zip(points_of(spec), results, strict=True):
-        groups.setdefault((names[series_of(point.spec)], point.spec.nranks), []).append(result)
+        groups.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(result)
     values = {key: [metrics_of(each) for each in of if each.ok] for key, of in groups.items()}
     shown = [name for name in _COLUMNS if any(name in one for of in values.values() for one in of)]
     rows: list[tuple[str, ...]] = [
@@ -89,24 +93,26 @@ def _median_and_spread(values: Sequence[float]) -> str:
     return f"{middle:.4g} ±{off / middle:.0%}" if off else f"{middle:.4g}"
 
 
-def _amount(value: float, unit: str) -> str:
+def _format_value(value: float, unit: str) -> str:
     """Return a value with its unit."""
     if unit == "B":
-        return size(value)
+        return format_bytes(value)
     return f"{value:.3g} {unit}".rstrip()
 
 
-def _laws(laws: Sequence[Law]) -> list[str]:
+def _laws_table(laws: Sequence[Law]) -> list[str]:
     """Return the table of the laws of growth, or a line that says how many sizes they need."""
     most = max((len(each.sizes) for each in laws), default=1)
-    if most < FEWEST_SIZES:
-        return [f"# {most} size{'s' if most > 1 else ''}: a law of growth needs {FEWEST_SIZES}"]
+    if most < MIN_SIZES:
+        return [f"# {most} size{'s' if most > 1 else ''}: a law of growth needs {MIN_SIZES}"]
     rows: list[tuple[str, ...]] = [("of", "metric", "law", "exponent", "smallest", "largest")]
     for each in laws:
         exponent = "-"
         if each.exponent is not None:
-            exponent = f"{each.exponent:.2f} [{number(each.low)}, {number(each.high)}]"
-        ends = (_amount(each.values[at], each.unit) for at in (0, -1))
+            exponent = (
+                f"{each.exponent:.2f} [{format_number(each.low)}, {format_number(each.high)}]"
+            )
+        ends = (_format_value(each.values[at], each.unit) for at in (0, -1))
         rows.append((each.of, each.metric, _growth_text(each), exponent, *ends))
     return align(rows, left=3)
 

@@ -2,9 +2,9 @@
 not suffice and their remedies, then the estimate.
 """
 
-from emucoll.harness.preflight.arithmetic import Layout, refusal
+from emucoll.harness.preflight.arithmetic import Layout, refusal_message
 from emucoll.harness.results.schema import DoctorResult
-from emucoll.harness.text.table import align, wrapped
+from emucoll.harness.text.table import align, wrap_comment
 
 
 def render_doctor(result: DoctorResult, layout: Layout) -> str:
@@ -35,7 +35,7 @@ def render_doctor(result: DoctorResult, layout: Layout) -> str:
             lines += ["#", f"# {limit.name}: {limit.because}", f"#   remedy: {limit.remedy}"]
     lines.append("#")
     if not layout.fits:
-        lines += [f"# {line}" for line in refusal(layout).splitlines()]
+        lines += [f"# {line}" for line in refusal_message(layout).splitlines()]
         return "".join(f"{line}\n" for line in lines)
     assert result.estimate is not None
     estimate = result.estimate
@@ -46,5 +46,5 @@ def render_doctor(result: DoctorResult, layout: Layout) -> str:
         f"# It fits; with the same flags -np {layout.largest_that_fits} is the most that would.",
     ]
     for warning in result.warnings:
-        lines += wrapped(f"WARNING {warning.code}: {warning.text}")
+        lines += wrap_comment(f"WARNING {warning.code}: {warning.text}")
     return "".join(f"{line}\n" for line in lines)

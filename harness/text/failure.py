@@ -28,9 +28,13 @@ def failure_lines(result: Document, comment: str = "# ") -> list[str]:
     """Return the lines that describe the wrong blocks and the failure, each behind the prefix
     `comment`; an empty list if the run is ok.
     """
-    lines = _wrong_blocks(result) if isinstance(result, RunResult) else []
+    lines = _wrong_block_lines(result) if isinstance(result, RunResult) else []
     if (error := result.error) is not None:
-        lines += [*_labelled_lines("FAILED", error.what), *_details(error), *_waiting(error)]
+        lines += [
+            *_labelled_lines("FAILED", error.what),
+            *_detail_lines(error),
+            *_waiting_lines(error),
+        ]
     elif not result.ok:
         lines.append("FAILED")
     return [f"{comment}{line}" for line in lines]
@@ -48,7 +52,7 @@ def printable(text: str) -> str:
     )
 
 
-def _wrong_blocks(result: RunResult) -> list[str]:
+def _wrong_block_lines(result: RunResult) -> list[str]:
     """Return a line for each wrong block that the result lists."""
     lines = []
     for wrong in result.wrong_blocks:
@@ -60,7 +64,7 @@ def _wrong_blocks(result: RunResult) -> list[str]:
     return lines
 
 
-def _details(error: RunError) -> list[str]:
+def _detail_lines(error: RunError) -> list[str]:
     """Return where the error happened, its evidence, its cause and what to do next, as lines."""
     lines = []
     places = {
@@ -81,7 +85,7 @@ def _details(error: RunError) -> list[str]:
     return lines
 
 
-def _waiting(error: RunError) -> list[str]:
+def _waiting_lines(error: RunError) -> list[str]:
     """Return a line for each waiting rank, with the peer that it waits for."""
     if not error.waiting:
         return []

@@ -15,7 +15,7 @@ _MENTION = re.compile(r"@(?=\w)")
 """An `@` that would notify the user whose name follows."""
 
 
-def plain(text: str) -> str:
+def escape_markdown(text: str) -> str:
     """Return `text` on one line, escaped so that a table's cell or a list's item shows it letter by
     letter.
 
@@ -32,10 +32,10 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     return [
         f"| {' | '.join(head)} |",
         f"|{'---|' * len(head)}",
-        *(f"| {' | '.join(map(plain, row))} |" for row in rows),
+        *(f"| {' | '.join(map(escape_markdown, row))} |" for row in rows),
     ]
 
 
 def item(name: str, text: str) -> str:
     """Return a list item: the name of a thing, and a text about it."""
-    return f"- {plain(name)}: {plain(text)}"
+    return f"- {escape_markdown(name)}: {escape_markdown(text)}"

@@ -11,7 +11,7 @@ import textwrap
 from collections.abc import Iterable, Sequence
 
 from emucoll.harness.results.environment import Environment
-from emucoll.harness.results.keeping import is_kept
+from emucoll.harness.results.keeping import is_saved
 from emucoll.harness.results.schema import AllGather, Document, Phase, RunResult
 from emucoll.harness.results.storage import RANKS_FILE, RESULT_FILE
 from emucoll.harness.spec.groups import format_groups
@@ -30,18 +30,18 @@ _NO_VALUE = "-"
 def render(result: RunResult) -> str:
     """Return the text of a whole run, for stdout; it ends with a newline."""
     blocks = [
-        _what_ran(result),
-        _formation(result),
-        _restarts(result),
-        _allgathers(result),
-        _phases(result),
-        _work(result),
-        _memory(result),
-        _simulation(result),
-        _groups(result),
-        _warnings(result),
+        _header_lines(result),
+        _formation_lines(result),
+        _restarts_table(result),
+        _allgathers_table(result),
+        _phases_table(result),
+        _work_table(result),
+        _memory_lines(result),
+        _simulation_lines(result),
+        _groups_table(result),
+        _warning_lines(result),
         failure_lines(result),
-        _what_it_cannot_tell(result),
+        _caveat_lines(result),
         _result_files(result),
     ]
     lines: list[str] = []
@@ -66,11 +66,11 @@ def align(rows: Sequence[Sequence[str]], left: int = 1, indent: str = "# ") -> l
     return lines
 
 
-def _what_ran(result: RunResult) -> list[str]:
+def _header_lines(result: RunResult) -> list[str]:
     """Return the lines about the spec, the machine, the servers and the total time."""
     lines = [] if result.spec is None else _spec_lines(result.spec, result)
     if result.environment is not None:
-        lines.append(of_environment(result.environment))
+        lines.append(describe_environment(result.environment))
     real = [f"{role}: {what}" for role, what in result.servers.items() if what != "built-in"]
     if real:
         lines.append(f"real servers {', '.join(map(printable, real))}")
@@ -81,7 +81,7 @@ def _what_ran(result: RunResult) -> list[str]:
         if result.charged_s is not None:
             times += f"; of each, {result.charged_s:.3f} s of local work are charged, not run"
         lines.append(f"{times} ({result.kind})")
-    return [each for line in lines for each in wrapped(line)]
+    return [each for line in lines for each in wrap_comment(line)]
 
 
 def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
@@ -89,8 +89,8 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     window = result.start_window
     lines = [
         f"nranks {spec.nranks} workers {_count(result.workers)} "
-        f"ranks-per-host {spec.ranks_per_host} " + _start(spec, window),
-        f"{_algorithms(spec)} {_served_by(spec, result)}".rstrip(),
+        f"ranks-per-host {spec.ranks_per_host} " + _describe_start_window(spec, window),
+        f"{_describe_algorithms(spec)} {_describe_servers(spec, result)}".rstrip(),
         f"world {spec.world} IPv{spec.ip} seed {spec.seed} deadline {spec.deadline_s:g} s",
     ]
     if spec.hop_delay_s:
@@ -108,14 +108,14 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     return lines
 
 
-def _start(spec: Spec, window: int | None) -> str:
+def _describe_start_window(spec: Spec, window: int | None) -> str:
     """Return how many ranks were let in at once, as text."""
     if window is not None:
         return f"start-window {window} per worker"
     return "all ranks start together" if spec.start_skew is None else "no start-window"
 
 
-def _served_by(spec: Spec, result: RunResult) -> str:
+def _describe_servers(spec: Spec, result: RunResult) -> str:
     """Return the root and store that the run had; if it failed before they were known, those that
     the spec asks for.
     """
@@ -124,7 +124,7 @@ def _served_by(spec: Spec, result: RunResult) -> str:
     return " ".join(f"{name} {printable(values[name])}" for name in values if name in has)
 
 
-def _algorithms(spec: Spec) -> str:
+def _describe_algorithms(spec: Spec) -> str:
     """Return the plan, or the formation and AllGather, that the spec names."""
     formation = f"formation {printable(spec.formation)}"
     if spec.plan is not None:
@@ -134,7 +134,7 @@ def _algorithms(spec: Spec) -> str:
     return f"{formation} allgather {allgather} record {spec.record_bytes} bytes"
 
 
-def of_environment(environment: Environment) -> str:
+def describe_environment(environment: Environment) -> str:
     """Return the software and machine of a run on one line."""
     parts = [
         f"emucoll {environment.version}",
@@ -154,7 +154,7 @@ def of_environment(environment: Environment) -> str:
     return ", ".join(parts)
 
 
-def _formation(result: RunResult) -> list[str]:
+def _formation_lines(result: RunResult) -> list[str]:
     formation = result.formation
     if formation is None:
         return []
@@ -169,7 +169,7 @@ def _formation(result: RunResult) -> list[str]:
     return [line]
 
 
-def _restarts(result: RunResult) -> list[str]:
+def _restarts_table(result: RunResult) -> list[str]:
     """Return a table of all bring-ups, if there were several."""
     if not result.restarts:
         return []
@@ -185,7 +185,7 @@ def _restarts(result: RunResult) -> list[str]:
     return [*align(rows), f"# {last}"]
 
 
-def _allgathers(result: RunResult) -> list[str]:
+def _allgathers_table(result: RunResult) -> list[str]:
     """Return the AllGathers in the format of all_gather_perf, with a table of their deliveries."""
     if not result.allgathers or not result.nranks:
         return []
@@ -196,8 +196,8 @@ def _allgathers(result: RunResult) -> list[str]:
     ranks = result.nranks if result.spec is None else result.spec.ranks_here
     rows = [*head, *(_nccl_tests_row(gather, ranks) for gather in result.allgathers)]
     # Data lines carry no comment sign, and say at their end which AllGather and how much of it.
-    names = ["allgather", "", *_names(result.allgathers)]
-    steps = ["steps", "", *map(_steps, result.allgathers)]
+    names = ["allgather", "", *_gather_names(result.allgathers)]
+    steps = ["steps", "", *map(_format_steps, result.allgathers)]
     width = max(map(len, names))
     lines = [
         f"{'# ' if number < len(head) else '  '}{line}  {name:{width}}  {step}".rstrip()
@@ -209,10 +209,10 @@ def _allgathers(result: RunResult) -> list[str]:
     if result.wrong is not None:
         verdict = f"{result.wrong} {'FAILED' if result.wrong else 'OK'}"
     lines.append(f"# Out of bounds values : {verdict}")
-    return [*lines, "#", *_deliveries(result.allgathers)]
+    return [*lines, "#", *_deliveries_table(result.allgathers)]
 
 
-def _names(gathers: Sequence[AllGather]) -> list[str]:
+def _gather_names(gathers: Sequence[AllGather]) -> list[str]:
     """Return the AllGathers' names, with their phases if there are several AllGathers."""
     if len(gathers) == 1:
         return [printable(gathers[0].name)]
@@ -220,8 +220,8 @@ def _names(gathers: Sequence[AllGather]) -> list[str]:
 
 
 def _nccl_tests_row(gather: AllGather, nranks: int) -> tuple[str, ...]:
-    """Return one AllGather as a row of all_gather_perf: `size` is the size of one rank's result,
-    `count` the size of what one rank sends.
+    """Return one AllGather as a row of all_gather_perf: `format_bytes` is the size of one rank's
+    result, `count` the size of what one rank sends.
     """
     blocks = nranks if gather.transfers is None else gather.transfers // nranks + 1
     return (
@@ -231,24 +231,24 @@ def _nccl_tests_row(gather: AllGather, nranks: int) -> tuple[str, ...]:
         "none",
         "-1",
         _microseconds(gather.seconds),
-        _significant(gather.algbw),
-        _significant(gather.busbw),
+        _format_significant(gather.algbw),
+        _format_significant(gather.busbw),
         "N/A" if gather.wrong is None else str(gather.wrong),
     )
 
 
-def _deliveries(gathers: Sequence[AllGather]) -> list[str]:
+def _deliveries_table(gathers: Sequence[AllGather]) -> list[str]:
     """Return a table of how the blocks of each AllGather were delivered, and notes about what it
     does not show.
     """
     head = ("allgather", "steps", "blocks", "blocks/s", "reads", "writes", "blocks/read", "flow")
     rows: list[tuple[str, ...]] = [head]
     notes = []
-    for gather, name in zip(gathers, _names(gathers), strict=True):
+    for gather, name in zip(gathers, _gather_names(gathers), strict=True):
         rows.append(
             (
                 name,
-                _steps(gather) or _NO_VALUE,
+                _format_steps(gather) or _NO_VALUE,
                 _count(gather.transfers),
                 _rate(gather.transfers_per_s),
                 _count(gather.reads),
@@ -258,11 +258,11 @@ def _deliveries(gathers: Sequence[AllGather]) -> list[str]:
             )
         )
         if _is_partial(gather):
-            text = f"only the first {_steps(gather)} steps ran; nothing is extrapolated"
+            text = f"only the first {_format_steps(gather)} steps ran; nothing is extrapolated"
             notes.append(f"NOTE {gather.name}: {text}")
         if gather.note is not None:
             notes.append(f"NOTE {gather.name}: {gather.note}")
-    return align(rows) + [line for note in dict.fromkeys(notes) for line in wrapped(note)]
+    return align(rows) + [line for note in dict.fromkeys(notes) for line in wrap_comment(note)]
 
 
 def _is_partial(gather: AllGather) -> bool:
@@ -271,14 +271,14 @@ def _is_partial(gather: AllGather) -> bool:
     return known and gather.steps != gather.of_steps
 
 
-def _steps(gather: AllGather) -> str:
+def _format_steps(gather: AllGather) -> str:
     """Return the number of steps that were run, and of how many if not all were."""
     if gather.steps is None:
         return ""
     return f"{gather.steps} of {gather.of_steps}" if _is_partial(gather) else str(gather.steps)
 
 
-def _phases(result: RunResult) -> list[str]:
+def _phases_table(result: RunResult) -> list[str]:
     """Return a table of the phases, indented by what they are within, with the sum of their
     means.
     """
@@ -292,7 +292,10 @@ def _phases(result: RunResult) -> list[str]:
     decimals = 3 if result.mean_total_s is None or result.mean_total_s >= 1 else 6
     names = {phase.name for phase in result.phases}
     outside = [p for p in result.phases if p.within is not None and p.within not in names]
-    rows += [_phase_row("  " * depth, phase, decimals) for depth, phase in _nested(result.phases)]
+    rows += [
+        _phase_row("  " * depth, phase, decimals)
+        for depth, phase in _phases_with_depth(result.phases)
+    ]
     total = _seconds(result.mean_total_s, decimals)
     rows.append(("mean total", total, "", "", "", "", "the sum of those not indented"))
     # Admission, say, is outside a rank's own total: it takes no part in the sum.
@@ -308,7 +311,7 @@ def _phase_row(prefix: str, phase: Phase, decimals: int) -> tuple[str, ...]:
     return (prefix + printable(phase.name), *cells, phase.kind)
 
 
-def _nested(phases: Sequence[Phase]) -> list[tuple[int, Phase]]:
+def _phases_with_depth(phases: Sequence[Phase]) -> list[tuple[int, Phase]]:
     """Return the phases with their depth, each phase after the one that contains it, otherwise in
     the given order.
     """
@@ -325,7 +328,7 @@ def _nested(phases: Sequence[Phase]) -> list[tuple[int, Phase]]:
     return ordered
 
 
-def _work(result: RunResult) -> list[str]:
+def _work_table(result: RunResult) -> list[str]:
     roles = {
         "ranks": result.work.ranks,
         "root": result.work.root,
@@ -347,10 +350,10 @@ def _work(result: RunResult) -> list[str]:
         ("", "", "", "", "", "", "", "(s)", "(MiB)"),
     ]
     rows += [_work_row(role, work) for role, work in roles.items() if work is not None]
-    return align(rows) + _hot_keys(result) if len(rows) > 2 else []
+    return align(rows) + _hot_key_lines(result) if len(rows) > 2 else []
 
 
-def _hot_keys(result: RunResult) -> list[str]:
+def _hot_key_lines(result: RunResult) -> list[str]:
     """Return a line about the keys that were requested at least once for every two ranks. One
     reader per key is normal, and not mentioned.
     """
@@ -359,7 +362,7 @@ def _hot_keys(result: RunResult) -> list[str]:
         for each in result.hot_keys
         if each.requests >= (result.nranks or 0) / 2 > 1
     ]
-    return wrapped(f"the store was asked for {', '.join(asked)}") if asked else []
+    return wrap_comment(f"the store was asked for {', '.join(asked)}") if asked else []
 
 
 def _work_row(role: str, work: Work) -> tuple[str, ...]:
@@ -368,7 +371,7 @@ def _work_row(role: str, work: Work) -> tuple[str, ...]:
     return (role, *map(_count, counts), _count(work.syscalls), _seconds(work.cpu_s), peak)
 
 
-def _memory(result: RunResult) -> list[str]:
+def _memory_lines(result: RunResult) -> list[str]:
     memory, descriptors = result.memory, result.descriptors
     parts = []
     if memory.rss_bytes_per_rank is not None:
@@ -377,7 +380,7 @@ def _memory(result: RunResult) -> list[str]:
         parts.append(f"{_gib(memory.peak_rss_bytes)} in all processes at their peaks")
     if memory.kernel_socket_bytes is not None:
         parts.append(f"{_gib(memory.kernel_socket_bytes)} in the kernel's sockets beside")
-    lines = wrapped(f"memory {', '.join(parts)}") if parts else []
+    lines = wrap_comment(f"memory {', '.join(parts)}") if parts else []
     parts = []
     if descriptors.held_per_rank is not None:
         parts.append(f"{descriptors.held_per_rank:g} held per rank")
@@ -389,17 +392,17 @@ def _memory(result: RunResult) -> list[str]:
     return lines + ([f"# descriptors {', '.join(parts)}"] if parts else [])
 
 
-def _simulation(result: RunResult) -> list[str]:
+def _simulation_lines(result: RunResult) -> list[str]:
     took = result.simulation
     if took is None:
         return []
-    return wrapped(
+    return wrap_comment(
         f"simulated in {took.seconds:.1f} s of this machine's time, {took.events} events, "
         f"{_gib(took.peak_rss_bytes)} of its memory; trace {result.trace_hash}"
     )
 
 
-def _groups(result: RunResult) -> list[str]:
+def _groups_table(result: RunResult) -> list[str]:
     if not result.groups:
         return []
     rows: list[tuple[str, ...]] = [
@@ -412,20 +415,20 @@ def _groups(result: RunResult) -> list[str]:
     return align(rows)
 
 
-def _warnings(result: RunResult) -> list[str]:
+def _warning_lines(result: RunResult) -> list[str]:
     lines = []
     for warning in result.warnings:
-        lines += wrapped(f"WARNING {warning.code}: {warning.text}")
+        lines += wrap_comment(f"WARNING {warning.code}: {warning.text}")
     return lines
 
 
-def _what_it_cannot_tell(result: RunResult) -> list[str]:
+def _caveat_lines(result: RunResult) -> list[str]:
     """Return the lines about what the run's times do not show."""
-    told = cannot_tell(result)
-    return [] if told is None else wrapped(f"What this cannot tell: {told}")
+    told = caveat_text(result)
+    return [] if told is None else wrap_comment(f"What this cannot tell: {told}")
 
 
-def cannot_tell(result: RunResult) -> str | None:
+def caveat_text(result: RunResult) -> str | None:
     """Return a text about what the run's times say of a real cluster, and what they do not; None if
     no time was measured.
     """
@@ -447,7 +450,7 @@ def _result_files(result: RunResult) -> list[str]:
         return []
     if result.spec.out is None:
         return ["# Result: not kept (--out DIR keeps it and every rank's times)"]
-    if not is_kept(result):
+    if not is_saved(result):
         return ["# Result: not kept"]
     out = printable(result.spec.out).rstrip("/")
     if not result.phases:
@@ -455,7 +458,7 @@ def _result_files(result: RunResult) -> list[str]:
     return [f"# Result: {out}/{RESULT_FILE}, every rank's times: {out}/{RANKS_FILE}"]
 
 
-def wrapped(text: str) -> list[str]:
+def wrap_comment(text: str) -> list[str]:
     """Return `text` as comment lines, with all lines after the first indented."""
     lines = textwrap.wrap(
         printable(" ".join(text.split())),
@@ -486,7 +489,7 @@ def _seconds(value: float | None, decimals: int = 3) -> str:
     return _NO_VALUE if value is None else f"{value:.{decimals}f}"
 
 
-def _significant(value: float | None) -> str:
+def _format_significant(value: float | None) -> str:
     """Return three significant digits: the two decimals of nccl-tests would show 0.00 for small
     records.
     """
@@ -507,7 +510,7 @@ def _gib(size_bytes: int) -> str:
     return f"{size_bytes / 2**30:.2f} GiB"
 
 
-def joined(blocks: Iterable[Sequence[str]]) -> str:
+def join_blocks(blocks: Iterable[Sequence[str]]) -> str:
     """Join blocks of lines into one text, with an empty comment line between two blocks. Empty
     blocks are left out.
     """
@@ -517,32 +520,36 @@ def joined(blocks: Iterable[Sequence[str]]) -> str:
     return "\n".join(lines[:-1]) + "\n"
 
 
-def kept(document: Document, out: str | None, result: str, report: str | None = None) -> list[str]:
+def saved_lines(
+    document: Document, out: str | None, result: str, report: str | None = None
+) -> list[str]:
     """Return a line that says where a result and its report were saved, or that they were not."""
     if out is None:
         return ["# Result: not kept (--out DIR keeps it)"]
-    if not is_kept(document):
+    if not is_saved(document):
         return [f"# Result: not kept whole in {printable(out)}"]
     folder = printable(out).rstrip("/")
     beside = "" if report is None else f", report: {folder}/{report}"
     return [f"# Result: {folder}/{result}{beside}"]
 
 
-def kept_with_picture(document: Document, out: str | None, result: str, picture: str) -> list[str]:
+def saved_picture_lines(
+    document: Document, out: str | None, result: str, picture: str
+) -> list[str]:
     """Return a line that says where a result and its picture were saved, or that they were not."""
     if out is None:
         return ["# Result: not kept (--out DIR keeps it, with a picture over n)"]
-    if not is_kept(document):
+    if not is_saved(document):
         return [f"# Result: not kept whole in {printable(out)}"]
     folder = printable(out).rstrip("/")
     return [f"# Result: {folder}/{result}, picture: {folder}/{picture}"]
 
 
-def number(value: float | None) -> str:
+def format_number(value: float | None) -> str:
     """Return the number with six significant digits, or `-` for None."""
     return "-" if value is None else f"{value:.6g}"
 
 
-def size(value: float | None) -> str:
+def format_bytes(value: float | None) -> str:
     """Return a number of bytes with its unit, or `-` for None."""
     return "-" if value is None else format_size(value, 2)

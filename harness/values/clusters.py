@@ -47,14 +47,14 @@ _LAYOUT: dict[str, Kind] = {
     "kernel.release": "text",
 }
 """The keys of a cluster's file, and the kind of each value."""
-LOOPS = "loops."
+LOOPS_PREFIX = "loops."
 """The prefix of the keys that give the time of one iteration of a certain loop."""
 KNOWN_LOOPS = ("ring_check", "same_process", "duplicate_gpu", "node_numbering", "split_sort")
 """The loops of local work whose iteration time a file may give. `cpu.iteration` applies to these,
 and to no others.
 """
-_LAYOUT |= dict.fromkeys((f"{LOOPS}{name}" for name in KNOWN_LOOPS), "time")
-_OPTIONAL = {
+_LAYOUT |= dict.fromkeys((f"{LOOPS_PREFIX}{name}" for name in KNOWN_LOOPS), "time")
+_OPTIONAL_KEYS = {
     "latency.jitter",
     "latency.jitter_distribution",
     "latency.within_rack",
@@ -64,7 +64,7 @@ _OPTIONAL = {
     "kernel.release",
 }
 """The keys that may be missing."""
-_OPTIONAL |= {key for key in _LAYOUT if key.startswith(LOOPS)}
+_OPTIONAL_KEYS |= {key for key in _LAYOUT if key.startswith(LOOPS_PREFIX)}
 LINEAR_SYN_RETRIES_SINCE = 6, 5
 """The Linux release since which a SYN is first sent again every second, and no longer only at
 growing intervals (tcp_syn_linear_timeouts).
@@ -151,9 +151,9 @@ class Cluster:
             costs=self.costs(),
             iteration_s=self.iteration_s,
             loops_s={
-                key.removeprefix(LOOPS): each.value
+                key.removeprefix(LOOPS_PREFIX): each.value
                 for key, each in self.profile.values.items()
-                if key.startswith(LOOPS)
+                if key.startswith(LOOPS_PREFIX)
             },
             jitter=self.jitter,
         )
@@ -185,7 +185,7 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
     """Return the cluster called `name`, or the one in the file of that path. Raises UsageError,
     also if it has no room for `nranks` ranks; `flag` is the option that asks for them.
     """
-    cluster = Cluster(read(FOLDER, name, _LAYOUT, _OPTIONAL))
+    cluster = Cluster(read(FOLDER, name, _LAYOUT, _OPTIONAL_KEYS))
     slots = cluster.hosts * cluster.gpus_per_host
     if nranks > slots:
         raise UsageError(
@@ -207,6 +207,6 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
     return cluster
 
 
-def in_order(nranks: int, ranks_per_host: int) -> Hosts:
+def sequential_hosts(nranks: int, ranks_per_host: int) -> Hosts:
     """Return the hosts of ranks that fill one host after another."""
     return np.arange(nranks, dtype=np.int64) // ranks_per_host

@@ -17,8 +17,8 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from emucoll.errors import UsageError
 from emucoll.harness.spec.files import read_toml
 from emucoll.harness.spec.numbers import parse_count, parse_number, parse_share
-from emucoll.harness.spec.suggest import nearest, unknown
-from emucoll.harness.spec.typed import plain, quoted
+from emucoll.harness.spec.suggest import suggest_name, unknown_name_error
+from emucoll.harness.spec.typed import normalize_text, quoted
 from emucoll.harness.spec.units import parse_size, parse_time
 
 Kind: TypeAlias = Literal["time", "size", "count", "number", "share", "counts", "text"]
@@ -48,7 +48,7 @@ _BOUNDS: dict[Kind, tuple[float, float]] = {
 """The least and the greatest value of each kind. Counts above 2^53 would not be exact as floats,
 and values are floats.
 """
-_PARTS = ("value", "low", "high", "source", "assumption")
+_VALUE_KEYS = ("value", "low", "high", "source", "assumption")
 """The keys that a value's table may have."""
 
 
@@ -81,7 +81,7 @@ class Profile(NamedTuple):
     """The values by dotted key."""
 
 
-def names(folder: str) -> list[str]:
+def bundled_names(folder: str) -> list[str]:
     """Return the names of the profiles that come with emucoll."""
     return names_in(files("emucoll.profiles").joinpath(folder))
 
@@ -115,8 +115,8 @@ def read_file(
     values = {}
     for key, entry in _entries(content):
         if key not in layout:
-            raise UsageError(f"{name}: unknown key {quoted(key)}: {nearest(key, layout)}")
-        values[key] = _value(f"{name}: {key}", entry, layout[key])
+            raise UsageError(f"{name}: unknown key {quoted(key)}: {suggest_name(key, layout)}")
+        values[key] = _parse_value(f"{name}: {key}", entry, layout[key])
     for key in layout:
         if key not in values and key not in optional:
             raise UsageError(f"{name}: {key} is missing: expected {_EXPECTED[layout[key]]}")
@@ -124,11 +124,11 @@ def read_file(
 
 
 def _find(folder: str, name: str) -> Traversable:
-    if name in names(folder):
+    if name in bundled_names(folder):
         return files("emucoll.profiles").joinpath(folder, f"{name}.toml")
     if "/" in name or name.endswith(".toml") or os.path.isfile(name):
         return Path(name)
-    raise unknown(folder.removesuffix("s"), name, names(folder))
+    raise unknown_name_error(folder.removesuffix("s"), name, bundled_names(folder))
 
 
 def _entries(content: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
@@ -137,33 +137,33 @@ def _entries(content: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, o
     """
     for name, entry in content.items():
         key = f"{prefix}{name}"
-        if isinstance(entry, dict) and not any(part in entry for part in _PARTS):
+        if isinstance(entry, dict) and not any(part in entry for part in _VALUE_KEYS):
             yield from _entries(entry, f"{key}.")
         else:
             yield key, entry
 
 
-def _value(key: str, entry: object, kind: Kind) -> Value:
+def _parse_value(key: str, entry: object, kind: Kind) -> Value:
     """Return the value that a file has at `key`. Raises UsageError, which begins with `key`."""
     if not isinstance(entry, dict):
         raise UsageError(
             f'{key} is {quoted(entry)}: expected {{ value = …, source = "…" }}, or an assumption'
         )
     for part in entry:
-        if part not in _PARTS:
-            raise UsageError(f"{key}: unknown part {part!r}: {nearest(part, _PARTS)}")
+        if part not in _VALUE_KEYS:
+            raise UsageError(f"{key}: unknown part {part!r}: {suggest_name(part, _VALUE_KEYS)}")
     source, assumption = entry.get("source"), entry.get("assumption")
     why = assumption if source is None else source
     if (source is None) is (assumption is None) or not isinstance(why, str) or not why.strip():
         raise UsageError(f"{key}: expected its origin: either source or assumption, in words")
     if kind == "text":
-        return Value(0.0, 0.0, 0.0, source, why, words=_words_of(key, entry))
+        return Value(0.0, 0.0, 0.0, source, why, words=_parse_text_entry(key, entry))
     if kind == "counts":
-        counts = _counts_of(key, entry)
+        counts = _parse_counts_entry(key, entry)
         total = float(sum(counts.values()))
         return Value(total, total, total, source, why, counts)
     value, low, high = (
-        _number_of(f"{key}.{part}", entry.get(part), kind) if part in entry else None
+        _parse_number_entry(f"{key}.{part}", entry.get(part), kind) if part in entry else None
         for part in ("value", "low", "high")
     )
     if value is None:
@@ -174,31 +174,31 @@ def _value(key: str, entry: object, kind: Kind) -> Value:
     return Value(value, low, high, source, why)
 
 
-def _words_of(key: str, entry: Mapping[str, Any]) -> str:
+def _parse_text_entry(key: str, entry: Mapping[str, Any]) -> str:
     words = entry.get("value")
     if not isinstance(words, str) or not words.strip() or entry.keys() & {"low", "high"}:
         raise UsageError(f"{key}: expected value, {_EXPECTED['text']}")
     return words
 
 
-def _counts_of(key: str, entry: Mapping[str, Any]) -> dict[str, int]:
+def _parse_counts_entry(key: str, entry: Mapping[str, Any]) -> dict[str, int]:
     """Return a table of whole numbers. Raises UsageError, which begins with `key`."""
     counts = entry.get("value")
     if not isinstance(counts, dict) or not counts or entry.keys() & {"low", "high"}:
         raise UsageError(f"{key}: expected value, {_EXPECTED['counts']}")
     return {
-        name: int(_number_of(f"{key}.value.{name!r}", count, "count"))
+        name: int(_parse_number_entry(f"{key}.value.{name!r}", count, "count"))
         for name, count in counts.items()
     }
 
 
-def _number_of(key: str, given: object, kind: Kind) -> float:
+def _parse_number_entry(key: str, given: object, kind: Kind) -> float:
     """Return a number, which the file has as a number or as a text that the command line would
     accept, too. Raises UsageError.
     """
     expected = _EXPECTED[kind]
     if kind in ("time", "size"):
-        return _with_unit(key, given, kind)
+        return _parse_with_unit(key, given, kind)
     try:
         if isinstance(given, bool) or not isinstance(given, int | float | str):
             raise UsageError("no number")
@@ -211,10 +211,10 @@ def _number_of(key: str, given: object, kind: Kind) -> float:
     return value
 
 
-def _with_unit(key: str, given: object, kind: Kind) -> float:
+def _parse_with_unit(key: str, given: object, kind: Kind) -> float:
     """Return a time in seconds or a size in bytes, from a text with a unit. Raises UsageError."""
     expected = _EXPECTED[kind]
-    if not isinstance(given, str) or not plain(given).strip()[-1:].isalpha():
+    if not isinstance(given, str) or not normalize_text(given).strip()[-1:].isalpha():
         raise UsageError(f"{key} is {quoted(given)}: the unit is missing: expected {expected}")
     try:
         return parse_time(given) if kind == "time" else float(parse_size(given))

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.suggest import nearest
+from emucoll.harness.spec.suggest import suggest_name
 
 SHAPES = ("exponential", "lognormal", "uniform")
 """The names of the distributions."""
@@ -34,7 +34,9 @@ class Jitter:
     def __post_init__(self) -> None:
         """Raise UsageError for an unknown distribution."""
         if self.shape not in SHAPES:
-            raise UsageError(f"there is no jitter {self.shape!r}: {nearest(self.shape, SHAPES)}")
+            raise UsageError(
+                f"there is no jitter {self.shape!r}: {suggest_name(self.shape, SHAPES)}"
+            )
 
     def __bool__(self) -> bool:
         """Return whether there is any delay."""
@@ -48,7 +50,7 @@ class Jitter:
             return draws.uniform(0.0, 2 * self.mean_s)
         return draws.expovariate(1 / self.mean_s)
 
-    def pool(self, draws: "np.random.Generator", count: int) -> Draws:
+    def draw_many(self, draws: "np.random.Generator", count: int) -> Draws:
         """Draw the extra delays of many messages, shape (count,)."""
         if self.shape == "lognormal":
             return draws.lognormal(self._mu, SIGMA, count)

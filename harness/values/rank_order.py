@@ -14,10 +14,10 @@ import numpy as np
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.files import parse_json, read_text
-from emucoll.harness.spec.typed import plain, quoted
+from emucoll.harness.spec.typed import normalize_text, quoted
 from emucoll.harness.values.clusters import Cluster, Hosts
 
-_TITLES = {"rank", "host", "hostname", "node", "nodename"}
+_HEADER_WORDS = {"rank", "host", "hostname", "node", "nodename"}
 """The titles that a spreadsheet may have above its columns."""
 _LABELLED = re.compile(
     r"(?:rank\s*)?(?P<rank>\d{1,9})\s*"
@@ -35,9 +35,9 @@ _NAME = re.compile(r"(?=.*[a-z]|\d+\.\d+\.\d+\.\d+$)[\w.-]{1,255}", re.ASCII | r
 def read_rank_order(path: str, nranks: int, cluster: Cluster) -> Hosts:
     """Return the hosts of ranks 0 to `nranks` - 1, all of them in `cluster`. Raises UsageError."""
     where = f"--rank-order {path}"
-    text = plain(read_text(path, where)).strip()
-    found = parse_json(text, where) if text.startswith("[") else _in_lines(where, text)
-    numbers = _numbered(where, found)[:nranks]
+    text = normalize_text(read_text(path, where)).strip()
+    found = parse_json(text, where) if text.startswith("[") else _parse_host_lines(where, text)
+    numbers = _to_host_numbers(where, found)[:nranks]
     if len(numbers) < nranks:
         raise UsageError(f"{where}: it has hosts for {len(numbers)} ranks: expected {nranks}")
     if min(numbers) < 0 or max(numbers) >= cluster.hosts:
@@ -52,11 +52,11 @@ def read_rank_order(path: str, nranks: int, cluster: Cluster) -> Hosts:
     return hosts
 
 
-def _in_lines(where: str, text: str) -> list[int | str]:
+def _parse_host_lines(where: str, text: str) -> list[int | str]:
     """Return the hosts in these lines of text, in the order of their ranks."""
     lines = [each.partition("#")[0].strip() for each in text.splitlines()]
     lines = [line for line in lines if line]
-    if lines and _TITLES.issuperset(_cells(lines[0].lower())):
+    if lines and _HEADER_WORDS.issuperset(_cells(lines[0].lower())):
         del lines[0]
     pairs = [pair for pair in map(_LABELLED.fullmatch, lines) if pair is not None]
     if not pairs or len(pairs) < len(lines):
@@ -75,7 +75,7 @@ def _host(cell: str) -> int | str:
     return int(cell) if _NUMBER.fullmatch(cell) else cell
 
 
-def _numbered(where: str, hosts: list[Any]) -> list[int]:
+def _to_host_numbers(where: str, hosts: list[Any]) -> list[int]:
     """Return the hosts as numbers. Raises UsageError unless either all have a number or all have a
     name.
     """
@@ -90,10 +90,12 @@ def _numbered(where: str, hosts: list[Any]) -> list[int]:
         odd = hosts[(is_number if is_number[0] else is_name).index(False)]
         raise UsageError(f"{where}: {quoted(odd)}: {expected}")
     names = [host.lower() for host in hosts]
-    by_name = {name: number for number, name in enumerate(sorted(set(names), key=_natural))}
+    by_name = {
+        name: number for number, name in enumerate(sorted(set(names), key=_natural_sort_key))
+    }
     return [by_name[name] for name in names]
 
 
-def _natural(name: str) -> list[int | str]:
+def _natural_sort_key(name: str) -> list[int | str]:
     """Return a sort key by which node2 comes before node10."""
     return [int(part) if part.isdigit() else part for part in re.split(r"(\d+)", name)]

@@ -17,11 +17,11 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.run import played
 from emucoll.harness.run.assemble import OUTSIDE
 from emucoll.harness.run.barriers import PlayedBarriers
-from emucoll.harness.run.simulated import run_in
+from emucoll.harness.run.simulated import run_on_cluster
 from emucoll.harness.run.virtual import VirtualRun
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.skew import UniformSkew
-from emucoll.harness.values.clusters import Cluster, find_cluster, in_order
+from emucoll.harness.values.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.plans import PLANS
 from emucoll.plans.steps import Gather
 
@@ -52,7 +52,7 @@ def cluster() -> Cluster:
 
 def run(plan: str, n: int, cluster: Cluster, name: str, hosts: np.ndarray) -> RunResult:
     spec = spec_of(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=name), cluster)
-    result = run_in(resolve(spec), setting_of(cluster, hosts))
+    result = run_on_cluster(resolve(spec), setting_of(cluster, hosts))
     assert result.ok
     return result
 
@@ -62,7 +62,7 @@ def run(plan: str, n: int, cluster: Cluster, name: str, hosts: np.ndarray) -> Ru
 def test_each_phase_takes_as_long(
     monkeypatch: pytest.MonkeyPatch, cluster: Cluster, plan: str, n: int, order: str
 ) -> None:
-    hosts = in_order(n, cluster.gpus_per_host)
+    hosts = sequential_hosts(n, cluster.gpus_per_host)
     if order == "random":
         np.random.default_rng(1).shuffle(hosts)
     cases: list[PlayedBarriers] = []
@@ -105,7 +105,9 @@ def test_each_rank_has_the_same_spans(
     )
 
     def spans() -> tuple[list[tuple[object, ...]], np.ndarray]:
-        run = VirtualRun(resolve(spec), setting_of(cluster, in_order(n, cluster.gpus_per_host)))
+        run = VirtualRun(
+            resolve(spec), setting_of(cluster, sequential_hosts(n, cluster.gpus_per_host))
+        )
         run.run()
         assert run.trace.spans is not None
         packed = run.trace.spans.packed()
@@ -139,7 +141,7 @@ def work_of(result: RunResult) -> tuple[object, ...]:
 def test_where_ranks_are_makes_another_case(cluster: Cluster) -> None:
     """Ranks of one host, by number, that lie elsewhere."""
     n = 16
-    together = run("ncclx", n, cluster, CLUSTER, in_order(n, 8))
+    together = run("ncclx", n, cluster, CLUSTER, sequential_hosts(n, 8))
     apart = run("ncclx", n, cluster, CLUSTER, np.arange(n))
 
     def barrier_s(result: RunResult) -> float:
@@ -152,6 +154,8 @@ def test_a_schedule_that_raises_fails_a_rank(cluster: Cluster) -> None:
     """Though steps are played when no rank runs."""
     plan = f"{__name__}:UNFINISHED"
     spec = spec_of(plan, 16, ProjectSpec(plan=(plan,), n=(16,), cluster=CLUSTER), cluster)
-    result = run_in(resolve(spec), setting_of(cluster, in_order(16, cluster.gpus_per_host)))
+    result = run_on_cluster(
+        resolve(spec), setting_of(cluster, sequential_hosts(16, cluster.gpus_per_host))
+    )
     assert result.error is not None
     assert "exchanges of 16 ranks" in f"{result.error.what} {result.error.evidence}"

@@ -11,7 +11,7 @@ from emucoll.harness.project.engine import setting_of, spec_of
 from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.run.virtual import VirtualRun
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.values.clusters import Setting, find_cluster, in_order
+from emucoll.harness.values.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.plans import PLANS
 from emucoll.plans.pytorch import PyTorchStart
 from emucoll.trace import IDLE
@@ -24,7 +24,7 @@ STORE_FOR_BOTH = replace(PLANS["ncclx"], front=PyTorchStart())
 def run_of(plan: str, n: int, cluster: str, **costs: float | None) -> VirtualRun:
     found = find_cluster(cluster, n)
     spec = spec_of(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=cluster), found)
-    setting: Setting = setting_of(found, in_order(n, found.gpus_per_host))
+    setting: Setting = setting_of(found, sequential_hosts(n, found.gpus_per_host))
     return VirtualRun(resolve(spec), replace(setting, costs=replace(setting.costs, **costs)))
 
 

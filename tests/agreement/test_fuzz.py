@@ -12,11 +12,11 @@ import pytest
 from msgspec.structs import replace
 
 from emucoll.harness.ft.command import command_of
-from emucoll.harness.ft.fuzz import draw, job_of, shrink, violation
+from emucoll.harness.ft.fuzz import first_violation, make_fuzz_job, shrink, with_random_faults
 from emucoll.harness.ft.spec import FtSpec
 from tests.planted.jobs import PLANTS
 
-JOB = job_of({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})
+JOB = make_fuzz_job({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})
 SEEDS = range(300)
 FIRST = {"a-failed-step-is-kept": 69, "kept-before-the-verdict": 69, "healed-by-anybody": 187}
 """Of rare ones, the seed that was found first: all others are tried if it no longer does."""
@@ -25,16 +25,18 @@ QUICK = "nobody-heals", "kept-before-the-verdict"
 
 def test_nothing_is_broken() -> None:
     """With the first few seeds; tests/scale plays ten thousand."""
-    assert [seed for seed in range(40) if violation(draw(JOB, seed)) is not None] == []
+    assert [
+        seed for seed in range(40) if first_violation(with_random_faults(JOB, seed)) is not None
+    ] == []
 
 
 def test_who_kept_a_step_apart_takes_the_state_of_the_others() -> None:
     """Replica 2 falls mute when it has all sums, and the others lack some: they do
     the step again without it. By torchft's rules it then trains on with a state of its own.
     """
-    apart = draw(JOB, 8745)
-    assert violation(apart) is None
-    assert "different states" in (violation(replace(apart, policy="torchft")) or "")
+    apart = with_random_faults(JOB, 8745)
+    assert first_violation(apart) is None
+    assert "different states" in (first_violation(replace(apart, policy="torchft")) or "")
 
 
 def _kind(what: str | None) -> str:
@@ -44,8 +46,8 @@ def _kind(what: str | None) -> str:
 def found(first: int) -> FtSpec:
     """The first job, from that seed on, in which something does not hold."""
     for seed in [*SEEDS[first:], *SEEDS[:first]]:
-        if violation(draw(JOB, seed)) is not None:
-            return draw(JOB, seed)
+        if first_violation(with_random_faults(JOB, seed)) is not None:
+            return with_random_faults(JOB, seed)
     raise AssertionError("no drawn faults have found it")
 
 
@@ -61,8 +63,8 @@ def test_a_planted_mistake_is_found(name: str, repository: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         PLANTS[name](patch)
         spec = found(FIRST.get(name, 0))
-        kind = _kind(violation(spec))
-        smallest = shrink(spec, lambda smaller: _kind(violation(smaller)) == kind)
+        kind = _kind(first_violation(spec))
+        smallest = shrink(spec, lambda smaller: _kind(first_violation(smaller)) == kind)
     assert len(smallest.inject) <= 2
     command = shlex.split(command_of(smallest))[1:]
     done = subprocess.run(

@@ -7,17 +7,17 @@ import pytest
 
 from emucoll.harness.project import engine
 from emucoll.harness.project.engine import (
-    drawn_clusters,
+    exclusive_times,
     factors_of,
-    parts,
     project,
+    sample_clusters,
     setting_of,
     spec_of,
-    total_spread,
+    total_time_per_draw,
 )
 from emucoll.harness.project.simulate import Simulators, Task, simulate
 from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.values.clusters import find_cluster, in_order
+from emucoll.harness.values.clusters import find_cluster, sequential_hosts
 
 CLUSTER = "h100-roce-98k"
 
@@ -31,15 +31,15 @@ def test_draws_at_few_ranks_say_what_draws_at_many_do(plan: str) -> None:
     few, many = 256, 1024
     spec = ProjectSpec(plan=(plan,), n=(many,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, many)
-    clusters = [cluster, *drawn_clusters(cluster, 4, 1)]
+    clusters = [cluster, *sample_clusters(cluster, 4, 1)]
 
     def times_at(n: int) -> list:
-        hosts = in_order(n, 8)
+        hosts = sequential_hosts(n, 8)
         tasks = [Task(spec_of(plan, n, spec, cluster), setting_of(c, hosts)) for c in clusters]
-        return Simulators(1).all(tasks, told)
+        return Simulators(1).simulate_all(tasks, told)
 
     small, large = times_at(few), times_at(many)
-    carried = total_spread(large[0], factors_of(small[0], small[1:]))
+    carried = total_time_per_draw(large[0], factors_of(small[0], small[1:]))
     direct = [times.total_s for times in large[1:]]
     np.testing.assert_allclose(carried, direct, rtol=0.04)
     assert np.ptp(direct) > 0.2 * large[0].total_s or plan == "nccl-2.22.3"
@@ -50,21 +50,21 @@ def test_processes_say_what_one_alone_does(monkeypatch: pytest.MonkeyPatch) -> N
     spec = ProjectSpec(plan=("ncclx",), n=(16,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, 16)
     tasks = [
-        Task(spec_of("ncclx", n, spec, cluster), setting_of(cluster, in_order(n, 8)))
+        Task(spec_of("ncclx", n, spec, cluster), setting_of(cluster, sequential_hosts(n, 8)))
         for n in (8, 12, 16)
     ]
     with Simulators(2) as simulators:
-        assert simulators.all(tasks, told) == Simulators(1).all(tasks, told)
+        assert simulators.simulate_all(tasks, told) == Simulators(1).simulate_all(tasks, told)
 
 
 def test_parts_add_up_to_the_mean_of_the_totals() -> None:
     spec = ProjectSpec(plan=("ncclx",), n=(64,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, 64)
     times = simulate(
-        Task(spec_of("ncclx", 64, spec, cluster), setting_of(cluster, in_order(64, 8)))
+        Task(spec_of("ncclx", 64, spec, cluster), setting_of(cluster, sequential_hosts(64, 8)))
     )
     outermost = sum(s for name, s in times.phases.items() if times.within[name] is None)
-    assert sum(parts(times).values()) == pytest.approx(outermost)
+    assert sum(exclusive_times(times).values()) == pytest.approx(outermost)
     assert outermost == pytest.approx(times.total_s, rel=0.05)
 
 

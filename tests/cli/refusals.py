@@ -8,7 +8,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.cli.run import run
 from emucoll.harness.options.options import make_spec
 from emucoll.harness.run.refuse import refuse_impossible
-from emucoll.harness.run.simulated import refuse_impossible_there
+from emucoll.harness.run.simulated import check_virtual_options
 from emucoll.harness.spec.resolved import resolve
 
 
@@ -18,7 +18,7 @@ def refusal(*flags: object) -> str:
         options = run.make_context("run", [*map(str, flags)]).params
         spec = make_spec({name: options[name] for name in options.keys() - {"as_json", "quiet"}})
         if spec.world == "virtual":
-            refuse_impossible_there(spec)
+            check_virtual_options(spec)
         refuse_impossible(resolve(spec))
     except click.ClickException as error:
         return error.format_message()

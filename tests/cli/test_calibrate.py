@@ -20,7 +20,7 @@ from emucoll.harness.cli.calibrate import calibrate as command
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.schema import RunFailed, RunResult, failure
+from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
 from emucoll.harness.spec.spec import Spec
 from tests import measured as known
 from tests.cli.command import Commands, Running, send
@@ -91,7 +91,7 @@ def test_what_is_measured_is_in_the_document_and_in_the_file(
     monkeypatch.chdir(tmp_path)
     host = find_host("mine")
     assert {name: each.value for name, each in host.measured.items()} == costs
-    assert host.differs_from(read_environment(document["environment"]["loop"])) is None
+    assert host.describe_difference(read_environment(document["environment"]["loop"])) is None
 
 
 def has_process(running: Running, name: bytes) -> bool:
@@ -146,10 +146,10 @@ class Told:
     def __exit__(self, *_: object) -> None:
         assert next(self._answers, None) is None, "it was not heard to its end"
 
-    def say(self, value: object) -> None:
+    def send(self, value: object) -> None:
         assert value == ["an address"]
 
-    def hear(self, _patience_s: float) -> object:
+    def receive(self, _patience_s: float) -> object:
         return next(self._answers)
 
 
@@ -164,7 +164,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def play(here: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Play], None]:
     """Runs are what the given function says, on a machine on which nothing else runs."""
     monkeypatch.setattr(engine, "Helper", Told)
-    monkeypatch.setattr(engine.Others, "share", lambda _: 0.0)
+    monkeypatch.setattr(engine.BackgroundLoad, "share", lambda _: 0.0)
     monkeypatch.setattr(engine, "find_library", lambda: here)
 
     def played(answer: Play) -> None:
@@ -236,13 +236,13 @@ def test_the_table(play: Callable[[Play], None], capfd: pytest.CaptureFixture[st
 def test_a_busy_machine_is_told_and_written_down(
     play: Callable[[Play], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine.Others, "share", lambda _: 0.44)
+    monkeypatch.setattr(engine.BackgroundLoad, "share", lambda _: 0.44)
     text = warnings(measured())["busy"]
     assert "other processes took 44% of the cores' time" in text
     assert f"on a busy machine: {text}" in find_host(None).profile.text
 
     factors = iter([1.0, 2.0])
-    monkeypatch.setattr(engine.Others, "share", lambda _: 0.0)
+    monkeypatch.setattr(engine.BackgroundLoad, "share", lambda _: 0.0)
 
     def answer(spec: Spec) -> RunResult:
         return known.run_of(spec, next(factors) if spec.formation == "nccl-root" else 1.0)
@@ -260,7 +260,7 @@ def no_library() -> Path:
 
 def fails_with_libnccl(spec: Spec) -> RunResult:
     if spec.root == "libnccl":
-        return failure("it can't be loaded")
+        return failure_result("it can't be loaded")
     return known.run_of(spec)
 
 
@@ -298,7 +298,7 @@ def test_a_run_that_fails_ends_it_and_what_was_there_stays(
 ) -> None:
     measured()
     before = (here / "profiles/hosts/local.toml").read_bytes()
-    lost = failure("the store was lost", exit_code=3)
+    lost = failure_result("the store was lost", exit_code=3)
     for which in ("ring", "libnccl"):
         failed = lost if which == "ring" else msgspec.structs.replace(lost, exit_code=130)
         play(
@@ -356,7 +356,7 @@ def refusal(*flags: object) -> str:
 def test_what_is_refused_is_refused_before_anything_is_measured(
     here: Path, monkeypatch: pytest.MonkeyPatch, flags: tuple[object, ...], says: str
 ) -> None:
-    monkeypatch.setattr(engine, "Others", None)  # with it measuring begins
+    monkeypatch.setattr(engine, "BackgroundLoad", None)  # with it measuring begins
     (here / "file").write_text("kept")
     (here / "folder").mkdir()
     assert says in refusal(*flags)

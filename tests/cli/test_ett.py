@@ -390,7 +390,7 @@ def test_what_a_plan_takes_comes_from_one_place(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(engine, "init_s", init_s)
     monkeypatch.setattr(engine, "_projection_warnings", lambda *_: [])
-    engine._init_s.cache_clear()
+    engine._cached_init_s.cache_clear()
     flags = ("-n", "8192,98304", "--failures-per-1000-node-days", 6.5, "--isolation", 12)
     result = asked(*flags, "--plan", "quick,slow", "--cluster", "large")
     rows = [(point.n, point.plan, point.init_s) for point in result.points]
@@ -410,7 +410,7 @@ def test_what_a_plan_takes_comes_from_one_place(monkeypatch: pytest.MonkeyPatch)
         "quick, isolation, 12 replicas",
         "quick, no isolation",
     ]
-    engine._init_s.cache_clear()
+    engine._cached_init_s.cache_clear()
 
 
 # -- refusals

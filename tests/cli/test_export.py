@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.export import export, refuse_mixed
+from emucoll.harness.cli.export import choose_format, export
 from tests.cli.command import Commands
 from tests.unit.page.traces import Loaded
 
@@ -93,7 +93,7 @@ def test_ranks_worth_a_look(emucoll: Commands, kept: Path, tmp_path: Path) -> No
 )
 def test_flags_that_do_not_go_together(flags: tuple[str, ...], says: str) -> None:
     with pytest.raises(UsageError, match=re.escape(says)):
-        refuse_mixed(export.make_context("export", [*flags]).params)
+        choose_format(export.make_context("export", [*flags]).params)
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.results.schema import failure
+from emucoll.harness.results.schema import failure_result
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.sweep.library import Library
+from emucoll.harness.sweep.library import RunLibrary
 from tests.cli.command import Commands, Ended
 from tests.noise import least
 
@@ -192,10 +192,10 @@ def test_ten_thousand_are_looked_through_at_once(emucoll: Commands, tmp_path: Pa
     """In hardly more time than a hundred."""
     for count in (100, 10_000):
         results = {
-            f"run-{number}": (1, failure("no", spec=Spec(nranks=1 + number % 100)))
+            f"run-{number}": (1, failure_result("no", spec=Spec(nranks=1 + number % 100)))
             for number in range(count)
         }
-        Library(str(tmp_path / str(count))).note(results)
+        RunLibrary(str(tmp_path / str(count))).add_to_index(results)
 
     def seconds(count: int) -> float:
         began = time.monotonic()
@@ -230,7 +230,7 @@ def test_a_full_disk_leaves_whole_runs(emucoll: Commands, small_disk: Path) -> N
     assert "what is there stays" in full.error["what"]
     before = kept(small_disk)
     assert 0 < len(before) < 24
-    assert all(Library(str(small_disk)).load(each).ok for each in before)
+    assert all(RunLibrary(str(small_disk)).load(each).ok for each in before)
     larger = "mount", "-o", "remount,size=64m", str(small_disk)
     subprocess.run(larger, check=True)
     told = emucoll(*command)

@@ -3,9 +3,9 @@
 import pytest
 
 from emucoll.errors import ConnectionClosed
-from emucoll.faulttolerance.coordinator import ALIVE_S, Coordinator
-from emucoll.faulttolerance.rounds import Round
-from emucoll.faulttolerance.talk import Talk
+from emucoll.faulttolerance.coordinator import KEEPALIVE_INTERVAL_S, Coordinator
+from emucoll.faulttolerance.rounds import QuorumState
+from emucoll.faulttolerance.talk import MessageReader
 from emucoll.faulttolerance.views import BEGINNING, Limits, Policy, Situation, View, strict, torchft
 from emucoll.wire.address import pack_address
 from emucoll.wire.replicas import Asking, Beat, Hello, Issued, Message, Verdict, pack
@@ -29,22 +29,22 @@ class Play:
         self.views: list[Issued] = []
         self.coordinator = Coordinator(
             world.clock,
-            Round(policy, Limits(required, 20.0, 20.0), BEGINNING),
+            QuorumState(policy, Limits(required, 20.0, 20.0), BEGINNING),
             MAGIC,
             lambda at_s, issued: self.views.append(issued),
             handshake_s=handshake_s,
         )
         self.serving = in_background(self.coordinator.serve(listener))
 
-    async def come(self, *messages: Message) -> Talk:
+    async def come(self, *messages: Message) -> MessageReader:
         """Connect, and say that."""
-        talk = Talk(await self.network.connect(self.address, 10.0))
+        talk = MessageReader(await self.network.connect(self.address, 10.0))
         for message in messages:
             talk.channel.send(pack(message))
         return talk
 
 
-async def is_closed(talk: Talk) -> bool:
+async def is_closed(talk: MessageReader) -> bool:
     """Waits until it is."""
     with pytest.raises(ConnectionClosed):
         await talk.receive(Issued)
@@ -121,6 +121,6 @@ def test_who_waits_for_long_hears_that_the_coordinator_lives() -> None:
         manager = await play.come(Hello(MAGIC, 0, 0), play.asking)
         for _ in range(3):
             assert await manager.receive(Beat) == Beat()
-        assert 3 * ALIVE_S <= world.clock.now() < 4 * ALIVE_S
+        assert 3 * KEEPALIVE_INTERVAL_S <= world.clock.now() < 4 * KEEPALIVE_INTERVAL_S
 
     world.run(wait())

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from emucoll.errors import ConnectionClosed
-from emucoll.faulttolerance.door import Door, hello_for
+from emucoll.faulttolerance.door import EpochListener, hello_for
 from emucoll.net.base import Channel, Network
 from emucoll.trace import Strangers
 from emucoll.wire.nccl import SocketType, pack_hello
@@ -21,7 +21,7 @@ class Visitors:
     def __init__(self, world: World, handshake_s: float = 20.0) -> None:
         self.network: Network = world.network()
         self.strangers = Strangers()
-        self.door = Door(world.network().listen(), MAGIC, self.strangers, handshake_s)
+        self.door = EpochListener(world.network().listen(), MAGIC, self.strangers, handshake_s)
 
     async def come(self, hello: bytes) -> Channel:
         """Connect, and say that."""
@@ -135,7 +135,7 @@ async def test_as_many_as_need_it_come_for_the_present_view(world: World) -> Non
 
 async def test_a_listener_that_closes_ends_the_wait(world: World) -> None:
     network = world.network()
-    door = Door(network.listen(), MAGIC, Strangers(), 10.0)
+    door = EpochListener(network.listen(), MAGIC, Strangers(), 10.0)
     accepting = asyncio.ensure_future(door.accept(1))
     await settle(world)
     world.close(network)

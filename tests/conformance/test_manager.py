@@ -6,7 +6,7 @@ from emucoll.errors import ConnectionClosed, EmucollError, RemoteProtocolError
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.faulttolerance.manager import Manager
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.talk import Talk
+from emucoll.faulttolerance.talk import MessageReader
 from emucoll.wire.address import pack_address
 from emucoll.wire.replicas import (
     Asking,
@@ -44,11 +44,11 @@ class Play:
         self.manager = Manager(world.network(), world.clock, replica, self.attempts.append)
         in_background(self.manager.serve())
         self.running = in_background(self.manager.run(steps=3))
-        self.ranks: list[Talk] = []
+        self.ranks: list[MessageReader] = []
 
-    async def come(self, *messages: Message) -> Talk:
+    async def come(self, *messages: Message) -> MessageReader:
         """Connect to the manager, and say that."""
-        talk = Talk(await self.network.connect(self.manager.address, 10.0))
+        talk = MessageReader(await self.network.connect(self.manager.address, 10.0))
         for message in messages:
             talk.channel.send(pack(message))
         return talk
@@ -59,9 +59,9 @@ class Play:
             joining = Joining(MAGIC, position, self.here, self.here)
             self.ranks.append(await self.come(joining, Ready(step, DIGEST)))
 
-    async def asked(self) -> tuple[Talk, Asking]:
+    async def asked(self) -> tuple[MessageReader, Asking]:
         """It asks for a view, on a new connection."""
-        talk = Talk(await self.coordinator.accept())
+        talk = MessageReader(await self.coordinator.accept())
         assert await talk.receive(Hello) == Hello(MAGIC, 1, 0)
         return talk, await talk.receive(Asking)
 
@@ -70,7 +70,7 @@ class Play:
         return Placed(replica, 0, step, self.here)
 
 
-async def is_closed(talk: Talk) -> bool:
+async def is_closed(talk: MessageReader) -> bool:
     """Waits until it is."""
     with pytest.raises(ConnectionClosed):
         await talk.receive(Plan)
@@ -160,7 +160,7 @@ async def test_a_neighbour_that_does_not_say_where_its_ranks_are(world: World, h
     await play.join(0, 0)
     coordinator, _ = await play.asked()
     coordinator.channel.send(pack(Issued(3, (play.placed(0), play.placed(1)))))
-    neighbour = Talk(await play.coordinator.accept())
+    neighbour = MessageReader(await play.coordinator.accept())
     assert await neighbour.receive(Where) == Where(MAGIC)
     if how == "gone":
         neighbour.channel.close()
@@ -205,7 +205,7 @@ async def test_an_earlier_incarnation_in_a_view_is_somebody_else(world: World) -
     coordinator, _ = await play.asked()
     other = Placed(1, 4, 0, play.here)
     coordinator.channel.send(pack(Issued(3, (other, play.placed(1)))))
-    neighbour = Talk(await play.coordinator.accept())
+    neighbour = MessageReader(await play.coordinator.accept())
     neighbour.channel.send(pack(Table(2 * play.here, 2 * play.here)))
     for rank in play.ranks:
         assert (await rank.receive(Plan)).index == 1

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from emucoll.errors import ConnectionClosed
-from emucoll.faulttolerance.allreduce import parts_of, reduce_in_ring
+from emucoll.faulttolerance.allreduce import chunk_slices, reduce_in_ring
 from emucoll.faulttolerance.gradients import Numbers, gradients
 from emucoll.net.base import Channel, drive
 from tests.worlds import World, make_world
@@ -72,7 +72,7 @@ async def test_a_member_that_goes_ends_it_for_its_neighbours(world: World) -> No
 
 @given(st.integers(0, 100), st.integers(1, 12))
 def test_parts_are_even_and_all(elements: int, members: int) -> None:
-    parts = parts_of(elements, members)
+    parts = chunk_slices(elements, members)
     assert [number for part in parts for number in range(elements)[part]] == list(range(elements))
     sizes = [part.stop - part.start for part in parts]
     assert max(sizes) - min(sizes) <= 1

@@ -6,9 +6,9 @@ import pytest
 
 from emucoll.errors import ConnectionClosed, EmucollError
 from emucoll.faulttolerance.door import hello_for
-from emucoll.faulttolerance.gradients import apply, digest, first_state, gradients
+from emucoll.faulttolerance.gradients import apply_gradients, digest, gradients, initial_state
 from emucoll.faulttolerance.peers import magic_of
-from emucoll.faulttolerance.talk import Talk
+from emucoll.faulttolerance.talk import MessageReader
 from emucoll.faulttolerance.trainer import Trainer, Training
 from emucoll.net.base import Channel
 from emucoll.rank import Rank
@@ -20,7 +20,7 @@ from tests.worlds import World
 
 MAGIC = b"one rank"
 ELEMENTS = 6
-FRESH = first_state(ELEMENTS)
+FRESH = initial_state(ELEMENTS)
 
 
 class Play:
@@ -41,7 +41,7 @@ class Play:
 
     async def begin(self) -> Ready:
         """The rank joins, and is ready for its first step."""
-        self.leader = Talk(await self.manager.accept())
+        self.leader = MessageReader(await self.manager.accept())
         self.joining = await self.leader.receive(Joining)
         return await self.leader.receive(Ready)
 
@@ -90,7 +90,7 @@ async def test_a_state_counts_only_when_the_step_does(world: World) -> None:
     total = gradients(1, (0,), 0, 0, ELEMENTS)[0]
     vote, ready = await play.voted(commit=True)
     assert vote.ok
-    assert ready == Ready(1, digest(apply(FRESH, total)))
+    assert ready == Ready(1, digest(apply_gradients(FRESH, total)))
 
 
 @pytest.mark.parametrize("phase", ["ring", "giving", "taking", "reducing"])

@@ -1,5 +1,5 @@
-"""Replicas that live, ask and die by a script, led by a real lighthouse; and what `Round` decides
-when it is told the same at the same times.
+"""Replicas that live, ask and die by a script, led by a real lighthouse; and what `QuorumState`
+decides when it is told the same at the same times.
 
 A lighthouse that hears two replicas within a few milliseconds may take either first, and what it
 decides by time alone it decides at its next tick. So the rounds are played several times, each time
@@ -11,7 +11,7 @@ import random
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
-from emucoll.faulttolerance.rounds import Round
+from emucoll.faulttolerance.rounds import QuorumState
 from emucoll.faulttolerance.views import Limits, Member, View, torchft
 from emucoll.net.base import Address, Network
 from emucoll.net.grpc import GrpcClient
@@ -211,8 +211,8 @@ async def play(
 
 
 def agrees(played: Played, limits: Limits, seed: int = 1) -> bool:
-    """Whether `Round` issues the same views when it is told the same, at most a little earlier or
-    later.
+    """Whether `QuorumState` issues the same views when it is told the same, at most a little
+    earlier or later.
     """
     draw = random.Random(seed)
     variant = played
@@ -234,8 +234,8 @@ def _shifted(told: Iterable[Told], draw: random.Random) -> Iterable[Told]:
 
 
 def decide(played: Played, limits: Limits) -> tuple[Issued, ...]:
-    """What `Round` issues by torchft's rules when it is told what a lighthouse was."""
-    rounds = Round(torchft, limits)
+    """What `QuorumState` issues by torchft's rules when it is told what a lighthouse was."""
+    rounds = QuorumState(torchft, limits)
     waiting: set[str] = set()
     issued: list[Issued] = []
 
@@ -249,19 +249,19 @@ def decide(played: Played, limits: Limits) -> tuple[Issued, ...]:
                 issued.append(Issued(view.epoch, "".join(members), "".join(answered)))
 
     def look_until(end_s: float) -> None:
-        while (at_s := rounds.next_look_s) is not None and at_s < end_s:
+        while (at_s := rounds.next_decision_s) is not None and at_s < end_s:
             look(at_s)
 
     for each in played.told:
         look_until(each.at_s)
         if each.what == "heard":
-            rounds.heard(each.replica, each.at_s)
+            rounds.on_heartbeat(each.replica, each.at_s)
         elif each.what == "asked":
             waiting.add(each.replica)
-            rounds.asked(each.member, each.at_s)
+            rounds.on_request(each.member, each.at_s)
         else:
             waiting.discard(each.replica)
-            rounds.gave_up(each.replica)
+            rounds.cancel_request(each.replica)
         look(each.at_s)
     look_until(played.end_s)
     return tuple(issued)

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.analysis.growth import CONSTANT, TERMS, Growth, growth, told_exponent
+from emucoll.harness.analysis.growth import CONSTANT, TERMS, Growth, effective_exponent, fit_growth
 from tests.growing import (
     KINDS,
     POWER,
@@ -74,7 +74,7 @@ class Model:
             return True
         if of.kind == POWER:
             n, logarithm = self.exponents
-            slope = told_exponent("log n", of.sizes)
+            slope = effective_exponent("log n", of.sizes)
             return min(abs(n - 1.5), abs(n + logarithm * slope - 1.5)) <= NEAR + 1e-9
         if of.kind == TWO_TERMS:
             assert of.leading is not None
@@ -110,7 +110,7 @@ def models(python: Path, many: list[Series], options: dict[str, str]) -> list[Mo
 def test_laws_are_right_at_least_as_often_as_extra_ps(python: Path, seed: int) -> None:
     many = list(series(seed))
     assert len(many) == 60
-    told = [growth(each.sizes, each.samples) for each in many]
+    told = [fit_growth(each.sizes, each.samples) for each in many]
     rights = _rights(many, told) | {
         name: [model.is_right(each) for each, model in zip(many, found, strict=True)]
         for name, found in (

@@ -14,7 +14,7 @@ pytestmark = [
     pytest.mark.interop,
     pytest.mark.broad,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(Perf.found() is None, reason="perf is missing"),
+    pytest.mark.skipif(Perf.find() is None, reason="perf is missing"),
 ]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from emucoll.errors import CallFailed, ConnectionClosed, DeadlineExceeded, HarnessError
-from emucoll.harness.control.torchft import TorchftProcess, started
+from emucoll.harness.control.torchft import TorchftProcess, run_torchft_server
 from emucoll.harness.external.torchft import Lighthouse, Manager
 from emucoll.net.base import Address, Network
 from emucoll.net.grpc import GrpcClient
@@ -52,7 +52,7 @@ def torchft(request: pytest.FixtureRequest) -> str:
 def coordinator(torchft: str) -> Any:
     """A lighthouse that wants two replicas."""
     asked = Lighthouse(2, join_timeout_s=30.0, heartbeat_timeout_s=DEAD_AFTER_S, tick_s=0.02)
-    with started(torchft, asked) as lighthouse:
+    with run_torchft_server(torchft, asked) as lighthouse:
         yield lighthouse
 
 
@@ -168,7 +168,7 @@ def test_a_manager_needs_a_lighthouse(torchft: str) -> None:
         nobody = Manager("a", listener.address, "store", 1, connect_timeout_s=0.3)
         with (
             pytest.raises(HarnessError, match=r"Manager fails: .*connect"),
-            started(torchft, nobody),
+            run_torchft_server(torchft, nobody),
         ):
             pass
 
@@ -179,8 +179,8 @@ def test_managers(torchft: str, coordinator: TorchftProcess) -> None:
     """Two replicas of two ranks, one of them five steps behind."""
     at = coordinator.address
     with (
-        started(torchft, Manager("r0", at, "store0:1", 2)) as first,
-        started(torchft, Manager("r1", at, "store1:1", 2)) as second,
+        run_torchft_server(torchft, Manager("r0", at, "store0:1", 2)) as first,
+        run_torchft_server(torchft, Manager("r1", at, "store1:1", 2)) as second,
     ):
         managers = (first.address, second.address)
         has_handles = first.release.has_handles

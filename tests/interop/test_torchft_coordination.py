@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from emucoll.harness.control.members import LARGEST_REPLY_BYTES, member_of, view_bytes
-from emucoll.harness.control.torchft import started
+from emucoll.harness.control.members import LARGEST_REPLY_BYTES, fake_member, view_bytes
+from emucoll.harness.control.torchft import run_torchft_server
 from emucoll.harness.external.torchft import Lighthouse
 from emucoll.net.base import Network
 from emucoll.net.grpc import GrpcClient
@@ -62,13 +62,13 @@ def test_a_view_is_as_large_as_calculated(release: str) -> None:
         def pack(self, _: int) -> bytes:
             raise AssertionError
 
-    with started(torchft(release), Lighthouse(3)) as lighthouse:
+    with run_torchft_server(torchft(release), Lighthouse(3)) as lighthouse:
         world = default_world()
 
         async def ask(network: Network, replica: int) -> int:
             client = await GrpcClient.connect(network, lighthouse.address, 20.0)
             try:
-                member = member_of(replica, 50, 1, has_handles)
+                member = fake_member(replica, 50, 1, has_handles)
                 return await client.call(LIGHTHOUSE_QUORUM._replace(reply=Raw()), member, 20.0)
             finally:
                 client.close()

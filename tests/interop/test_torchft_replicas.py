@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
-from emucoll.harness.control.torchft import started
+from emucoll.harness.control.torchft import run_torchft_server
 from emucoll.harness.external.torchft import Lighthouse
 from tests.cli.command import Commands
 from tests.interop.fetch import TORCHFT, FetchError, fetch_importable_torchft, fetch_torchft
@@ -78,7 +78,7 @@ def emucoll(tmp_path: Path) -> Commands:
 def trained(job: Job, python_path: str) -> Iterator[Iterator[Kept]]:
     """The steps that real replicas keep. With the `with` they end."""
     lighthouse = Lighthouse(job.required, job.join_timeout_s, job.heartbeat_timeout_s)
-    with started(str(fetch_torchft(TORCHFT[0])), lighthouse) as coordinator:
+    with run_torchft_server(str(fetch_torchft(TORCHFT[0])), lighthouse) as coordinator:
         asked = [
             {
                 "replica": replica,

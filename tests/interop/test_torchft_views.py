@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from emucoll.faulttolerance.views import Limits
-from emucoll.harness.control.torchft import TorchftProcess, started
+from emucoll.harness.control.torchft import TorchftProcess, run_torchft_server
 from emucoll.harness.external.torchft import Lighthouse
 from tests.interop.fetch import TORCHFT, FetchError, fetch_torchft
 from tests.interop.lighthouse_play import Deed, Issued, Move, Played, agrees, decide, play
@@ -205,7 +205,7 @@ def _played(torchft: str, scripts: Sequence[Script]) -> list[Played]:
         asked = Lighthouse(
             limits.required, limits.join_timeout_s, limits.heartbeat_timeout_s, TICK_S
         )
-        return stack.enter_context(started(torchft, asked))
+        return stack.enter_context(run_torchft_server(torchft, asked))
 
     async def main() -> list[Played]:
         network = world.network()

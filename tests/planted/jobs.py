@@ -63,12 +63,12 @@ def _an_epoch_is_used_again(patch: pytest.MonkeyPatch) -> None:
 
 def _an_old_state_is_given(patch: pytest.MonkeyPatch) -> None:
     """Who returns gets what its peer began with."""
-    own = Peers.give_state
+    own = Peers.send_state
 
-    async def give_state(self: Peers, state: bytes, receivers: int) -> None:
+    async def send_state(self: Peers, state: bytes, receivers: int) -> None:
         await own(self, bytes(len(state)), receivers)
 
-    patch.setattr(Peers, "give_state", give_state)
+    patch.setattr(Peers, "send_state", send_state)
 
 
 def _a_restart_is_overlooked(patch: pytest.MonkeyPatch) -> None:
@@ -122,7 +122,7 @@ def _a_healer_takes_it_from_anybody(patch: pytest.MonkeyPatch) -> None:
         count = len(issued.members)
         return [{index: (index + 1) % count for index in behind}]
 
-    patch.setattr(manager, "_sources", sources)
+    patch.setattr(manager, "_state_sources", sources)
 
 
 PLANTS: dict[str, Plant] = {

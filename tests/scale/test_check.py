@@ -126,8 +126,10 @@ HARMLESS = {
     ),
     "a method moved into a function": Edit(
         STORE,
-        "    def _greet(self, channel: Channel) -> None:\n        del self._greeted[channel]\n",
-        "    def _greet(self, channel: Channel) -> None:\n        _ = self._greeted.pop(channel)\n",
+        "    def _read_hello(self, channel: Channel) -> None:\n        del "
+        "self._greeted[channel]\n",
+        "    def _read_hello(self, channel: Channel) -> None:\n        _ = "
+        "self._greeted.pop(channel)\n",
     ),
     "a list made otherwise": Edit(
         STORE, "       replies: list[bytes] = []\n", "       replies = list[bytes]()\n"

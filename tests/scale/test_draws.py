@@ -11,7 +11,7 @@ import pytest
 import tests.planted
 from emucoll.harness.profile.document import Finding
 from emucoll.harness.profile.engine import profile, simulated_evidence
-from emucoll.harness.profile.findings import ranked
+from emucoll.harness.profile.findings import ranked_findings
 from emucoll.harness.profile.spec import ProfileSpec
 from emucoll.harness.values.clusters import find_cluster
 from emucoll.plans.local import Extent, compiled
@@ -92,7 +92,9 @@ def test_in_virtual_time(bounded_scale: bool) -> None:
     told: dict[int, Finding | None] = {}
     for seed in range(DRAWS):
         spec = spec_of(seed)
-        findings = ranked(simulated_evidence(spec, find_cluster(spec.cluster, spec.target)))
+        findings = ranked_findings(
+            simulated_evidence(spec, find_cluster(spec.cluster, spec.target))
+        )
         told[seed] = findings[0] if findings else None
     right, alarms = shares(told)
     assert right >= RIGHT

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from emucoll.harness.ft.course import History
-from emucoll.harness.ft.fuzz import job_of
+from emucoll.harness.ft.fuzz import make_fuzz_job
 from emucoll.harness.ft.fuzz_engine import fuzz
 from emucoll.harness.ft.invariants import find_violations
-from emucoll.harness.ft.spec import FtSpec, ReplicaFault, required
+from emucoll.harness.ft.spec import FtSpec, ReplicaFault, min_view_size
 from emucoll.harness.ft.virtual import VirtualJob
 from emucoll.harness.progress import Silent
 from emucoll.harness.values.clusters import find_cluster
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.scale, pytest.mark.broad, pytest.mark.timeout(3600)]
 
 
 def test_nothing_is_broken_in_ten_thousand_jobs() -> None:
-    job = job_of({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})
+    job = make_fuzz_job({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})
     result = fuzz(job, 10_000, 0, Silent())
     assert result.schedules == 10_000
     assert [(each.seed, each.what) for each in result.violations] == []
@@ -27,7 +27,7 @@ def test_nothing_is_broken_in_ten_thousand_jobs() -> None:
 def survivors(history: History, spec: FtSpec) -> set[int]:
     """Who came through, with one state, in a job in which nothing was broken."""
     assert history.failure is None
-    assert find_violations(history, required(spec)) == []
+    assert find_violations(history, min_view_size(spec)) == []
     assert len(set(history.digests.values())) == 1
     return set(history.digests)
 

@@ -14,7 +14,7 @@ from emucoll.harness.control.sample import sample
 from emucoll.harness.project.engine import project
 from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.run.local import charges
+from emucoll.harness.run.local import measure_charges
 from emucoll.harness.spec.groups import GROUP_INITS
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
@@ -226,7 +226,7 @@ def test_local_work_is_charged_at_one_ranks_loop() -> None:
         """By which share of one rank's time."""
         result = run("-np", 4096, "--plan", "nccl-2.22.3", "--steps", 1)
         spec = Spec(nranks=4096, plan="nccl-2.22.3", formation="nccl-root-2.22")
-        alone = charges(resolve(spec))
+        alone = measure_charges(resolve(spec))
         phases = {phase.name: phase for phase in result.phases}
         charged = {name: phases[name].mean_s or 0.0 for name in LOOPS}
         assert {phases[name].kind for name in LOOPS} == {"charged"}

@@ -70,7 +70,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     """An explanation of the error, if there is one."""
 
 
-class Grown(Law, frozen=True, kw_only=True):
+class MetricGrowth(Law, frozen=True, kw_only=True):
     """The law by which one metric grows with the replicas, or with the ranks of each replica, while
     the other number stays the same.
     """
@@ -83,7 +83,7 @@ class Grown(Law, frozen=True, kw_only=True):
     """
 
 
-class Break(msgspec.Struct, frozen=True, kw_only=True):
+class BreakingPoint(msgspec.Struct, frozen=True, kw_only=True):
     """The limit that is reached first as a job grows."""
 
     what: Limit
@@ -105,6 +105,6 @@ class CoordinationResult(Document, kw_only=True, tag="emucoll.ft-coordinator/1")
     release: str | None = None
     """The release of torchft that was measured."""
     points: list[Point] = msgspec.field(default_factory=list)
-    laws: list[Grown] = msgspec.field(default_factory=list)
-    breaks: Break | None = None
+    laws: list[MetricGrowth] = msgspec.field(default_factory=list)
+    breaks: BreakingPoint | None = None
     """The first limit. None: these sizes show none."""

@@ -4,28 +4,28 @@ from collections.abc import Sequence
 from statistics import median
 
 from emucoll.errors import HarnessError
-from emucoll.harness.calibrate.others import Others
+from emucoll.harness.calibrate.others import BackgroundLoad
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.control.members import LARGEST_REPLY_BYTES, view_bytes
-from emucoll.harness.control.torchft import started
+from emucoll.harness.control.torchft import run_torchft_server
 from emucoll.harness.exits import OK, WRONG
 from emucoll.harness.external.torchft import Lighthouse
 from emucoll.harness.ft.coordination.document import CoordinationResult, Limit, Point, Round
-from emucoll.harness.ft.coordination.findings import DEAD_AFTER_S, first_break, laws_of
-from emucoll.harness.ft.coordination.size import NoView, OutOfTime, Report, measure
+from emucoll.harness.ft.coordination.findings import DEAD_AFTER_S, find_breaking_point, laws_of
+from emucoll.harness.ft.coordination.size import NoView, OutOfTime, ProgressCallback, measure
 from emucoll.harness.ft.coordination.spec import (
     CoordinationSpec,
-    Room,
+    MachineResources,
     Size,
     check,
-    check_room,
+    check_resources,
     sizes_of,
 )
 from emucoll.harness.preflight.machine import read_machine
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.spec.units import counted, format_time
+from emucoll.harness.spec.units import format_time, pluralize
 
 MAX_LOAD_OF_OTHERS = 0.1
 """The share of the cores' time that other processes may take before the result carries a
@@ -33,16 +33,18 @@ warning.
 """
 
 
-def coordinate(spec: CoordinationSpec, progress: Progress) -> tuple[CoordinationResult, int]:
+def measure_coordination(
+    spec: CoordinationSpec, progress: Progress
+) -> tuple[CoordinationResult, int]:
     """Measure all sizes. Return the result and the exit code. Raises UsageError, HarnessError."""
     check(spec)
-    with started(spec.torchft, Lighthouse(1)) as lighthouse:
+    with run_torchft_server(spec.torchft, Lighthouse(1)) as lighthouse:
         release = lighthouse.release
     machine = read_machine()
-    room = Room(machine.nofile_hard, machine.memory_available_bytes)
-    check_room(spec, room, release.has_handles)
+    room = MachineResources(machine.nofile_hard, machine.memory_available_bytes)
+    check_resources(spec, room, release.has_handles)
     environment = read_environment(LOOP)
-    others = Others()
+    others = BackgroundLoad()
     sizes = sizes_of(spec)
     points: list[Point] = []
     for index, size in enumerate(sizes):
@@ -51,7 +53,7 @@ def coordinate(spec: CoordinationSpec, progress: Progress) -> tuple[Coordination
         def report(what: str, done: float = index / len(sizes), here: str = here) -> None:
             progress.step("asking torchft", done, f"{here}: {what}", None)
 
-        points.append(_point(spec, size, release.has_handles, points, report))
+        points.append(_measure_point(spec, size, release.has_handles, points, report))
     failed = [point for point in points if not point.ok]
     result = CoordinationResult(
         kind="measured",
@@ -63,13 +65,17 @@ def coordinate(spec: CoordinationSpec, progress: Progress) -> tuple[Coordination
         release=release.name,
         points=points,
         laws=laws_of(points),
-        breaks=first_break(points, release.has_handles),
+        breaks=find_breaking_point(points, release.has_handles),
     )
     return result, WRONG if failed else OK
 
 
-def _point(
-    spec: CoordinationSpec, size: Size, has_handles: bool, before: Sequence[Point], report: Report
+def _measure_point(
+    spec: CoordinationSpec,
+    size: Size,
+    has_handles: bool,
+    before: Sequence[Point],
+    report: ProgressCallback,
 ) -> Point:
     """Measure one size. Where that fails, the returned point says why.
 
@@ -92,10 +98,10 @@ def _point(
 
     for point in before:
         if point.limit == "time" and point.replicas <= size.replicas and point.ranks <= size.ranks:
-            smaller = f"{counted(point.replicas, 'replica')} of {counted(point.ranks, 'rank')}"
+            smaller = f"{pluralize(point.replicas, 'replica')} of {pluralize(point.ranks, 'rank')}"
             return failed("time", f"not tried: {smaller} had no view in time already")
     try:
-        return _measured(size, view, measure(spec, size, report))
+        return _summarize_rounds(size, view, measure(spec, size, report))
     except OutOfTime:
         return failed(
             "time",
@@ -120,7 +126,7 @@ def _point(
         return failed("process", f"no view: {error}")
 
 
-def _measured(size: Size, view: int, rounds: list[Round]) -> Point:
+def _summarize_rounds(size: Size, view: int, rounds: list[Round]) -> Point:
     """Summarize the rounds of one size. `view` is the calculated size of a view in bytes."""
     managers_s = [each.manager_cpu_s for each in rounds if each.manager_cpu_s is not None]
     heartbeat_s = max(each.heartbeat_s for each in rounds)

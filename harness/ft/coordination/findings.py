@@ -7,7 +7,7 @@ from math import log
 from typing import Literal, TypeAlias
 
 from emucoll.harness.control.members import LARGEST_REPLY_BYTES, view_bytes
-from emucoll.harness.ft.coordination.document import Break, Grown, Point, Round
+from emucoll.harness.ft.coordination.document import BreakingPoint, MetricGrowth, Point, Round
 from emucoll.harness.spec.units import format_size
 from emucoll.harness.sweep.document import Law
 from emucoll.harness.sweep.law import law_of
@@ -16,7 +16,7 @@ DEAD_AFTER_S = 5.0
 """Seconds without a heartbeat after which torchft counts a manager as dead, by default. A manager
 sends the next heartbeat when the last one was answered.
 """
-By: TypeAlias = Literal["replicas", "ranks"]
+ScalingAxis: TypeAlias = Literal["replicas", "ranks"]
 """The number that varies in a series of sizes: the replicas, or the ranks of each replica."""
 _METRICS: dict[str, Callable[[Round], float | None]] = {
     "lighthouse_cpu_s": lambda each: each.lighthouse_cpu_s,
@@ -26,14 +26,14 @@ _METRICS: dict[str, Callable[[Round], float | None]] = {
 """How to read each metric from a round."""
 
 
-def laws_of(points: Iterable[Point]) -> list[Grown]:
+def laws_of(points: Iterable[Point]) -> list[MetricGrowth]:
     """Find the laws of growth in each series of sizes that differ only in their replicas, or only
     in the ranks of each replica.
     """
     measured = [point for point in points if point.ok]
     laws = []
     for by in ("replicas", "ranks"):
-        other: By = "ranks" if by == "replicas" else "replicas"
+        other: ScalingAxis = "ranks" if by == "replicas" else "replicas"
         for fixed in sorted({getattr(point, other) for point in measured}):
             series = [point for point in measured if getattr(point, other) == fixed]
             of = f"{fixed} {other if fixed > 1 else other[:-1]}"
@@ -41,7 +41,7 @@ def laws_of(points: Iterable[Point]) -> list[Grown]:
     return laws
 
 
-def _laws(by: By, of: str, series: Sequence[Point]) -> list[Grown]:
+def _laws(by: ScalingAxis, of: str, series: Sequence[Point]) -> list[MetricGrowth]:
     """Return the law of each metric in one series. `of` says in words what is the same for all its
     sizes.
     """
@@ -55,7 +55,7 @@ def _laws(by: By, of: str, series: Sequence[Point]) -> list[Grown]:
         if len(by_size) > 1:
             law = law_of(of, metric, "s", by_size)
             fields = {name: getattr(law, name) for name in law.__struct_fields__}
-            laws.append(Grown(**fields, by=by, last_exponent=_last_exponent(law)))
+            laws.append(MetricGrowth(**fields, by=by, last_exponent=_last_exponent(law)))
     return laws
 
 
@@ -67,17 +67,17 @@ def _last_exponent(law: Law) -> float | None:
     return log(more / value) / log(larger / size) if value and more else None
 
 
-def first_break(points: Sequence[Point], has_handles: bool) -> Break | None:
+def find_breaking_point(points: Sequence[Point], has_handles: bool) -> BreakingPoint | None:
     """Return the smallest size at which a limit was observed. If there is none, calculate one from
     the last point where torchft's release allows that; otherwise return None.
     """
-    seen = [found for point in points if (found := _seen(point)) is not None]
+    seen = [found for point in points if (found := _observed_limit(point)) is not None]
     if seen:
         return min(seen, key=lambda each: each.replicas * each.ranks)
-    return _calculated(points[-1]) if has_handles and points else None
+    return _calculated_limit(points[-1]) if has_handles and points else None
 
 
-def _seen(point: Point) -> Break | None:
+def _observed_limit(point: Point) -> BreakingPoint | None:
     """Return the limit that this size reached, or None."""
     if point.limit is None:
         return None
@@ -86,10 +86,10 @@ def _seen(point: Point) -> Break | None:
         f"for {DEAD_AFTER_S:g} s counts as dead"
     )
     replicas, ranks = point.replicas, point.ranks
-    return Break(what=point.limit, replicas=replicas, ranks=ranks, seen=True, text=text)
+    return BreakingPoint(what=point.limit, replicas=replicas, ranks=ranks, seen=True, text=text)
 
 
-def _calculated(point: Point) -> Break | None:
+def _calculated_limit(point: Point) -> BreakingPoint | None:
     """Calculate with how many ranks per replica a view, which holds a handle of every rank, becomes
     larger than managers accept.
     """
@@ -103,4 +103,4 @@ def _calculated(point: Point) -> Break | None:
         f"a view has {handle:.0f} bytes for each rank, and managers take "
         f"{format_size(LARGEST_REPLY_BYTES)}: about {ranks * replicas} ranks are too many"
     )
-    return Break(what="view", replicas=replicas, ranks=ranks, seen=False, text=text)
+    return BreakingPoint(what="view", replicas=replicas, ranks=ranks, seen=False, text=text)

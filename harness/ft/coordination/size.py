@@ -16,11 +16,11 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.errors import HarnessError
-from emucoll.harness.control.askers import Played, Role, Share
+from emucoll.harness.control.askers import Assignment, Role, RoundResult
 from emucoll.harness.control.helper import Helper
 from emucoll.harness.control.launch import SourceAddresses
-from emucoll.harness.control.members import name_of, store_of
-from emucoll.harness.control.torchft import TorchftProcess, started
+from emucoll.harness.control.members import fake_replica_id, fake_store_address
+from emucoll.harness.control.torchft import TorchftProcess, run_torchft_server
 from emucoll.harness.external.torchft import Lighthouse, Manager
 from emucoll.harness.ft.coordination.document import Round
 from emucoll.harness.ft.coordination.spec import CoordinationSpec, Size
@@ -32,19 +32,19 @@ _LOG_WAIT_S = 3.0
 """Seconds to wait for a manager's log to explain a failure that another process reported first."""
 _REPLY_TIMEOUT_S = 10.0
 """Seconds that a helper process has to send a result that it already has."""
-_GAVE_UP = re.compile(
+_QUORUM_FAILED = re.compile(
     rb'lighthouse quorum (?:failed|timeout)\. error: [^\n]*?message: "(?P<why>[^"\n]*)'
 )
 """The log message of a manager that has no view. It does not tell its ranks, which keep waiting."""
 
-_TOO_LARGE = re.compile(r"found (\d+) bytes, the limit is: (\d+)")
+_VIEW_TOO_LARGE = re.compile(r"found (\d+) bytes, the limit is: (\d+)")
 """The reason in that message where a view is larger than the manager accepts."""
 
-Report = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 """A callback that is told, in words, what is being done."""
 
 
-class Refused(NamedTuple):
+class Refusal(NamedTuple):
     """The reason why a manager has no view for its ranks, from its log."""
 
     why: str
@@ -58,7 +58,7 @@ class Refused(NamedTuple):
 class NoView(Exception):
     """Raised when a round fails."""
 
-    def __init__(self, why: str, refused: Refused | None = None) -> None:
+    def __init__(self, why: str, refused: Refusal | None = None) -> None:
         """`refused` is what a manager's log says of the failure. None: it says nothing."""
         super().__init__(why)
         self.refused = refused
@@ -68,17 +68,17 @@ class OutOfTime(NoView):
     """Raised when there was no view before the deadline."""
 
 
-def read_log(log: bytes) -> Refused | None:
+def parse_refusal(log: bytes) -> Refusal | None:
     """Return the reason in a manager's log why it got no view; None if the log has none."""
-    found = _GAVE_UP.search(log)
+    found = _QUORUM_FAILED.search(log)
     if found is None:
         return None
     why = found["why"].decode(errors="replace")
-    sizes = _TOO_LARGE.search(why)
-    return Refused(why) if sizes is None else Refused(why, int(sizes[1]), int(sizes[2]))
+    sizes = _VIEW_TOO_LARGE.search(why)
+    return Refusal(why) if sizes is None else Refusal(why, int(sizes[1]), int(sizes[2]))
 
 
-def measure(spec: CoordinationSpec, size: Size, report: Report) -> list[Round]:
+def measure(spec: CoordinationSpec, size: Size, report: ProgressCallback) -> list[Round]:
     """Measure as many rounds as fit into the deadline. The first one is a warm-up and is dropped if
     there are more.
 
@@ -86,7 +86,7 @@ def measure(spec: CoordinationSpec, size: Size, report: Report) -> list[Round]:
     HarnessError if a process was lost.
     """
     deadline_s = time.monotonic() + spec.deadline_s
-    with _processes(spec, size, deadline_s, report) as processes:
+    with _start_processes(spec, size, deadline_s, report) as processes:
         rounds: list[Round] = []
         longest_s = 0.0
         while not rounds or (
@@ -95,7 +95,9 @@ def measure(spec: CoordinationSpec, size: Size, report: Report) -> list[Round]:
             began_s = time.monotonic()
             try:
                 rounds.append(
-                    processes.play(partial(report, f"round {len(rounds)} of {spec.rounds}"))
+                    processes.measure_round(
+                        partial(report, f"round {len(rounds)} of {spec.rounds}")
+                    )
                 )
             except OutOfTime:
                 if not rounds:
@@ -127,20 +129,20 @@ class _Processes:
         self._read = [0] * len(managers)
         """The number of bytes of each manager's log that have been searched."""
 
-    def play(self, report: Callable[[], None]) -> Round:
+    def measure_round(self, report: Callable[[], None]) -> Round:
         """Measure one round. `report` is called repeatedly meanwhile. Raises NoView,
         HarnessError.
         """
         servers = [self._lighthouse, *self._managers]
         before_s = [cpu_s_of(each.pid) for each in servers]
         for each in (self._beats, *self._askers):
-            each.say("round")
+            each.send("round")
         played = [self._await_result(asker, report) for asker in self._askers]
         lighthouse_s, *managers_s = (
             cpu_s_of(each.pid) - before for each, before in zip(servers, before_s, strict=True)
         )
-        self._beats.say("enough")
-        heartbeats = msgspec.convert(self._beats.hear(_REPLY_TIMEOUT_S), Played)
+        self._beats.send("enough")
+        heartbeats = msgspec.convert(self._beats.receive(_REPLY_TIMEOUT_S), RoundResult)
         if heartbeats.error is not None:
             raise NoView(heartbeats.error)
         return Round(
@@ -150,23 +152,23 @@ class _Processes:
             heartbeat_s=heartbeats.slowest_s,
         )
 
-    def _await_result(self, asker: Helper, report: Callable[[], None]) -> Played:
+    def _await_result(self, asker: Helper, report: Callable[[], None]) -> RoundResult:
         """Wait for a helper's result of the round. Raises NoView if a manager gave up or the
         deadline has passed.
         """
         report()
-        while not asker.speaks_within(_POLL_S):
+        while not asker.has_output_within(_POLL_S):
             report()
             if refused := self._find_refusal():
                 raise NoView(refused.why, refused)
             if time.monotonic() > self._deadline_s:
                 raise OutOfTime("there was no view in time")
-        played = msgspec.convert(asker.hear(_REPLY_TIMEOUT_S), Played)
+        played = msgspec.convert(asker.receive(_REPLY_TIMEOUT_S), RoundResult)
         if played.error is not None:
             raise NoView(played.error, self._await_refusal())
         return played
 
-    def _await_refusal(self) -> Refused | None:
+    def _await_refusal(self) -> Refusal | None:
         """Wait briefly for a manager's log to explain a failure: an emulated manager may have
         reported it before the real ones did.
         """
@@ -177,19 +179,19 @@ class _Processes:
             time.sleep(_POLL_S)
         return None
 
-    def _find_refusal(self) -> Refused | None:
+    def _find_refusal(self) -> Refusal | None:
         """Return why a manager has given up since the last check, or None."""
         for index, manager in enumerate(self._managers):
             log = manager.log(self._read[index])
-            if refused := read_log(log):
+            if refused := parse_refusal(log):
                 return refused
             self._read[index] += log.rfind(b"\n") + 1  # the last line may be incomplete
         return None
 
 
 @contextmanager
-def _processes(
-    spec: CoordinationSpec, size: Size, deadline_s: float, report: Report
+def _start_processes(
+    spec: CoordinationSpec, size: Size, deadline_s: float, report: ProgressCallback
 ) -> Iterator[_Processes]:
     """Start and connect the processes of one size. Raises NoView, HarnessError."""
     sources = SourceAddresses(random.Random())
@@ -205,19 +207,26 @@ def _processes(
         # With so few cores, heartbeats may be later than in a cluster. The longer timeout keeps
         # replicas from counting as dead for that. The result tells the slowest heartbeat.
         asked = Lighthouse(size.replicas, heartbeat_timeout_s=2 * spec.deadline_s)
-        lighthouse = stack.enter_context(started(spec.torchft, asked))
+        lighthouse = stack.enter_context(run_torchft_server(spec.torchft, asked))
         managers = []
         for replica in range(size.managers):
             report(f"{replica} of {size.managers} managers")
-            manager = Manager(name_of(replica), lighthouse.address, store_of(replica), size.ranks)
-            managers.append(stack.enter_context(started(spec.torchft, manager, log_level="info")))
+            manager = Manager(
+                fake_replica_id(replica),
+                lighthouse.address,
+                fake_store_address(replica),
+                size.ranks,
+            )
+            managers.append(
+                stack.enter_context(run_torchft_server(spec.torchft, manager, log_level="info"))
+            )
         roles: list[tuple[Role, TorchftProcess, int, int]] = [("heartbeats", lighthouse, 0, 1)]
         if emulated:
             roles.append(("managers", lighthouse, size.managers, emulated))
         roles += [("ranks", each, index, size.ranks) for index, each in enumerate(managers)]
         report("connecting")
         for helper, (role, server, first, count) in zip(helpers, roles, strict=True):
-            share = Share(
+            share = Assignment(
                 role=role,
                 source=sources.take("4"),
                 server=server.address,
@@ -227,13 +236,13 @@ def _processes(
                 has_handles=lighthouse.release.has_handles,
                 deadline_s=max(deadline_s - time.monotonic(), _POLL_S),
             )
-            helper.say(msgspec.to_builtins(share))
+            helper.send(msgspec.to_builtins(share))
         for helper in helpers:
-            while not helper.speaks_within(_POLL_S):
+            while not helper.has_output_within(_POLL_S):
                 report("connecting")
                 if time.monotonic() > deadline_s:
                     raise OutOfTime("not all were connected in time")
-            if error := helper.hear(_REPLY_TIMEOUT_S):
+            if error := helper.receive(_REPLY_TIMEOUT_S):
                 raise HarnessError(error)
         beats, *askers = helpers
         yield _Processes(lighthouse, managers, askers, beats, deadline_s)

@@ -9,11 +9,11 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.control.members import LARGEST_REPLY_BYTES, view_bytes
-from emucoll.harness.spec.units import counted, format_size
+from emucoll.harness.spec.units import format_size, pluralize
 
-MOST_REPLICAS, MOST_RANKS, MOST_ROUNDS = 20_000, 2**20, 1000
+MAX_REPLICAS, MAX_RANKS, MAX_ROUNDS = 20_000, 2**20, 1000
 """The largest accepted numbers of replicas, ranks and rounds."""
-LONGEST_S = 86_400.0
+MAX_DEADLINE_S = 86_400.0
 """The longest accepted deadline, in seconds."""
 
 RESERVED_DESCRIPTORS = 100
@@ -57,7 +57,7 @@ class Size(NamedTuple):
     """The number of replicas with a real manager."""
 
 
-class Room(NamedTuple):
+class MachineResources(NamedTuple):
     """The resources of a machine. None: unknown."""
 
     descriptors: int | None
@@ -93,29 +93,29 @@ def sizes_of(spec: CoordinationSpec) -> list[Size]:
 def check(spec: CoordinationSpec) -> None:
     """Raise UsageError for sizes that no machine could measure."""
     for name, values, most in (
-        ("--replicas", spec.replicas, MOST_REPLICAS),
-        ("--ranks-per-replica", spec.ranks_per_replica, MOST_RANKS),
-        ("--rounds", (spec.rounds,), MOST_ROUNDS),
+        ("--replicas", spec.replicas, MAX_REPLICAS),
+        ("--ranks-per-replica", spec.ranks_per_replica, MAX_RANKS),
+        ("--rounds", (spec.rounds,), MAX_ROUNDS),
     ):
         for value in values:
             if not 1 <= value <= most:
                 raise UsageError(f"{name} is {value}: expected 1 to {most}")
-    if not 0 < spec.deadline_s <= LONGEST_S:
+    if not 0 < spec.deadline_s <= MAX_DEADLINE_S:
         raise UsageError(f"--deadline is {spec.deadline_s:g} s: expected more than 0 s, at most 1d")
-    if (ranks := max(spec.replicas) * max(spec.ranks_per_replica)) > MOST_RANKS:
-        raise UsageError(f"these are {ranks} ranks: expected {MOST_RANKS} at most")
+    if (ranks := max(spec.replicas) * max(spec.ranks_per_replica)) > MAX_RANKS:
+        raise UsageError(f"these are {ranks} ranks: expected {MAX_RANKS} at most")
 
 
-def check_room(spec: CoordinationSpec, room: Room, has_handles: bool) -> None:
+def check_resources(spec: CoordinationSpec, room: MachineResources, has_handles: bool) -> None:
     """Raise UsageError for the first size that does not fit this machine."""
     for size in sizes_of(spec):
-        for refusal in _refusals(size, room, has_handles):
+        for refusal in _explain_shortages(size, room, has_handles):
             raise UsageError(refusal)
 
 
-def _refusals(size: Size, room: Room, has_handles: bool) -> Iterator[str]:
+def _explain_shortages(size: Size, room: MachineResources, has_handles: bool) -> Iterator[str]:
     """Yield for each resource that does not suffice an explanation with what would fit."""
-    here = f"{counted(size.replicas, 'replica')} of {counted(size.ranks, 'rank')}"
+    here = f"{pluralize(size.replicas, 'replica')} of {pluralize(size.ranks, 'rank')}"
     if room.descriptors is not None:
         most = room.descriptors - RESERVED_DESCRIPTORS
         if size.managers and size.ranks > most:

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.harness.analysis.flames import (
-    SPEEDSCOPE,
-    Carried,
+    SPEEDSCOPE_SCHEMA,
     Flame,
+    FunctionGrowth,
     Profile,
     merge,
     prune,
@@ -48,7 +48,7 @@ def test_a_function_that_calls_itself_is_as_deep_as_it_was() -> None:
 
 
 def test_each_function_grows_by_its_own_law() -> None:
-    laws = {"b": Carried(10.0, 2.0), "a": Carried(2.0, 1.0)}
+    laws = {"b": FunctionGrowth(10.0, 2.0), "a": FunctionGrowth(2.0, 1.0)}
     flame = merge("all", STACKS[:4], SECONDS[:4], laws)
     ways = told(flame)
     assert ways["all/main/a/b"] == (90, 90)
@@ -62,7 +62,7 @@ def test_each_function_grows_by_its_own_law() -> None:
 
 
 def test_of_what_is_mostly_unknown_no_exponent_is_told() -> None:
-    laws = {"a": Carried(1.0, 1.0)}
+    laws = {"a": FunctionGrowth(1.0, 1.0)}
     assert merge("all", [["a"], ["b"]], [1.0, 3.0], laws).exponents == [None, 1.0, None]
     assert merge("all", [["a"], ["b"]], [3.0, 1.0], laws).exponents == [1.0, 1.0, None]
     assert unknown_share([["a"], ["b"], []], [3, 1, 4], laws) == 5 / 8
@@ -100,7 +100,7 @@ def test_a_speedscope_file_holds_every_size() -> None:
     small = Profile("rank, 8 ranks", [["main (a.py:1)", "f (b/c.py:20)"]], [0.5])
     large = Profile("rank, 16 ranks", [["main (a.py:1)"], ["odd"]], [1.0, 0.25])
     document = speedscope("emucoll rank", [small, large], "emucoll 1")
-    assert document["$schema"] == SPEEDSCOPE
+    assert document["$schema"] == SPEEDSCOPE_SCHEMA
     assert document["shared"]["frames"] == [
         {"name": "main", "file": "a.py", "line": 1},
         {"name": "f", "file": "b/c.py", "line": 20},

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emucoll.harness.analysis.heat import NONE, heat, lane, spent_s
+from emucoll.harness.analysis.heat import NO_PHASE, build_heatmap, lane, rank_totals_s
 from emucoll.harness.results.recording import Recording
 
 NAMES = ["outer", "inner", "after"]
@@ -28,22 +28,22 @@ def recorded(*spans: Span) -> Recording:
 
 
 def test_a_rank_is_in_its_innermost_span() -> None:
-    seen = heat(recorded((0, 1, 2.0, 4.0), (0, 0, 1.0, 6.0), (0, 2, 6.0, 8.0)), columns=8)
+    seen = build_heatmap(recorded((0, 1, 2.0, 4.0), (0, 0, 1.0, 6.0), (0, 2, 6.0, 8.0)), columns=8)
     assert seen is not None
-    assert seen.cells.tolist() == [[NONE, OUTER, INNER, INNER, OUTER, OUTER, AFTER, AFTER]]
+    assert seen.cells.tolist() == [[NO_PHASE, OUTER, INNER, INNER, OUTER, OUTER, AFTER, AFTER]]
     assert seen.time_edges_s.tolist() == [0, 1, 2, 3, 4, 5, 6, 7, 8]
     assert seen.shares.tolist() == [1 / 8, 3 / 8, 2 / 8, 2 / 8]
 
 
 def test_a_span_that_begins_and_ends_with_the_outer_one_covers_it() -> None:
-    seen = heat(recorded((0, 1, 0.0, 4.0), (0, 0, 0.0, 4.0)), columns=4)
+    seen = build_heatmap(recorded((0, 1, 0.0, 4.0), (0, 0, 0.0, 4.0)), columns=4)
     assert seen is not None
     assert seen.cells.tolist() == [[INNER] * 4]
 
 
 def test_a_cell_is_what_most_of_its_ranks_are_in() -> None:
     two, one = ((rank, 0, 0.0, 1.0) for rank in (0, 1)), (2, 2, 0.0, 1.0)
-    seen = heat(recorded(*two, one), columns=1, rows=1)
+    seen = build_heatmap(recorded(*two, one), columns=1, rows=1)
     assert seen is not None
     assert seen.cells.tolist() == [[OUTER]]
     assert seen.rank_edges.tolist() == [0, 3]
@@ -52,7 +52,7 @@ def test_a_cell_is_what_most_of_its_ranks_are_in() -> None:
 
 def test_rows_hold_all_ranks_once_and_none_is_empty() -> None:
     spans = [(rank, 2 if rank >= 64 else 0, 0.0, 1.0) for rank in range(101)]
-    seen = heat(recorded(*spans), columns=2, rows=7)
+    seen = build_heatmap(recorded(*spans), columns=2, rows=7)
     assert seen is not None
     assert seen.rank_edges[0] == 0
     assert seen.rank_edges[-1] == 101
@@ -71,7 +71,7 @@ def test_rows_hold_all_ranks_once_and_none_is_empty() -> None:
 def test_every_cell_is_as_painted_one_by_one(spans: list[tuple[int, int, int, int]]) -> None:
     # By 0.3 off: no span begins or ends in the middle of a column.
     given_ = [(rank, phase, at + 0.3, at + long + 0.3) for rank, phase, at, long in spans]
-    seen = heat(recorded(*given_), columns=40, rows=6)
+    seen = build_heatmap(recorded(*given_), columns=40, rows=6)
     assert seen is not None
     width = seen.time_edges_s[1]
     for rank in range(max(each[0] for each in spans) + 1):
@@ -80,16 +80,16 @@ def test_every_cell_is_as_painted_one_by_one(spans: list[tuple[int, int, int, in
             over = [
                 each[1] + 1 for each in given_ if each[0] == rank and each[2] <= middle < each[3]
             ]
-            assert seen.cells[rank, column] == (over[0] if over else NONE)
+            assert seen.cells[rank, column] == (over[0] if over else NO_PHASE)
 
 
 def test_nothing_recorded_is_no_picture() -> None:
-    assert heat(recorded()) is None
-    assert [len(each) for each in spent_s(recorded())] == [0, 0]
+    assert build_heatmap(recorded()) is None
+    assert [len(each) for each in rank_totals_s(recorded())] == [0, 0]
 
 
 def test_a_rank_spends_time_from_its_first_span_to_the_end_of_its_last() -> None:
-    ranks, seconds = spent_s(
+    ranks, seconds = rank_totals_s(
         recorded((4, 0, 1.0, 3.0), (1, 0, 1.0, 2.0), (1, 2, 3.0, 3.5), (4, 2, 9.5, 11.0))
     )
     assert ranks == [1, 4]

@@ -5,7 +5,13 @@ from collections.abc import Callable
 
 import pytest
 
-from emucoll.harness.analysis.laws import NONE_FITS, NOT_ENOUGH, NOTHING, law_of, times_more
+from emucoll.harness.analysis.laws import (
+    ALL_ZERO,
+    NONE_FITS,
+    NOT_ENOUGH_SIZES,
+    law_of,
+    predict_growth_factor,
+)
 
 SIZES = [512, 1024, 2048, 4096, 8192, 98304]
 
@@ -39,8 +45,8 @@ def test_shares_are_those_at_the_largest_size() -> None:
 def test_what_no_sum_gives_is_said() -> None:
     assert law_of(SIZES, growing(lambda n: n**-0.5)).text == NONE_FITS
     assert law_of(SIZES, [1.0, 5.0, 1.0, 5.0, 1.0, 5.0]).text == NONE_FITS
-    assert law_of(SIZES, [0.0] * 6).text == NOTHING
-    assert law_of([1, 2, 4], [1.0, 2.0, 4.0]).text == NOT_ENOUGH
+    assert law_of(SIZES, [0.0] * 6).text == ALL_ZERO
+    assert law_of([1, 2, 4], [1.0, 2.0, 4.0]).text == NOT_ENOUGH_SIZES
     assert law_of(SIZES, [0.0, 0.0, 1.0, 2.0, 4.0, 8.0]).text == NONE_FITS
 
 
@@ -56,4 +62,4 @@ def test_what_no_sum_gives_is_said() -> None:
     ],
 )
 def test_what_is_beyond_the_sizes_goes_on_growing(by_size: dict[int, float], times: float) -> None:
-    assert times_more(by_size, 2048) == pytest.approx(times)
+    assert predict_growth_factor(by_size, 2048) == pytest.approx(times)

@@ -5,7 +5,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emucoll.harness.analysis.nesting import Nested, nest
+from emucoll.harness.analysis.nesting import SpanTree, nest
 
 SPANS = st.lists(
     st.tuples(st.sampled_from(["a", "a.b", "a.b.c", "d"]), st.integers(0, 9), st.integers(0, 9)),
@@ -13,11 +13,11 @@ SPANS = st.lists(
 ).map(lambda spans: sorted(((n, min(b, e), max(b, e)) for n, b, e in spans), key=lambda s: s[2]))
 
 
-def walk(nodes: list[Nested]) -> list[Nested]:
+def walk(nodes: list[SpanTree]) -> list[SpanTree]:
     return [each for node in nodes for each in (node, *walk(node.within))]
 
 
-def shape(nodes: list[Nested]) -> list[object]:
+def shape(nodes: list[SpanTree]) -> list[object]:
     return [(each.name, shape(each.within)) if each.within else each.name for each in nodes]
 
 

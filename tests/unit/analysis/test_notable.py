@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from emucoll.harness.analysis.notable import extremes, name_ranks, natural
+from emucoll.harness.analysis.notable import extremes, name_ranks, natural_sort_key
 
 TOTALS = np.array([5.0, 1.0, 4.0, 9.0, 2.0, 3.0, 6.0, 7.0, 8.0, 4.5])
 
@@ -47,4 +47,10 @@ def test_one_rank_is_all_of_it() -> None:
 
 def test_numbers_count_as_such() -> None:
     names = ["worker 10", "store", "worker 9", "root", "worker 100"]
-    assert sorted(names, key=natural) == ["root", "store", "worker 9", "worker 10", "worker 100"]
+    assert sorted(names, key=natural_sort_key) == [
+        "root",
+        "store",
+        "worker 9",
+        "worker 10",
+        "worker 100",
+    ]

@@ -5,11 +5,11 @@ import pytest
 
 from emucoll.harness.calibrate.costs import (
     COSTS,
-    Observed,
+    Measurements,
     Range,
+    cost_ranges,
     costs_of,
-    over_repeats,
-    widely_spread,
+    noisy_costs,
 )
 from emucoll.harness.calibrate.engine import Sizes, specs_of
 from tests import measured as known
@@ -17,9 +17,9 @@ from tests import measured as known
 KNOWN = known.COSTS | {"root.check_in_libnccl": known.CHECK_IN, "loop.ring_check": 1e-9}
 
 
-def observed(sizes: Sizes) -> Observed:
+def observed(sizes: Sizes) -> Measurements:
     runs = {name: known.run_of(spec) for name, spec in specs_of(sizes).items()}
-    return Observed(known.CONNECT, known.ACCEPT, runs, {"ring_check": 1e-9})
+    return Measurements(known.CONNECT, known.ACCEPT, runs, {"ring_check": 1e-9})
 
 
 @pytest.mark.parametrize("sizes", [Sizes(), Sizes(formation=64, lockstep=16, large=3)])
@@ -46,7 +46,7 @@ def test_nothing_is_less_than_nothing() -> None:
     runs = dict(observed(Sizes()).runs)
     for name in ("bytes", "cut-through-bytes"):
         runs[name] = msgspec.structs.replace(runs[name], phases=[])
-    costs = costs_of(Observed(1.0, 1.0, runs, {}))
+    costs = costs_of(Measurements(1.0, 1.0, runs, {}))
     assert costs["cpu.rank"] == costs["cpu.cut_through_byte"] == costs["cpu.byte"] == 0
     assert costs["cpu.cut_through"] > known.CUT_THROUGH
 
@@ -54,15 +54,15 @@ def test_nothing_is_less_than_nothing() -> None:
 def test_without_a_real_root_its_cost_is_left_out() -> None:
     seen = observed(Sizes())
     runs = {name: run for name, run in seen.runs.items() if name != "libnccl"}
-    costs = costs_of(Observed(seen.connect_s, seen.accept_s, runs, seen.iterations_s))
+    costs = costs_of(Measurements(seen.connect_s, seen.accept_s, runs, seen.iterations_s))
     assert costs_of(seen).keys() - costs.keys() == {"root.check_in_libnccl"}
 
 
 def test_of_repeats_the_median_the_smallest_and_the_largest() -> None:
     repeats = [{"cpu.message": each, "cpu.byte": 1.0} for each in (5.0, 1.0, 2.0, 9.0)]
     del repeats[0]["cpu.byte"]
-    assert over_repeats(repeats) == {"cpu.message": Range(3.5, 1.0, 9.0)}
-    assert over_repeats(repeats[:1]) == {"cpu.message": Range(5.0, 5.0, 5.0)}
+    assert cost_ranges(repeats) == {"cpu.message": Range(3.5, 1.0, 9.0)}
+    assert cost_ranges(repeats[:1]) == {"cpu.message": Range(5.0, 5.0, 5.0)}
 
 
 def test_repeats_far_apart() -> None:
@@ -72,7 +72,7 @@ def test_repeats_far_apart() -> None:
         "nothing": Range(0.0, 0.0, 0.0),
         "noise": Range(0.0, 0.0, 0.1),
     }
-    assert widely_spread(ranges) == ["far", "noise"]
+    assert noisy_costs(ranges) == ["far", "noise"]
 
 
 def test_no_run_has_more_than_1024_ranks() -> None:

@@ -127,7 +127,7 @@ def test_a_real_root_may_be_missing(folder: Path) -> None:
 def test_another_machine(folder: Path, change: dict[str, object], says: str | None) -> None:
     (folder / "local.toml").write_text(as_toml("x", machine_of(HERE), measured()))
     here = {name: getattr(HERE, name) for name in HERE.__struct_fields__} | change
-    told = find_host(None).differs_from(Environment(**here))
+    told = find_host(None).describe_difference(Environment(**here))
     assert (told is None) if says is None else (says in str(told))
 
 

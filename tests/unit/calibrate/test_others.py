@@ -5,7 +5,7 @@ from typing import NamedTuple
 import pytest
 
 from emucoll.harness.calibrate import others
-from emucoll.harness.calibrate.others import Others
+from emucoll.harness.calibrate.others import BackgroundLoad
 
 
 class Core(NamedTuple):
@@ -37,14 +37,14 @@ def test_the_share_of_others(
     now = {"s": 0.0, "ours_s": 0.0, "core": Core(0, 0, 0, 0, 0, 0)}
     monkeypatch.setattr(others.os, "sched_getaffinity", lambda _: {1})
     monkeypatch.setattr(others.time, "monotonic", lambda: now["s"])
-    monkeypatch.setattr(others, "_ours_s", lambda: now["ours_s"])
+    monkeypatch.setattr(others, "_own_cpu_s", lambda: now["ours_s"])
     busy = Core(99, 99, 99, 99, 99, 99)
     monkeypatch.setattr(others.psutil, "cpu_times", lambda percpu: [busy, now["core"]])
-    measured = Others()
+    measured = BackgroundLoad()
     now.update(s=10.0, ours_s=ours_s, core=core)
     assert measured.share() == pytest.approx(share)
 
 
 def test_on_this_machine_it_is_a_share() -> None:
-    measured = Others()
+    measured = BackgroundLoad()
     assert 0.0 <= measured.share() <= 1.0

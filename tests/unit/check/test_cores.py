@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from emucoll.harness.check.cores import take_turns
+from emucoll.harness.check.cores import rotate_cores
 
 SEES = """
 import json, os, subprocess, sys, time
@@ -33,7 +33,7 @@ def test_all_have_been_everywhere() -> None:
     command = [sys.executable, "-c", SEES, SEES]
     environment = {**os.environ, "SHARE": str(share)}
     both = [subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) for _ in range(2)]
-    take_turns(both)
+    rotate_cores(both)
     for process in both:
         out, _ = process.communicate()
         lines = [json.loads(line) for line in out.splitlines()]
@@ -42,7 +42,7 @@ def test_all_have_been_everywhere() -> None:
 
 def test_one_alone_keeps_all() -> None:
     with subprocess.Popen(["sleep", "5"]) as process:
-        take_turns([process])
+        rotate_cores([process])
         assert process.poll() is None, "it was not waited for"
         assert os.sched_getaffinity(process.pid) == os.sched_getaffinity(0)
         process.kill()

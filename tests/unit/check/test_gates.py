@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from emucoll.harness.check.document import GateResult
-from emucoll.harness.check.gates import Judged, Values, judge
+from emucoll.harness.check.gates import MetricSeries, Values, judge
 from emucoll.harness.check.spec import Gate, GateKind
 
 SIZES = 128, 256, 512, 1024, 2048
@@ -16,7 +16,7 @@ def judged(
     gate: Gate, sizes: Mapping[int, tuple[Sequence[float], Sequence[float]]], in_pairs: bool = True
 ) -> GateResult:
     values = {n: Values(*each) for n, each in sizes.items()}
-    return judge(gate, Judged(gate.metrics[0], "", "ring", values, in_pairs))
+    return judge(gate, MetricSeries(gate.metrics[0], "", "ring", values, in_pairs))
 
 
 def gate(kind: GateKind, metric: str = "ranks.messages", **bounds: object) -> Gate:

@@ -11,9 +11,9 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.check.trees import (
     SideBySide,
-    _uninterrupted,
-    changed_files,
+    _defer_signals,
     checked_out,
+    count_changed_files,
     working_tree,
 )
 
@@ -71,7 +71,7 @@ def repository(
 def test_each_has_its_own_module(repository: Repository) -> None:
     repository.write("new")
     here = working_tree()
-    assert changed_files(here) == 1
+    assert count_changed_files(here) == 1
     with checked_out(here, "main", ["emucoll", "harness", "mine"]) as base:
         assert repository.worktrees() == 2
         there = base.origins(["mine"])["mine"]
@@ -149,14 +149,14 @@ def test_outside_a_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
     here = working_tree()
-    assert (here.revision, changed_files(here)) == (None, 0)
+    assert (here.revision, count_changed_files(here)) == (None, 0)
     with pytest.raises(UsageError, match="is in no git repository"), checked_out(here, "HEAD", []):
         pass
 
 
 def test_a_ctrl_c_counts_more_than_what_it_made_fail() -> None:
     def start() -> None:
-        with _uninterrupted():
+        with _defer_signals():
             signal.raise_signal(signal.SIGINT)
             raise OSError("the process that starts runs has ended")
 

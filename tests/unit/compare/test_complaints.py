@@ -2,7 +2,12 @@
 
 import pytest
 
-from emucoll.harness.compare.complaints import Weight, format_complaints, meaning_of, most_telling
+from emucoll.harness.compare.complaints import (
+    Relevance,
+    format_warnings,
+    meaning_of,
+    most_relevant_warning,
+)
 from emucoll.harness.compare.first_bytes import identify_stranger
 from emucoll.harness.compare.nccl_records import Origin, Warn
 from emucoll.wire.nccl import DEFAULT_COMM_MAGIC
@@ -42,7 +47,7 @@ def test_a_scraper_at_a_socket_is_told_from_the_warning() -> None:
     )
     log = log_of(text)
     log.finish()
-    assert "a scraper of metrics" in format_complaints(log.complaints)[0]
+    assert "a scraper of metrics" in format_warnings(log.complaints)[0]
 
 
 def test_the_cause_is_said_before_what_follows_from_it() -> None:
@@ -52,21 +57,21 @@ def test_the_cause_is_said_before_what_follows_from_it() -> None:
         "Error while creating shared memory segment /dev/shm/nccl-x (size 9)",
     )
     warns = [Warn(SOMEBODY, None, text) for text in texts]
-    assert most_telling(warns) is warns[2]
-    assert most_telling(warns[:2]) is warns[1]
-    assert most_telling([]) is None
+    assert most_relevant_warning(warns) is warns[2]
+    assert most_relevant_warning(warns[:2]) is warns[1]
+    assert most_relevant_warning([]) is None
 
 
 def test_levels_of_later_releases() -> None:
     fatal = Warn(SOMEBODY, None, "something that nobody knows", level="FATAL")
-    assert meaning_of(fatal).weight is Weight.CAUSE
+    assert meaning_of(fatal).weight is Relevance.CAUSE
     log = log_of("")
     log.add(0, Warn(SOMEBODY, None, "[OK] all links are up", level="DIAG"))
     log.add(0, Warn(SOMEBODY, None, "[ERROR] link 3 is down", level="DIAG"))
     log.add(0, fatal)
     log.add(0, fatal)
     log.finish()
-    assert format_complaints(log.complaints) == [
+    assert format_warnings(log.complaints) == [
         "DIAG of n7:12: [ERROR] link 3 is down",
         "FATAL of n7:12 (2 times): something that nobody knows",
     ]

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.harness.compare.communicators import Communicator
-from emucoll.harness.compare.init_log import KEPT_WARNINGS
+from emucoll.harness.compare.init_log import MAX_WARNINGS
 from tests.unit.compare.logs import bootstrap, complete, described, init, log_of, start
 
 PARTS = "0.20 0.10 0.30 0.01 0.05 0.01 0.02 0.01"
@@ -203,9 +203,9 @@ def test_who_hangs_in_the_bootstrap_may_wait_for_the_unseen() -> None:
 
 
 def test_warnings_are_bounded() -> None:
-    lines = [f"n1:1:1 [0] a.cc:1 NCCL WARN number {i}" for i in range(KEPT_WARNINGS + 5)]
+    lines = [f"n1:1:1 [0] a.cc:1 NCCL WARN number {i}" for i in range(MAX_WARNINGS + 5)]
     log = log_of("\n".join(lines))
-    assert (len(log.complaints), log.complaint_count) == (KEPT_WARNINGS, KEPT_WARNINGS + 5)
+    assert (len(log.complaints), log.complaint_count) == (MAX_WARNINGS, MAX_WARNINGS + 5)
 
 
 @given(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.compare.complaints import format_complaints
+from emucoll.harness.compare.complaints import format_warnings
 from tests.unit.compare.logs import (
     bootstrap,
     complete,
@@ -138,7 +138,7 @@ def test_one_host_name_on_two_nodes_and_a_misuse_afterwards() -> None:
     assert (found.nodes, found.host_names) == (2, 1)
     assert says(found, "NCCL counts 2 nodes, the lines name 1 host", "share a host name")
     log.finish()
-    (said,) = format_complaints(log.complaints)
+    (said,) = format_warnings(log.complaints)
     assert "misuse of the API" in said
     assert "after Init COMPLETE, so not a failure of initialization" in said
 

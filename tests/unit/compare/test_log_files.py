@@ -98,7 +98,7 @@ def test_what_cannot_be_unpacked_is_named(tmp_path: Path, data: bytes, says: str
 
 
 def test_a_small_file_cannot_hold_a_world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_files, "UNPACKED_BYTES", 10**6)
+    monkeypatch.setattr(log_files, "MAX_UNPACKED_BYTES", 10**6)
     path = tmp_path / "log"
     path.write_bytes(gzip.compress(b"0\n" * 10**6))
     with pytest.raises(UsageError, match="holds more than"):

@@ -11,7 +11,14 @@ import pytest
 from emucoll.harness.compare import torn_lines
 from emucoll.harness.compare.init_phases import describe
 from emucoll.harness.compare.nccl_log import LogReader
-from emucoll.harness.compare.nccl_records import Origin, Reached, Record, Seen, Version, Warn
+from emucoll.harness.compare.nccl_records import (
+    Origin,
+    ProcessSeen,
+    Record,
+    StepReached,
+    Version,
+    Warn,
+)
 from tests.unit.compare.jobs import Job, mangled, untruths
 from tests.unit.compare.logs import complete, described, init, log_of, start, the_one
 
@@ -91,7 +98,9 @@ def test_what_stands_before_a_host_is_no_part_of_its_name(prefixes: tuple[str, s
 )
 def test_pods_of_equal_names_are_told_by_what_stands_before_them(prefixes: tuple[str, str]) -> None:
     assert is_healthy(job(*prefixes), ranks=2, hosts=1)
-    origins = {record.origin for record in records(job(*prefixes)) if isinstance(record, Seen)}
+    origins = {
+        record.origin for record in records(job(*prefixes)) if isinstance(record, ProcessSeen)
+    }
     assert len(origins) == 2
 
 
@@ -117,7 +126,7 @@ def test_a_file_that_begins_in_the_midst_of_a_name() -> None:
 
 def test_pods_of_unlike_names_of_which_one_wrote_little() -> None:
     text = job("worker-0:1:7 [0]", "worker-1:1:7 [0]") + "head:1:7 [0] NCCL INFO Using network IB"
-    hosts = {record.origin.host for record in records(text) if isinstance(record, Seen)}
+    hosts = {record.origin.host for record in records(text) if isinstance(record, ProcessSeen)}
     assert hosts == {"worker-0", "worker-1", "head"}
 
 
@@ -223,7 +232,7 @@ def test_how_far_an_initialization_came() -> None:
     text += f"{prefix}Channel 00/02 : 0 1\n"
     text += f"{prefix}Channel 00/0 : 0[0] -> 1[0] via NET/IB/0\n" * 9
     text += f"{prefix}Connected all rings\n"
-    steps = [each.step for each in records(text) if isinstance(each, Reached)]
+    steps = [each.step for each in records(text) if isinstance(each, StepReached)]
     assert steps == ["connecting", "connected"]
 
 

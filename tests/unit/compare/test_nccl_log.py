@@ -12,12 +12,12 @@ from emucoll.harness.compare.nccl_log import (
 )
 from emucoll.harness.compare.nccl_records import (
     BootstrapTimings,
-    Counts,
     InitLine,
     InitTimings,
+    LineCounts,
     Origin,
+    ProcessSeen,
     Record,
-    Seen,
     Topology,
     Version,
     Warn,
@@ -43,12 +43,12 @@ def read(*lines: str) -> list[Record]:
     return counted(*lines)[0]
 
 
-def counted(*lines: str) -> tuple[list[Record], Counts]:
+def counted(*lines: str) -> tuple[list[Record], LineCounts]:
     """What the lines say, but for who was seen."""
     reader = LogReader()
     for line in lines:
         reader.feed(line)
-    return [each for each in reader.records() if not isinstance(each, Seen)], reader.counts
+    return [each for each in reader.records() if not isinstance(each, ProcessSeen)], reader.counts
 
 
 def one(line: str) -> Record:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from emucoll.harness.compare.document import CompareResult
 from emucoll.harness.compare.init_log import InitLog
 from emucoll.harness.compare.logs_text import render_compare
-from emucoll.harness.compare.nccl_records import InitLine, Origin, Reached
+from emucoll.harness.compare.nccl_records import InitLine, Origin, StepReached
 from emucoll.harness.compare.stuck import find_stuck_ranks
 from emucoll.harness.compare.troubles import summary_of
 from tests.unit.compare.logs import (
@@ -165,9 +165,9 @@ def test_who_has_connected_waits_for_those_that_connect() -> None:
             comm_id="0xe1",
         )
         log.add(0, line)
-        log.add(0, Reached(origin, "connecting"))
+        log.add(0, StepReached(origin, "connecting"))
         if rank != 2:
-            log.add(0, Reached(origin, "connected"))
+            log.add(0, StepReached(origin, "connected"))
     (communicator,) = log.finish()
     stuck = find_stuck_ranks(communicator, None)
     assert stuck is not None

@@ -11,14 +11,14 @@ import pytest
 
 BEGINS = """
 import json, os, sys
-from emucoll.harness.control.forker import fork_here, of_this_command
+from emucoll.harness.control.forker import start_shared_forker, shared_forker
 from emucoll.harness.control.forking import serve
 
-control = fork_here()
+control = start_shared_forker()
 if control is not None:
     serve(control)
 from emucoll.harness import api
-from emucoll.harness.calibrate.others import Others, _ours_s
+from emucoll.harness.calibrate.others import BackgroundLoad, _own_cpu_s
 """
 
 
@@ -36,10 +36,10 @@ def told_by(code: str, folder: Path) -> Any:
 def test_what_runs_took_is_not_taken_for_others(tmp_path: Path) -> None:
     """Though the process that has forked them all goes on."""
     code = """
-assert of_this_command() is not None
-before = _ours_s()
+assert shared_forker() is not None
+before = _own_cpu_s()
 work = api.run(api.spec(np=256, allgather="ring")).work
-print(json.dumps([_ours_s() - before, work.ranks.cpu_s + work.store.cpu_s]))
+print(json.dumps([_own_cpu_s() - before, work.ranks.cpu_s + work.store.cpu_s]))
 """
     ours_s, of_run_s = told_by(code, tmp_path)
     assert ours_s >= 0.9 * of_run_s > 0

@@ -5,8 +5,8 @@ import socket
 import threading
 
 from emucoll.faulttolerance.replica import Replica
-from emucoll.faulttolerance.talk import Talk
-from emucoll.harness.control.heart import Heart
+from emucoll.faulttolerance.talk import MessageReader
+from emucoll.harness.control.heart import HeartbeatThread
 from emucoll.net.tcp import TcpNetwork
 from emucoll.wire.address import Address
 from emucoll.wire.replicas import Beat, Hello
@@ -19,13 +19,15 @@ async def test_it_beats_until_it_is_stopped() -> None:
     listener = network.listen()
     begun = threading.Semaphore(0)
     replica = Replica(3, 1, 1, MAGIC, listener.address, 5.0)
-    heart = Heart("127.0.0.1", replica, 0.001, begun.release)
-    coordinator = Talk(await listener.accept())
+    heart = HeartbeatThread("127.0.0.1", replica, 0.001, begun.release)
+    coordinator = MessageReader(await listener.accept())
     assert await coordinator.receive(Hello) == Hello(MAGIC, 3, 1)
     for _ in range(3):
         await coordinator.receive(Beat)
     coordinator.channel.close()
-    coordinator = Talk(await listener.accept())  # another one has come, as far as it can tell
+    coordinator = MessageReader(
+        await listener.accept()
+    )  # another one has come, as far as it can tell
     await coordinator.receive(Hello)
     await asyncio.to_thread(heart.stop)
     assert begun.acquire(blocking=False)
@@ -37,5 +39,5 @@ async def test_it_can_be_stopped_at_once_and_without_a_coordinator() -> None:
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))  # and does not listen
         replica = Replica(0, 0, 1, MAGIC, Address(*refusing.getsockname()), 5.0)
-        heart = Heart("127.0.0.1", replica, 0.001, lambda: None)
+        heart = HeartbeatThread("127.0.0.1", replica, 0.001, lambda: None)
         await asyncio.to_thread(heart.stop)

@@ -11,11 +11,11 @@ from emucoll.harness.control.helper import Helper
 
 ECHO = """
 import sys
-from emucoll.harness.control.helper import begin, tell
-begin()
-tell([*map(int, sys.argv[1:]), "ready"])
+from emucoll.harness.control.helper import init_helper, send_to_parent
+init_helper()
+send_to_parent([*map(int, sys.argv[1:]), "ready"])
 for line in sys.stdin:
-    tell(line.strip())
+    send_to_parent(line.strip())
 """
 FAILS = "import sys\nsys.stderr.write('first\\n\\nlast words\\n')\nsys.exit(3)"
 SILENT = "import signal\nprint('[1', end='', flush=True)\nsignal.pause()"
@@ -38,28 +38,28 @@ def has_ended(helper: Helper) -> bool:
 
 def test_it_is_spoken_with_in_lines(modules: Path) -> None:
     with Helper("helper_that_echo", 7, 8) as helper:
-        assert helper.hear(60.0) == [7, 8, "ready"]
+        assert helper.receive(60.0) == [7, 8, "ready"]
         for value in ({"a": [1, None]}, "ä\n"):
-            helper.say(value)
-            helper.hear(60.0)
-        helper.finish()
+            helper.send(value)
+            helper.receive(60.0)
+        helper.close_stdin()
         with pytest.raises(HarnessError, match="helper_that_echo ended early: no word why"):
-            helper.hear(60.0)
+            helper.receive(60.0)
     assert has_ended(helper)
 
 
 def test_it_is_known_whether_it_speaks(modules: Path) -> None:
     with Helper("helper_that_echo") as helper:
-        assert helper.speaks_within(60.0)
-        assert helper.hear(0.0) == ["ready"]
-        assert not helper.speaks_within(0.0)
-        helper.finish()
-        assert helper.speaks_within(60.0), "its end is to be heard, too"
+        assert helper.has_output_within(60.0)
+        assert helper.receive(0.0) == ["ready"]
+        assert not helper.has_output_within(0.0)
+        helper.close_stdin()
+        assert helper.has_output_within(60.0), "its end is to be heard, too"
 
 
 def test_its_log_can_be_read_on(modules: Path) -> None:
     with Helper("helper_that_fails") as helper:
-        assert helper.speaks_within(60.0)
+        assert helper.has_output_within(60.0)
         assert helper.log(0) == b"first\n\nlast words\n"
         assert helper.log(7) == b"last words\n"
 
@@ -69,7 +69,7 @@ def test_one_that_fails_is_quoted(modules: Path) -> None:
         pytest.raises(HarnessError, match="helper_that_fails ended early: last words"),
         Helper("helper_that_fails") as helper,
     ):
-        helper.hear(60.0)
+        helper.receive(60.0)
     assert has_ended(helper)
 
 
@@ -77,7 +77,7 @@ def test_one_that_is_killed_is_told(modules: Path) -> None:
     with Helper("helper_that_silent") as helper:
         helper.kill()
         with pytest.raises(HarnessError, match="ended early: killed by SIGKILL"):
-            helper.hear(60.0)
+            helper.receive(60.0)
 
 
 def test_one_that_is_silent_is_not_waited_for_long(modules: Path) -> None:
@@ -85,7 +85,7 @@ def test_one_that_is_silent_is_not_waited_for_long(modules: Path) -> None:
         pytest.raises(HarnessError, match=r"helper_that_silent said nothing for 0.2 s"),
         Helper("helper_that_silent") as helper,
     ):
-        helper.hear(0.2)
+        helper.receive(0.2)
     assert has_ended(helper)
 
 

@@ -102,7 +102,7 @@ def test_it_is_found_at_every_rank_that_it_reaches(
 
     async def main() -> None:
         channels: list[Channel] = [Pipe((cut,)) for _ in range(5)]
-        flips = faults.flips(2)
+        flips = faults.corrupting_wrapper(2)
         assert flips is not None
         channels[2] = flips(channels[2])
         async with asyncio.timeout(20):
@@ -127,5 +127,5 @@ def test_only_the_named_ranks_are_harmed() -> None:
     ranks = range(6)
     assert [rank for rank in ranks if faults.never_starts(rank)] == [1]
     assert [rank for rank in ranks if faults.raises(rank)] == [2]
-    assert [faults.slow(rank) for rank in ranks] == [1, 1, 1, 4, 1, 1]
-    assert [rank for rank in ranks if faults.flips(rank)] == [4]
+    assert [faults.slowdown_factor(rank) for rank in ranks] == [1, 1, 1, 4, 1, 1]
+    assert [rank for rank in ranks if faults.corrupting_wrapper(rank)] == [4]

@@ -14,7 +14,7 @@ import pytest
 
 from emucoll.errors import HarnessError
 from emucoll.harness import api
-from emucoll.harness.control.launch import FORKING, Forked, Process
+from emucoll.harness.control.launch import FORKING, Launcher, Process
 from emucoll.harness.progress import Silent
 from emucoll.harness.run.loopback import run
 
@@ -29,16 +29,16 @@ def script(folder: Path, text: str) -> str:
     return str(path)
 
 
-async def start(forked: Forked, *names: str, endpoint: str = NOBODY) -> list[Process]:
+async def start(forked: Launcher, *names: str, endpoint: str = NOBODY) -> list[Process]:
     """One after another, as the controller does it."""
     return [await forked.start(name, endpoint, "token") for name in names]
 
 
-async def end(forked: Forked, processes: Iterable[Process]) -> None:
+async def end(forked: Launcher, processes: Iterable[Process]) -> None:
     """Whatever came of them."""
     for process in processes:
         process.kill()
-        await process.stopped(60)
+        await process.wait_or_kill(60)
     forked.close()
 
 
@@ -58,7 +58,7 @@ def test_where_nothing_can_be_started_it_says_why(
 
 
 async def started_and_ended(*names: str) -> None:
-    forked = Forked()
+    forked = Launcher()
     try:
         await end(forked, await start(forked, *names))
     finally:
@@ -71,13 +71,13 @@ def test_each_end_is_told() -> None:
 
 async def codes_of_signals() -> tuple[int, int]:
     """Of a store that was killed, and of a worker that was ended."""
-    forked = Forked()
+    forked = Launcher()
     with socket.create_server(("127.0.0.1", 0)) as silent:  # refused, they would end by themselves
         endpoint = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
         store, worker = await start(forked, "store", "worker 0", endpoint=endpoint)
         store.kill()
         os.kill(worker.pid, signal.SIGTERM)
-        assert await store.stopped(60) and await worker.stopped(60)
+        assert await store.wait_or_kill(60) and await worker.wait_or_kill(60)
     forked.close()
     return await store.wait(), await worker.wait()
 
@@ -87,10 +87,10 @@ def test_one_more_can_be_started_while_others_run() -> None:
 
 
 async def one_more() -> None:
-    forked = Forked()
+    forked = Launcher()
     store, lost = await start(forked, "store", "worker 0")
     lost.kill()
-    assert await lost.stopped(60)
+    assert await lost.wait_or_kill(60)
     (again,) = await start(forked, "worker 0")
     assert again.pid != lost.pid
     assert psutil.Process(again.pid).parent() == psutil.Process(store.pid).parent()
@@ -104,11 +104,11 @@ def test_without_the_one_that_tells_they_are_lost() -> None:
 
 async def lost() -> tuple[int, list[psutil.Process]]:
     """A worker's exit code, and who is left."""
-    forked = Forked()
+    forked = Launcher()
     (worker,) = await start(forked, "worker 0")
     process = psutil.Process(worker.pid)
     process.parent().kill()
-    assert await worker.stopped(60)
+    assert await worker.wait_or_kill(60)
     assert forked.lost is not None
     assert forked.lost.process == FORKING
     forked.close()
@@ -121,7 +121,7 @@ def test_nobody_can_be_started_when_it_has_gone() -> None:
 
 
 async def one_more_when_it_has_gone() -> None:
-    forked = Forked()
+    forked = Launcher()
     (first,) = await start(forked, "worker 0")
     try:
         forking = psutil.Process(first.pid).parent()
@@ -139,11 +139,11 @@ def test_who_is_given_up_while_it_starts_leaves_nobody() -> None:
 
 
 async def given_up() -> None:
-    forked = Forked()
+    forked = Launcher()
     starting = asyncio.create_task(start(forked, "store"))
     while forked._forker is None:
         await asyncio.sleep(0)
-    forked.give_up()
+    forked.cancel_start()
     with pytest.raises(HarnessError, match=r"store could not be started"):
         await starting
     assert not psutil.pid_exists(forked._forker.pid)
@@ -157,12 +157,12 @@ def test_whoever_runs_ends_with_the_connection() -> None:
 
 async def abandoned() -> list[int]:
     """Those that had been forked."""
-    forked = Forked()
+    forked = Launcher()
     processes = await start(forked, "store", *(f"worker {index}" for index in range(20)))
     forked.close()
     for process in processes:
-        process.has_ended(-signal.SIGKILL)
-        await process.stopped(60)
+        process.record_exit(-signal.SIGKILL)
+        await process.wait_or_kill(60)
     return [each.pid for each in processes]
 
 

@@ -8,12 +8,13 @@ from emucoll.harness.control import messages as m
 from emucoll.harness.control.lifecycle import (
     AllFormed,
     AllGathered,
+    BlameWeight,
     DeadlineMissed,
     DeadlineReached,
-    Do,
     Event,
     Failure,
     HarnessFailure,
+    Instruction,
     Interrupted,
     Interruption,
     IsReady,
@@ -27,12 +28,11 @@ from emucoll.harness.control.lifecycle import (
     TimeUp,
     Trouble,
     UsageMistake,
-    Weight,
 )
 
 WORKERS = ("worker 0", "worker 1")
 SERVER = "store"
-END = [Do.STOP_ALL, Do.CONCLUDE]
+END = [Instruction.STOP_ALL, Instruction.CONCLUDE]
 
 
 def lifecycle(*servers: str) -> Lifecycle:
@@ -41,13 +41,13 @@ def lifecycle(*servers: str) -> Lifecycle:
 
 Said = type[Joined] | type[IsReady] | type[AllFormed] | type[AllGathered] | type[Reported]
 SAID: tuple[Said, ...] = (Joined, IsReady, AllFormed, AllGathered, Reported)
-STEPS: list[tuple[Stage, Said, tuple[str, ...], list[Do]]] = [
-    (Stage.LAUNCHING, Joined, (*WORKERS, SERVER), [Do.SETUP_ALL]),
-    (Stage.PREPARING, IsReady, (*WORKERS, SERVER), [Do.START]),
-    (Stage.FORMING, AllFormed, WORKERS, [Do.SEND_RECORDS]),
-    (Stage.RECORDS, IsReady, WORKERS, [Do.BEGIN]),
-    (Stage.GATHERING, AllGathered, WORKERS, [Do.STOP_ALL]),
-    (Stage.CLOSING, Reported, (SERVER,), [Do.CONCLUDE]),
+STEPS: list[tuple[Stage, Said, tuple[str, ...], list[Instruction]]] = [
+    (Stage.LAUNCHING, Joined, (*WORKERS, SERVER), [Instruction.SETUP_ALL]),
+    (Stage.PREPARING, IsReady, (*WORKERS, SERVER), [Instruction.START]),
+    (Stage.FORMING, AllFormed, WORKERS, [Instruction.SEND_RECORDS]),
+    (Stage.RECORDS, IsReady, WORKERS, [Instruction.BEGIN]),
+    (Stage.GATHERING, AllGathered, WORKERS, [Instruction.STOP_ALL]),
+    (Stage.CLOSING, Reported, (SERVER,), [Instruction.CONCLUDE]),
 ]
 RUNNING = [stage for stage, *_ in STEPS]
 
@@ -81,15 +81,16 @@ def test_a_run_by_the_book() -> None:
 
 def test_ranks_are_brought_up_again_as_often_as_asked() -> None:
     life = Lifecycle(frozenset(WORKERS), frozenset([SERVER]), restarts=2)
-    told: list[Do] = []
+    told: list[Instruction] = []
     again = STEPS[1:5]
     for _, event, processes, _ in [STEPS[0], *again, *again, *again, STEPS[5]]:
         for process in processes:
             told += life.handle(event(process))
-    bring_up = [Do.START, Do.SEND_RECORDS, Do.BEGIN]
+    bring_up = [Instruction.START, Instruction.SEND_RECORDS, Instruction.BEGIN]
     assert told == [
-        Do.SETUP_ALL, *bring_up, Do.RESTART, *bring_up, Do.RESTART, *bring_up, Do.STOP_ALL,
-        Do.CONCLUDE,
+        Instruction.SETUP_ALL, *bring_up, Instruction.RESTART, *bring_up,
+        Instruction.RESTART, *bring_up, Instruction.STOP_ALL,
+        Instruction.CONCLUDE,
     ]  # fmt: skip
     assert life.stage is Stage.DONE
 
@@ -103,7 +104,7 @@ def test_who_speaks_first_does_not_matter(order: type) -> None:
 
 @pytest.mark.parametrize(("stage", "event", "processes", "todo"), STEPS)
 def test_saying_it_twice_counts_once(
-    stage: Stage, event: Said, processes: tuple[str, ...], todo: list[Do]
+    stage: Stage, event: Said, processes: tuple[str, ...], todo: list[Instruction]
 ) -> None:
     life = at(stage)
     for _ in range(3):
@@ -160,7 +161,7 @@ FAILURES: list[Failure] = [
 @pytest.mark.parametrize("failure", FAILURES)
 def test_a_failure_waits_for_one_that_explains_it(stage: Stage, failure: Failure) -> None:
     life = at(stage)
-    assert life.handle(failure) == [Do.WAIT_GRACE]
+    assert life.handle(failure) == [Instruction.WAIT_GRACE]
     assert life.stage is Stage.DIAGNOSING
     assert life.handle(TimeUp()) == END
     assert life.trouble == failure
@@ -187,29 +188,30 @@ def test_the_heaviest_is_blamed_and_the_first_of_equals(failures: list[Failure])
 @pytest.mark.parametrize(
     ("trouble", "weight"),
     [
-        (rank_failure("closed"), Weight.CONNECTION_LOST),
-        (rank_failure("network"), Weight.NETWORK),
-        (DeadlineMissed(Stage.FORMING), Weight.DEADLINE),
-        (Standstill(1.5), Weight.DEADLINE),
-        (rank_failure("protocol"), Weight.RANK_RAISED),
-        (rank_failure("raised"), Weight.RANK_RAISED),
-        (HarnessFailure("the store failed"), Weight.BROKEN),
-        (LOST, Weight.PROCESS_LOST),
-        (MISTAKE, Weight.USAGE),
-        (Interruption(Stage.FORMING), Weight.INTERRUPTED),
+        (rank_failure("closed"), BlameWeight.CONNECTION_LOST),
+        (rank_failure("network"), BlameWeight.NETWORK),
+        (DeadlineMissed(Stage.FORMING), BlameWeight.DEADLINE),
+        (Standstill(1.5), BlameWeight.DEADLINE),
+        (rank_failure("protocol"), BlameWeight.RANK_RAISED),
+        (rank_failure("raised"), BlameWeight.RANK_RAISED),
+        (HarnessFailure("the store failed"), BlameWeight.BROKEN),
+        (LOST, BlameWeight.PROCESS_LOST),
+        (MISTAKE, BlameWeight.USAGE),
+        (Interruption(Stage.FORMING), BlameWeight.INTERRUPTED),
     ],
 )
-def test_the_weight_of_each_trouble(trouble: Trouble, weight: Weight) -> None:
+def test_the_weight_of_each_trouble(trouble: Trouble, weight: BlameWeight) -> None:
     assert trouble.weight is weight
 
 
 def test_the_weights_rank_causes_above_consequences() -> None:
     """A killed worker makes its neighbours lose connections, and a raising rank does too."""
     order = [
-        Weight.CONNECTION_LOST, Weight.NETWORK, Weight.DEADLINE, Weight.RANK_RAISED,
-        Weight.BROKEN, Weight.PROCESS_LOST, Weight.USAGE, Weight.INTERRUPTED,
+        BlameWeight.CONNECTION_LOST, BlameWeight.NETWORK, BlameWeight.DEADLINE,
+        BlameWeight.RANK_RAISED,
+        BlameWeight.BROKEN, BlameWeight.PROCESS_LOST, BlameWeight.USAGE, BlameWeight.INTERRUPTED,
     ]  # fmt: skip
-    assert sorted(Weight, key=lambda weight: weight.value) == order
+    assert sorted(BlameWeight, key=lambda weight: weight.value) == order
 
 
 @pytest.mark.parametrize("stage", RUNNING)
@@ -241,7 +243,7 @@ def test_the_deadline_asks_whom_the_ranks_wait_for(stage: Stage) -> None:
     life = at(stage)
     awaited = next(event for reached, event, *_ in STEPS if reached is stage)
     life.handle(awaited("worker 0"))
-    assert life.handle(DeadlineReached()) == [Do.DUMP, Do.WAIT_DUMP]
+    assert life.handle(DeadlineReached()) == [Instruction.DUMP, Instruction.WAIT_DUMP]
     assert life.trouble == DeadlineMissed(stage)
     assert life.handle(Reported("worker 1")) == [], "worker 0 has not told yet"
     assert life.handle(Reported("worker 1")) == []
@@ -306,16 +308,22 @@ def test_any_sequence_concludes_at_most_once(
     stage: Stage, events: list[Event], servers: tuple[str, ...]
 ) -> None:
     life = at(stage) if servers == (SERVER,) else lifecycle(*servers)
-    done: list[Do] = []
+    done: list[Instruction] = []
     for event in events:
         ended = life.stage is Stage.DONE
         todo = life.handle(event)
         assert not (ended and todo), "it is over"
         done += todo
-    assert done.count(Do.CONCLUDE) == (life.stage is Stage.DONE)
-    assert done.count(Do.STOP_ALL) <= 2
-    assert not done.count(Do.CONCLUDE) or done[-1] is Do.CONCLUDE
-    for once in (Do.SETUP_ALL, Do.START, Do.BEGIN, Do.SEND_RECORDS, Do.DUMP):
+    assert done.count(Instruction.CONCLUDE) == (life.stage is Stage.DONE)
+    assert done.count(Instruction.STOP_ALL) <= 2
+    assert not done.count(Instruction.CONCLUDE) or done[-1] is Instruction.CONCLUDE
+    for once in (
+        Instruction.SETUP_ALL,
+        Instruction.START,
+        Instruction.BEGIN,
+        Instruction.SEND_RECORDS,
+        Instruction.DUMP,
+    ):
         assert done.count(once) <= 1
 
 

@@ -36,12 +36,14 @@ async def test_a_root_tells_whom_it_reads_and_who_waits_behind() -> None:
     root = UniqueId.unpack(server.start().address).root
     networks = [TcpNetwork(address) for address in (ELSEWHERE, WORKER)]
     try:
-        idle = server.held_up()
+        idle = server.stall_report()
         assert idle is not None
         assert (idle.peer, idle.silent_s, idle.waiting, idle.checked_in) == (None, 0.0, 0, 0)
         for network in networks:
             await network.connect(root, 10.0)
-        while (told := server.held_up()) is not None and (told.peer is None or not told.waiting):
+        while (told := server.stall_report()) is not None and (
+            told.peer is None or not told.waiting
+        ):
             await asyncio.sleep(0.001)
         assert told is not None
         assert (told.peer or "").startswith(f"{ELSEWHERE}:")

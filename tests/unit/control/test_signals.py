@@ -24,7 +24,7 @@ def play(make: Callable[[list[str]], Coroutine[Any, Any, None]]) -> list[str]:
         running.cancel()
 
     with (
-        signals.between_events(loop, end),
+        signals.interrupt_between_events(loop, end),
         asyncio.Runner(loop_factory=lambda: loop) as runner,
     ):
         runner.get_loop()
@@ -45,7 +45,7 @@ def test_an_event_is_over_before_the_end() -> None:
 
 
 def test_an_event_that_would_not_end_is_broken_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(signals, "PATIENCE_S", 0.02)
+    monkeypatch.setattr(signals, "MAX_SIGNAL_DELAY_S", 0.02)
 
     async def interrupted(happened: list[str]) -> None:
         signal.raise_signal(signal.SIGINT)

@@ -9,7 +9,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.ett.inputs import make_inputs
 from emucoll.harness.ett.profile import LAYOUT, load_profile
 from emucoll.harness.ett.spec import EttSpec
-from emucoll.harness.values.file import names
+from emucoll.harness.values.file import bundled_names
 
 WRITE = Callable[[str], str]
 
@@ -40,8 +40,8 @@ def written(tmp_path: Path) -> WRITE:
 
 
 def test_those_that_ship_are_whole_and_give_reasons() -> None:
-    assert names("training") == ["ft-hsdp-98k", "h100-98k", "llama3-16k"]
-    for name in names("training"):
+    assert bundled_names("training") == ["ft-hsdp-98k", "h100-98k", "llama3-16k"]
+    for name in bundled_names("training"):
         profile = load_profile(name)
         assert profile.text
         assert all(len(value.why) > 5 for value in profile.values.values())

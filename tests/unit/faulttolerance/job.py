@@ -1,4 +1,5 @@
-"""A job of one rank a replica, played on a coordinator's `Round`, and what its views have to keep.
+"""A job of one rank a replica, played on a coordinator's `QuorumState`, and what its views have to
+keep.
 
 Replicas commit steps, take state, fail, die and come back; what they have learnt is one number, so
 that it shows when two of them trained apart.
@@ -7,8 +8,8 @@ that it shows when two of them trained apart.
 from dataclasses import dataclass
 from itertools import count
 
-from emucoll.faulttolerance.rounds import Round
-from emucoll.faulttolerance.views import BEGINNING, Limits, Member, Policy, View, healing
+from emucoll.faulttolerance.rounds import QuorumState
+from emucoll.faulttolerance.views import BEGINNING, Limits, Member, Policy, View, healing_sources
 
 TICK_S = 0.02
 
@@ -49,7 +50,7 @@ class Job:
     def __init__(self, policy: Policy, limits: Limits, ticks: bool = True) -> None:
         """`ticks`: it decides at each tick, as torchft's lighthouse does, not only when due."""
         self.policy, self.limits = policy, limits
-        self.round = Round(policy, limits, BEGINNING)
+        self.round = QuorumState(policy, limits, BEGINNING)
         self.ticks = ticks
         self.now_s = 0.0
         self.living: dict[str, Replica] = {}
@@ -73,7 +74,7 @@ class Job:
 
     def kill(self, name: str) -> None:
         if self.living.pop(name).waits:
-            self.round.gave_up(name)
+            self.round.cancel_request(name)
 
     def resume(self, name: str) -> None:
         self.living[name].silent = False
@@ -98,16 +99,16 @@ class Job:
             failures=replica.failures,
             epoch=replica.view.epoch if replica.view else 0,
         )
-        self.round.asked(member, self.now_s)
+        self.round.on_request(member, self.now_s)
         self._decide()
 
     def give_up(self, name: str) -> None:
         self.living[name].waits = False
-        self.round.gave_up(name)
+        self.round.cancel_request(name)
 
     def restart_coordinator(self, remembers: bool = False) -> None:
         """All connections break; whoever waited has to ask again."""
-        self.round = Round(self.policy, self.limits, self.round.last if remembers else None)
+        self.round = QuorumState(self.policy, self.limits, self.round.last if remembers else None)
         self._forgot = self._forgot or not remembers
         self._round_began_s = None
         for replica in self.living.values():
@@ -116,10 +117,10 @@ class Job:
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / TICK_S)):
             self.now_s += TICK_S
-            look_s = self.round.next_look_s
+            look_s = self.round.next_decision_s
             due = self.ticks or (look_s is not None and look_s <= self.now_s)
             for replica in self.living.values():
-                due |= not replica.silent and self.round.heard(replica.name, self.now_s)
+                due |= not replica.silent and self.round.on_heartbeat(replica.name, self.now_s)
             if due:
                 self._decide()
 
@@ -150,7 +151,7 @@ class Job:
             self.ask(name, commits=what != "~", shrink_only=what == "/")
 
     def _hear(self, name: str) -> None:
-        if self.round.heard(name, self.now_s):
+        if self.round.on_heartbeat(name, self.now_s):
             self._decide()
 
     def _decide(self) -> None:
@@ -172,7 +173,7 @@ class Job:
         here = [self.living.get(member.replica) for member in view.members]
         before = [None if replica is None else replica.state for replica in here]
         highest = max((member.step for member in view.members), default=0)
-        for taker, giver in healing(view, 0).items():
+        for taker, giver in healing_sources(view, 0).items():
             replica, state = here[taker], before[giver]
             if replica is not None and state is not None:
                 replica.state, replica.step = state, highest

@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emucoll.faulttolerance.gradients import apply, digest, first_state, gradients
+from emucoll.faulttolerance.gradients import apply_gradients, digest, gradients, initial_state
 
 SEEDS = st.integers(0, 2**63 - 1)
 
@@ -31,9 +31,9 @@ def test_a_step_that_is_lost_or_done_twice_or_too_early_shows(seed: int, element
     orders = [[0, 1], [1, 0], [0], [0, 0, 1], [0, 1, 1]]
     states = []
     for order in orders:
-        state = first_state(elements)
+        state = initial_state(elements)
         for step in order:
-            state = apply(state, totals[step])
+            state = apply_gradients(state, totals[step])
         states.append(digest(state))
     assert len(set(states)) == len(orders)
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emucoll.faulttolerance.views import Member, View, healing
+from emucoll.faulttolerance.views import Member, View, healing_sources
 
 
 @given(st.lists(st.integers(0, 2), min_size=1, max_size=9), st.integers(0, 100))
@@ -12,4 +12,4 @@ def test_who_heals_whom_repeats_after_as_many_positions_as_can_give(
 ) -> None:
     view = View(1, tuple(Member(str(index), step) for index, step in enumerate(steps)))
     givers = steps.count(max(steps))
-    assert healing(view, position, False) == healing(view, position % givers, False)
+    assert healing_sources(view, position, False) == healing_sources(view, position % givers, False)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from emucoll.faulttolerance.rounds import Round
+from emucoll.faulttolerance.rounds import QuorumState
 from emucoll.faulttolerance.views import BEGINNING, POLICIES, Limits, Member, View, strict, torchft
 from tests.unit.faulttolerance.job import (
     CARRIED_ON,
@@ -148,48 +148,48 @@ def test_strict_listens_first_if_it_may_have_been_restarted() -> None:
     """A job that begins is in no doubt, and neither is who remembers a view that all come from."""
     members = [Member(name, step=3, epoch=2) for name in "ab"]
     for last, expected in [(None, 3), (View(2, tuple(members)), 2)]:
-        rounds = Round(strict, LIMITS, last)
+        rounds = QuorumState(strict, LIMITS, last)
         for member in members:
-            rounds.asked(member, 10.0)
+            rounds.on_request(member, 10.0)
             view = rounds.decide(10.0)
         if last is None:
             assert view == "waiting for heartbeats: the coordinator has just started"
-            assert rounds.next_look_s == 10.4
+            assert rounds.next_decision_s == 10.4
             for member in members:
-                rounds.heard(member.replica, 10.3)
+                rounds.on_heartbeat(member.replica, 10.3)
             view = rounds.decide(10.4)
         assert view == View(expected, tuple(members))
 
 
 def test_an_earlier_incarnation_that_asks_late_is_not_heard() -> None:
-    rounds = Round(torchft, Limits())
-    rounds.asked(Member("a", 0, incarnation=1), 0.0)
-    rounds.asked(Member("a", 7, incarnation=0), 0.0)
+    rounds = QuorumState(torchft, Limits())
+    rounds.on_request(Member("a", 0, incarnation=1), 0.0)
+    rounds.on_request(Member("a", 7, incarnation=0), 0.0)
     assert rounds.decide(0.0) == View(1, (Member("a", 0, incarnation=1),))
 
 
 def test_torchft_counts_the_join_timeout_from_the_last_time_that_somebody_asked() -> None:
     """So who gives up before it, and asks again, never gets a view while another one is late."""
     for policy, answered in [(torchft, False), (strict, True)]:
-        rounds = Round(policy, LIMITS, BEGINNING)
+        rounds = QuorumState(policy, LIMITS, BEGINNING)
         views = []
         for tick in range(20):
-            rounds.heard("late", 0.3 * tick)
-            rounds.asked(Member("a", 0), 0.3 * tick)
-            rounds.asked(Member("b", 0), 0.3 * tick)
+            rounds.on_heartbeat("late", 0.3 * tick)
+            rounds.on_request(Member("a", 0), 0.3 * tick)
+            rounds.on_request(Member("b", 0), 0.3 * tick)
             views.append(rounds.decide(0.3 * tick))
             if isinstance(views[-1], str):
-                rounds.gave_up("a")
-                rounds.gave_up("b")
+                rounds.cancel_request("a")
+                rounds.cancel_request("b")
         assert any(isinstance(view, View) for view in views) is answered
 
 
 def test_a_coordinator_does_not_remember_the_dead() -> None:
-    rounds = Round(strict, LIMITS, BEGINNING)
+    rounds = QuorumState(strict, LIMITS, BEGINNING)
     for start in range(1000):
-        rounds.heard(f"c-{start}", float(start))
+        rounds.on_heartbeat(f"c-{start}", float(start))
         for name in "ab":
-            rounds.asked(Member(name, start), float(start))
+            rounds.on_request(Member(name, start), float(start))
             rounds.decide(float(start))
     assert len(rounds._heard_s) < 10
 

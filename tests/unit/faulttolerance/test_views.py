@@ -4,13 +4,13 @@ import pytest
 
 from emucoll.faulttolerance.views import (
     BEGINNING,
-    Ask,
     Limits,
     Member,
     Policy,
     Situation,
     View,
-    healing,
+    ViewRequest,
+    healing_sources,
     strict,
     torchft,
 )
@@ -26,7 +26,7 @@ def situation(
     """Members asked `ago_s` ago; they and those `beating` were heard of just now."""
     now_s = 100 * HOUR_S
     heard_s = dict.fromkeys([*(member.replica for member in asking), *beating], now_s)
-    asks = {member.replica: Ask(member, now_s - ago_s) for member in asking}
+    asks = {member.replica: ViewRequest(member, now_s - ago_s) for member in asking}
     return Situation(now_s, heard_s, asks, last)
 
 
@@ -105,7 +105,7 @@ def test_strict_believes_a_newcomers_step_only_below_those_of_the_last_view() ->
         a, b = Member("a", own), Member("b", others)
         decided = strict(situation(a, b, last=view(1, b)), PATIENT)
         assert decided == view(2, Member("a", given), b)
-        assert healing(decided, 0, at_first_step=False) == ({0: 1} if own or others else {})
+        assert healing_sources(decided, 0, at_first_step=False) == ({0: 1} if own or others else {})
 
 
 def test_strict_goes_on_from_the_epoch_that_members_tell() -> None:
@@ -153,4 +153,4 @@ def steps(*committed: int) -> View:
 def test_who_takes_state_from_whom(
     committed: list[int], position: int, at_first_step: bool, expected: dict[int, int]
 ) -> None:
-    assert healing(steps(*committed), position, at_first_step) == expected
+    assert healing_sources(steps(*committed), position, at_first_step) == expected

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emucoll.harness.ft.account import Disturbance, Stall, StepAttempt, intervals, sum_stalls
+from emucoll.harness.ft.account import Disturbance, Stall, StepAttempt, commit_intervals, sum_stalls
 from tests.unit.ft.attempts import attempt_of
 
 STEP_S, TIMEOUT_S = 1.0, 2.0
@@ -17,7 +17,7 @@ attempt = partial(attempt_of, 3)
 
 def test_a_step_without_trouble_is_work() -> None:
     tried = [StepAttempt(0, 0, attempt(0, 10.0, 11.1)), StepAttempt(0, 0, attempt(1, 11.1, 12.2))]
-    found = intervals(tried, [], TIMEOUT_S, STEP_S)
+    found = commit_intervals(tried, [], TIMEOUT_S, STEP_S)
     assert [each.work_s for each in found] == [pytest.approx(1.1)] * 2
     assert [each.stall for each in found] == [Stall()] * 2
 
@@ -28,7 +28,7 @@ def test_nobody_is_there_after_all_were_killed() -> None:
     again = [StepAttempt(each, 1, attempt(1, 14.0, 15.0)) for each in (0, 1)]
     lost = [Disturbance(each, 11.1, is_loss=True) for each in (0, 1)]
     back = [Disturbance(each, 13.0, is_loss=False) for each in (0, 1)]
-    found = intervals([*kept, *again], [*lost, *back], TIMEOUT_S, STEP_S)
+    found = commit_intervals([*kept, *again], [*lost, *back], TIMEOUT_S, STEP_S)
     assert found[1].stall.restart == pytest.approx(3.0)
 
 
@@ -40,14 +40,14 @@ def test_who_waits_for_a_silent_replica_does_no_work() -> None:
         StepAttempt(0, 0, attempt(1, 16.0, 17.0, epoch=2, members=((0, 0), (2, 0)))),
     ]
     silent = [Disturbance(1, 10.9, is_loss=True)]
-    stall = intervals(tried, silent, TIMEOUT_S, STEP_S)[1].stall
+    stall = commit_intervals(tried, silent, TIMEOUT_S, STEP_S)[1].stall
     assert (stall.detect, stall.repeat) == (pytest.approx(5.0), 0.0)
 
 
 def test_two_steps_may_end_at_once() -> None:
     """As virtual time has it where a step takes none."""
     tried = [StepAttempt(0, 0, attempt(0, 10.0, 11.0)), StepAttempt(0, 0, attempt(1, 11.0, 11.0))]
-    assert [each.work_s for each in intervals(tried, [], TIMEOUT_S, STEP_S)] == [1.0, 0.0]
+    assert [each.work_s for each in commit_intervals(tried, [], TIMEOUT_S, STEP_S)] == [1.0, 0.0]
 
 
 def test_a_lost_replica_is_detected_after_the_heartbeat_timeout() -> None:
@@ -56,7 +56,7 @@ def test_a_lost_replica_is_detected_after_the_heartbeat_timeout() -> None:
         StepAttempt(0, 0, attempt(0, 10.0, 11.0, committed=False)),
         StepAttempt(0, 0, attempt(0, 11.0, 12.7, epoch=2, viewed_s=12.5, contributors=2)),
     ]
-    [interval] = intervals(tried, [Disturbance(2, 10.5, True)], TIMEOUT_S, STEP_S)
+    [interval] = commit_intervals(tried, [Disturbance(2, 10.5, True)], TIMEOUT_S, STEP_S)
     stall = interval.stall
     assert stall.repeat == pytest.approx(0.5), "until it was lost"
     assert stall.detect == pytest.approx(0.5 + 0.5), "the others learn it; then it still counts"
@@ -66,7 +66,7 @@ def test_a_lost_replica_is_detected_after_the_heartbeat_timeout() -> None:
 
 
 def test_who_waits_for_late_replicas_waits_for_a_view() -> None:
-    [interval] = intervals(
+    [interval] = commit_intervals(
         [StepAttempt(0, 0, attempt(0, 0.0, 4.2, viewed_s=4.0))], [], TIMEOUT_S, STEP_S
     )
     assert interval.stall == Stall(view=3.0)
@@ -76,9 +76,9 @@ def test_a_paused_member_stops_the_others_in_their_collective() -> None:
     """It goes on before anybody has noticed, and the step is kept."""
     paused = [Disturbance(2, 0.5, True), Disturbance(2, 2.25, False)]
     tried = [StepAttempt(0, 0, attempt(0, 0.0, 2.5, reduce_s=1.5))]
-    [interval] = intervals(tried, paused, TIMEOUT_S, STEP_S)
+    [interval] = commit_intervals(tried, paused, TIMEOUT_S, STEP_S)
     assert interval.stall == Stall(detect=1.25)
-    [interval] = intervals(
+    [interval] = commit_intervals(
         [StepAttempt(0, 0, attempt(0, 0.0, 2.5, members=((0, 0), (1, 0))))], paused, 2.0, 1.0
     )
     assert interval.stall == Stall(), "who is no member holds nobody up"
@@ -89,7 +89,7 @@ def test_all_wait_while_one_heals() -> None:
         StepAttempt(0, 0, attempt(5, 0.0, 1.9, reduce_s=0.9)),
         StepAttempt(2, 1, attempt(5, 0.0, 2.0, heal_s=0.7, reduce_s=0.2)),
     ]
-    [interval] = intervals(tried, [Disturbance(2, -1.0, False)], TIMEOUT_S, STEP_S)
+    [interval] = commit_intervals(tried, [Disturbance(2, -1.0, False)], TIMEOUT_S, STEP_S)
     assert interval.stall == Stall(heal=pytest.approx(0.7))
 
 
@@ -116,7 +116,7 @@ def test_the_parts_add_up_to_the_whole(
         tried.append(StepAttempt(replica, 0, made))
         now, step = made.voted_s, step + committed
     losses = [Disturbance(0, at_s, is_loss) for at_s, is_loss in sorted(lost)]
-    found = intervals(tried, losses, TIMEOUT_S, STEP_S)
+    found = commit_intervals(tried, losses, TIMEOUT_S, STEP_S)
     assert len(found) == step
     if found:
         whole = found[-1].end_s - found[0].begin_s

@@ -9,9 +9,9 @@ from emucoll.harness.ft.spec import (
     ReplicaFault,
     check,
     format_fault,
-    killed_at,
+    kill_step,
+    min_view_size,
     parse_fault,
-    required,
 )
 from emucoll.harness.spec.skew import LateRanks
 
@@ -68,12 +68,12 @@ def test_a_job_that_cannot_be_is_refused(change: dict[str, object], says: str) -
 
 @pytest.mark.parametrize(("replicas", "least"), [(1, 1), (2, 1), (3, 2), (4, 2), (12, 6)])
 def test_half_of_all_replicas_are_required_unless_told(replicas: int, least: int) -> None:
-    assert required(replace(JOB, replicas=replicas)) == least
-    assert required(replace(JOB, replicas=replicas, min_replicas=1)) == 1
+    assert min_view_size(replace(JOB, replicas=replicas)) == least
+    assert min_view_size(replace(JOB, replicas=replicas, min_replicas=1)) == 1
 
 
 def test_each_incarnation_ends_by_a_fault_of_its_own() -> None:
     texts = "replica=1:kill@step3,back=1s", "replica=1:kill@step7", "replica=1:kill@9s"
     spec = replace(JOB, inject=tuple(map(parse_fault, texts)))
-    assert [killed_at(spec, 1, incarnation) for incarnation in range(3)] == [3, 7, None]
-    assert killed_at(spec, 0, 0) is None
+    assert [kill_step(spec, 1, incarnation) for incarnation in range(3)] == [3, 7, None]
+    assert kill_step(spec, 0, 0) is None

@@ -4,31 +4,31 @@ import pytest
 
 from emucoll.harness.ft.spec import parse_fault
 from emucoll.harness.ft.survival import (
-    BackDue,
-    Conclude,
+    EndJob,
     Event,
     FaultDue,
     Instruction,
+    JobStateMachine,
     LastStep,
     Launch,
     Lost,
+    ReturnDue,
     Signal,
     Started,
-    Survival,
-    Trained,
+    TrainingDone,
     Wait,
 )
 
 ALL = (0, 1, 2)
 
 
-def job(*faults: str, required: int = 2) -> Survival:
-    survival = Survival(3, required, tuple(map(parse_fault, faults)))
+def job(*faults: str, required: int = 2) -> JobStateMachine:
+    survival = JobStateMachine(3, required, tuple(map(parse_fault, faults)))
     assert survival.begin() == [Launch(replica, 0) for replica in ALL]
     return survival
 
 
-def after(survival: Survival, *events: Event) -> list[Instruction]:
+def after(survival: JobStateMachine, *events: Event) -> list[Instruction]:
     """All that is to be done, in order."""
     return [each for event in events for each in survival.handle(event)]
 
@@ -37,8 +37,8 @@ def test_a_job_without_failures_ends_when_all_are_through() -> None:
     survival = job()
     assert after(survival, Started()) == []
     kept = [LastStep(replica, True, ALL) for replica in ALL]
-    assert after(survival, *kept, Trained(0), Trained(1)) == []
-    assert after(survival, Trained(2)) == [Conclude()]
+    assert after(survival, *kept, TrainingDone(0), TrainingDone(1)) == []
+    assert after(survival, TrainingDone(2)) == [EndJob()]
     assert after(survival, Lost(1, 0)) == []
 
 
@@ -48,9 +48,9 @@ def test_a_killed_replica_returns_as_another_incarnation() -> None:
     assert isinstance(wait, Wait)
     assert wait.seconds == 5.0
     fault = survival.faults[0]
-    assert after(survival, wait.event) == [Signal(1, "kill"), Wait(3.0, BackDue(fault))]
+    assert after(survival, wait.event) == [Signal(1, "kill"), Wait(3.0, ReturnDue(fault))]
     assert after(survival, Lost(1, 0)) == []
-    assert after(survival, BackDue(fault)) == [Launch(1, 1)]
+    assert after(survival, ReturnDue(fault)) == [Launch(1, 1)]
     assert after(survival, Lost(1, 0)) == [], "that was told before"
 
 
@@ -58,16 +58,16 @@ def test_one_that_ends_itself_after_some_steps_returns_too() -> None:
     survival = job("replica=2:kill@step4,back=1s")
     assert after(survival, Started()) == []
     [wait] = after(survival, Lost(2, 0))
-    assert wait == Wait(1.0, BackDue(survival.faults[0]))
-    assert after(survival, BackDue(survival.faults[0])) == [Launch(2, 1)]
+    assert wait == Wait(1.0, ReturnDue(survival.faults[0]))
+    assert after(survival, ReturnDue(survival.faults[0])) == [Launch(2, 1)]
 
 
 def test_a_paused_replica_goes_on_as_it_was() -> None:
     survival = job("replica=1:pause@5s,back=3s")
     fault = survival.faults[0]
     after(survival, Started())
-    assert after(survival, FaultDue(fault)) == [Signal(1, "pause"), Wait(3.0, BackDue(fault))]
-    assert after(survival, BackDue(fault)) == [Signal(1, "resume")]
+    assert after(survival, FaultDue(fault)) == [Signal(1, "pause"), Wait(3.0, ReturnDue(fault))]
+    assert after(survival, ReturnDue(fault)) == [Signal(1, "resume")]
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_too_many_losses_end_the_job(required: int, lost: tuple[int, ...], says:
     survival = job(required=required)
     *before, last = lost
     assert after(survival, *(Lost(replica, 0) for replica in before)) == []
-    assert after(survival, Lost(last, 0)) == [Conclude(says)]
+    assert after(survival, Lost(last, 0)) == [EndJob(says)]
 
 
 def test_who_comes_back_counts_as_one_who_can_train() -> None:
@@ -93,12 +93,12 @@ def test_who_comes_back_counts_as_one_who_can_train() -> None:
 def test_whoever_is_not_in_the_last_step_is_not_waited_for() -> None:
     """One that returns as the others finish would wait for ever."""
     survival = job()
-    after(survival, LastStep(0, True, (0, 1)), LastStep(1, True, (0, 1)), Trained(0))
-    assert after(survival, Trained(1)) == [Conclude()]
+    after(survival, LastStep(0, True, (0, 1)), LastStep(1, True, (0, 1)), TrainingDone(0))
+    assert after(survival, TrainingDone(1)) == [EndJob()]
 
 
 def test_who_has_not_kept_the_last_step_is_not_waited_for() -> None:
     survival = job()
-    after(survival, LastStep(0, True, ALL), LastStep(1, False, ALL), Trained(0))
+    after(survival, LastStep(0, True, ALL), LastStep(1, False, ALL), TrainingDone(0))
     assert after(survival, LastStep(2, True, ALL)) == []
-    assert after(survival, Trained(2)) == [Conclude()]
+    assert after(survival, TrainingDone(2)) == [EndJob()]

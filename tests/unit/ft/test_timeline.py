@@ -10,10 +10,10 @@ from msgspec.structs import replace as changed
 
 from emucoll.harness.ft.account import Disturbance, StepAttempt
 from emucoll.harness.ft.course import History, IssuedView
-from emucoll.harness.ft.document import ReplicaTime, Timeline
-from emucoll.harness.ft.fuzz import draw
+from emucoll.harness.ft.document import ReplicaTimeline, Timeline
+from emucoll.harness.ft.fuzz import with_random_faults
 from emucoll.harness.ft.spec import FtSpec
-from emucoll.harness.ft.timeline import MOST_REPLICAS, MOST_STRETCHES, timeline_of
+from emucoll.harness.ft.timeline import MAX_PERIODS, MAX_REPLICAS_SHOWN, timeline_of
 from emucoll.harness.ft.virtual import VirtualJob
 from emucoll.harness.values.clusters import find_cluster
 from tests.unit.ft.attempts import attempt_of
@@ -33,7 +33,7 @@ def told(timeline: Timeline | None, replica: int = 0) -> list[tuple[str, float, 
     return [(each.what, each.from_s, each.until_s) for each in timeline.replicas[replica].stretches]
 
 
-def check_whole(timeline: Timeline, each: ReplicaTime) -> None:
+def check_whole(timeline: Timeline, each: ReplicaTimeline) -> None:
     """Its stretches follow one another from the begin on, and its seconds add up to them."""
     assert each.stretches[0].from_s == 0
     for before, after in pairwise(each.stretches):
@@ -158,7 +158,7 @@ def test_nothing_happened() -> None:
 
 def test_many_steps_of_many_replicas_stay_small() -> None:
     """With a wait in every step, and one that heals for long."""
-    replicas, steps = MOST_REPLICAS + 1, 1000
+    replicas, steps = MAX_REPLICAS_SHOWN + 1, 1000
     spec = changed(JOB, replicas=replicas, steps=steps, step_time_s=0.5)
     own = [attempt(step, step, step + 1, viewed_s=step + 0.6) for step in range(steps)]
     own[500:600] = [attempt(599, 500, 600, viewed_s=500.5, heal_s=99.5, from_step=500, heals=True)]
@@ -166,9 +166,9 @@ def test_many_steps_of_many_replicas_stay_small() -> None:
     lost = Disturbance(replicas - 1, 900.0, is_loss=True)
     timeline = timeline_of(spec, History(tried=tried, disturbances=[lost], ended_s=steps))
     assert timeline is not None
-    assert (len(timeline.replicas), timeline.left_out) == (MOST_REPLICAS, 1)
+    assert (len(timeline.replicas), timeline.left_out) == (MAX_REPLICAS_SHOWN, 1)
     assert timeline.replicas[-1].replica == replicas - 1, "the one that was lost is shown"
-    assert sum(len(each.stretches) for each in timeline.replicas) <= MOST_STRETCHES
+    assert sum(len(each.stretches) for each in timeline.replicas) <= MAX_PERIODS
     assert timeline.merged_below_s > 0.1
     first = timeline.replicas[0]
     check_whole(timeline, first)
@@ -182,7 +182,9 @@ def test_many_steps_of_many_replicas_stay_small() -> None:
 @given(st.integers(0, 10_000))
 def test_every_second_of_a_real_history_is_told(seed: int) -> None:
     """Of played jobs with drawn faults."""
-    spec = draw(FtSpec(replicas=3, ranks_per_replica=1, steps=8, world="virtual"), seed)
+    spec = with_random_faults(
+        FtSpec(replicas=3, ranks_per_replica=1, steps=8, world="virtual"), seed
+    )
     history = VirtualJob(spec, find_cluster(spec.cluster, 3)).run()
     timeline = timeline_of(spec, history)
     assert timeline is not None

@@ -16,7 +16,7 @@ from emucoll.harness.check.file import read_check
 from emucoll.harness.ett.profile import load_profile
 from emucoll.harness.options.grids import read_grids
 from emucoll.harness.results.codec import from_json, to_json
-from emucoll.harness.results.schema import failure
+from emucoll.harness.results.schema import failure_result
 from emucoll.harness.spec.groups import check_groups, parse_groups
 from emucoll.harness.spec.numbers import (
     parse_count,
@@ -67,7 +67,9 @@ TYPED: dict[Callable[[str], object], tuple[str, ...]] = {
 }
 """Each parser of the command line, with texts that it takes."""
 
-RESULT = failure("a rank was lost", spec=Spec(nranks=8, inject=(RankFault(rank=3, what="raise"),)))
+RESULT = failure_result(
+    "a rank was lost", spec=Spec(nranks=8, inject=(RankFault(rank=3, what="raise"),))
+)
 CLUSTER = (CHECKOUT / "profiles" / "clusters" / "ethernet-64.toml").read_text()
 RUNS = '[[runs]]\nnp = [4, "98,304"]\nhop-delay = "5ms"\nsteps = 1\n'
 FILES: dict[str, tuple[str, Callable[[str], object]]] = {

@@ -12,10 +12,10 @@ from emucoll.harness.ft.document import FtResult, ReplicaFailure, StallParts, Vi
 from emucoll.harness.ft.engine import run_job
 from emucoll.harness.ft.spec import FtSpec, parse_fault
 from emucoll.harness.page.page import write_report
-from emucoll.harness.page.replicas import members
+from emucoll.harness.page.replicas import format_replicas
 from emucoll.harness.progress import Silent
 from emucoll.harness.results.codec import to_json
-from emucoll.harness.results.schema import failure
+from emucoll.harness.results.schema import failure_result
 from tests.unit.page.test_page import NASTY, read
 
 SECTIONS = ["verdict", "time", "replicas", "views", "counts", "environment"]
@@ -68,7 +68,7 @@ def test_a_job_that_lost_all_its_replicas(tmp_path: Path) -> None:
 
 
 def test_a_job_that_never_began(tmp_path: Path) -> None:
-    result = FtResult(ok=False, error=failure(NASTY).error)
+    result = FtResult(ok=False, error=failure_result(NASTY).error)
     (tmp_path / "result.json").write_bytes(to_json(result))
     report = write_report(str(tmp_path))
     assert report.sections == ["verdict", "environment"]
@@ -120,4 +120,4 @@ def test_what_an_earlier_command_left_is_not_taken_for_the_jobs(tmp_path: Path) 
     [([], ""), ([3], "3"), ([0, 1], "0, 1"), ([0, 1, 2, 3, 5, 7, 8, 9], "0–3, 5, 7–9")],
 )
 def test_members_are_told_in_runs(replicas: list[int], text: str) -> None:
-    assert members(replicas) == text
+    assert format_replicas(replicas) == text

@@ -14,12 +14,12 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.page.page import write_report
-from emucoll.harness.profile.document import Finding, Growing, Link, ProfileResult
-from emucoll.harness.profile.samples import Sampled, Samples, save_samples
+from emucoll.harness.profile.document import Finding, GrowthFigure, PathSegment, ProfileResult
+from emucoll.harness.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.profile.spec import ProfileSpec
 from emucoll.harness.results.codec import to_json
-from emucoll.harness.results.recording import Recording, packed_recording
-from emucoll.harness.results.schema import BringUp, RunResult, RunWarning, failure
+from emucoll.harness.results.recording import Recording, pack_recording
+from emucoll.harness.results.schema import BringUp, RunResult, RunWarning, failure_result
 from emucoll.harness.results.storage import RECORDING_FILE, save
 from tests.unit.text.results import failed_run, phase, whole_run
 
@@ -50,11 +50,11 @@ def run_in(directory: Path, result: RunResult, recorded: bool = True) -> Path:
                 "worker 1": {"t": np.array([0.1, 0.3]), "formed": np.array([0.0, 20.0])},
             },
         )
-        (directory / RECORDING_FILE).write_bytes(packed_recording(recording))
+        (directory / RECORDING_FILE).write_bytes(pack_recording(recording))
     return directory
 
 
-def growing(entity: str, phase: str, law: str, exponent: float, **more: Any) -> Growing:
+def growing(entity: str, phase: str, law: str, exponent: float, **more: Any) -> GrowthFigure:
     sizes = [16, 32, 64, 128, 256]
     told = {
         "entity": entity,
@@ -70,7 +70,7 @@ def growing(entity: str, phase: str, law: str, exponent: float, **more: Any) -> 
         "high": exponent + 0.1,
         "at_target": 1e-4 * 2048.0**exponent,
     }
-    return Growing(**{**told, **more})
+    return GrowthFigure(**{**told, **more})
 
 
 def profile_in(directory: Path, **changes: Any) -> Path:
@@ -102,8 +102,10 @@ def profile_in(directory: Path, **changes: Any) -> Path:
             growing("rank", "", "n²", 2.0, function="hot (mine.py:3)"),
         ],
         critical_path=[
-            Link(who="rank 9", phase="bootstrap.delay", what="sleep", from_s=0.0, until_s=2.0),
-            Link(who="root 0", phase="serve", what=NASTY, from_s=2.0, until_s=2.5),
+            PathSegment(
+                who="rank 9", phase="bootstrap.delay", what="sleep", from_s=0.0, until_s=2.0
+            ),
+            PathSegment(who="root 0", phase="serve", what=NASTY, from_s=2.0, until_s=2.5),
         ],
         total_at_target_s=2.5,
         cluster="a cluster",
@@ -114,7 +116,7 @@ def profile_in(directory: Path, **changes: Any) -> Path:
     (directory / "result.json").write_bytes(to_json(changed))
     stacks = [["main (mine.py:1)", "hot (mine.py:3)"], ["main (mine.py:1)", NASTY]]
     sampled = [
-        Sampled(role=role, n=n, bring_ups=2, every_s=0.01, stacks=stacks, counts=[n, 500])
+        RoleSamples(role=role, n=n, bring_ups=2, every_s=0.01, stacks=stacks, counts=[n, 500])
         for role in ("rank", "root")
         for n in (128, 256)
     ]
@@ -122,7 +124,7 @@ def profile_in(directory: Path, **changes: Any) -> Path:
     return directory
 
 
-def _plain(sampled: list[Sampled]) -> dict[str, Any]:
+def _plain(sampled: list[RoleSamples]) -> dict[str, Any]:
     """What a file can hold of them."""
     text = json.dumps([msgspec.to_builtins(each) for each in sampled])
     plain = json.loads(text.replace("\\udcff", "?"))
@@ -313,13 +315,13 @@ def test_a_failed_run_is_reported_as_far_as_it_came(tmp_path: Path) -> None:
 
 
 def test_what_was_refused_before_it_ran_is_reported(tmp_path: Path) -> None:
-    save(failure("nothing ran", next="something else"), {}, tmp_path)
+    save(failure_result("nothing ran", next="something else"), {}, tmp_path)
     assert write_report(str(tmp_path)).sections == ["verdict", "environment"]
     assert "nothing ran" in " ".join(read(tmp_path).words)
 
 
 def test_a_profile_that_failed_is_reported(tmp_path: Path) -> None:
-    error = failure("no").error
+    error = failure_result("no").error
     profile_in(
         tmp_path, verdict=None, findings=[], figures=[], critical_path=[], ok=False, error=error
     )

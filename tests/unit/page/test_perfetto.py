@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from msgspec import structs
 from perfetto.protos.perfetto.trace import perfetto_trace_pb2 as protos
 
-from emucoll.harness.page.perfetto import perfetto
-from emucoll.harness.results.recorded import Recorded, load_recorded
+from emucoll.harness.page.perfetto import build_trace
+from emucoll.harness.results.recorded import RecordedRun, load_recorded
 from emucoll.harness.run.simulated import run
 from emucoll.harness.spec.spec import Spec
 from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE
@@ -23,7 +23,9 @@ SERVERS = {PEER_ROOT: "root", PEER_STORE: "store", PEER_ALL: "all ranks"}
 
 
 @pytest.fixture(scope="module", params=["nccl-2.22.3", "pytorch"])
-def recorded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Recorded:
+def recorded(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> RecordedRun:
     """A run of a whole initialization. In virtual time many phases last no time at all."""
     out = str(tmp_path_factory.mktemp("run"))
     plan = {"plan": request.param, "allgather": None, "record_bytes": None}
@@ -37,11 +39,11 @@ def ns(seconds: float) -> int:
     return round(seconds * 1e9)
 
 
-def loaded(recorded: Recorded, ranks: dict[int, str]) -> Loaded:
-    return Loaded(perfetto(recorded.result, recorded.recording, ranks).data)
+def loaded(recorded: RecordedRun, ranks: dict[int, str]) -> Loaded:
+    return Loaded(build_trace(recorded.result, recorded.recording, ranks).data)
 
 
-def test_every_span_of_every_rank_is_a_slice(recorded: Recorded) -> None:
+def test_every_span_of_every_rank_is_a_slice(recorded: RecordedRun) -> None:
     recording = recorded.recording
     trace = loaded(recorded, {rank: f"rank {rank}" for rank in range(NRANKS)})
     for rank in range(NRANKS):
@@ -66,7 +68,7 @@ def test_every_span_of_every_rank_is_a_slice(recorded: Recorded) -> None:
         assert all(each.details["phase"] == each.name for each in track.slices)
 
 
-def test_slices_nest_as_their_names_do(recorded: Recorded) -> None:
+def test_slices_nest_as_their_names_do(recorded: RecordedRun) -> None:
     trace = loaded(recorded, {0: "rank 0", 9: "rank 9"})
     for name in ("rank 0", "rank 9"):
         slices = trace.named(name).slices
@@ -79,7 +81,7 @@ def test_slices_nest_as_their_names_do(recorded: Recorded) -> None:
             assert parent == (each.name.rpartition(".")[0] if each in nested else "")
 
 
-def test_the_run_says_what_it_was(recorded: Recorded) -> None:
+def test_the_run_says_what_it_was(recorded: RecordedRun) -> None:
     whole, formation = loaded(recorded, {0: "rank 0"}).named("run (simulated)").slices
     result = recorded.result
     assert result.formation is not None
@@ -92,10 +94,10 @@ def test_the_run_says_what_it_was(recorded: Recorded) -> None:
     assert "out" not in whole.details["spec"]
 
 
-def test_only_what_was_asked_for_and_the_same_again(recorded: Recorded) -> None:
+def test_only_what_was_asked_for_and_the_same_again(recorded: RecordedRun) -> None:
     ranks = {3: "rank 3 (slowest)", 17: "rank 17"}
-    first = perfetto(recorded.result, recorded.recording, ranks)
-    again = perfetto(recorded.result, recorded.recording, ranks)
+    first = build_trace(recorded.result, recorded.recording, ranks)
+    again = build_trace(recorded.result, recorded.recording, ranks)
     assert first.data == again.data
     names = [track.name for track in Loaded(first.data).tracks.values()]
     ours = ["run (simulated)", "host 0", "rank 3 (slowest)", "host 2", "rank 17"]
@@ -103,7 +105,7 @@ def test_only_what_was_asked_for_and_the_same_again(recorded: Recorded) -> None:
     assert first.spans == {rank: int((recorded.recording.rank == rank).sum()) for rank in ranks}
 
 
-def test_tasks_side_by_side_get_tracks_of_their_own(recorded: Recorded) -> None:
+def test_tasks_side_by_side_get_tracks_of_their_own(recorded: RecordedRun) -> None:
     recording = replace(
         recorded.recording,
         names=["all", "one", "other"],
@@ -114,7 +116,7 @@ def test_tasks_side_by_side_get_tracks_of_their_own(recorded: Recorded) -> None:
         end=np.array([3.0, 4.0, 5.0, 6.0]),
         served=None,
     )
-    trace = Loaded(perfetto(recorded.result, recording, {5: "rank 5"}).data)
+    trace = Loaded(build_trace(recorded.result, recording, {5: "rank 5"}).data)
     shape = [(each.name, each.parent and each.parent.name) for each in trace.named("rank 5").slices]
     assert shape == [("all", None), ("one", "all"), ("other", "all")]
     [beside] = trace.children("rank 5").values()
@@ -123,10 +125,10 @@ def test_tasks_side_by_side_get_tracks_of_their_own(recorded: Recorded) -> None:
     ]
 
 
-def test_what_a_root_did_for_them(recorded: Recorded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_a_root_did_for_them(recorded: RecordedRun, monkeypatch: pytest.MonkeyPatch) -> None:
     """And what took it the longest."""
     monkeypatch.setattr("emucoll.harness.page.perfetto._MAX_LONGEST_SLICES", 1)
-    traced = perfetto(recorded.result, recorded.recording, {3: "rank 3", 17: "rank 17"})
+    traced = build_trace(recorded.result, recorded.recording, {3: "rank 3", 17: "rank 17"})
     slices = Loaded(traced.data).named("root 0").slices
     assert traced.served == {"root 0": len(slices)}
     of_them = [(each.details["peer"], each.name) for each in slices]
@@ -137,14 +139,14 @@ def test_what_a_root_did_for_them(recorded: Recorded, monkeypatch: pytest.Monkey
     assert max(each.end - each.begin for each in slices) == ns((served.end - served.begin).max())
 
 
-def test_counters_are_the_samples(recorded: Recorded) -> None:
+def test_counters_are_the_samples(recorded: RecordedRun) -> None:
     t = np.array([-0.3, -0.1, 0.1, 0.3, 0.3, 0.7])
     requests = np.array([2.0, 2.0, 6.0, 6.0, 6.0, 46.0])
     queue = np.array([9.0, 1.0, 5.0, 7.0, 8.0, 0.0])
     store = {"t": t, "cpu_s": t * 0.5 + 1, "requests": requests, "accept_queue": queue}
     worker = {"t": t[2:], "rss_bytes": queue[2:] * 2**20, "done": np.array([1.0])}
     series = {"worker 10": worker, "store": store, "worker 2": worker}
-    traced = perfetto(recorded.result, replace(recorded.recording, series=series), {})
+    traced = build_trace(recorded.result, replace(recorded.recording, series=series), {})
     trace = Loaded(traced.data)
     counters = trace.children("store")
     assert traced.counters == {
@@ -176,14 +178,16 @@ def test_counters_are_the_samples(recorded: Recorded) -> None:
     assert sorted(pids) == [1, 2, 3]
 
 
-def test_charged_work_is_called_so(recorded: Recorded) -> None:
+def test_charged_work_is_called_so(recorded: RecordedRun) -> None:
     name = "rest.same_process"
     phases = [
         structs.replace(each, kind="charged") if each.name == name else each
         for each in recorded.result.phases
     ]
     result = structs.replace(recorded.result, phases=phases)
-    slices = Loaded(perfetto(result, recorded.recording, {7: "rank 7"}).data).named("rank 7").slices
+    slices = (
+        Loaded(build_trace(result, recorded.recording, {7: "rank 7"}).data).named("rank 7").slices
+    )
     kinds = {each.name: each.details.get("kind") for each in slices}
     assert kinds.pop(name) == "charged"
     assert set(kinds.values()) == {None}

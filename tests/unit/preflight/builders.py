@@ -3,7 +3,7 @@
 from typing import Any
 
 from emucoll.harness.preflight.arithmetic import Demand, Layout, Limit
-from emucoll.harness.preflight.case import Gathering
+from emucoll.harness.preflight.case import GatherDemand
 from emucoll.harness.preflight.machine import Machine
 
 GIB = 1 << 30
@@ -44,7 +44,7 @@ TWO_CORES = Machine(
 def _demand(nranks: int, values: dict[str, Any]) -> Demand:
     """With one AllGather, made of the values that are one's."""
     names = ("record_bytes", "blocks", "piece_bytes", "cut_through", "messages_per_block")
-    gather = Gathering(**{name: values.pop(name) for name in names if name in values})
+    gather = GatherDemand(**{name: values.pop(name) for name in names if name in values})
     return Demand(nranks=nranks, gathers=(gather,), **values)
 
 

@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from emucoll.harness.preflight.arithmetic import Demand, fit
+from emucoll.harness.preflight.arithmetic import Demand, choose_layout
 from emucoll.harness.preflight.machine import Machine
 from emucoll.harness.spec.units import format_size
 from tests.unit.preflight.builders import (
@@ -199,7 +199,7 @@ def test_a_limit_that_is_not_kept(
     severity: str,
     remedy: str,
 ) -> None:
-    plan = fit(demand, replace(TWO_CORES, **changes))
+    plan = choose_layout(demand, replace(TWO_CORES, **changes))
     found = limit(plan, name)
     assert (found.have, found.need, found.ok, found.severity) == (have, need, False, severity)
     assert found.remedy is not None
@@ -211,7 +211,7 @@ def test_a_limit_that_is_not_kept(
 
 
 def test_memory_counts_workers_ranks_servers_and_kernel() -> None:
-    plan = fit(tcpstore(98_304), replace(TWO_CORES, memory_available_bytes=3 * GIB))
+    plan = choose_layout(tcpstore(98_304), replace(TWO_CORES, memory_available_bytes=3 * GIB))
     found = limit(plan, "memory")
     assert refused_by(plan) == ["memory"]
     # 15 workers: the fewest that descriptors allow.
@@ -228,7 +228,7 @@ def test_memory_counts_workers_ranks_servers_and_kernel() -> None:
 
 
 def test_a_cgroup_binds_like_memory_and_says_what_to_raise_it_to() -> None:
-    plan = fit(
+    plan = choose_layout(
         tcpstore(4096),
         replace(TWO_CORES, cgroup_memory_limit_bytes=300 << 20, cgroup_memory_used_bytes=200 << 20),
     )
@@ -242,11 +242,11 @@ def test_a_cgroup_binds_like_memory_and_says_what_to_raise_it_to() -> None:
 @pytest.mark.parametrize(("swap_bytes", "warned"), [(0, False), (GIB, True), (None, False)])
 def test_swap_is_no_way_out(swap_bytes: int | None, warned: bool) -> None:
     machine = replace(TWO_CORES, memory_available_bytes=1 << 20, swap_bytes=swap_bytes)
-    assert ("swapping" in limit(fit(tcpstore(5), machine), "memory").because) is warned
+    assert ("swapping" in limit(choose_layout(tcpstore(5), machine), "memory").because) is warned
 
 
 def test_the_backlog_warning_tells_what_the_kernel_will_do() -> None:
-    retries = limit(fit(tcpstore(5000), TWO_CORES), "backlog_store").because
+    retries = limit(choose_layout(tcpstore(5000), TWO_CORES), "backlog_store").because
     assert "SYN again after 1, 2, 3, 4, 5, 7, 11 s" in retries
     assert "tcp_max_syn_backlog is 2,048" in retries
     assert "reset" not in retries
@@ -254,14 +254,14 @@ def test_the_backlog_warning_tells_what_the_kernel_will_do() -> None:
 
 def test_a_syn_is_sent_again_whatever_tcp_abort_on_overflow_says() -> None:
     """That setting resets those alone whose handshake was under way."""
-    aborts = fit(tcpstore(5000), replace(TWO_CORES, tcp_abort_on_overflow=1))
+    aborts = choose_layout(tcpstore(5000), replace(TWO_CORES, tcp_abort_on_overflow=1))
     told = limit(aborts, "backlog_store").because
     assert "the others send their SYN again after 1, 2, 3, 4, 5, 7, 11 s" in told
     assert "connections whose handshake was under way when the queue filled up are reset" in told
 
 
 def test_a_window_of_two_is_refused_with_the_reason() -> None:
-    found = limit(fit(tcpstore(100, window=2), TWO_CORES), "start_window")
+    found = limit(choose_layout(tcpstore(100, window=2), TWO_CORES), "start_window")
     assert (found.have, found.need) == (2, 3)
     assert "rank r waits for rank r + 1" in found.because
 
@@ -269,19 +269,19 @@ def test_a_window_of_two_is_refused_with_the_reason() -> None:
 def test_what_must_fit_at_once_says_so() -> None:
     machine = replace(TWO_CORES, nofile_hard=200)
     for windowable in (True, False):
-        plan = fit(nccl_root(1000, workers=1, windowable=windowable), machine)
+        plan = choose_layout(nccl_root(1000, workers=1, windowable=windowable), machine)
         said = "so all ranks must fit at once" in limit(plan, "descriptors").because
         assert said is not windowable
 
 
 def test_one_root_needs_no_limit_of_its_own() -> None:
     for demand in (nccl_root(1000), nccl_multiroot(128), tcpstore(1000)):
-        names = {each.name for each in fit(demand, TWO_CORES).limits}
+        names = {each.name for each in choose_layout(demand, TWO_CORES).limits}
         assert not {"root_descriptors", "root_ports"} & names
 
 
 def test_an_external_servers_limits_are_not_ours() -> None:
-    plan = fit(tcpstore(98_304, uses_store="external", uses_root="external"), TWO_CORES)
+    plan = choose_layout(tcpstore(98_304, uses_store="external", uses_root="external"), TWO_CORES)
     for name in ("store_descriptors", "backlog_store", "backlog_root"):
         found = limit(plan, name)
         assert (found.have, found.ok, found.remedy) == (None, True, None)
@@ -295,7 +295,7 @@ def test_listeners_beyond_half_the_range_take_ports_from_connections(
     listeners: int, have: int
 ) -> None:
     machine = replace(TWO_CORES, port_low=40_000, port_high=40_199)
-    plan = fit(tcpstore(3 * listeners, workers=3), machine)
+    plan = choose_layout(tcpstore(3 * listeners, workers=3), machine)
     assert limit(plan, "connection_ports").have == have
 
 
@@ -310,26 +310,26 @@ def test_listeners_beyond_half_the_range_take_ports_from_connections(
 )
 def test_a_wider_range_is_advised_only_where_it_helps(demand: Demand, remedy: str) -> None:
     machine = replace(TWO_CORES, nofile_hard=1_000_000)
-    found = limit(fit(demand, machine), "ports")
+    found = limit(choose_layout(demand, machine), "ports")
     assert found.remedy is not None
     assert found.remedy.startswith(remedy)
 
 
 def test_reserved_ports_are_not_there() -> None:
-    found = limit(fit(tcpstore(5), replace(TWO_CORES, ports_reserved=232)), "ports")
+    found = limit(choose_layout(tcpstore(5), replace(TWO_CORES, ports_reserved=232)), "ports")
     assert found.have == 28_000
     assert "less 232 in ip_local_reserved_ports" in found.because
 
 
 @pytest.mark.parametrize("machine", [TWO_CORES, Machine()])
 def test_a_limit_that_is_kept_has_no_remedy_and_an_unknown_one_says_so(machine: Machine) -> None:
-    for found in fit(tcpstore(98_304), machine).limits:
+    for found in choose_layout(tcpstore(98_304), machine).limits:
         assert (found.remedy is None) == found.ok
         if found.have is None:
             assert found.because.endswith("none known here, so not checked")
         else:
             assert "have " in found.because
-    names = [found.name for found in fit(tcpstore(98_304), machine).limits]
+    names = [found.name for found in choose_layout(tcpstore(98_304), machine).limits]
     assert len(names) == len(set(names))
 
 

@@ -4,8 +4,8 @@ from typing import Any
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from emucoll.harness.preflight.arithmetic import Costs, Demand, Layout, fit, fits
-from emucoll.harness.preflight.case import Gathering
+from emucoll.harness.preflight.arithmetic import Costs, Demand, Layout, choose_layout, fits
+from emucoll.harness.preflight.case import GatherDemand
 from emucoll.harness.preflight.machine import Machine
 
 MIB = 1 << 20
@@ -35,9 +35,9 @@ def tight_machines() -> st.SearchStrategy[Machine]:
     )
 
 
-def gatherings() -> st.SearchStrategy[Gathering]:
+def gatherings() -> st.SearchStrategy[GatherDemand]:
     return st.builds(
-        Gathering,
+        GatherDemand,
         record_bytes=st.sampled_from([0, 28, 2320, MIB]),
         blocks=sometimes(st.integers(1, 400)),
         cut_through=st.booleans(),
@@ -77,12 +77,12 @@ def assert_spread(plan: Layout, nranks: int) -> None:
 @given(demands(), tight_machines())
 def test_every_rank_has_a_place_within_the_limits(demand: Demand, machine: Machine) -> None:
     """Most demands are too large for such machines: of those, as many ranks as fit."""
-    plan = fit(demand, machine)
+    plan = choose_layout(demand, machine)
     assert_spread(plan, demand.nranks)
     if not plan.fits:
         assume(plan.largest_that_fits > 0)
         demand = replace(demand, nranks=plan.largest_that_fits)
-        plan = fit(demand, machine)
+        plan = choose_layout(demand, machine)
         assert_spread(plan, demand.nranks)
     assert plan.fits
     if demand.workers is not None:
@@ -102,7 +102,7 @@ def test_every_rank_has_a_place_within_the_limits(demand: Demand, machine: Machi
 
 @given(demands(), tight_machines())
 def test_a_window_is_the_users_or_forced_by_descriptors(demand: Demand, machine: Machine) -> None:
-    plan = fit(demand, machine)
+    plan = choose_layout(demand, machine)
     if demand.window is not None:
         assert plan.window == demand.window
     elif not demand.windowable or machine.nofile_hard is None:
@@ -128,7 +128,7 @@ def test_whatever_fits_fits_with_one_rank_less(demand: Demand, machine: Machine)
 
 @given(demands(), tight_machines())
 def test_the_largest_fits_and_one_more_does_not(demand: Demand, machine: Machine) -> None:
-    plan = fit(demand, machine)
+    plan = choose_layout(demand, machine)
     largest = plan.largest_that_fits
     assert plan.fits == fits(demand, machine) == (demand.nranks <= largest)
     assert largest == 0 or fits(replace(demand, nranks=largest), machine)
@@ -137,7 +137,7 @@ def test_the_largest_fits_and_one_more_does_not(demand: Demand, machine: Machine
 
 @given(demands(), tight_machines())
 def test_a_refusal_always_has_a_reason_and_a_remedy(demand: Demand, machine: Machine) -> None:
-    for limit in fit(demand, machine).refusals:
+    for limit in choose_layout(demand, machine).refusals:
         assert limit.have is not None
         assert limit.have < limit.need
         assert limit.because

@@ -10,13 +10,13 @@ from emucoll.harness.profile.cluster import Blame, Part, Stretch
 from emucoll.harness.profile.document import Finding
 from emucoll.harness.profile.findings import (
     Evidence,
-    Timed,
+    PhaseTimes,
+    estimate_exponent,
     fastest_growing,
     law_over_sizes,
-    ranked,
-    slopes,
+    ranked_findings,
 )
-from emucoll.harness.profile.known import GATHERS, Asked, chain_of_steps, find_bottleneck
+from emucoll.harness.profile.known import GATHERS, BottleneckQuery, find_bottleneck, ring_bottleneck
 from emucoll.harness.profile.measure import Metric, Series
 from emucoll.harness.profile.spec import ProfileSpec
 from emucoll.harness.results.schema import HotKey
@@ -38,7 +38,7 @@ def evidence(series: Series, alone: str | None = None, ring_s: float = 1.0) -> E
         stretch = Stretch("rank 0", RING[1], what, 0.0, seconds[n])
         owner = {} if alone is None else {RING: alone}
         blames[n] = Blame(seconds[n], {Part(*RING, what): seconds[n]}, [stretch], owner)
-    timed = Timed(*RING, seconds, {what: seconds[TARGET]})
+    timed = PhaseTimes(*RING, seconds, {what: seconds[TARGET]})
     return Evidence(spec, series, [timed], blames, {RING[1]: "rings.py:7 in Ring.exchanges"})
 
 
@@ -47,7 +47,7 @@ def measured(values: dict[int, list[float]], *metric: str) -> Series:
 
 
 def first(series: Series) -> Finding:
-    return ranked(evidence(series))[0]
+    return ranked_findings(evidence(series))[0]
 
 
 def test_what_was_played_is_named_with_its_place() -> None:
@@ -62,14 +62,14 @@ def test_what_was_played_is_named_with_its_place() -> None:
 def test_what_others_hide_at_the_target_keeps_its_law(seen: float, law: str) -> None:
     """Somebody else is waited for meanwhile. More than the law says is another threshold."""
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 1e-4 * TARGET * seen}
-    assert law_over_sizes(Timed("store", "serve", seconds, {"bytes": 1.0})) == law
+    assert law_over_sizes(PhaseTimes("store", "serve", seconds, {"bytes": 1.0})) == law
 
 
 def test_what_was_not_played_tells_no_law() -> None:
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 2e-4 * TARGET}
-    timed = Timed("store", "serve", seconds, {"bytes": 1.0}, skipped_size=TARGET)
+    timed = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}, skipped_size=TARGET)
     assert law_over_sizes(timed) == "n"
-    assert slopes(timed) == pytest.approx((1.0, 1.0, 1.0))
+    assert estimate_exponent(timed) == pytest.approx((1.0, 1.0, 1.0))
 
 
 @pytest.mark.parametrize(
@@ -83,21 +83,33 @@ def test_what_was_not_played_tells_no_law() -> None:
     ],
 )
 def test_no_plan_is_told_what_it_does_already(plan: str, fix: str) -> None:
-    assert chain_of_steps(find_plan(plan).gathers, 64).fix == fix
+    assert ring_bottleneck(find_plan(plan).gathers, 64).fix == fix
 
 
 @pytest.mark.parametrize(
     ("plan", "nroots", "asked", "fix"),
     [
-        ("nccl-2.22.3", 1, Asked("rank", "bootstrap.delay", "wait", "sleep"), "a stagger by rate"),
-        ("nccl-2.27.7", 1, Asked("rank", "bootstrap.delay", "wait", "sleep"), "a higher NCCL_UID"),
-        ("nccl-2.27.7", 1, Asked("root", "serve", "cpu"), "several roots"),
-        ("pytorch", 768, Asked("root", "serve", "cpu"), "fewer ranks a root"),
-        ("nccl-2.27.7", 1, Asked("rank", "allgathers.ring_check", "cpu"), "a bitmap"),
-        ("nccl-2.28.9", 1, Asked("rank", "allgathers.ring_check", "cpu"), None),
+        (
+            "nccl-2.22.3",
+            1,
+            BottleneckQuery("rank", "bootstrap.delay", "wait", "sleep"),
+            "a stagger by rate",
+        ),
+        (
+            "nccl-2.27.7",
+            1,
+            BottleneckQuery("rank", "bootstrap.delay", "wait", "sleep"),
+            "a higher NCCL_UID",
+        ),
+        ("nccl-2.27.7", 1, BottleneckQuery("root", "serve", "cpu"), "several roots"),
+        ("pytorch", 768, BottleneckQuery("root", "serve", "cpu"), "fewer ranks a root"),
+        ("nccl-2.27.7", 1, BottleneckQuery("rank", "allgathers.ring_check", "cpu"), "a bitmap"),
+        ("nccl-2.28.9", 1, BottleneckQuery("rank", "allgathers.ring_check", "cpu"), None),
     ],
 )
-def test_nor_of_its_other_steps(plan: str, nroots: int, asked: Asked, fix: str | None) -> None:
+def test_nor_of_its_other_steps(
+    plan: str, nroots: int, asked: BottleneckQuery, fix: str | None
+) -> None:
     found = find_bottleneck(asked, find_plan(plan), nroots)
     assert (None if found is None else found.fix[: len(fix or "")]) == fix
 
@@ -109,11 +121,11 @@ def test_allgathers_are_told_of_by_the_one_that_takes_the_most() -> None:
     found = Evidence(
         ProfileSpec(n=SIZES, target=TARGET, formation="tcpstore", allgather="bruck"),
         {},
-        [Timed("rank", GATHERS, seconds, {"steps": 1.0}, gathers)],
+        [PhaseTimes("rank", GATHERS, seconds, {"steps": 1.0}, gathers)],
         {n: Blame(s, {}, []) for n, s in seconds.items()},
         {"bootstrap.addresses": "rings.py:7 in Ring", "bootstrap.allgather": "bruck.py:7 in Bruck"},
     )
-    [finding] = ranked(found)
+    [finding] = ranked_findings(found)
     assert finding.location == "rings.py:7 in Ring"
     assert (finding.known_fix or "").startswith("both ways round")
 
@@ -142,9 +154,9 @@ def test_a_loop_that_is_declared_may_take_longer_here(times: float, is_told: boo
     phase = "rest.same_process"
     loops = {n: [times * 1e-8 * n**2] * 3 for n in SIZES}
     seconds = {n: 1e-8 * n**2 for n in (*SIZES, TARGET)}
-    played = Timed("rank", phase, seconds, {"cpu": 1.0})
+    played = PhaseTimes("rank", phase, seconds, {"cpu": 1.0})
     found = replace(evidence(measured(loops, "rank", phase, "cpu")), spec=spec, timed=[played])
-    assert ("measured" in {each.kind for each in ranked(found)}) is is_told
+    assert ("measured" in {each.kind for each in ranked_findings(found)}) is is_told
 
 
 @pytest.mark.parametrize(("charged_s", "is_told"), [(0.0, True), (0.3, True), (1.0, False)])
@@ -155,7 +167,7 @@ def test_a_server_nobody_waits_for_is_told_of_if_it_takes_more_than_it_is_charge
     served = {n: [1e-3 * n] * 3 for n in SIZES}
     found = evidence(measured(served, "store", "serve", "cpu"))
     found.blames[TARGET] = replace(found.at_target, served_s={"store": charged_s})
-    assert ("store" in {each.entity for each in ranked(found)}) is is_told
+    assert ("store" in {each.entity for each in ranked_findings(found)}) is is_told
 
 
 def test_both_shares_are_told_where_two_laws_fit() -> None:
@@ -181,8 +193,8 @@ def test_both_shares_are_told_where_two_laws_fit() -> None:
 def test_why_there_is_no_law(seconds: dict[int, float], says: str) -> None:
     found = evidence({}, ring_s=seconds[TARGET])
     spec = msgspec.structs.replace(found.spec, n=tuple(sorted(seconds))[:-1])
-    timed = Timed(*RING, seconds, {"steps": seconds[TARGET]})
-    assert says in ranked(replace(found, spec=spec, timed=[timed]))[0].text
+    timed = PhaseTimes(*RING, seconds, {"steps": seconds[TARGET]})
+    assert says in ranked_findings(replace(found, spec=spec, timed=[timed]))[0].text
 
 
 def test_what_may_not_grow_is_no_law_of_growth() -> None:
@@ -198,16 +210,16 @@ def test_what_may_be_most_of_it_is_told_however_little_it_may_be() -> None:
     """It is in the whole of which all shares are."""
     values = {16: 7e-5, 32: 8e-5, 64: 1.9e-4, 128: 7.2e-4, 256: 1.8e-3}
     noisy = {n: [0.6 * value, 1.4 * value] for n, value in values.items()}
-    findings = ranked(evidence(measured(noisy, "rank", "bootstrap.poll", "cpu")))
+    findings = ranked_findings(evidence(measured(noisy, "rank", "bootstrap.poll", "cpu")))
     assert {each.phase for each in findings} == {"bootstrap.ring", "bootstrap.poll"}
     assert sum(each.share_at_target or 0.0 for each in findings) == pytest.approx(1.0)
 
 
 def test_what_a_server_computes_counts_beside_what_was_played() -> None:
     cheap = {n: [1e-7 * n] * 3 for n in SIZES}
-    assert {each.entity for each in ranked(evidence(measured(cheap, "store", "serve", "cpu")))} == {
-        "rank"
-    }
+    assert {
+        each.entity for each in ranked_findings(evidence(measured(cheap, "store", "serve", "cpu")))
+    } == {"rank"}
 
 
 @pytest.mark.parametrize(
@@ -229,12 +241,12 @@ def test_a_key_that_all_ask_for_is_named(requests: list[int], name: str) -> None
             for key, times in zip(("topology", "a", "b"), requests, strict=False)
         ],
     )
-    finding = ranked(found)[0]
+    finding = ranked_findings(found)[0]
     assert finding.text.startswith(f"{name} (serve)")
     assert (f"'topology' was asked for {requests[0]} times at 256" in finding.text) is (
         requests != [2]
     )
-    assert "topology" not in ranked(found)[1].text
+    assert "topology" not in ranked_findings(found)[1].text
 
 
 def test_memory_counts_by_what_a_rank_may_have() -> None:
@@ -248,7 +260,7 @@ def test_memory_counts_by_what_a_rank_may_have() -> None:
 
 
 def test_one_rank_is_named_where_it_is_the_same_at_every_size() -> None:
-    finding = ranked(evidence({}, alone="rank 7"))[0]
+    finding = ranked_findings(evidence({}, alone="rank 7"))[0]
     assert finding.entity == "rank 7"
     assert "of rank 7 alone" in finding.text
     assert finding.text.startswith("one rank is late (bootstrap.ring)")
@@ -256,7 +268,7 @@ def test_one_rank_is_named_where_it_is_the_same_at_every_size() -> None:
 
 def test_what_overtakes_the_verdict_is_named_too() -> None:
     loops = {n: [2e-8 * n**2] * 3 for n in SIZES}
-    findings = ranked(evidence(measured(loops, "rank", "rest.loop", "cpu")))
+    findings = ranked_findings(evidence(measured(loops, "rank", "rest.loop", "cpu")))
     fastest = fastest_growing(findings)
     assert findings[0].phase == "bootstrap.ring"
     assert fastest is not None and fastest.phase == "rest.loop"

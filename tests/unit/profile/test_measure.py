@@ -9,9 +9,9 @@ import pytest
 from emucoll.harness.profile.measure import (
     Metric,
     Series,
-    Sides,
-    beyond_thresholds,
-    record,
+    TargetRegime,
+    filter_to_target_regime,
+    record_largest_run,
     values_of,
 )
 from emucoll.harness.profile.spec import ProfileSpec
@@ -30,7 +30,7 @@ SIZES = (64, 128, 256, 512, 1024)
 def kept(plan: str) -> Series:
     spec = ProfileSpec(n=SIZES, target=98_304, plan=plan)
     each = {n: [float(n)] for n in SIZES}
-    return beyond_thresholds(spec, {one: dict(each) for one in (DELAY, SEND, STORE, ROOT)})
+    return filter_to_target_regime(spec, {one: dict(each) for one in (DELAY, SEND, STORE, ROOT)})
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_a_barrier_is_left_out_at_all_sizes_or_none(
 ) -> None:
     """Both ways round, 64 steps bring the addresses that it needs."""
     spec = ProfileSpec(n=sizes, target=4096, **what)
-    runs = [spec.run_of(n) for n in sizes]
+    runs = [spec.real_run_spec(n) for n in sizes]
     assert {run.steps for run in runs} == {steps}
     assert (
         len({resolve(run).plan.has_addresses(resolve(run).extent, run.steps) for run in runs}) == 1
@@ -65,7 +65,7 @@ def test_a_barrier_is_left_out_at_all_sizes_or_none(
 def test_an_allgather_is_cut_where_its_steps_take_time(
     what: dict[str, Any], steps: int | None
 ) -> None:
-    assert ProfileSpec(n=(8, 16, 32, 64, 512), target=4096, **what).run_of(8).steps == steps
+    assert ProfileSpec(n=(8, 16, 32, 64, 512), target=4096, **what).real_run_spec(8).steps == steps
 
 
 def test_nobody_staggers_up_to_128_ranks_in_2_22() -> None:
@@ -94,14 +94,14 @@ def test_nor_do_roots_count_that_are_not_full() -> None:
     """Two for 160 ranks have 80 each, three for 320 have 107, five for 640 have 128."""
     sizes = (160, 320, 640, 1280)
     spec = ProfileSpec(n=sizes, target=98_304, plan="nccl-2.27.7+multiroot")
-    assert Sides(spec).of(ROOT) == {640, 1280}
-    assert Sides(msgspec.structs.replace(spec, roots=2)).of(ROOT) == set(sizes)
+    assert TargetRegime(spec).usable_sizes(ROOT) == {640, 1280}
+    assert TargetRegime(msgspec.structs.replace(spec, roots=2)).usable_sizes(ROOT) == set(sizes)
 
 
 def test_a_profile_goes_on_without_a_recording(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     spec = ProfileSpec(n=(2, 4), target=8, formation="tcpstore")
-    (warning,) = record(spec, str(tmp_path / "file"))
+    (warning,) = record_largest_run(spec, str(tmp_path / "file"))
     assert warning.code == "not-recorded"
     assert "cannot write results to" in warning.text
 
@@ -125,7 +125,7 @@ def test_cpu_is_that_of_one_root() -> None:
 def test_sizes_below_a_threshold_are_too_few(
     plan: str, sizes: tuple[int, ...], told: dict[str, tuple[int, int]]
 ) -> None:
-    found = Sides(ProfileSpec(n=sizes, target=98_304, plan=plan)).too_few()
+    found = TargetRegime(ProfileSpec(n=sizes, target=98_304, plan=plan)).servers_lacking_sizes()
     assert {whose: (len(there), first) for whose, (there, first) in found.items()} == told
 
 
@@ -134,7 +134,7 @@ def test_pytorchs_own_store_reads_long_requests_in_pieces() -> None:
     sizes = (192, 256, 512, 1024, 2048)
     for store, target, there in (("torch", 98_304, 0), ("torch", 4096, 5), ("builtin", 98_304, 5)):
         spec = ProfileSpec(n=sizes, target=target, plan="pytorch", store=store)
-        assert len(Sides(spec).of(STORE)) == there
+        assert len(TargetRegime(spec).usable_sizes(STORE)) == there
 
 
 def test_messages_are_those_of_whole_allgathers() -> None:

@@ -14,10 +14,15 @@ import pytest
 
 from emucoll.harness.control import worker
 from emucoll.harness.profile import tools
-from emucoll.harness.profile.functions import hottest, own_counts, own_times
-from emucoll.harness.profile.samples import Sampled, Samples, load_samples, save_samples
-from emucoll.harness.profile.sampling import NotSampled, Sampler, during_bring_ups, without_waiting
-from emucoll.harness.profile.tools import EVERY_S, Perf, PySpy, folded_native
+from emucoll.harness.profile.functions import hottest_function, self_counts, self_times
+from emucoll.harness.profile.samples import RoleSamples, Samples, load_samples, save_samples
+from emucoll.harness.profile.sampling import (
+    Sampler,
+    SamplingFailed,
+    drop_idle_samples,
+    keep_bring_up_stacks,
+)
+from emucoll.harness.profile.tools import SAMPLE_INTERVAL_S, Perf, PySpy, fold_perf_stacks
 
 RAW = f"""\
 main (a.py:1);serve (b.py:2);read (b.py:9) 12
@@ -33,7 +38,7 @@ not a line
 
 def test_what_a_run_does_not_do_is_left_out(tmp_path: Path) -> None:
     (tmp_path / "raw").write_text(RAW)
-    assert during_bring_ups(PySpy("py-spy").stacks(tmp_path / "raw")) == {
+    assert keep_bring_up_stacks(PySpy("py-spy").stacks(tmp_path / "raw")) == {
         "main (a.py:1);serve (b.py:2);read (b.py:9)": 12,
         "main (a.py:1);serve (b.py:2)": 3,
     }
@@ -55,15 +60,15 @@ SCRIPT = """\
 
 
 def test_a_stack_of_perf_is_turned_round() -> None:
-    assert folded_native(SCRIPT) == {
+    assert fold_perf_stacks(SCRIPT) == {
         "start_thread (libc.so.6);deflate (libz.so.1.2.13);without a symbol (libz.so.1.2.13)": 1,
         "c10d::detail::Daemon<int (*)(int), true>::run() (libtorch_cpu.so);"
         "tcp_sendmsg ([kernel.kallsyms])": 1,
     }
 
 
-def sampled(role: str, n: int, counts: Mapping[str, int], bring_ups: int = 1) -> Sampled:
-    return Sampled(
+def sampled(role: str, n: int, counts: Mapping[str, int], bring_ups: int = 1) -> RoleSamples:
+    return RoleSamples(
         role=role,
         n=n,
         bring_ups=bring_ups,
@@ -76,7 +81,7 @@ def sampled(role: str, n: int, counts: Mapping[str, int], bring_ups: int = 1) ->
 def test_own_time_is_of_one_rank_in_one_bring_up() -> None:
     few = sampled("rank", 10, {"a (x.py:1);b (x.py:2)": 40, "a (x.py:1)": 4}, bring_ups=4)
     many = sampled("rank", 20, {"a (x.py:1);b (x.py:2)": 160, "c (x.py:9);b (x.py:2)": 40})
-    own = own_times([few, many])
+    own = self_times([few, many])
     assert set(own) == {("rank", "b (x.py:2)")}  # a is not seen at the largest size
     assert own["rank", "b (x.py:2)"].seconds == {10: 0.01, 20: pytest.approx(0.1)}
     assert own["rank", "b (x.py:2)"].relative_error[20] == pytest.approx(200**-0.5)
@@ -84,9 +89,12 @@ def test_own_time_is_of_one_rank_in_one_bring_up() -> None:
 
 def test_own_time_is_of_whole_allgathers() -> None:
     """Of 100 steps each 25 were run: what is called there counts four times."""
-    stacks = {"_lockstep (emucoll/collectives/driver.py:97);send (a.py:1)": 50, "send (a.py:1)": 10}
+    stacks = {
+        "_run_lockstep (emucoll/collectives/driver.py:97);send (a.py:1)": 50,
+        "send (a.py:1)": 10,
+    }
     cut = msgspec.structs.replace(sampled("rank", 10, stacks), steps=4.0)
-    own = own_times([cut])["rank", "send (a.py:1)"]
+    own = self_times([cut])["rank", "send (a.py:1)"]
     assert own.seconds == {10: pytest.approx((4 * 50 + 10) * 0.01 / 10)}
     assert own.relative_error == {10: pytest.approx(60**-0.5)}
 
@@ -94,7 +102,7 @@ def test_own_time_is_of_whole_allgathers() -> None:
 def test_own_time_is_of_one_root() -> None:
     """All roots are in one process."""
     of_four = msgspec.structs.replace(sampled("root", 512, {"a (x.py:1)": 40}), roots=4)
-    assert own_times([of_four])["root", "a (x.py:1)"].seconds == {512: pytest.approx(0.1)}
+    assert self_times([of_four])["root", "a (x.py:1)"].seconds == {512: pytest.approx(0.1)}
 
 
 def test_the_hottest_is_the_innermost_of_emucolls() -> None:
@@ -102,8 +110,8 @@ def test_the_hottest_is_the_innermost_of_emucolls() -> None:
     few = sampled(
         "store", 10, {f"{ours};zip (z.py:1)": 5, f"{ours};a (z.py:9)": 5, "b (p.py:1)": 9}
     )
-    assert hottest([few], "store") == "scan (emucoll/u.py:5)"
-    assert hottest([few], "root") is None
+    assert hottest_function([few], "store") == "scan (emucoll/u.py:5)"
+    assert hottest_function([few], "root") is None
     real = sampled(
         "root",
         10,
@@ -113,8 +121,8 @@ def test_the_hottest_is_the_innermost_of_emucolls() -> None:
             "serve (l.so);malloc (libc.so)": 4,
         },
     )
-    assert hottest([real], "root") == "recv (libc.so)"
-    assert own_counts(few, few.counts)["zip (z.py:1)"] == 5
+    assert hottest_function([real], "root") == "recv (libc.so)"
+    assert self_counts(few, few.counts)["zip (z.py:1)"] == 5
 
 
 def test_what_is_kept_comes_back(tmp_path: Path) -> None:
@@ -166,7 +174,7 @@ threading.Event().wait()
 
 
 def test_perf_sees_what_runs_without_python() -> None:
-    if Perf.found() is None:
+    if Perf.find() is None:
         pytest.skip("perf is missing")
     with subprocess.Popen([sys.executable, "-c", COMPRESS], stdout=subprocess.PIPE) as busy:
         assert busy.stdout is not None
@@ -187,10 +195,10 @@ def test_a_loop_that_waits_is_not_at_work() -> None:
     waits = "main (a.py:1);Runner.run (asyncio/runners.py:86)"
     works = f"{waits};serve (emucoll/s.py:1)"
     seen = Counter({waits: 250, works: 150})
-    assert without_waiting(seen, 200 * EVERY_S) == {waits: 50, works: 150}
-    assert without_waiting(seen, 100 * EVERY_S) == {works: 150}
-    assert without_waiting(seen, 500 * EVERY_S) == seen
-    assert without_waiting(Counter({waits: 3}), 0.0) == {waits: 3}, "something has to stand there"
+    assert drop_idle_samples(seen, 200 * SAMPLE_INTERVAL_S) == {waits: 50, works: 150}
+    assert drop_idle_samples(seen, 100 * SAMPLE_INTERVAL_S) == {works: 150}
+    assert drop_idle_samples(seen, 500 * SAMPLE_INTERVAL_S) == seen
+    assert drop_idle_samples(Counter({waits: 3}), 0.0) == {waits: 3}, "something has to stand there"
 
 
 def test_without_perf_the_others_are_sampled(
@@ -209,7 +217,7 @@ def test_without_perf_the_others_are_sampled(
 def test_without_py_spy_it_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(tools.sys, "executable", str(tmp_path / "python"))
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(NotSampled, match="pip install py-spy"):
+    with pytest.raises(SamplingFailed, match="pip install py-spy"):
         Sampler()
 
 
@@ -220,5 +228,5 @@ def test_where_it_may_not_look_it_says_so(monkeypatch: pytest.MonkeyPatch, tmp_p
     monkeypatch.setattr(tools.sys, "executable", str(tmp_path / "python"))
     with Sampler() as sampler:
         sampler.attach({"worker 0": os.getpid()})
-        with pytest.raises(NotSampled, match="CAP_SYS_PTRACE"):
+        with pytest.raises(SamplingFailed, match="CAP_SYS_PTRACE"):
             sampler.collect()

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from emucoll.harness.project.engine import drawn_clusters, quantile
+from emucoll.harness.project.engine import quantile, sample_clusters
 from emucoll.harness.values.clusters import find_cluster
 from emucoll.harness.values.file import Value
 
@@ -39,7 +39,7 @@ def test_half_of_the_distribution_is_on_either_side(
 
 def test_draws_stay_in_range_and_reach_every_part_of_it() -> None:
     cluster = find_cluster("h100-roce-98k", 98304)
-    drawn = drawn_clusters(cluster, DRAWS, 1)
+    drawn = sample_clusters(cluster, DRAWS, 1)
     assert len(drawn) == DRAWS
     moved = 0
     for key, value in cluster.profile.values.items():
@@ -58,7 +58,7 @@ def test_values_are_drawn_each_by_itself_and_repeat_by_seed() -> None:
     cluster = find_cluster("h100-roce-98k", 98304)
 
     def columns(seed: int) -> dict[str, list[float]]:
-        drawn = drawn_clusters(cluster, DRAWS, seed)
+        drawn = sample_clusters(cluster, DRAWS, seed)
         return {
             key: [each.profile.values[key].value for each in drawn]
             for key in ("latency.between_hosts", "cpu.write")
@@ -70,4 +70,4 @@ def test_values_are_drawn_each_by_itself_and_repeat_by_seed() -> None:
 
 
 def test_no_draws_are_none() -> None:
-    assert drawn_clusters(find_cluster("h100-roce-98k", 8), 0, 1) == []
+    assert sample_clusters(find_cluster("h100-roce-98k", 8), 0, 1) == []

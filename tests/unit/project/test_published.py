@@ -3,7 +3,7 @@
 import pytest
 
 from emucoll.harness.project.beside_published import (
-    above_neighbours_s,
+    excess_over_trend_s,
     fit,
     ratios_of,
     rows_of,
@@ -11,11 +11,11 @@ from emucoll.harness.project.beside_published import (
 )
 from emucoll.harness.project.published import (
     published_values,
-    topology_at_most,
+    topology_at_largest,
     topology_s,
 )
 from emucoll.harness.project.simulate import Times
-from emucoll.harness.project.validate import _outside
+from emucoll.harness.project.validate import _out_of_range_warnings
 from emucoll.harness.values.file import Value
 
 SIZES = (8192, 32768, 98304)
@@ -54,8 +54,8 @@ def test_a_miss_is_a_miss() -> None:
 def test_what_no_sum_of_growing_parts_can_explain_is_bounded() -> None:
     """Between 10 s and 100.112 s the line is at 34.576 s."""
     rows = rows_of("nccl", published(10.0, 40.0, 100.112), fit(line(1e-3), [line(1e-3)], 10.0))
-    assert [above_neighbours_s(rows, row) for row in rows] == pytest.approx([0.0, 5.424, 0.0])
-    (warning,) = _outside(rows)
+    assert [excess_over_trend_s(rows, row) for row in rows] == pytest.approx([0.0, 5.424, 0.0])
+    (warning,) = _out_of_range_warnings(rows)
     assert "nccl at 32768 lies 5.4 s above the line between its neighbours" in warning.text
 
 
@@ -78,7 +78,7 @@ def test_a_constant_is_never_negative() -> None:
 
 def test_topology_work_goes_through_both_published_points() -> None:
     values = published_values()
-    at_most = topology_at_most(values)
+    at_most = topology_at_largest(values)
     assert topology_s(values, at_most.value, 49152) == pytest.approx(10.0)
     assert topology_s(values, at_most.value, 98304) == pytest.approx(95.0)
     # At the low end of its range it grows by n².

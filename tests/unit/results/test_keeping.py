@@ -5,18 +5,18 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.keeping import claimed, is_kept, keep
+from emucoll.harness.results.keeping import is_saved, lock_directory, try_save
 from emucoll.harness.results.schema import RunResult
 
 
 def test_a_second_writer_is_refused_until_the_first_has_ended(tmp_path: Path) -> None:
     with (
-        claimed(tmp_path / "out"),
+        lock_directory(tmp_path / "out"),
         pytest.raises(UsageError, match="choose another --out"),
-        claimed(tmp_path / "out"),
+        lock_directory(tmp_path / "out"),
     ):
         pass
-    with claimed(tmp_path / "out"), claimed(tmp_path / "another"):
+    with lock_directory(tmp_path / "out"), lock_directory(tmp_path / "another"):
         assert list((tmp_path / "out").iterdir()) == []
 
 
@@ -25,9 +25,9 @@ def test_what_cannot_be_saved_is_told() -> None:
         raise UsageError("No space left on device")
 
     result = RunResult(ok=True, exit_code=0)
-    assert is_kept(result)
-    assert not keep(result, save)
-    assert not is_kept(result)
+    assert is_saved(result)
+    assert not try_save(result, save)
+    assert not is_saved(result)
     assert not result.ok
     assert result.error is not None
     assert result.error.what == "No space left on device"

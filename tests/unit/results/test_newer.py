@@ -12,13 +12,13 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.compare.operands import Pair, classify_operands
-from emucoll.harness.compare.runs import differences
+from emucoll.harness.compare.runs import compare_runs
 from emucoll.harness.profile.document import Finding, ProfileResult
 from emucoll.harness.results.codec import decode, from_json, to_json
-from emucoll.harness.results.newer import NOT_KNOWN, keys_not_known, names_not_known
+from emucoll.harness.results.newer import NOT_KNOWN, unknown_keys, unknown_names
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.spec import RankFault, Spec
-from emucoll.harness.sweep.library import INDEX_FILE, Library
+from emucoll.harness.sweep.library import INDEX_FILE, RunLibrary
 from tests.unit.text.results import whole_run
 
 
@@ -94,11 +94,11 @@ def test_a_mistake_stays_one(changes: dict[str, Any]) -> None:
 
 
 def test_names_and_keys_that_are_not_known() -> None:
-    assert names_not_known(Spec(nranks=2)) == []
-    assert names_not_known(Spec(nranks=2, plan="nccl-9.9")) == ["plan 'nccl-9.9'"]
+    assert unknown_names(Spec(nranks=2)) == []
+    assert unknown_names(Spec(nranks=2, plan="nccl-9.9")) == ["plan 'nccl-9.9'"]
     there = Spec(nranks=2, formation="swarm", allgather="mine:RING")
-    assert names_not_known(there) == ["formation 'swarm'"]
-    assert keys_not_known(written(hosts=[{"name": "a"}], tunnels=[]), RunResult) == ["hosts"]
+    assert unknown_names(there) == ["formation 'swarm'"]
+    assert unknown_keys(written(hosts=[{"name": "a"}], tunnels=[]), RunResult) == ["hosts"]
 
 
 def test_a_comparison_says_what_it_does_not_know(tmp_path: Path) -> None:
@@ -106,16 +106,18 @@ def test_a_comparison_says_what_it_does_not_know(tmp_path: Path) -> None:
     file.write_bytes(written(phases__0__kind="emulated"))
     pair = classify_operands([str(file), str(file)])
     assert isinstance(pair, Pair)
-    told = [each.text for each in differences(pair, force=False).warnings if each.code == NOT_KNOWN]
+    told = [
+        each.text for each in compare_runs(pair, force=False).warnings if each.code == NOT_KNOWN
+    ]
     assert len(told) == 1
     assert "'emulated'" in told[0]
 
 
 def test_an_index_of_stored_runs_with_a_column_more(tmp_path: Path) -> None:
-    library = Library(str(tmp_path))
-    library.note({"one": (0, whole_run())})
+    library = RunLibrary(str(tmp_path))
+    library.add_to_index({"one": (0, whole_run())})
     with contextlib.closing(sqlite3.connect(tmp_path / INDEX_FILE)) as index, index:
         index.execute("ALTER TABLE runs ADD COLUMN hosts")
-    library.note({"two": (1, whole_run())})
+    library.add_to_index({"two": (1, whole_run())})
     found, count = library.find({})
     assert ([each.id for each in found], count) == (["one", "two"], 2)

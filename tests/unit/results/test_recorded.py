@@ -8,9 +8,9 @@ import pytest
 from msgspec import structs
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.recorded import load_recorded, refuse_ranks
+from emucoll.harness.results.recorded import check_ranks_recorded, load_recorded
 from emucoll.harness.results.recording import load_recording
-from emucoll.harness.results.schema import failure
+from emucoll.harness.results.schema import failure_result
 from emucoll.harness.results.storage import load, save
 from emucoll.harness.run.simulated import run
 from emucoll.harness.spec.spec import Spec
@@ -55,7 +55,7 @@ def test_a_run_without_recording(copied: Path, tmp_path: Path) -> None:
     spec = Spec(nranks=8, world="virtual", cluster="ethernet-64", out=str(copied))
     assert run(structs.replace(spec, record=False)).ok
     assert "it was made with --no-record; run again without" in refused(copied)
-    save(failure("rank 3 failed", exit_code=1, spec=spec), {}, copied)
+    save(failure_result("rank 3 failed", exit_code=1, spec=spec), {}, copied)
     assert "it failed before its end, and such a run keeps no recording" in refused(copied)
 
 
@@ -77,8 +77,8 @@ def test_ranks_that_are_none_or_ran_elsewhere(copied: Path) -> None:
     run = load_recorded(str(copied))
     assert run.ranks == [0, 1, 3, 4, 5, 6]
     assert run.totals.tolist() == times["total"][run.ranks].tolist()
-    refuse_ranks(run, (0, 6))
+    check_ranks_recorded(run, (0, 6))
     with pytest.raises(UsageError, match="there is no rank 8, expected 0 to 7"):
-        refuse_ranks(run, (0, 8))
+        check_ranks_recorded(run, (0, 8))
     with pytest.raises(UsageError, match="rank 7 was another program"):
-        refuse_ranks(run, (7,))
+        check_ranks_recorded(run, (7,))

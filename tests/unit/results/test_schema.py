@@ -39,7 +39,7 @@ from emucoll.harness.results.schema import (
     Work,
     WorkByRole,
     bandwidth,
-    failure,
+    failure_result,
 )
 from emucoll.harness.spec.spec import RankFault, ServerKill, Spec, WorkerKill
 
@@ -191,7 +191,7 @@ def test_every_role_and_sum_is_there_in_an_empty_run() -> None:
 
 
 def test_waiting_is_spelt_for() -> None:
-    result = failure("stuck")
+    result = failure_result("stuck")
     assert result.error is not None
     error = msgspec.structs.replace(result.error, waiting=[Waiting(rank=6, phase="recv", for_=7)])
     document = json.loads(to_json(msgspec.structs.replace(result, error=error)))
@@ -207,22 +207,22 @@ def test_injections_are_told_apart_by_their_target() -> None:
             WorkerKill(worker=1),
         ),
     )
-    document = json.loads(to_json(failure("x", spec=spec)))
+    document = json.loads(to_json(failure_result("x", spec=spec)))
     assert [one["target"] for one in document["spec"]["inject"]] == ["rank", "server", "worker"]
-    assert from_json(to_json(failure("x", spec=spec))).spec == spec
+    assert from_json(to_json(failure_result("x", spec=spec))).spec == spec
 
 
 def test_keys_of_a_later_version_are_ignored() -> None:
-    document = json.loads(to_json(failure("x")))
+    document = json.loads(to_json(failure_result("x")))
     document["added"] = {"later": 1}
     document["error"]["added"] = 1
-    assert from_json(json.dumps(document).encode()) == failure("x")
+    assert from_json(json.dumps(document).encode()) == failure_result("x")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
 def test_a_result_that_another_program_has_saved(encoding: str) -> None:
-    text = to_json(failure("x")).decode().replace("\n", "\r\n")
-    assert from_json(text.encode(encoding)) == failure("x")
+    text = to_json(failure_result("x")).decode().replace("\n", "\r\n")
+    assert from_json(text.encode(encoding)) == failure_result("x")
 
 
 @pytest.mark.parametrize(
@@ -247,7 +247,7 @@ def test_what_is_no_run_is_refused_with_the_reason(data: bytes, text: str) -> No
 
 
 def test_a_failure_before_anything_ran_is_a_whole_document() -> None:
-    document = json.loads(to_json(failure("no formation is called 'x'", next="use ring")))
+    document = json.loads(to_json(failure_result("no formation is called 'x'", next="use ring")))
     assert document["ok"] is False
     assert document["exit_code"] == 2
     assert document["error"]["what"] == "no formation is called 'x'"
@@ -258,13 +258,13 @@ def test_a_failure_before_anything_ran_is_a_whole_document() -> None:
 
 
 def test_a_failure_with_a_spec_repeats_what_was_asked_for() -> None:
-    result = failure("does not fit", spec=Spec(nranks=10**30, seed=5), exit_code=3)
+    result = failure_result("does not fit", spec=Spec(nranks=10**30, seed=5), exit_code=3)
     assert (result.nranks, result.seed, result.exit_code) == (10**30, 5, 3)
     assert from_json(to_json(result)) == result
 
 
 def test_a_name_that_is_not_utf8_still_gives_one_document() -> None:
-    document = json.loads(to_json(failure("bad \udcff", spec=Spec(nranks=1, out="d\udcff"))))
+    document = json.loads(to_json(failure_result("bad \udcff", spec=Spec(nranks=1, out="d\udcff"))))
     assert document["error"]["what"] == "bad \\udcff"
     assert document["spec"]["out"] == "d\\udcff"
 

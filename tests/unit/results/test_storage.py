@@ -10,13 +10,13 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.results import storage
 from emucoll.harness.results.codec import from_json
-from emucoll.harness.results.schema import RunResult, failure
+from emucoll.harness.results.schema import RunResult, failure_result
 from emucoll.harness.results.storage import (
     Pids,
     check_file_writable,
     check_writable,
     load,
-    make_room,
+    prepare_directory,
     save,
     save_file,
     save_lines,
@@ -42,7 +42,7 @@ def test_what_was_saved_is_loaded(tmp_path: Path) -> None:
 
 
 def test_the_files_need_nothing_of_ours(tmp_path: Path) -> None:
-    save(failure("x"), RANKS, tmp_path)
+    save(failure_result("x"), RANKS, tmp_path)
     assert json.loads((tmp_path / "result.json").read_text())["schema"] == "emucoll.run/1"
     with np.load(tmp_path / "ranks.npz") as ranks:
         assert ranks["bootstrap"][2] == 1.0
@@ -50,7 +50,7 @@ def test_the_files_need_nothing_of_ours(tmp_path: Path) -> None:
 
 def test_a_failed_run_leaves_no_times_of_an_earlier_one(tmp_path: Path) -> None:
     save(RunResult(ok=True, exit_code=0), RANKS, tmp_path)
-    save(failure("x"), {}, tmp_path)
+    save(failure_result("x"), {}, tmp_path)
     loaded, ranks = load(tmp_path)
     assert loaded.ok is False
     assert ranks == {}
@@ -94,7 +94,7 @@ def test_a_disk_that_fails_midway_leaves_nothing_half_written(
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(UsageError, match="No space left on device"):
-        save(failure("x"), RANKS, tmp_path)
+        save(failure_result("x"), RANKS, tmp_path)
     assert files(tmp_path) == []
 
 
@@ -108,13 +108,13 @@ def test_a_result_is_only_there_when_its_times_are(
 
     monkeypatch.setattr(storage, "to_json", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        save(failure("x"), {}, tmp_path)
+        save(failure_result("x"), {}, tmp_path)
     assert files(tmp_path) == ["ranks.npz"]
 
 
 def test_times_of_another_shape_are_our_own_fault(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="bootstrap"):
-        save(failure("x"), {"bootstrap": np.zeros((2, 2))}, tmp_path)
+        save(failure_result("x"), {"bootstrap": np.zeros((2, 2))}, tmp_path)
 
 
 def test_a_directory_is_made_before_a_run_and_left_empty(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_a_report_of_an_earlier_run_goes(tmp_path: Path) -> None:
         (tmp_path / name).touch()
     check_writable(tmp_path)
     assert len(files(tmp_path)) == 4
-    make_room(tmp_path)
+    prepare_directory(tmp_path)
     assert files(tmp_path) == ["mine.html"]
 
 
@@ -139,7 +139,7 @@ def test_a_file_in_the_way_is_named_with_the_reason(tmp_path: Path) -> None:
         with pytest.raises(UsageError, match=r"file.*(exists|Not a directory).*another --out"):
             check_writable(directory)
         with pytest.raises(UsageError, match=r"exists|Not a directory"):
-            save(failure("x"), {}, directory)
+            save(failure_result("x"), {}, directory)
     assert (tmp_path / "file").read_text() == "mine"
 
 
@@ -154,7 +154,7 @@ def test_a_name_that_no_file_can_have_is_refused(tmp_path: Path, name: str) -> N
     with pytest.raises(UsageError, match="cannot write results"):
         check_writable(tmp_path / name)
     with pytest.raises(UsageError, match="cannot write results"):
-        save(failure("x"), {}, tmp_path / name)
+        save(failure_result("x"), {}, tmp_path / name)
 
 
 def test_a_file_is_written_whole_or_stays_as_it_was(
@@ -204,14 +204,14 @@ def test_process_ids_are_kept(tmp_path: Path) -> None:
 def test_loading_says_what_is_missing(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"cannot read.*No such file"):
         load(tmp_path)
-    save(failure("x"), RANKS, tmp_path)
+    save(failure_result("x"), RANKS, tmp_path)
     (tmp_path / "ranks.npz").unlink()
     with pytest.raises(UsageError, match=r"cannot read.*No such file"):
         load(tmp_path)
 
 
 def test_loading_refuses_what_is_damaged(tmp_path: Path) -> None:
-    save(failure("x"), RANKS, tmp_path)
+    save(failure_result("x"), RANKS, tmp_path)
     whole = (tmp_path / "ranks.npz").read_bytes()
     for damaged in (whole[: len(whole) // 2], b"", b"rubbish"):
         (tmp_path / "ranks.npz").write_bytes(damaged)
@@ -223,13 +223,13 @@ def test_loading_refuses_what_is_damaged(tmp_path: Path) -> None:
 
 
 def test_loading_runs_no_pickle(tmp_path: Path) -> None:
-    save(failure("x"), {}, tmp_path)
+    save(failure_result("x"), {}, tmp_path)
     np.savez(tmp_path / "ranks.npz", bad=np.array([object()], dtype=object))
     with pytest.raises(UsageError, match="cannot read"):
         load(tmp_path)
 
 
 def test_a_saved_result_is_what_the_command_prints(tmp_path: Path) -> None:
-    result = failure("x")
+    result = failure_result("x")
     save(result, {}, tmp_path)
     assert from_json((tmp_path / "result.json").read_bytes()) == result

@@ -1,7 +1,7 @@
 """When a run is told beforehand that it will not end in time."""
 
 from emucoll.harness.preflight.machine import Machine
-from emucoll.harness.run.layout import lay_out, past_deadline
+from emucoll.harness.run.layout import deadline_warning, lay_out
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
 
@@ -10,7 +10,7 @@ TWO_CORES = Machine(cores_online=2, cores_allowed=2)
 
 def warning(deadline_s: float) -> str | None:
     spec = Spec(nranks=8000, allgather="ring", deadline_s=deadline_s)
-    found = past_deadline(spec, lay_out(resolve(spec), TWO_CORES))
+    found = deadline_warning(spec, lay_out(resolve(spec), TWO_CORES))
     return None if found is None else found.text
 
 

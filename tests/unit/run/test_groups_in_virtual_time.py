@@ -10,7 +10,7 @@ from emucoll.harness.run.virtual import VirtualRun
 from emucoll.harness.spec.groups import Grid, GroupInit, parse_groups
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.values.clusters import Setting, in_order
+from emucoll.harness.values.clusters import Setting, sequential_hosts
 from emucoll.sim.cost import Costs
 
 BETWEEN_HOSTS_S, WITHIN_HOST_S = 8e-3, 1e-3
@@ -34,7 +34,9 @@ def times_of(
         world="virtual",
         cluster="none: the setting is given",
     )
-    setting = Setting(hosts=in_order(spec.nranks, ranks_per_host), costs=costs, iteration_s=0.0)
+    setting = Setting(
+        hosts=sequential_hosts(spec.nranks, ranks_per_host), costs=costs, iteration_s=0.0
+    )
     run = VirtualRun(resolve(spec), setting)
     assert run.run().trouble is None
     return {name: list(wall) for name, wall in zip(run.trace.names, run.trace.wall, strict=True)}

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.preflight.arithmetic import fit
+from emucoll.harness.preflight.arithmetic import choose_layout
 from emucoll.harness.results.schema import FullQueue, RunResult
 from emucoll.harness.run.queues import add_full_queues, find_full_queue, listen_overflows
-from emucoll.harness.run.simulated import run_in
+from emucoll.harness.run.simulated import run_on_cluster
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.values.clusters import Setting, in_order
+from emucoll.harness.values.clusters import Setting, sequential_hosts
 from emucoll.sim.cost import Costs
 from tests.unit.preflight.builders import TWO_CORES, tcpstore
 
@@ -21,7 +21,9 @@ def test_a_simulated_server_with_a_short_queue(formation: str, who: str) -> None
     """Of 30 that ask at once 9 are let in, a second later 9 of 21, and so on."""
     spec = Spec(nranks=30, formation=formation, steps=1, world="virtual", cluster="given")
     costs = Costs(somaxconn=8)
-    result = run_in(resolve(spec), Setting(hosts=in_order(30, 8), costs=costs, iteration_s=0.0))
+    result = run_on_cluster(
+        resolve(spec), Setting(hosts=sequential_hosts(30, 8), costs=costs, iteration_s=0.0)
+    )
     assert result.ok
     assert result.full_queues == [FullQueue(who=who, backlog=8, dropped_syns=21 + 12 + 3)]
     told = {warning.code: warning.text for warning in result.warnings}["accept-queue-full"]
@@ -31,7 +33,9 @@ def test_a_simulated_server_with_a_short_queue(formation: str, who: str) -> None
 
 def test_a_queue_that_is_long_enough_is_not_mentioned() -> None:
     spec = Spec(nranks=30, steps=1, world="virtual", cluster="given")
-    result = run_in(resolve(spec), Setting(hosts=in_order(30, 8), costs=Costs(), iteration_s=0.0))
+    result = run_on_cluster(
+        resolve(spec), Setting(hosts=sequential_hosts(30, 8), costs=Costs(), iteration_s=0.0)
+    )
     assert result.full_queues == []
     assert "accept-queue-full" not in {warning.code for warning in result.warnings}
 
@@ -40,7 +44,9 @@ def test_a_rank_that_gives_up_at_a_full_queue() -> None:
     """30 ranks, of which one a second is let in: the last has no answer within 3 s."""
     spec = Spec(nranks=30, steps=1, world="virtual", cluster="given", deadline_s=3.0)
     costs = Costs(somaxconn=1)
-    result = run_in(resolve(spec), Setting(hosts=in_order(30, 8), costs=costs, iteration_s=0.0))
+    result = run_on_cluster(
+        resolve(spec), Setting(hosts=sequential_hosts(30, 8), costs=costs, iteration_s=0.0)
+    )
     assert result.error is not None
     assert result.error.cause is not None
     assert "the accept queue of the store is 1 long" in result.error.cause
@@ -70,7 +76,8 @@ def test_what_the_kernel_counts_is_read_by_name(tmp_path: Path) -> None:
 def test_what_the_kernel_counted_is_the_servers_whose_queue_is_too_short() -> None:
     """Without one, others on this machine had a full queue, and not this run."""
     short, enough = (
-        fit(tcpstore(500), replace(TWO_CORES, somaxconn=somaxconn)) for somaxconn in (64, 4096)
+        choose_layout(tcpstore(500), replace(TWO_CORES, somaxconn=somaxconn))
+        for somaxconn in (64, 4096)
     )
     assert find_full_queue(short, 100, 140) == [FullQueue(who="store", backlog=64, dropped_syns=40)]
     assert find_full_queue(short, 100, 100) == find_full_queue(short, None, None) == []

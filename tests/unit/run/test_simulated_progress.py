@@ -6,24 +6,24 @@ from itertools import count
 import pytest
 
 from emucoll.harness.progress import Progress
-from emucoll.harness.run.simulated import run_in
+from emucoll.harness.run.simulated import run_on_cluster
 from emucoll.harness.run.simulated_progress import SimulatedProgress
 from emucoll.harness.run.virtual import VirtualRun
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.values.clusters import Setting, find_cluster, in_order
+from emucoll.harness.values.clusters import Setting, find_cluster, sequential_hosts
 
 N = 400
 
 
 def case() -> tuple[Resolved, Setting]:
     spec = Spec(nranks=N, world="virtual", cluster="h100-roce-16k", allgather="ring")
-    return resolve(spec), find_cluster("h100-roce-16k", N).setting(in_order(N, 8))
+    return resolve(spec), find_cluster("h100-roce-16k", N).setting(sequential_hosts(N, 8))
 
 
 def test_formation_and_rounds_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """By clocks on which a second passes between two looks, and six between two lines."""
-    monkeypatch.setattr("emucoll.harness.run.simulated_progress.FIRST_LOOK", 1000)
+    monkeypatch.setattr("emucoll.harness.run.simulated_progress.FIRST_UPDATE_EVENTS", 1000)
     seconds, lines_s, stream = count(), count(0, 6), io.StringIO()
     run = VirtualRun(*case())
     SimulatedProgress(run, Progress(True, stream, lambda: next(lines_s)), lambda: next(seconds))
@@ -45,7 +45,7 @@ def test_an_allgather_that_ranks_send_is_told_by_its_bytes() -> None:
 
     seconds = count()
     spec = Spec(nranks=64, world="virtual", cluster="ethernet-64", allgather="bruck")
-    setting = find_cluster("ethernet-64", 64).setting(in_order(64, 8))
+    setting = find_cluster("ethernet-64", 64).setting(sequential_hosts(64, 8))
     run = VirtualRun(resolve(spec), setting)
     SimulatedProgress(run, Shown(), lambda: next(seconds))
     run.loop.looks_at = 100
@@ -64,7 +64,7 @@ def test_looking_is_rare_and_changes_nothing() -> None:
             looks.append(args)
 
     resolved, setting = case()
-    watched, alone = run_in(resolved, setting, Shown()), run_in(resolved, setting)
+    watched, alone = run_on_cluster(resolved, setting, Shown()), run_on_cluster(resolved, setting)
     assert watched.trace_hash == alone.trace_hash
     assert watched.simulation is not None and watched.simulation.events > 10_000
     assert len(looks) < 10

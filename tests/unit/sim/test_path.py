@@ -13,7 +13,7 @@ from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.run.virtual import VirtualRun
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.values.clusters import find_cluster, in_order
+from emucoll.harness.values.clusters import find_cluster, sequential_hosts
 from emucoll.net.base import Channel
 from emucoll.sim.cost import Costs
 from emucoll.sim.loop import VirtualLoop
@@ -149,7 +149,7 @@ def blame(run: VirtualRun, path: Path) -> tuple[Counter[tuple[str, str, str]], f
 
 def recorded_run(spec: Spec, cluster_name: str, n: int) -> tuple[VirtualRun, Path]:
     path = Path()
-    setting = find_cluster(cluster_name, n).setting(in_order(n, 8))
+    setting = find_cluster(cluster_name, n).setting(sequential_hosts(n, 8))
     run = VirtualRun(resolve(spec), setting, path)
     assert run.run().trouble is None
     return run, path
@@ -173,9 +173,9 @@ def test_no_second_is_missing(formation: str, allgather: str) -> None:
 def test_a_plan_is_blamed_alike_in_rounds_and_event_by_event(plan: str, in_rounds: bool) -> None:
     n, cluster = 136, find_cluster("h100-roce-98k", 136)
     asked = ProjectSpec(plan=(plan,), n=(n,), cluster="h100-roce-98k", draws=0)
-    setting = setting_of(cluster, in_order(n, 8))
+    setting = setting_of(cluster, sequential_hosts(n, 8))
     if not in_rounds:
-        setting = cluster.setting(in_order(n, 8))
+        setting = cluster.setting(sequential_hosts(n, 8))
     path = Path()
     run = VirtualRun(resolve(spec_of(plan, n, asked, cluster)), setting, path)
     assert run.run().trouble is None
@@ -195,7 +195,7 @@ def test_recording_changes_nothing() -> None:
     n, cluster = 48, find_cluster("h100-roce-98k", 48)
     asked = ProjectSpec(plan=("ncclx",), n=(n,), cluster="h100-roce-98k", draws=0)
     make: Callable[[Path | None], VirtualRun] = lambda path: VirtualRun(  # noqa: E731
-        resolve(spec_of("ncclx", n, asked, cluster)), cluster.setting(in_order(n, 8)), path
+        resolve(spec_of("ncclx", n, asked, cluster)), cluster.setting(sequential_hosts(n, 8)), path
     )
     runs = make(None), make(Path())
     for run in runs:

@@ -114,14 +114,14 @@ def test_a_bidirectional_ring_is_hardly_played(
         numbers.shuffle(hosts)
     starts = numbers.uniform(0.0, skew_s, n)
     counts: Counter[str] = Counter()
-    original = rounds._Shape._play
+    original = rounds._RoundShape._play
 
     def counted(self: Any, cpu: Any, wire: Any, costs: Any, wiring: Any, pool: Any, places: Any,
                 slow: Any) -> None:  # fmt: skip
         counts["rounds"] += len(places)
         original(self, cpu, wire, costs, wiring, pool, places, slow)
 
-    monkeypatch.setattr(rounds._Shape, "_play", counted)
+    monkeypatch.setattr(rounds._RoundShape, "_play", counted)
     wiring = wires(hosts, costs)
     whole = schedule.rounds(n)
 

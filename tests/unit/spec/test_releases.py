@@ -3,7 +3,7 @@
 import pytest
 
 from emucoll.harness.spec.releases import nearest_release, release_of
-from emucoll.harness.spec.suggest import nearest
+from emucoll.harness.spec.suggest import suggest_name
 
 NAMES = ["lib-1.9.4", "lib-1.10.2", "lib-1.30.2", "other-1.28.1", "ring"]
 
@@ -20,7 +20,7 @@ NAMES = ["lib-1.9.4", "lib-1.10.2", "lib-1.30.2", "other-1.28.1", "ring"]
     ],
 )
 def test_the_nearest_release_is_suggested(name: str, near: str) -> None:
-    assert nearest(name, NAMES, "+more").startswith(f"did you mean {near!r}?")
+    assert suggest_name(name, NAMES, "+more").startswith(f"did you mean {near!r}?")
 
 
 def test_releases_are_read_from_versions() -> None:

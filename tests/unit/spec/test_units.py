@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.suggest import nearest, unknown
+from emucoll.harness.spec.suggest import suggest_name, unknown_name_error
 from emucoll.harness.spec.units import (
     SIZE_UNITS,
     TIME_UNITS,
@@ -173,25 +173,25 @@ NAMES = ["tcpstore", "nccl-root"]
     ("name", "near"), [("tcpstor", "tcpstore"), ("TCPStore", "tcpstore"), ("ncclroot", "nccl-root")]
 )
 def test_the_nearest_name_is_suggested_and_all_are_listed(name: str, near: str) -> None:
-    assert nearest(name, NAMES) == f"did you mean '{near}'? (there are: nccl-root, tcpstore)"
+    assert suggest_name(name, NAMES) == f"did you mean '{near}'? (there are: nccl-root, tcpstore)"
 
 
 def test_nothing_is_suggested_where_nothing_comes_near() -> None:
-    assert nearest("zzz", NAMES) == "(there are: nccl-root, tcpstore)"
-    assert nearest("zzz", []) == "(there are none)"
+    assert suggest_name("zzz", NAMES) == "(there are: nccl-root, tcpstore)"
+    assert suggest_name("zzz", []) == "(there are none)"
 
 
 def test_what_may_follow_a_name_is_suggested_with_it() -> None:
-    assert "'nccl-root+more'?" in nearest("nccl-rot+mor", NAMES, "+more")
-    assert nearest("nccl-rot", NAMES, "+more").endswith("tcpstore, some with +more)")
+    assert "'nccl-root+more'?" in suggest_name("nccl-rot+mor", NAMES, "+more")
+    assert suggest_name("nccl-rot", NAMES, "+more").endswith("tcpstore, some with +more)")
 
 
 def test_a_name_in_capitals_is_suggested_as_it_is_spelt() -> None:
-    assert "'Ring'" in nearest("ring", ["Ring", "Bruck"])
+    assert "'Ring'" in suggest_name("ring", ["Ring", "Bruck"])
 
 
 def test_the_error_for_an_unknown_name_says_what_it_was_looked_up_as() -> None:
-    error = unknown("formation", "tcpstor", NAMES)
+    error = unknown_name_error("formation", "tcpstor", NAMES)
     assert isinstance(error, UsageError)
     assert str(error).startswith("no formation is called 'tcpstor': did you mean 'tcpstore'?")
 

@@ -58,10 +58,10 @@ def test_an_item_holds_what_was_put_into_it(name: str, text: str) -> None:
 
 
 def test_what_is_no_markup_stays_readable() -> None:
-    assert markdown.plain("store.cpu_s of nccl-2.27.7, 64 ranks") == (
+    assert markdown.escape_markdown("store.cpu_s of nccl-2.27.7, 64 ranks") == (
         "store.cpu_s of nccl-2.27.7, 64 ranks"
     )
 
 
 def test_nobody_is_called() -> None:
-    assert "@somebody" not in markdown.plain("by @somebody")
+    assert "@somebody" not in markdown.escape_markdown("by @somebody")

@@ -11,7 +11,7 @@ from emucoll.harness.results.schema import (
     RunWarning,
     Waiting,
     WrongBlock,
-    failure,
+    failure_result,
 )
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.text.failure import render_failure
@@ -142,13 +142,13 @@ def test_many_waiting_ranks_are_counted() -> None:
 
 
 def test_a_failure_alone_is_for_stderr() -> None:
-    text = render_failure(failure("no formation is called 'x'", next="use tcpstore"))
+    text = render_failure(failure_result("no formation is called 'x'", next="use tcpstore"))
     assert text == "FAILED: no formation is called 'x'\n  next: use tcpstore\n"
     assert render_failure(whole_run()) == ""
 
 
 def test_an_empty_failure_is_a_table_too() -> None:
-    assert render(failure("nothing ran")) == "# FAILED: nothing ran\n"
+    assert render(failure_result("nothing ran")) == "# FAILED: nothing ran\n"
 
 
 @pytest.mark.parametrize("result", [whole_run(), failed_run()])

@@ -6,9 +6,9 @@ import sys
 PRINTS = """
 import os, signal, threading
 from emucoll.harness.cli import ending
-ending.READER_S = 0.05
+ending.READER_GRACE_S = 0.05
 threading.Timer(0.05, os.kill, [os.getpid(), signal.SIGTERM]).start()
-ending.finish(ending.failure("too much"), "no room" * 100_000, False, 0)
+ending.finish(ending.failure_result("too much"), "no room" * 100_000, False, 0)
 """
 
 

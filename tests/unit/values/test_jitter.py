@@ -16,7 +16,7 @@ def test_one_by_one_and_by_the_pool_it_is_the_same(shape: str) -> None:
     jitter = Jitter(MEAN_S, shape)
     draws = random.Random(1)
     singly = np.array([jitter.draw(draws) for _ in range(COUNT)])
-    pool = jitter.pool(np.random.default_rng(2), COUNT)
+    pool = jitter.draw_many(np.random.default_rng(2), COUNT)
     assert min(singly.min(), pool.min()) >= 0
     assert singly.mean() == pytest.approx(MEAN_S, rel=0.02)
     assert pool.mean() == pytest.approx(MEAN_S, rel=0.02)
@@ -27,7 +27,7 @@ def test_one_by_one_and_by_the_pool_it_is_the_same(shape: str) -> None:
 
 def test_shapes_differ_in_their_tails() -> None:
     tails = {
-        shape: np.quantile(Jitter(MEAN_S, shape).pool(np.random.default_rng(1), COUNT), 0.999)
+        shape: np.quantile(Jitter(MEAN_S, shape).draw_many(np.random.default_rng(1), COUNT), 0.999)
         for shape in SHAPES
     }
     assert tails["uniform"] < tails["exponential"] < tails["lognormal"]

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.control.members import LARGEST_REPLY_BYTES, view_bytes
 from emucoll.harness.ft.coordination.document import Point, Round
-from emucoll.harness.ft.coordination.findings import first_break, laws_of
+from emucoll.harness.ft.coordination.findings import find_breaking_point, laws_of
 
 
 def point(replicas: int, ranks: int) -> Point:
@@ -44,15 +44,15 @@ def test_what_failed_tells_of_no_growth() -> None:
 def test_the_smallest_size_that_breaks_is_the_first() -> None:
     late = replace(point(100, 8), limit="heartbeat", heartbeat_s=7.3)
     large = replace(point(12, 4096), ok=False, limit="view", error="too large")
-    found = first_break([point(2, 8), large, late], has_handles=True)
+    found = find_breaking_point([point(2, 8), large, late], has_handles=True)
     assert found is not None
     assert (found.what, found.replicas, found.ranks, found.seen) == ("heartbeat", 100, 8, True)
     assert "after 7.3 s" in found.text
 
 
 def test_the_size_at_which_a_view_is_too_large_is_calculated() -> None:
-    assert first_break([point(12, 64)], has_handles=False) is None
-    found = first_break([point(12, 64)], has_handles=True)
+    assert find_breaking_point([point(12, 64)], has_handles=False) is None
+    found = find_breaking_point([point(12, 64)], has_handles=True)
     assert found is not None and not found.seen
     for ranks, too_large in ((0.95 * found.ranks, False), (1.05 * found.ranks, True)):
         view = view_bytes(found.replicas, int(ranks), has_handles=True)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.ft.coordination.size import Refused, read_log
+from emucoll.harness.ft.coordination.size import Refusal, parse_refusal
 
 HEAD = b"2026-12-24T20:24:39.685 [INFO] [torchft::manager] - [Replica r0] "
 TOO_LARGE = (
@@ -18,15 +18,15 @@ TOO_LARGE = (
             b'lighthouse quorum failed. error: status: OutOfRange, message: "'
             + TOO_LARGE.encode()
             + b'", details: [], metadata: MetadataMap { headers: {} }',
-            Refused(TOO_LARGE, 6006111, 4194304),
+            Refusal(TOO_LARGE, 6006111, 4194304),
         ),
         (
             b'lighthouse quorum failed. error: status: Unavailable, message: "transport error"',
-            Refused("transport error"),
+            Refusal("transport error"),
         ),
     ],
 )
-def test_a_line(line: bytes, refused: Refused | None) -> None:
+def test_a_line(line: bytes, refused: Refusal | None) -> None:
     before = HEAD + b"Start quorum for group_rank 995\n"
-    assert read_log(before + HEAD + line + b"\n" + before) == refused
-    assert read_log(b"") is None
+    assert parse_refusal(before + HEAD + line + b"\n" + before) == refused
+    assert parse_refusal(b"") is None

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.ft.coordination.spec import (
     CoordinationSpec,
-    Room,
+    MachineResources,
     Size,
     check,
-    check_room,
+    check_resources,
     largest_fitting,
     memory_bytes,
     parse_managers,
@@ -52,25 +52,27 @@ def test_what_cannot_be_is_refused(changed: dict[str, object], says: str) -> Non
 
 
 def test_descriptors_are_those_of_a_process() -> None:
-    check_room(SPEC, Room(4196, None), has_handles=True)
+    check_resources(SPEC, MachineResources(4196, None), has_handles=True)
     with pytest.raises(UsageError, match="--ranks-per-replica can be 4095 at most"):
-        check_room(SPEC, Room(4195, None), has_handles=True)
+        check_resources(SPEC, MachineResources(4195, None), has_handles=True)
     emulated = replace(SPEC, managers=0)
-    check_room(emulated, Room(112, None), has_handles=True)
+    check_resources(emulated, MachineResources(112, None), has_handles=True)
     with pytest.raises(UsageError, match="--replicas can be 11 at most"):
-        check_room(emulated, Room(111, None), has_handles=True)
+        check_resources(emulated, MachineResources(111, None), has_handles=True)
 
 
 def test_what_would_fit_does() -> None:
     spec = replace(SPEC, managers=None)
     whole = memory_bytes(Size(12, 4096, 12), has_handles=False)
-    check_room(spec, Room(None, whole), has_handles=False)
+    check_resources(spec, MachineResources(None, whole), has_handles=False)
     with pytest.raises(UsageError, match="--managers 11 would fit") as caught:
-        check_room(spec, Room(None, whole - 1), has_handles=False)
+        check_resources(spec, MachineResources(None, whole - 1), has_handles=False)
     [managers] = re.findall(r"--managers (\d+)", str(caught.value))
-    check_room(replace(spec, managers=int(managers)), Room(None, whole - 1), has_handles=False)
+    check_resources(
+        replace(spec, managers=int(managers)), MachineResources(None, whole - 1), has_handles=False
+    )
     with pytest.raises(UsageError, match="--managers none --replicas 0 would fit"):
-        check_room(spec, Room(None, 1), has_handles=False)
+        check_resources(spec, MachineResources(None, 1), has_handles=False)
 
 
 @pytest.mark.parametrize("most", [0, 1, 6, 9])

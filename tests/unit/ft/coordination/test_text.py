@@ -1,9 +1,9 @@
 """The table says what the result holds."""
 
 from emucoll.harness.ft.coordination.document import (
-    Break,
+    BreakingPoint,
     CoordinationResult,
-    Grown,
+    MetricGrowth,
     Point,
     Round,
 )
@@ -14,9 +14,9 @@ SPEC = CoordinationSpec(torchft="here", replicas=(12,), ranks_per_replica=(256, 
 ROUND = Round(round_s=0.5, lighthouse_cpu_s=0.01, manager_cpu_s=0.25, heartbeat_s=0.02)
 
 
-def law(*sizes: int, **fields: object) -> Grown:
+def law(*sizes: int, **fields: object) -> MetricGrowth:
     values = [float(size) for size in sizes]
-    return Grown(
+    return MetricGrowth(
         of="12 replicas", by="ranks", metric="manager_cpu_s", sizes=list(sizes), values=values,
         last_exponent=1.0, **fields,
     )  # fmt: skip
@@ -34,7 +34,7 @@ def test_a_size_that_has_no_view() -> None:
         manager_cpu_s=0.25, heartbeat_s=0.02, view_bytes=2048, bytes=24_576, rounds=[ROUND],
     )  # fmt: skip
     bad = Point(replicas=12, ranks=4096, managers=1, ok=False, view_bytes=2**22, bytes=0)
-    breaks = Break(what="view", replicas=12, ranks=4096, seen=True, text="too\x1b large")
+    breaks = BreakingPoint(what="view", replicas=12, ranks=4096, seen=True, text="too\x1b large")
     shown = text(ok=False, points=[good, bad], breaks=breaks)
     assert "12 256 1 0.5000 0.0200 0.0100 0.2500 2 KiB 12 4096 1 - - - - 4 MiB" in shown
     assert "breaks first: 12 replicas of 4,096 ranks: too\\x1b large" in shown
