@@ -64,7 +64,7 @@ REGRESSIONS = {
     "a slower store": (
         Edit(
             STORE,
-            "        sweeper = asyncio.create_task(self._drop_silent())\n",
+            "        watching = ",
             "        from time import thread_time\n"
             "        async def slow():\n"
             "            last = thread_time()\n"
@@ -75,7 +75,7 @@ REGRESSIONS = {
             "                    pass\n"
             "                last = thread_time()\n"
             "        self._slow = asyncio.create_task(slow())\n"
-            "        sweeper = asyncio.create_task(self._drop_silent())\n",
+            "        watching = ",
         ),
         "store.cpu_s",
     ),
@@ -124,12 +124,8 @@ HARMLESS = {
         "            data = pack_address(listener.address)\n"
         "            await store.set(address_key(job.comm, r), data)\n",
     ),
-    "a method moved into a function": Edit(
-        STORE,
-        "    def _read_hello(self, channel: Channel) -> None:\n        del "
-        "self._greeted[channel]\n",
-        "    def _read_hello(self, channel: Channel) -> None:\n        _ = "
-        "self._greeted.pop(channel)\n",
+    "a client removed otherwise": Edit(
+        STORE, "del self._clients[channel]\n", "_ = self._clients.pop(channel)\n"
     ),
     "a list made otherwise": Edit(
         STORE, "       replies: list[bytes] = []\n", "       replies = list[bytes]()\n"
@@ -140,7 +136,7 @@ HARMLESS = {
         "emucoll/net/tcp.py", "import termios\n", "import termios\nimport textwrap  # noqa\n"
     ),
     "a longer docstring": Edit(
-        "emucoll/net/waits.py", '"""Nobody waits."""', '"""Nobody waits yet, on either side."""'
+        "emucoll/net/waits.py", "Resume the coroutine.", "Resume the coroutine that waits."
     ),
     "a helper for the root": Edit(
         "emucoll/servers/root.py",
