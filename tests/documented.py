@@ -14,12 +14,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from emucoll.harness.control import lifecycle
+
 CHECKOUT = Path(__file__).resolve().parents[1]
 PAGES = sorted([CHECKOUT / "README.md", *(CHECKOUT / "docs").rglob("*.md")])
 COMMAND = "$ emucoll "
 LEFT_OUT = "…"
 _BLOCK = re.compile(r"```console\n(.*?)```", re.S)
 _NUMBER = re.compile(r"\d[\d.,]*(?:e[-+]?\d+)?")
+_STAGES = re.compile(r"(\|stage\|waits for\|then\|\n.*\n)(?:\|.*\n)*")
 
 
 class Example(NamedTuple):
@@ -83,6 +86,15 @@ def _renewed_lines(shown: str, output: str) -> str:
     return written
 
 
+def with_stages(text: str) -> str:
+    """Return a page with today's table of a run's stages, if it has one."""
+    rows = "".join(
+        f"|{stage.value}|`{event.__name__}` of {who}|{then.value}|\n"
+        for stage, (event, who, then, _) in lifecycle._TRANSITIONS.items()
+    )
+    return _STAGES.sub(lambda found: found[1] + rows, text)
+
+
 def main() -> None:
     """Write today's output into every page."""
     for page in PAGES:
@@ -95,7 +107,7 @@ def main() -> None:
                 return ended.stderr + ended.stdout
 
             text = page.read_text()
-            if (today := renewed(text, run)) != text:
+            if (today := renewed(with_stages(text), run)) != text:
                 page.write_text(today)
                 print(f"renewed {page.relative_to(CHECKOUT)}")
 

@@ -12,6 +12,7 @@ from tests.documented import (
     examples_in,
     link_what_examples_use,
     stale_lines,
+    with_stages,
 )
 
 pytestmark = pytest.mark.waits
@@ -33,3 +34,9 @@ def test_only_words_count() -> None:
     shown = "…\n# formed 64 ranks\n#   in 1.5 s\n# and left nothing\n"
     printed = "# formed 4,096 ranks in\n#   17 s\n# and left a file\n"
     assert stale_lines(Example([], shown), printed) == ["# and left nothing"]
+
+
+def test_the_table_of_stages_is_the_state_machines() -> None:
+    text = (CHECKOUT / "docs" / "architecture.md").read_text()
+    assert "|forming|" in text
+    assert with_stages(text) == text
