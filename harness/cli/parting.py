@@ -2,7 +2,7 @@
 
 import socket
 
-from emucoll.harness.control.forker import start_shared_forker
+from emucoll.harness.control.forker import fork_here
 from emucoll.harness.control.helper import defer_signals
 
 
@@ -24,6 +24,6 @@ def start_fork_server() -> None:
     Call it before more modules are imported, because all those processes inherit what is loaded.
     """
     with defer_signals():  # a signal must wait: half an import can't be done again
-        control = start_shared_forker()
+        control = fork_here()
     if control is not None:
         raise UnwindAfterFork(control)

@@ -1,7 +1,7 @@
 """Start, and connect to, the process from which the processes of runs are forked.
 
 To import what workers need takes longer than a short run. A command has imported most of it
-already, so it forks that process from itself, once for all its runs (`start_shared_forker`). A
+already, so it forks that process from itself, once for all its runs (`fork_here`). A
 program that uses emucoll may have threads, which a fork would not copy, and modules that workers
 don't need. There, each run starts an interpreter instead (`start_forking_interpreter`).
 """
@@ -106,12 +106,14 @@ def start_forking_interpreter() -> tuple[Forker, socket.socket]:
         return forker, forker.connect()  # at once: its end is then noticed by the connection
 
 
-def start_shared_forker() -> socket.socket | None:
+def fork_here() -> socket.socket | None:
     """Fork, from this command, the process from which the processes of all further runs are forked.
 
     Modules that this command imports later are not in it. Nothing happens if this process has
     threads, or has forked such a process already. Returns a socket in the new process alone, for
     `forking.serve`; None in this one.
+
+    `emucoll check` calls this function by name in the trees of other revisions.
     """
     global _shared_forker
     if _shared_forker is not None:

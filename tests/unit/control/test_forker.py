@@ -11,10 +11,10 @@ import pytest
 
 BEGINS = """
 import json, os, sys
-from emucoll.harness.control.forker import start_shared_forker, shared_forker
+from emucoll.harness.control.forker import fork_here, shared_forker
 from emucoll.harness.control.forking import serve
 
-control = start_shared_forker()
+control = fork_here()
 if control is not None:
     serve(control)
 from emucoll.harness import api
