@@ -58,7 +58,8 @@ _GROUPS: Groups = {
 @click.option(
     "--allgather",
     metavar="A",
-    help="AllGather algorithm (see emucoll allgathers) [ring-pipelined].",
+    help="AllGather algorithm (see emucoll allgathers), or none for the formation alone "
+    "[ring-pipelined].",
 )
 @click.option(
     "--record-bytes", type=SIZE, metavar="B", help="Bytes that each rank contributes [28]."

@@ -18,10 +18,11 @@ from emucoll.harness.options.options import (
     spec_options,
 )
 from emucoll.harness.spec.files import read_toml
-from emucoll.harness.spec.numbers import split_list
+from emucoll.harness.spec.numbers import expand_series, parse_count, split_list
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.typed import quoted
+from emucoll.harness.spec.units import parse_size
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _LIST_TYPES: dict[str, ParsedType] = {
@@ -32,6 +33,8 @@ _LIST_TYPES: dict[str, ParsedType] = {
     "record_bytes": SIZES,
 }
 """The options of `run` that take several values here. Every combination is run."""
+_SERIES_PARSERS = {"nranks": parse_count, "record_bytes": parse_size}
+"""The options that take a doubling series such as 128..2048, with the parser of its two ends."""
 _HIDDEN = ("external_ranks", "unique_id")
 """The options of `run` that help does not list here, because they are for a single run that other
 people's programs join.
@@ -191,7 +194,10 @@ def _combinations(table: Mapping[str, object]) -> Iterator[dict[str, _OptionValu
         if name in _LIST_TYPES:
             for text in several:
                 _LIST_TYPES[name].warn_if_ambiguous(key, text)
-            axes.append([(name, each) for text in several for each in split_list(text)])
+            parts = [each for text in several for each in split_list(text)]
+            if (parse := _SERIES_PARSERS.get(name)) is not None:
+                parts = [each for part in parts for each in expand_series(part, parse)]
+            axes.append([(name, each) for each in parts])
         else:
             axes.append([(name, tuple(several) if option.multiple else ",".join(several))])
     if not any(name == "nranks" for axis in axes for name, _ in axis[:1]):

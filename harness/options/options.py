@@ -23,7 +23,7 @@ from emucoll.harness.spec.numbers import (
     remark_on_thousands,
 )
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.spec import Spec, check, parse_injection
+from emucoll.harness.spec.spec import NO_ALLGATHER, Spec, check, parse_injection
 from emucoll.harness.spec.units import (
     parse_bandwidth,
     parse_hop_delay,
@@ -117,7 +117,8 @@ SPEC_OPTIONS = [
     click.option(
         "--allgather",
         metavar="A",
-        help="AllGather algorithm (see emucoll allgathers) [ring-pipelined].",
+        help="AllGather algorithm (see emucoll allgathers), or none for the formation alone "
+        "[ring-pipelined].",
     ),
     click.option(
         "--record-bytes",
@@ -375,7 +376,7 @@ def _choose_what_runs(values: dict[str, Any]) -> None:
         formation, allgather = parts["formation"], parts["allgather"]
         if formation is not None:
             refuse_unknown("formation", formation)
-        if allgather is not None:
+        if allgather not in (None, NO_ALLGATHER):
             refuse_unknown("AllGather", allgather)
         return
     if given:

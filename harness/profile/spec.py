@@ -9,7 +9,7 @@ from emucoll.harness.analysis.growth import MIN_SIZES
 from emucoll.harness.run.refuse import refuse_impossible
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.resolved import extent_of, resolve
-from emucoll.harness.spec.spec import INT_MAX, Spec, check, is_endpoint
+from emucoll.harness.spec.spec import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
 from emucoll.harness.values.clusters import find_cluster
 from emucoll.loading import find_plan
 from emucoll.plans.steps import Gather
@@ -179,7 +179,7 @@ def check_profile(spec: ProfileSpec) -> None:
         refuse_unknown("plan", spec.plan)
     if spec.formation is not None:
         refuse_unknown("formation", spec.formation)
-    if spec.allgather is not None:
+    if spec.allgather is not None and spec.allgather != NO_ALLGATHER:
         refuse_unknown("AllGather", spec.allgather)
     find_cluster(spec.cluster, spec.target, "--target")
     for n in spec.n:

@@ -76,7 +76,7 @@ def read_environment(loop_name: str) -> Environment:
 def _command() -> str | None:
     """Return the command line, or None if the running program is not emucoll's command."""
     program = Path(sys.argv[0])
-    if program.name != "emucoll" and program.parts[-3:] != ("harness", "cli", "main.py"):
+    if not any(map(program.match, ("emucoll", "emucoll/__main__.py", "harness/cli/main.py"))):
         return None
     return shlex.join(["emucoll", *sys.argv[1:]])
 

@@ -14,6 +14,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import Document, RunWarning
 from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.spec import NO_ALLGATHER
 
 NOT_KNOWN = "not-known"
 """The code of the warning that a document has values which this release does not know."""
@@ -69,7 +70,11 @@ def unknown_names(spec: AlgorithmNames) -> list[str]:
     found = []
     if spec.formation is not None and not _is_known("formation", spec.formation):
         found.append(f"formation {spec.formation!r}")
-    if spec.allgather is not None and not _is_known("AllGather", spec.allgather):
+    if (
+        spec.allgather
+        and spec.allgather != NO_ALLGATHER
+        and not _is_known("AllGather", spec.allgather)
+    ):
         found.append(f"AllGather {spec.allgather!r}")
     return found
 

@@ -191,7 +191,7 @@ def build_result(
         mean_total_s=float(times["total"].mean()),
         formation=_formation(resolved, outcome),
         allgathers=gathers,
-        wrong=wrong,
+        wrong=wrong if gathers else None,
         wrong_blocks=[*_wrong_blocks(resolved, everybody), *disputed][:MAX_WRONG_BLOCKS_SHOWN],
         restarts=[_bring_up(each) for each in bring_ups] if outcome.earlier else [],
         phases=phases,

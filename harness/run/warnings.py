@@ -47,6 +47,9 @@ def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> l
     """Return the warnings about how the run went."""
     spec, plan = resolved.spec, resolved.plan
     warnings = []
+    if not plan.gathers and outcome.trouble is None:
+        text = "no AllGather ran, so nothing has checked that each rank has the right neighbours"
+        warnings.append(RunWarning(code="not-verified", text=text))
     if placement.window is not None:
         text = (
             f"{placement.window} ranks per worker were in formation at once; the connect storm of "

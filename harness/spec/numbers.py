@@ -8,7 +8,7 @@ return how it was understood.
 """
 
 import re
-from collections.abc import Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from fractions import Fraction
 from itertools import chain, pairwise
 from typing import NamedTuple, TypeVar
@@ -83,6 +83,10 @@ def parse_count(text: str) -> int:
     """
     if _DIGITS.fullmatch(text):  # a shortcut for nearly all numbers, in lists of thousands
         return int(text)
+    if re.search(r"\w\s*\.\.+\s*\d", text):
+        raise UsageError(
+            f"{quoted(text)} is a series: expected one number; emucoll sweep runs series"
+        )
     quantities = parse_quantities(text)
     unit = quantities[0].unit.upper() if len(quantities) == 1 else None
     if unit is None or (unit and unit not in MULTIPLES):
@@ -150,12 +154,31 @@ def _join_if_one_number(found: re.Match[str]) -> str:
     return found[0].replace(",", "") if ",0" in found[0] else found[0]
 
 
+def expand_series(part: str, parse: Callable[[str], int] = parse_count) -> list[str]:
+    """Return the numbers of a doubling series: `128..1024` is 128, 256, 512 and 1024. The last
+    number always belongs to it. Any other part of a list is returned alone. Raises UsageError.
+    """
+    ends = re.split(r"\.{2,3}|…", part)
+    if len(ends) == 1:
+        return [part]
+    if len(ends) > 2 or not 0 < parse(ends[0]) <= parse(ends[1]):
+        raise UsageError(
+            f"{quoted(part)} is no series: expected a number from 1 up and a larger one, as in "
+            "128..2048"
+        )
+    first, last = map(parse, ends)
+    doubled = (first << times for times in range(last.bit_length()))
+    return [*(str(each) for each in doubled if each < last), str(last)]
+
+
 def parse_counts(text: str) -> tuple[int, ...]:
-    """Return the whole numbers of a list such as `8192,98304`, in their order. Raises
-    UsageError.
+    """Return the whole numbers of a list such as `8192,98304` or `128..2048`, in their order.
+    Raises UsageError.
     """
     try:
-        counts = tuple(map(parse_count, split_list(text)))
+        counts = tuple(
+            parse_count(each) for part in split_list(text) for each in expand_series(part)
+        )
     except UsageError as error:
         raise UsageError(
             f"{quoted(text)}: expected whole numbers, as in 16384,98304: {error}"
@@ -243,7 +266,7 @@ def remark_on_thousands(text: str) -> str | None:
 
 def remark_on_numbers(text: str) -> str | None:
     """Return how a list of numbers was understood, if there is another way; otherwise None."""
-    of_parts = filter(None, map(remark_on_number, split_list(text)))
+    of_parts = filter(None, map(remark_on_number, split_list(text.replace("..", ", "))))
     return remark_on_list(text) or next(of_parts, None)
 
 

@@ -13,7 +13,7 @@ from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation, count_roots
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
 from emucoll.harness.spec.groups import GroupKind
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.spec.spec import NO_ALLGATHER, Spec
 from emucoll.loading import find_formation, find_plan, find_schedule
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
@@ -148,6 +148,8 @@ def _plan_of(spec: Spec) -> Plan:
     if spec.plan is not None:
         return find_plan(spec.plan)
     assert spec.allgather is not None and spec.record_bytes is not None, "without a plan"
+    if spec.allgather == NO_ALLGATHER:
+        return Plan(spec.label, spec.label, find_formation(spec.formation), ())
     schedule = find_schedule(spec.allgather)
     return one_allgather(find_formation(spec.formation), schedule, spec.record_bytes, spec.nranks)
 

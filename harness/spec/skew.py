@@ -25,6 +25,12 @@ class LateRanks(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag
 
     late_s: dict[int, float]
 
+    def __hash__(self) -> int:
+        """Hash the ranks and their seconds: specs are keys of dictionaries, and a dict has no
+        hash.
+        """
+        return hash(frozenset(self.late_s.items()))
+
 
 StartSkew = UniformSkew | NormalSkew | LateRanks
 

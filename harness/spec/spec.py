@@ -40,6 +40,9 @@ INT_MAX = 2**31 - 1
 rank is sent as an i32.
 """
 
+NO_ALLGATHER = "none"
+"""The value of `--allgather` with which a run ends when its ring has formed."""
+
 MAX_RESTARTS = 1000
 """The most restarts of one run."""
 
@@ -160,6 +163,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """Return what runs, in a word or two, such as `nccl-2.27.7` or `tcpstore ring`."""
+        if self.allgather == NO_ALLGATHER:
+            return f"{self.formation} alone"
         return self.plan or f"{self.formation} {self.allgather}"
 
     @property
@@ -228,6 +233,8 @@ def check(spec: Spec) -> None:
     _check_external(spec)
     if bool(spec.groups) != (spec.group_init is not None):
         raise UsageError("--groups and --group-init belong together: give both, or leave both out")
+    if spec.groups and spec.allgather == NO_ALLGATHER:
+        raise UsageError("--groups: every group runs an AllGather; leave --allgather none out")
     if spec.channels is not None and spec.plan is None:
         raise UsageError("--channels applies to plans only; give --plan too, or leave it out")
     if spec.store not in ("builtin", "torch") and not is_endpoint(spec.store):

@@ -12,6 +12,7 @@ from fractions import Fraction
 from emucoll.errors import UsageError
 from emucoll.harness.spec.numbers import (
     MULTIPLES,
+    expand_series,
     parse_quantities,
     refuse_repeated,
     split_list,
@@ -174,7 +175,9 @@ def parse_size(text: str) -> int:
 
 def parse_sizes(text: str) -> tuple[int, ...]:
     """Return the sizes in a list such as `28,64KiB`, in their order. Raises UsageError."""
-    sizes = tuple(map(parse_size, split_list(text)))
+    sizes = tuple(
+        parse_size(each) for part in split_list(text) for each in expand_series(part, parse_size)
+    )
     refuse_repeated(text, sizes)
     return sizes
 
