@@ -59,7 +59,7 @@ lint: $(VENV)/.installed-dev
 	$(VENV)/bin/lint-imports --no-logo
 
 bench: $(BUILD)/ring_limit $(BUILD)/bare_connect $(VENV)/.installed
-	$(VENV)/bin/python -m benchmarks.run $(BENCH_ARGS)
+	EMUCOLL_HISTORY=off $(VENV)/bin/python -m benchmarks.run $(BENCH_ARGS)
 
 clean:
 	rm -rf $(VENV) build dist out .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache

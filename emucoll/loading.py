@@ -264,13 +264,13 @@ def told(error: BaseException) -> str:
     """
     where = f" at {error.filename}:{error.lineno}" if isinstance(error, SyntaxError) else ""
     frames = traceback.extract_tb(error.__traceback__)
-    theirs = [frame for frame in frames if _is_users_file(frame.filename)]
+    theirs = [frame for frame in frames if is_users_file(frame.filename)]
     if theirs and not where:
         where = f" at {theirs[-1].filename}:{theirs[-1].lineno}"
     return f"{where}: {type(error).__name__}: {error}"
 
 
-def _is_users_file(file: str) -> bool:
+def is_users_file(file: str) -> bool:
     """Return whether a file belongs to the user or to an installed package, rather than to emucoll
     or Python. Errors are attributed to such files.
     """

@@ -193,6 +193,11 @@ class Span:
         """The span that contains this one; None for an outermost one."""
         return self._outer
 
+    @property
+    def since(self) -> float:
+        """The time at which the span began, in seconds on the trace's clock."""
+        return self._since
+
     def excuse(self, s: float) -> None:
         """Leave `s` seconds out of the phase's wall time."""
         self._start += s
@@ -235,6 +240,11 @@ class Metered(Coroutine[Any, Any, Any]):
     def rank(self) -> "Timed":
         """The rank that runs this coroutine."""
         return self._rank
+
+    @property
+    def wrapped(self) -> Coroutine[Any, Any, Any]:
+        """The coroutine itself."""
+        return self._coroutine
 
     def send(self, value: Any) -> Any:
         """Resume the coroutine with a value."""

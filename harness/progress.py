@@ -15,6 +15,8 @@ from collections.abc import Callable, Mapping
 from io import TextIOBase
 from typing import TYPE_CHECKING, TextIO, cast
 
+from emucoll.harness.board import Bar, current_board
+
 if TYPE_CHECKING:
     from rich.progress import TaskID
 
@@ -44,6 +46,10 @@ class Progress:
         self._started = clock()
         self._last = float("-inf")
         self._enabled = enabled
+        self.expects_more_runs = False
+        """True if the command goes on after a run, so that a Ctrl-C at its very end still
+        counts.
+        """
         self._bar = _Bar(self._out) if enabled and self._out.can_redraw() else None
 
     def update(
@@ -60,6 +66,8 @@ class Progress:
         This may be called at any rate; a call that comes too soon after the last drawing is
         ignored.
         """
+        if (board := current_board()) is not None:
+            board.post_phases(Bar(stage, fraction, time_left_s), phase_counts)
         if self._is_due():
             left = ESTIMATING if time_left_s is None else _time_left_text(time_left_s)
             self._show(stage, fraction, left, _ranks_text(phase_counts, nranks))
@@ -68,6 +76,8 @@ class Progress:
         """Show progress of work that is not counted in ranks; `detail` says what is being done.
         With `time_left_s` None nothing is said about the time left.
         """
+        if (board := current_board()) is not None:
+            board.whole = Bar(detail, fraction, time_left_s)
         if self._is_due():
             self._show(
                 stage, fraction, "" if time_left_s is None else _time_left_text(time_left_s), detail
@@ -116,6 +126,7 @@ class Silent(Progress):
     def __init__(self) -> None:
         """Create a disabled progress."""
         super().__init__(enabled=False)
+        self.expects_more_runs = True
 
     def note(self, text: str) -> None:
         """Drop the note."""

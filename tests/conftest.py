@@ -22,6 +22,8 @@ settings.load_profile("shared")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# The commands of tests neither add to the developer's history nor read it.
+os.environ.update(EMUCOLL_HISTORY="off", EMUCOLL_STATE=os.devnull)
 
 collect_ignore = ["released"]
 """Tests of users are among what is there: `cli/test_released.py` runs them."""

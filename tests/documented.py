@@ -21,7 +21,7 @@ PAGES = sorted([CHECKOUT / "README.md", *(CHECKOUT / "docs").rglob("*.md")])
 COMMAND = "$ emucoll "
 LEFT_OUT = "…"
 _BLOCK = re.compile(r"```console\n(.*?)```", re.S)
-_NUMBER = re.compile(r"\d[\d.,]*(?:e[-+]?\d+)?")
+_NUMBER = re.compile(r"\b[0-9a-f]{8}\b|\d[\d.,]*(?:e[-+]?\d+)?")
 _STAGES = re.compile(r"(\|stage\|waits for\|then\|\n.*\n)(?:\|.*\n)*")
 
 
@@ -30,6 +30,7 @@ class Example(NamedTuple):
 
     arguments: list[str]
     shown: str
+    is_on_terminal: bool = False
 
 
 def examples_in(text: str) -> list[Example]:
@@ -39,7 +40,8 @@ def examples_in(text: str) -> list[Example]:
         for example in re.split(r"^(?=\$ )", block, flags=re.M):
             command, _, shown = example.partition("\n")
             if command.startswith(COMMAND):
-                found.append(Example(shlex.split(command.removeprefix(COMMAND)), shown))
+                arguments = shlex.split(command.removeprefix(COMMAND), comments=True)
+                found.append(Example(arguments, shown, command.endswith("# on a terminal")))
     return found
 
 
@@ -60,7 +62,7 @@ def stale_lines(example: Example, output: str) -> list[str]:
 
 
 def renewed(text: str, run: Callable[[list[str]], str]) -> str:
-    """Return the page with today's output: of each line that it shows the first of that shape."""
+    """Return the page with today's output."""
 
     def renew(block: re.Match[str]) -> str:
         written = ""
@@ -69,7 +71,7 @@ def renewed(text: str, run: Callable[[list[str]], str]) -> str:
             if not command.startswith(COMMAND):
                 written += example
                 continue
-            output = run(shlex.split(command.removeprefix(COMMAND)))
+            output = run(shlex.split(command.removeprefix(COMMAND), comments=True))
             written += f"{command}\n{_renewed_lines(shown, output)}"
         return f"```console\n{written}```"
 
@@ -77,12 +79,13 @@ def renewed(text: str, run: Callable[[list[str]], str]) -> str:
 
 
 def _renewed_lines(shown: str, output: str) -> str:
-    today = output.splitlines()
+    """Return today's lines, or the shown ones if it is not clear for each which it has become."""
     written = ""
     for line in shown.splitlines():
-        fitting = (number for number, each in enumerate(today) if shape_of(each) == shape_of(line))
-        number = next(fitting, None)
-        written += f"{line if number is None else today.pop(number)}\n"
+        fitting = {each for each in output.splitlines() if shape_of(each) == shape_of(line)}
+        if line.strip() != LEFT_OUT and len(fitting) != 1:
+            return shown
+        written += f"{next(iter(fitting), line)}\n"
     return written
 
 

@@ -31,7 +31,7 @@ from emucoll.wrong import Wrong
 CHUNK_BYTES = 256 * 1024
 """The most bytes that a rank reads at once from a stream of blocks. With 64 KiB, the kernel's TCP
 memory grows up to its pressure threshold, windows shrink and reads fall to 7 KB; see
-docs/architecture.md.
+docs/measurements.md.
 """
 PEER_CHUNK_BYTES = 64 * 1024
 """The most bytes of a message to a peer that a rank holds in memory at once. It is small because

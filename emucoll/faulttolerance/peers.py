@@ -115,6 +115,9 @@ class Peers:
                 channel.close()
 
     async def _form_ring(self, plan: Plan) -> None:
+        """Dial the next rank, watch that connection in the background, and accept the one
+        before.
+        """
         self._next = await self._connect(plan.next, self._ring_magic)
         begin_drive(self._leave_when_lost(self._next), _report_bug)
         self._prev = await self._with_timeout(self._ring_door.accept(plan.epoch))

@@ -45,7 +45,7 @@ SEND_BOUND_BYTES = 256 * 1024
 """`send` suspends its caller while more than this many bytes are queued in user space."""
 SCRATCH_BYTES = 256 * 1024
 """The most bytes that `recv_some` returns. With reads of 64 KiB, the kernel's TCP memory fills up;
-see docs/architecture.md.
+see docs/measurements.md.
 """
 ACKNOWLEDGED_POLL_S, ACKNOWLEDGED_POLL_MAX_S = 0.01, 0.5
 """The first and the longest pause, in seconds, between checks whether sent bytes were acknowledged.
@@ -305,6 +305,10 @@ class TcpChannel(Pollable):
             self._network.counters.other += 1
             self._network.epoll.register(self._fd, _IN)
             self._registered = True
+
+    def own_address(self) -> Address:
+        """Return the address of this end. Raises OSError if the connection is closed."""
+        return Address(*self._sock.getsockname())
 
     def peer_address(self) -> Address:
         """Return the peer's address. Raises OSError if the connection has ended."""

@@ -264,14 +264,14 @@ class VirtualChannel(Pollable):
             if len(self._arrived) >= n:
                 return self._take_arrived(n)
 
-    def _recv_in_parts(self, n: int, most: int) -> Generator[object, None, bytes]:
-        """Receive `n` bytes in parts of at least `most` bytes, so that a message can be larger than
-        the window.
+    def _recv_in_parts(self, n: int, part_bytes: int) -> Generator[object, None, bytes]:
+        """Receive `n` bytes in parts of at least `part_bytes` bytes, so that a message can be
+        larger than the window.
         """
         parts = bytearray()
         try:
             while len(parts) < n:
-                wanted = min(n - len(parts), most)
+                wanted = min(n - len(parts), part_bytes)
                 if len(self._arrived) < wanted and (self._ended or self._closed):
                     parts += self._take_arrived(wanted)
                     raise self._short_read_error(len(parts), n)

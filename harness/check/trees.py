@@ -27,6 +27,7 @@ from emucoll.harness.check.cores import partition_cores, rotate_cores
 from emucoll.harness.check.forks import ForkedCommand, ForkServer
 from emucoll.harness.control.signals import record_signals
 from emucoll.harness.exits import HARNESS
+from emucoll.harness.history.store import HISTORY_VARIABLE
 from emucoll.harness.results.codec import from_json
 from emucoll.harness.results.schema import RunResult, failure_result
 
@@ -94,7 +95,8 @@ class Tree:
     def environment(self) -> dict[str, str]:
         """Return the environment variables for processes of this tree."""
         paths = [*self.paths, *filter(None, [os.environ.get("PYTHONPATH")])]
-        return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)} if paths else {**os.environ}
+        environment = {**os.environ, HISTORY_VARIABLE: "off"}
+        return {**environment, "PYTHONPATH": os.pathsep.join(paths)} if paths else environment
 
 
 @dataclass(frozen=True)

@@ -24,10 +24,10 @@ _MODULES = {
         name: name
         for name in (
             *("run", "doctor", "compare", "calibrate", "validate", "project", "profile"),
-            *("report", "ett", "ft", "export", "sweep", "runs", "check"),
+            *("report", "ett", "ft", "export", "sweep", "runs", "check", "stacks"),
         )
     },
-    "show": "runs",
+    **dict.fromkeys(("show", "history"), "runs"),
     **dict.fromkeys(("formations", "allgathers", "plans"), "names"),
 }
 """The file in this folder that has each command, in the order of the help."""
@@ -79,6 +79,8 @@ _DOCUMENTS = {
     "ft torchft": "ft.coordination.document.CoordinationResult",
     "export": "results.schema.ExportResult",
     "sweep": "sweep.document.SweepResult",
+    "stacks": "results.schema.StacksResult",
+    "history": "history.document.HistoryResult",
     "runs": "sweep.document.RunsResult",
     **dict.fromkeys(("formations", "allgathers", "plans"), "results.schema.NamesResult"),
 }

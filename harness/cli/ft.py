@@ -5,10 +5,19 @@ them.
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
+from emucoll.harness.cli.watching import (
+    live_options,
+    pop_live_port,
+    restore_out,
+    verbose_option,
+    wants_short_answer,
+    watched,
+)
 from emucoll.harness.exits import OK, WRONG
 from emucoll.harness.ft.coordination.spec import CoordinationSpec, parse_managers
 from emucoll.harness.ft.document import FtResult, FuzzResult
@@ -49,7 +58,7 @@ _RUN_GROUPS: Groups = {
         "deadline",
     ),
     "Virtual time": ("world", "cluster", "gpus", "failures_per_1000_node_days"),
-    OUTPUT: ("out", "json", "quiet", "help"),
+    OUTPUT: ("out", "live", "live_port", "verbose", "json", "quiet", "help"),
 }
 
 
@@ -210,8 +219,11 @@ _RUN_GROUPS: Groups = {
     is_flag=True,
     help="Print one JSON document to stdout (schema emucoll.ft/1).",
 )
+@live_options
+@verbose_option
 def run(
     as_json: bool,
+    verbose: bool,
     quiet: bool,
     gpus: int | None,
     failures_per_1000_node_days: float | None,
@@ -224,10 +236,11 @@ def run(
     """
     from emucoll.harness.ft.choices import specs_of  # slow to import, as the next two
     from emucoll.harness.ft.engine import run_job
-    from emucoll.harness.ft.text import render_ft, render_grid
+    from emucoll.harness.ft.text import render_ft, render_grid, render_short_ft
 
     look_in_working_folder()  # for a policy of the user's own
     progress = Progress(enabled=not quiet)
+    live_port = pop_live_port(options)
     result: Document
     with exit_on_error(as_json, _failed_result, progress):
         specs = specs_of(options)
@@ -242,8 +255,10 @@ def run(
                         f"{flag} {value:g} is for several choices, which lists make: "
                         "--world virtual --replicas 8,12"
                     )
-            job, exit_code = run_job(specs[0], progress)
-            result, text = job, render_ft(job)
+            with watched(progress, live_port, specs[0].out, has_stacks=False) as out:
+                job, exit_code = run_job(replace(specs[0], out=out), progress)
+            restore_out(job, specs[0].out)
+            result, text = job, (render_short_ft if wants_short_answer(verbose) else render_ft)(job)
         else:
             from emucoll.harness.ft.grid import (
                 FAILURES_PER_1000_NODE_DAYS,
@@ -253,7 +268,8 @@ def run(
 
             rate = failures_per_1000_node_days
             costs = CostAssumptions(gpus, FAILURES_PER_1000_NODE_DAYS if rate is None else rate)
-            grid = compare(specs, costs, progress)
+            with watched(progress, live_port, None, has_stacks=False):
+                grid = compare(specs, costs, progress)
             result, text, exit_code = grid, render_grid(grid), OK if grid.ok else WRONG
     finish(result, text, as_json, exit_code)
 

@@ -26,7 +26,7 @@ RUN_GROUPS: Groups = {
     "Conditions and faults": (
         *("hop_delay", "start_skew", "inject", "deadline", "handshake_timeout"),
     ),
-    OUTPUT: ("out", "record", "json", "quiet", "help"),
+    OUTPUT: ("out", "record", "live", "live_port", "verbose", "json", "quiet", "help"),
 }
 """The groups of the options that say what to run, which `run`, `doctor` and `sweep` share."""
 

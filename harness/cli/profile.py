@@ -6,11 +6,20 @@ import contextlib
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
 from emucoll.harness.cli.parting import start_fork_server
+from emucoll.harness.cli.watching import (
+    live_options,
+    pop_live_port,
+    restore_out,
+    verbose_option,
+    wants_short_answer,
+    watched,
+)
 from emucoll.harness.options.options import COUNT, COUNTS, SIZE, TIME, defaults_of
 from emucoll.harness.profile.spec import STEPS, ProfileSpec
 from emucoll.harness.progress import Progress
@@ -24,7 +33,7 @@ _GROUPS: Groups = {
     ),
     "Servers": ("root", "roots", "store"),
     "Measurement": ("repeat", "sample", "deadline"),
-    OUTPUT: ("out", "json", "quiet", "help"),
+    OUTPUT: ("out", "live", "live_port", "verbose", "json", "quiet", "help"),
 }
 
 
@@ -111,7 +120,9 @@ _GROUPS: Groups = {
     help="Print one JSON document to stdout (schema emucoll.profile/1).",
 )
 @click.option("--quiet", is_flag=True, help="Show no progress on stderr.")
-def profile(as_json: bool, quiet: bool, **options: Any) -> None:
+@live_options
+@verbose_option
+def profile(as_json: bool, quiet: bool, verbose: bool, **options: Any) -> None:
     """Find out what will dominate at a target size: run smaller sizes here, see how their cost
     grows, and simulate the target.
 
@@ -122,7 +133,7 @@ def profile(as_json: bool, quiet: bool, **options: Any) -> None:
     from emucoll.harness.page.page import write_report
     from emucoll.harness.profile.document import ProfileResult
     from emucoll.harness.profile.engine import profile as make
-    from emucoll.harness.profile.text import render_profile
+    from emucoll.harness.profile.text import render_profile, render_short_profile
     from emucoll.harness.results.keeping import is_saved, try_save
 
     look_in_working_folder()
@@ -131,6 +142,7 @@ def profile(as_json: bool, quiet: bool, **options: Any) -> None:
     def unfinished(run: RunResult) -> ProfileResult:
         """Return the result with what was measured before the failure."""
         result.error = run.error
+        restore_out(result, options["out"])
         if result.figures and result.spec is not None and result.spec.out is not None:
             with contextlib.suppress(UsageError):
                 write_report(result.spec.out)
@@ -141,17 +153,21 @@ def profile(as_json: bool, quiet: bool, **options: Any) -> None:
         return render_profile(result) if result.figures else ""
 
     progress = Progress(enabled=not quiet)
-    with exit_on_error(as_json, unfinished, progress, known):
-        spec = ProfileSpec(**options)
+    with (
+        exit_on_error(as_json, unfinished, progress, known),
+        watched(progress, pop_live_port(options), options["out"]) as out,
+    ):
+        spec = replace(ProfileSpec(**options), out=out)
         try:
             make(spec, lambda stage, share: progress.step("profile", share, stage, None), result)
         except KeyboardInterrupt:
             if not result.figures:
                 raise
             raise RunFailed(failure_result("interrupted", exit_code=INTERRUPTED)) from None
-        out = spec.out
         is_lost = not is_saved(result) or not (
             out is None or try_save(result, lambda: write_report(out))
         )
     exit_code = OK if result.ok else USAGE if is_lost else UNDECIDED
-    finish(result, render_profile(result), as_json, exit_code)
+    restore_out(result, options["out"])
+    render = render_short_profile if wants_short_answer(verbose) else render_profile
+    finish(result, render(result), as_json, exit_code)

@@ -16,25 +16,34 @@ _MAX_STRETCHES = 40
 
 @click.command("report")
 @click.argument("directory", metavar="DIR")
-@click.option("--out", metavar="FILE", help="File to write the page to [DIR/report.html].")
+@click.argument("other", metavar="[DIR]", required=False)
+@click.option(
+    "--out",
+    metavar="FILE",
+    help="File to write the page to [DIR/report.html; of two runs, beside.html in the second].",
+)
 @click.option(
     "--json",
     "as_json",
     is_flag=True,
     help="Print one JSON document to stdout (schema emucoll.report/1).",
 )
-def report(directory: str, out: str | None, as_json: bool) -> None:
+def report(directory: str, other: str | None, out: str | None, as_json: bool) -> None:
     """Write a page for the browser about the results in DIR: the verdict, where the time went, what
     each rank did when, and work. DIR is what emucoll run, profile, ft run, project, sweep or ett
-    has kept with --out.
+    has kept with --out, the id of a run in the history, or `last`. Two runs are laid beside each
+    other.
 
     Exit codes: 0 ok, 2 DIR has no results.
     """
+    from emucoll.harness.history.store import History
     from emucoll.harness.page.page import write_report
+    from emucoll.harness.page.pair import write_pair_report
 
     look_in_working_folder()  # for plans of the user's own
     with exit_on_error(as_json, lambda failed: ReportResult(ok=False, error=failed.error)):
-        result = write_report(directory, out)
+        folders = [History().folder_of(name) for name in (directory, other) if name is not None]
+        result = write_report(folders[0], out) if other is None else write_pair_report(folders, out)
     finish(result, _render(result), as_json, 0)
 
 

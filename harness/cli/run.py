@@ -6,20 +6,40 @@ import sys
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
 from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
 from emucoll.harness.cli.parting import start_fork_server
-from emucoll.harness.options.options import make_spec, spec_options
+from emucoll.harness.cli.watching import (
+    live_options,
+    pop_live_port,
+    restore_out,
+    verbose_option,
+    wants_short_answer,
+    watched,
+)
+from emucoll.harness.options.options import COUNT, make_spec, spec_options
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.run import worlds
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.text.failure import render_failure
+from emucoll.harness.text.failure import render_failure, render_stacks
 
 
-@click.command("run", cls=GroupedCommand, groups=RUN_GROUPS)
+@click.command("run", cls=GroupedCommand, groups={**RUN_GROUPS, "Repeats": ("repeat", "warmup")})
 @spec_options
+@click.option(
+    "--repeat", type=COUNT, default=1, metavar="K", help="Run K times, and tell the spread [1]."
+)
+@click.option(
+    "--warmup",
+    type=COUNT,
+    default=0,
+    metavar="W",
+    help="Before that, run W times without counting [0].",
+)
+@live_options
+@verbose_option
 @click.option(
     "--json",
     "as_json",
@@ -27,7 +47,9 @@ from emucoll.harness.text.failure import render_failure
     help="Print one JSON document to stdout (schema emucoll.run/1).",
 )
 @click.option("--quiet", is_flag=True, help="Show no progress on stderr.")
-def run(as_json: bool, quiet: bool, **options: Any) -> None:
+def run(
+    as_json: bool, quiet: bool, verbose: bool, repeat: int, warmup: int, **options: Any
+) -> None:
     """Run ranks for real on this machine, or in virtual time.
 
     Exit codes: 0 ok, 1 wrong data or a rank raised, 2 usage or refused, 3 the harness failed, 130
@@ -35,9 +57,13 @@ def run(as_json: bool, quiet: bool, **options: Any) -> None:
     """
     if options["world"] == "loopback":
         start_fork_server()
+    from emucoll.harness.history.keeper import Keeper
+    from emucoll.harness.run.repeated import check_repeats, run_repeatedly
+    from emucoll.harness.text.short import render_short_run
     from emucoll.harness.text.table import render
 
     spec: Spec | None = None
+    live_port = pop_live_port(options)
     progress = Progress(enabled=not quiet)
 
     def failed(result: RunResult) -> RunResult:
@@ -48,9 +74,17 @@ def run(as_json: bool, quiet: bool, **options: Any) -> None:
 
     with exit_on_error(as_json, failed, progress):
         spec = make_spec(options)
-        result = worlds.run(spec, progress)
-    if result.error is not None and not as_json and not sys.stdout.isatty():
-        write_stderr(
-            render_failure(result)
-        )  # on a terminal the table, which ends with it, is enough
-    finish(result, render(result), as_json, result.exit_code)
+        check_repeats(spec, repeat, warmup)
+        keeper = Keeper(spec, progress.note)
+        with watched(progress, live_port, spec.out) as out:
+            result = run_repeatedly(replace(spec, out=out), repeat, warmup, progress)
+        restore_out(result, spec.out)
+        kept_as = keeper.keep(result)
+    text = render(result)
+    if wants_short_answer(verbose):
+        text = render_short_run(result, kept_as)
+    elif result.error is not None and sys.stdout.isatty():
+        text += render_stacks(result.error.stacks, "# ")  # the tables have the rest of the failure
+    elif result.error is not None and not as_json:
+        write_stderr(render_failure(result))
+    finish(result, text, as_json, result.exit_code)

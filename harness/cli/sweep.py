@@ -7,6 +7,11 @@ import click
 from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
 from emucoll.harness.cli.parting import start_fork_server
+from emucoll.harness.cli.watching import (
+    live_options,
+    pop_live_port,
+    watched,
+)
 from emucoll.harness.options.grids import grid_options, make_specs, read_grids
 from emucoll.harness.options.options import COUNT
 from emucoll.harness.options.remarks import add_remarks
@@ -32,6 +37,7 @@ from emucoll.harness.sweep.library import DEFAULT_FOLDER
     help="Print one JSON document to stdout (schema emucoll.sweep/1).",
 )
 @click.option("--quiet", is_flag=True, help="Show no progress on stderr.")
+@live_options
 @click.pass_context
 def sweep(
     context: click.Context,
@@ -66,6 +72,7 @@ def sweep(
     from emucoll.harness.sweep.text import render_sweep
 
     spec: SweepSpec | None = None
+    live_port = pop_live_port(options)
     progress = Progress(enabled=not quiet)
     with exit_on_error(
         as_json, lambda run: SweepResult(spec=spec, ok=False, error=run.error), progress
@@ -82,15 +89,18 @@ def sweep(
             runs=tuple(specs), repeat=1 if repeat is None else repeat, seed=seed, out=out
         )
         check_writable(out)
-        result = run_all(
-            spec, resume, lambda what, share, left_s: progress.step("sweep", share, what, left_s)
-        )
-        add_remarks(result)
-        picture, exit_code = render_picture(result), OK if result.ok else WRONG
-        if not try_save(
-            result, lambda: save_with_picture(result, picture, out, SWEEP_PICTURE_FILE)
-        ):
-            exit_code = exit_code or USAGE
+        with watched(progress, live_port, out):
+            result = run_all(
+                spec,
+                resume,
+                lambda what, share, left_s: progress.step("sweep", share, what, left_s),
+            )
+            add_remarks(result)
+            picture, exit_code = render_picture(result), OK if result.ok else WRONG
+            if not try_save(
+                result, lambda: save_with_picture(result, picture, out, SWEEP_PICTURE_FILE)
+            ):
+                exit_code = exit_code or USAGE
     finish(result, render_sweep(result), as_json, exit_code)
 
 
@@ -100,7 +110,7 @@ def _refuse_run_options(context: click.Context) -> None:
 
     from emucoll.errors import UsageError
 
-    beside = ("file", "repeat", "resume", "as_json", "quiet", "out", "seed")
+    beside = ("file", "repeat", "resume", "as_json", "quiet", "out", "seed", "live", "live_port")
     for option in context.command.params:
         name = option.name or ""
         given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE

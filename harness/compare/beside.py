@@ -24,14 +24,13 @@ from emucoll.harness.compare.nccl_records import (
     BOOTSTRAP_RESOLUTION_S,
     INIT_RESOLUTION_S,
 )
+from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES
 from emucoll.harness.results.schema import Kind, Phase, RunResult
 
 TOLERANCE = 1.25
 """Two means are the same if they differ by no more than this factor: a single run on each side
 cannot tell more.
 """
-EMUCOLL_ONLY_PHASES = ("bootstrap.barrier",)
-"""The phases of a run that only emucoll has, and that have no counterpart in a job."""
 
 _NCCL_TIMED_PHASES = tuple(f"bootstrap.{name}" for name in BOOTSTRAP_PARTS)
 """The names of the phases within bootstrap that NCCL times."""

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 
 _MAX_RANGES = 6
 """The highest number of ranges that a text names; further ranges are only counted."""
-_MAX_PROCESSES = 4
-"""The highest number of processes that a text names one by one; more are counted by host."""
+_MAX_NAMED = 4
+"""The most processes, or hosts, that a text names one by one; more are counted."""
 
 
 def rank_ranges(ranks: Sequence[int]) -> list[list[int]]:
@@ -48,7 +48,7 @@ def format_processes(processes: Iterable[tuple[str, int]]) -> str:
     processes on gpu-07`.
     """
     named = list(dict.fromkeys(processes))
-    if len(named) <= _MAX_PROCESSES:
+    if len(named) <= _MAX_NAMED:
         words = [f"{host or 'pid'}:{pid}" for host, pid in named]
         return f"process{'es' if len(words) > 1 else ''} {join_words(words)}"
     return f"{len(named)} processes on {format_hosts(host for host, _ in named)}"
@@ -59,7 +59,7 @@ def format_hosts(hosts: Iterable[str]) -> str:
     b, c, …)`.
     """
     names = list(dict.fromkeys(host or "an unnamed one" for host in hosts))
-    if len(names) > _MAX_PROCESSES:
+    if len(names) > _MAX_NAMED:
         return f"{len(names)} hosts ({', '.join(names[:3])}, …)"
     return f"host{'s' if len(names) > 1 else ''} {join_words(names)}"
 

@@ -155,7 +155,7 @@ class LogReader:
         """
         self.counts.nccl_lines += 1
         writer.lines += 1
-        self._read_info(writer, text, text)
+        self._read_info(writer, text, own=text)
 
     def _read_with_header(self, header: Header) -> None:
         """Read NCCL's text after one header."""

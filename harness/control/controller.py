@@ -9,6 +9,7 @@ import asyncio
 import os
 import random
 import secrets
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from dataclasses import dataclass, field
 import zmq.asyncio
 
 from emucoll.errors import HarnessError
+from emucoll.harness.board import current_board
 from emucoll.harness.control import messages as m
 from emucoll.harness.control.launch import FORKING, Launcher, Process, SourceAddresses
 from emucoll.harness.control.lifecycle import (
@@ -42,10 +44,12 @@ from emucoll.harness.control.lifecycle import (
 )
 from emucoll.harness.control.reception import ControllerSocket
 from emucoll.harness.control.signals import record_signals
+from emucoll.harness.control.stack_poll import StackPoll
 from emucoll.harness.external.endpoints import external_root, external_servers, external_store
 from emucoll.harness.results.storage import Rendezvous
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.spec import ServerKill, WorkerKill
+from emucoll.harness.vitals import Vitals
 from emucoll.wire.address import pack_address, unpack_address
 from emucoll.wire.nccl import UNIQUE_ID_BYTES, unpack_unique_ids
 
@@ -95,6 +99,7 @@ class Outcome:
     check_in_bytes: int | None = None
     """The size of the check-in message that the root expects."""
     waiting: dict[str, m.WaitingRanks] = field(default_factory=dict)
+    stacks: dict[str, m.RankStacks] = field(default_factory=dict)
     stuck_keys: list[tuple[bytes, int]] = field(default_factory=list)
     """The keys of emucoll's own store that clients wait for, each with the number of these clients.
     Asked for when a run hangs.
@@ -167,6 +172,14 @@ class Controller:
         it.
         """
         self._attempt = 0
+        self.stack_poll = StackPoll(
+            workers,
+            spec.nranks,
+            lambda name: self._reception.send(name, m.DumpStacks()),
+            lambda name: self._processes[name].signal(signal.SIGURG),
+        )
+        self.outcome.stacks = self.stack_poll.reports
+        self._board = current_board()
         self._checked_in_kill = self._external_kill_at()
 
     # -- the run as a whole
@@ -197,6 +210,7 @@ class Controller:
             await self._launch()
             await self._done.wait()
         finally:
+            self.stack_poll.finish()
             await self._wait_for_exits()
             self.outcome.strangers = self._reception.strangers
             for timer in (deadline, self._timer):
@@ -361,6 +375,10 @@ class Controller:
             case m.ServerReport():
                 self.outcome.servers[name] = message
                 self._handle_event(Reported(name))
+            case m.RankStacks():
+                self.stack_poll.add(name, message)
+            case Vitals() if self._board is not None:
+                self._board.post_vitals(name, message)
             case m.StuckKeys():
                 self.outcome.stuck_keys = message.keys
             case m.HeldUp():
@@ -417,11 +435,12 @@ class Controller:
             case Instruction.DUMP:
                 for server in self._servers:
                     self._reception.send(server, m.Dump())
+                self.stack_poll.start()  # first: the run ends with the answers to Dump
                 self._tell_workers(m.Dump())
             case Instruction.WAIT_GRACE:
                 self._set_timer(GRACE_S)
             case Instruction.WAIT_DUMP:
-                self._set_timer(DUMP_TIMEOUT_S)
+                self._set_timer(DUMP_TIMEOUT_S + self.stack_poll.extra_s)
             case Instruction.STOP_ALL:
                 self._stop_all()
             case Instruction.CONCLUDE:
@@ -481,6 +500,7 @@ class Controller:
                 attempt=self._attempt,
                 charges=self._charges,
                 record=spec.is_recorded,
+                live=self._board is not None,
             )
             self._reception.send(name, setup)
 
@@ -528,6 +548,7 @@ class Controller:
             if spec.ip == "6"  # all share the address ::1
             else {self._source_address(worker): worker for worker in self._workers},
             external=bool(spec.external_ranks),
+            live=self._board is not None,
         )
 
     def _external_kill_at(self) -> int | None:

@@ -35,9 +35,7 @@ class RankFaults:
         for fault in self._faults:
             if fault.what == "corrupt" and fault.where is not None:
                 if not plan.gathers:
-                    raise UsageError(
-                        f"--inject corrupt={fault.where}: the run has no AllGather"
-                    )
+                    raise UsageError(f"--inject corrupt={fault.where}: the run has no AllGather")
                 position = flip_position(spec, plan.gathers[-1], fault.where)
                 self._flips.setdefault(fault.rank, set()).add(position)
         for kill in spec.inject:

@@ -12,10 +12,12 @@ import msgspec
 
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.harness.spec.spec import Spec
+from emucoll.harness.stuck import Place
+from emucoll.harness.vitals import Vitals
 from emucoll.harness.work import Work
 from emucoll.wrong import Wrong
 
-PROTOCOL = 6
+PROTOCOL = 7
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """
@@ -93,6 +95,8 @@ class ServerSetup(msgspec.Struct, frozen=True, kw_only=True, tag="server-setup")
     """The names of the workers by their source addresses; empty if they share one address."""
     external: bool = False
     """True if other programs take part as ranks."""
+    live: bool = False
+    """True if the server sends its `Vitals`, for a live page."""
 
 
 class ServerReady(msgspec.Struct, frozen=True, kw_only=True, tag="server-ready"):
@@ -159,6 +163,8 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True, tag="setup"):
     """
     record: bool = False
     """True if the worker records every span of every rank, and what it does over time."""
+    live: bool = False
+    """True if the worker sends its `Vitals`, for a live page."""
 
 
 class Prepared(msgspec.Struct, frozen=True, kw_only=True, tag="prepared"):
@@ -296,6 +302,26 @@ class Spans(msgspec.Struct, frozen=True, kw_only=True):
 class Dump(msgspec.Struct, frozen=True, kw_only=True, tag="dump"):
     """A request to report what is waited for: workers report which peer each rank waits for, a
     store reports keys.
+    """
+
+
+class DumpStacks(msgspec.Struct, frozen=True, kw_only=True, tag="dump-stacks"):
+    """A request to a worker for `RankStacks`."""
+
+
+class RankStacks(msgspec.Struct, frozen=True, kw_only=True, tag="stacks"):
+    """Where the unfinished ranks of a worker wait and, for those in the user's code, for whom."""
+
+    places: list[Place] = []
+    peers: dict[int, int] = {}
+    """The rank that each rank waits for, where the worker knows it."""
+    peers_by_key: dict[int, int] = {}
+    """For ranks that wait for a key of the store, the rank that the key names."""
+    far_ends: dict[int, str] = {}
+    """For ranks that wait on a connection, the name of its other end in `owners`."""
+    owners: dict[str, int | None] = {}
+    """The rank that holds each socket; None if that is not clear. A listener is named by its
+    address, the end of a connection by its own address and the peer's.
     """
 
 
@@ -444,6 +470,9 @@ AnyMessage: TypeAlias = (
     | Begin
     | Finished
     | Dump
+    | DumpStacks
+    | RankStacks
+    | Vitals
     | StuckKeys
     | HeldUp
     | WaitingRanks

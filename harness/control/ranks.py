@@ -2,6 +2,7 @@
 how it failed, and the phases outside of its initialization.
 """
 
+import heapq
 import traceback
 from array import array
 from collections import Counter
@@ -15,6 +16,7 @@ from emucoll.errors import (
     RemoteProtocolError,
 )
 from emucoll.harness.control.messages import RankFailed, WaitingRanks
+from emucoll.harness.vitals import MAX_SLOWEST, Slow
 from emucoll.loading import told
 from emucoll.plans.steps import Front
 from emucoll.rank import Rank
@@ -63,6 +65,21 @@ def count_checked_in(phases: Mapping[str, int], front: Front | None) -> int:
         for phase, count in phases.items()
         if phase not in BEFORE_CHECK_IN and not (front and phase.startswith(front.name))
     )
+
+
+def slowest_ranks(ranks: Sequence[Rank], first: int, trace: Trace) -> list[Slow]:
+    """Return the ranks that have been in their present span for longest, but for those that have
+    formed and wait for the others. `first` is the number of the first of `ranks`.
+    """
+    begun = (
+        (rank.youngest.since, rank.slot, trace.names[rank.phase])
+        for rank in ranks
+        if rank.youngest is not None and trace.names[rank.phase] != "bootstrap.barrier"
+    )
+    return [
+        Slow(f"rank {first + slot}", phase, trace.now() - since)
+        for since, slot, phase in heapq.nsmallest(MAX_SLOWEST, begun)
+    ]
 
 
 def waiting_ranks(ranks: Sequence[Rank], trace: Trace, totals: Sequence[float]) -> WaitingRanks:

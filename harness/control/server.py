@@ -32,7 +32,8 @@ from emucoll.harness.control.messages import (
 from emucoll.harness.control.peers import Peers
 from emucoll.harness.control.series import SAMPLE_INTERVAL_S, Series
 from emucoll.harness.control.server_report import report_servers
-from emucoll.harness.usage import cpu_s, peak_rss_bytes
+from emucoll.harness.usage import cpu_s, peak_rss_bytes, rss_bytes
+from emucoll.harness.vitals import CPU, MEMORY, VITALS_INTERVAL_S, Vitals
 from emucoll.harness.work import Work
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
@@ -79,6 +80,8 @@ class Server:
         self._cpu_s = cpu_s()
         if self._setup.record:
             self._tasks.append(asyncio.create_task(self._sample()))
+        if self._setup.live:
+            self._tasks.append(asyncio.create_task(self._send_vitals()))
         return ready
 
     def renew(self, setup: ServerSetup) -> ServerReady:
@@ -233,6 +236,17 @@ class Server:
         while True:
             self._series.sample()
             await asyncio.sleep(SAMPLE_INTERVAL_S)
+
+    async def _send_vitals(self) -> None:
+        """Send what a live page shows of this server, until cancelled."""
+        while True:
+            counts = {name: count for name, count in self._counts().items() if count is not None}
+            levels: dict[str, float] = {MEMORY: rss_bytes()}
+            if "accept_queue" in counts:
+                levels["accept queue"] = counts.pop("accept_queue")
+            totals = {**counts, CPU: cpu_s()}
+            self._link.send(Vitals(at_s=TcpClock().now(), totals=totals, levels=levels))
+            await asyncio.sleep(VITALS_INTERVAL_S)
 
     def _counts(self) -> dict[str, float | None]:
         """Return the server's own columns for its series of samples."""

@@ -10,10 +10,12 @@ import asyncio
 import gc
 import math
 import random
+import signal
 import sys
 import time
 from array import array
-from typing import Any
+from types import FrameType
+from typing import Any, cast
 
 import msgspec
 
@@ -28,10 +30,12 @@ from emucoll.harness.control.messages import (
     Begin,
     Broken,
     Dump,
+    DumpStacks,
     Finished,
     Formed,
     Prepared,
     Progress,
+    RankStacks,
     Records,
     Setup,
     Start,
@@ -46,12 +50,15 @@ from emucoll.harness.control.ranks import (
     count_checked_in,
     count_phases,
     rank_failure_report,
+    slowest_ranks,
     waiting_ranks,
 )
 from emucoll.harness.control.series import Series
+from emucoll.harness.control.stacks import report_stacks
 from emucoll.harness.spec.late import skew_s
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.usage import cpu_s, peak_rss_bytes, rss_bytes
+from emucoll.harness.vitals import CPU, MEMORY, Vitals
 from emucoll.harness.work import Work
 from emucoll.loading import look_in
 from emucoll.net.clock import TcpClock
@@ -119,7 +126,7 @@ class Worker:
         """The number of ranks that run here: all of the worker's but the external ones."""
         for slot in self._external.intersection(range(setup.count)):
             self._ranks[slot].phase = self._trace.phase(EXTERNAL)
-        self._tasks: set[asyncio.Future[None]] = set()
+        self._tasks: set[DirectTask] = set()
         self._forget = self._tasks.discard
         self._totals = array("d", bytes(8 * setup.count))
         loop = asyncio.get_running_loop()
@@ -153,6 +160,8 @@ class Worker:
                 self._begin.set_result(None)
                 if not self._own:
                     self._link.send(self._finished_message())
+            case DumpStacks():
+                self.send_stacks()
             case Dump():
                 self._link.send(waiting_ranks(self._ranks, self._trace, self._totals))
             case _:
@@ -294,15 +303,45 @@ class Worker:
 
     # -- reports to the controller
 
+    def send_stacks(self, running: FrameType | None = None) -> None:
+        """Report where the ranks wait. `running` is the frame that a signal has interrupted."""
+        if not self._started:
+            self._link.send(RankStacks())
+            return
+        tasks = {cast(Metered, task.get_coro()).rank.slot: task for task in self._tasks}
+        first, job = self._setup.first, self._initialization.job
+        self._link.send(report_stacks(self._ranks, first, tasks, self._totals, job, running))
+
+    def _vitals(self) -> Vitals:
+        """Return what a live page shows of this worker."""
+        counters = self._network.counters
+        return Vitals(
+            at_s=self._clock.now(),
+            totals={
+                "ranks formed": self._formed,
+                "connections": counters.connects,
+                "messages": counters.messages,
+                "bytes": counters.bytes_sent,
+                CPU: cpu_s(),
+            },
+            levels={MEMORY: rss_bytes()},
+            slowest=slowest_ranks(self._ranks, self._setup.first, self._trace),
+        )
+
     async def _tick(self) -> None:
-        """Report progress whenever it has changed, and take samples if the run is recorded."""
+        """Report progress whenever it has changed, and take samples if the run is recorded or shown
+        live.
+        """
         last = None
         sampled = -math.inf
         while True:
             now = self._clock.now()
-            if self._setup.record and now - sampled >= PROGRESS_INTERVAL_S:
+            if now - sampled >= PROGRESS_INTERVAL_S:
                 sampled = now
-                self._series.sample()
+                if self._setup.record:
+                    self._series.sample()
+                if self._setup.live:
+                    self._link.send(self._vitals())
             progress = self._progress()
             if progress != last:
                 self._link.send(progress)
@@ -421,6 +460,13 @@ async def _serve(link: Link, setup: Setup) -> None:
     stops the process.
     """
     worker = _prepare(link, setup)
+
+    def report_blocking_rank(_number: int, frame: FrameType | None) -> None:
+        # Outside a rank the event loop turns and will answer, and the link may be in use.
+        if worker is not None and current_rank(asyncio.get_running_loop()) is not None:
+            worker.send_stacks(frame)
+
+    signal.signal(signal.SIGURG, report_blocking_rank)
     with report_missing_awaits(
         lambda error: None if worker is None else worker.report_missing_await(error)
     ):

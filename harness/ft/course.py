@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from emucoll.faulttolerance.attempt import Attempt
+from emucoll.harness.board import current_board
 from emucoll.harness.ft.account import Disturbance, StepAttempt
 from emucoll.harness.ft.spec import FtSpec, all_replicas, lighthouse_of, min_view_size
 from emucoll.harness.ft.survival import (
@@ -20,6 +21,7 @@ from emucoll.harness.ft.survival import (
     Signal,
     TrainingDone,
 )
+from emucoll.harness.ft.watch import JobWatch
 from emucoll.harness.work import Work
 
 
@@ -99,6 +101,8 @@ class JobTracker:
         self._derives_views = lighthouse_of(spec) is not None
         self._steps = spec.steps
         self._now = now
+        board = current_board()
+        self.watch = None if board is None else JobWatch(board, spec)
         self._carry_out = carry_out
 
     def handle_event(self, event: Event) -> None:
@@ -132,10 +136,15 @@ class JobTracker:
     def _record_disturbance(self, replica: int, is_loss: bool) -> None:
         """Record the loss or the return of a replica."""
         self.history.disturbances.append(Disturbance(replica, self._now(), is_loss))
+        if self.watch is not None:
+            self.watch.note(replica, "out" if is_loss else "returning", self._now())
 
     def record_attempt(self, replica: int, incarnation: int, attempt: Attempt) -> None:
         """Record a replica's attempt at a step."""
         self.history.tried.append(StepAttempt(replica, incarnation, attempt))
+        if self.watch is not None:
+            doing = "in a step" if attempt.committed else "repeating a step"
+            self.watch.note(replica, doing, self._now(), attempt)
         if self._derives_views:
             self._record_view(attempt)
         if attempt.step == self._steps - 1:

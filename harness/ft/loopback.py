@@ -35,6 +35,7 @@ from emucoll.harness.ft.spec import (
 from emucoll.harness.ft.survival import EndJob, Instruction, Launch, Signal, Started, Wait
 from emucoll.harness.progress import Progress
 from emucoll.harness.spec.late import skew_s
+from emucoll.harness.vitals import VITALS_INTERVAL_S
 from emucoll.harness.work import Work, total
 from emucoll.net.clock import TcpClock
 from emucoll.wire.address import pack_address
@@ -117,6 +118,7 @@ class JobController:
             self._timers.append(loop.call_later(self.spec.deadline_s, self._on_deadline))
             try:
                 self._spawn(self._listen())
+                self._spawn(self._keep_page_current())
                 if self._lighthouse is None:
                     await self._launch(COORDINATOR, self._coordinator_setup())
                 else:
@@ -138,6 +140,12 @@ class JobController:
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+    async def _keep_page_current(self) -> None:
+        """Post to the live page, if there is one, also while the job stalls and nobody reports."""
+        while self._course.watch is not None:
+            await asyncio.sleep(VITALS_INTERVAL_S)
+            self._course.watch.post(self._clock.now())
 
     # -- processes
 

@@ -9,6 +9,7 @@ from emucoll.harness.ft.spec import FtSpec, format_fault
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.spec.units import format_time, pluralize
 from emucoll.harness.text.failure import failure_lines, printable
+from emucoll.harness.text.short import UNKNOWN, render_short, short_seconds
 from emucoll.harness.text.table import align, format_number, join_blocks, saved_lines, wrap_comment
 
 MAX_VIEWS_SHOWN = 12
@@ -49,6 +50,33 @@ def render_ft(result: FtResult) -> str:
             wrap_comment(f"What this cannot tell: {LIMITATIONS[spec.world]}"),
             saved_lines(result, spec.out, RESULT_FILE),
         ]
+    )
+
+
+def render_short_ft(result: FtResult) -> str:
+    """Return the short answer about a job, for a terminal."""
+    spec = result.spec
+    assert spec is not None, "a job that has begun has a spec"
+    time, longest = "no step was kept", "no stall: no replica was lost"
+    if result.wall_s is not None:
+        time = (
+            f"{short_seconds(result.wall_s)} ({result.kind}), {result.ett or 0:.1%} of it trained"
+        )
+    if result.failures:
+        worst = max(result.failures, key=lambda each: each.stall_s)
+        part = max(_STALL_PARTS, key=lambda name: getattr(worst.parts, name))
+        longest = f"a stall of {short_seconds(worst.stall_s)} for replica {worst.replica}"
+        longest += f", most of it: {part}" if worst.stall_s else ""
+    elif result.wall_s is None:
+        longest = UNKNOWN
+    failures = pluralize(len(result.failures), "failure")
+    return render_short(
+        result,
+        worked=f"{result.steps} steps through {failures}; states equal, no wrong sum",
+        ran=f"{pluralize(spec.replicas, 'replica')} of "
+        f"{pluralize(spec.ranks_per_replica, 'rank')}, policy {spec.policy}",
+        time=time,
+        longest=longest,
     )
 
 

@@ -2,7 +2,6 @@
 
 import msgspec
 
-from emucoll.harness.compare.beside import EMUCOLL_ONLY_PHASES
 from emucoll.harness.page.document import Missing
 from emucoll.harness.page.growth import growth_section
 from emucoll.harness.page.material import Material
@@ -18,6 +17,7 @@ from emucoll.harness.page.parts import (
     layout,
 )
 from emucoll.harness.profile.document import ProfileResult
+from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES
 from emucoll.harness.results.schema import Phase, RunResult
 
 _MAX_NAME_LENGTH = 32

@@ -1,11 +1,12 @@
 """The report's first section: the verdict, and why a run failed."""
 
-from emucoll.harness.compare.beside import EMUCOLL_ONLY_PHASES
 from emucoll.harness.page.material import Material
 from emucoll.harness.page.parts import Block, Section, Table, Text, format_count, format_seconds
 from emucoll.harness.profile.document import ProfileResult
-from emucoll.harness.results.schema import Document, Phase, RunError, RunResult
+from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES, largest_phase
+from emucoll.harness.results.schema import Document, RunError, RunResult
 from emucoll.harness.run.queues import QUEUE_WARNING
+from emucoll.harness.text.failure import render_stacks
 
 SATURATED_NOTE = (
     "This run was saturated: the harness's own CPU was the limit, so its wall times are not a "
@@ -67,21 +68,6 @@ def _note_own_barrier(result: RunResult, largest_s: float) -> str:
     return f" (emucoll's own barrier aside: {longer[0]} until the last rank had formed)"
 
 
-def largest_phase(result: RunResult) -> Phase | None:
-    """Return the phase that takes the most of a rank's total. Only innermost phases count, and
-    emucoll's own barrier does not, because no real job has it.
-    """
-    names = {phase.name for phase in result.phases}
-    outer = {phase.within for phase in result.phases}
-    own = [
-        phase
-        for phase in result.phases
-        if phase.name not in (*outer, *EMUCOLL_ONLY_PHASES)
-        and (phase.within is None or phase.within in names)
-    ]
-    return max(own, key=lambda phase: phase.mean_s or 0.0, default=None)
-
-
 def _profile_blocks(result: ProfileResult) -> list[Block]:
     """Return the blocks of a profile's verdict."""
     blocks: list[Block] = []
@@ -124,6 +110,8 @@ def failure_blocks(result: Document) -> list[Block]:
     blocks: list[Block] = [Text(f"FAILED: {error.what}", "bad")]
     if rows:
         blocks.append(Table(("", ""), rows, words=2))
+    if error.stacks is not None:
+        blocks.append(Text(render_stacks(error.stacks), "lines"))
     return [*blocks, *_waiting_ranks_table(error), *_wrong_blocks_table(result)]
 
 

@@ -201,9 +201,11 @@ def _list_size(text: str) -> int | None:
 
 
 def _cores_online(root: Path, here: bool) -> int | None:
-    """Return the number of cores that are online."""
+    """Return the number of cores that are online. If the files below `root` do not say, and they
+    are this machine's (`here`), Python is asked.
+    """
     size = _list_size(_read_text(root / "sys/devices/system/cpu/online") or "")
-    return size if size is not None or not here else os.cpu_count()
+    return os.cpu_count() if size is None and here else size
 
 
 def _cores_allowed(root: Path) -> int | None:

@@ -14,8 +14,10 @@ from emucoll.harness.profile.document import (
     PathSegment,
     ProfileResult,
 )
+from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.storage import REPORT_FILE, RESULT_FILE
 from emucoll.harness.text.failure import printable
+from emucoll.harness.text.short import UNKNOWN, render_short, short_seconds
 from emucoll.harness.text.table import align, format_bytes, join_blocks, saved_lines, wrap_comment
 
 _NONE = "-"
@@ -49,6 +51,30 @@ def render_profile(result: ProfileResult) -> str:
         ),
     ]
     return join_blocks(blocks)
+
+
+def render_short_profile(result: ProfileResult) -> str:
+    """Return the short answer about a profile, for a terminal."""
+    spec, verdict = result.spec, result.verdict
+    assert spec is not None, "a profile that has begun has a spec"
+    time = UNKNOWN
+    if result.total_at_target_s is not None:
+        whole_s = result.whole_at_target_s or result.total_at_target_s
+        is_simulated = _is_simulated(result) and whole_s == result.total_at_target_s
+        kind = "simulated" if is_simulated else "projected"
+        time = f"{short_seconds(whole_s)} for {spec.target:,} ranks on {spec.cluster} ({kind})"
+    fastest = result.fastest_growing
+    return render_short(
+        result,
+        worked=""
+        if verdict is None
+        else f"the bottleneck: {verdict.entity}, {verdict.phase}, {verdict.resource}",
+        ran=f"{min(spec.n):,} to {max(spec.n):,} ranks, {spec.label}, {len(spec.n)} sizes × "
+        f"{spec.repeat}",
+        time=time,
+        longest=UNKNOWN if verdict is None else verdict.text,
+        caveats=[] if fastest is None else [RunWarning(code="grows-faster", text=fastest.text)],
+    )
 
 
 def _verdict_lines(result: ProfileResult) -> list[str]:

@@ -1,5 +1,5 @@
 """The fields that all JSON documents have, and the documents that no other folder defines:
-emucoll.run/1, emucoll.doctor/1, emucoll.names/1 and emucoll.export/1.
+emucoll.run/1, emucoll.doctor/1, emucoll.names/1, emucoll.stacks/1 and emucoll.export/1.
 
 Every key is always present, with null where there is no value; unknown keys, of later versions, are
 ignored. Times are in seconds and sizes in bytes; `algbw` and `busbw` are defined as in nccl-tests,
@@ -14,6 +14,7 @@ from emucoll.errors import EmucollError
 from emucoll.harness.exits import USAGE
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.spec.spec import Spec
+from emucoll.harness.stuck import Stacks
 from emucoll.harness.work import Work
 
 Kind: TypeAlias = Literal["measured", "charged", "simulated", "projected"]
@@ -56,6 +57,8 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     waiting: list[Waiting] = []
     ranks: list[int] = []
     """All ranks that are to blame, if there are several; `rank` is the first of them."""
+    stacks: Stacks | None = None
+    """Where the unfinished ranks were, if the run hung."""
 
 
 class Document(msgspec.Struct, kw_only=True, tag_field="schema"):
@@ -212,6 +215,13 @@ class BringUp(msgspec.Struct, frozen=True, kw_only=True):
     wrong: int
 
 
+class Repeat(msgspec.Struct, frozen=True, kw_only=True):
+    """The times of one of the runs that `--repeat` asks for, in seconds."""
+
+    total_s: float
+    formation_s: float | None
+
+
 class Simulation(msgspec.Struct, frozen=True, kw_only=True):
     """The time and memory that a run in virtual time took on this machine. These numbers are
     measured, unlike all others in its result.
@@ -262,6 +272,10 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     trace_hash: str | None = None
     simulation: Simulation | None = None
     """The time and memory that the simulation itself took, with `--world virtual`."""
+    repeats: list[Repeat] = []
+    """Every run in order, with `--repeat`, and without those of `--warmup`. All other fields
+    describe the last run.
+    """
 
 
 class RunFailed(Exception):
@@ -333,6 +347,15 @@ class NamesResult(Document, kw_only=True, tag="emucoll.names/1"):
     schema: ClassVar[str] = "emucoll.names/1"
 
     names: list[Name] = []
+
+
+class StacksResult(Document, kw_only=True, tag="emucoll.stacks/1"):
+    """Where the ranks of the running command with the process id `pid` wait."""
+
+    schema: ClassVar[str] = "emucoll.stacks/1"
+
+    pid: int | None = None
+    stacks: Stacks | None = None
 
 
 class ExportedRank(msgspec.Struct, frozen=True, kw_only=True):

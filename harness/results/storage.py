@@ -41,6 +41,7 @@ PICTURE_FILE = "ett.html"
 PROJECTION_FILE = "projection.html"
 SWEEP_PICTURE_FILE = "sweep.html"
 REPORT_FILE = "report.html"
+PAIR_FILE = "beside.html"
 ROLES = ("rank", "root", "store", "controller")
 """The roles whose functions may have been sampled; a report has files for each."""
 FLAMES_SUFFIX, SPEEDSCOPE_SUFFIX = ".svg", ".speedscope.json"
@@ -54,6 +55,7 @@ _PICTURES = (
     PROJECTION_FILE,
     SWEEP_PICTURE_FILE,
     REPORT_FILE,
+    PAIR_FILE,
     *(f"{role}{ending}" for role in ROLES for ending in (FLAMES_SUFFIX, SPEEDSCOPE_SUFFIX)),
 )
 

@@ -22,9 +22,9 @@ from emucoll.harness.run.circumstances import (
 )
 from emucoll.harness.run.faults import affects_rank, describe_faults, find_blamed_faults
 from emucoll.harness.run.held_up import cause_of, evidence_of, is_root_held_up, remedy_of
-from emucoll.harness.run.together import name_ranks
 from emucoll.harness.spec.network_faults import HostFault, LinkFault, severs
 from emucoll.harness.spec.spec import Injection, RankFault, Spec, format_injection, is_endpoint
+from emucoll.harness.text.together import name_ranks
 from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE
 
 _MAX_WAITING_LISTED = 1000
@@ -52,7 +52,7 @@ class Wait:
 
 _UNKNOWN = "unknown"
 """The phase of a rank whose worker does not answer."""
-_NOT_STARTED = {
+NOT_STARTED = {
     "never-started": "the rank never started",
     "external": "the rank is external, and its program has not connected, or is stopped",
     "start-skew": "the rank had not started yet: --start-skew makes it late",
@@ -67,12 +67,12 @@ external rank may be present: its phase does not tell.
 
 
 def explain_delay(spec: Spec, outcome: Outcome) -> RunError:
-    """Return the error of a run whose ranks still wait. It names what to look at first."""
+    """Return the error that follows from the phase of each rank, and the peer that it names."""
     waits = [wait for name, dump in outcome.waiting.items() for wait in _decode_waits(name, dump)]
     waits.sort(key=lambda wait: wait.rank)
     done = {wait.rank for wait in waits if wait.phase == DONE}
     waits = [wait for wait in waits if wait.phase != DONE]
-    absent = [wait for wait in waits if wait.phase in _NOT_STARTED]
+    absent = [wait for wait in waits if wait.phase in NOT_STARTED]
     missing = [wait for wait in absent if wait.phase in _ABSENCE_TEXTS]
     if len(missing) > 1:
         return _explain_missing_ranks(spec, outcome, waits, missing)
@@ -96,7 +96,7 @@ def explain_delay(spec: Spec, outcome: Outcome) -> RunError:
         return _explain_silent_workers(spec, outcome, waits, done, silent)
     if culprit is None:
         return RunError(
-            what=f"{_what_ended_run(spec, outcome)} while {describe_activity(outcome)}",
+            what=f"{what_ended_run(spec, outcome)} while {describe_activity(outcome)}",
             evidence=describe_progress(spec, outcome) + _silent_workers_text(silent),
             cause="too little time, or processes that do not answer",
             next="give more time with --deadline, or start fewer ranks",
@@ -108,17 +108,17 @@ def explain_delay(spec: Spec, outcome: Outcome) -> RunError:
     stuck = [wait for wait in waits if wait.peer != NO_PEER]
     waiting_for_it = [wait.rank for wait in stuck if wait.peer == culprit.rank]
     injected, injected_elsewhere = _injection_at(spec, culprit.rank), describe_injected_faults(spec)
-    remedy = f"look at rank {culprit.rank}" + _deadline_hint(outcome)
+    remedy = f"look at rank {culprit.rank}" + deadline_hint(outcome)
     if injected_elsewhere and not injected:
         remedy = "leave --inject out"
     return RunError(
         what=(
-            f"{_what_ended_run(spec, outcome)} while {describe_activity(outcome)}: "
+            f"{what_ended_run(spec, outcome)} while {describe_activity(outcome)}: "
             f"{describe_faults(faults) or f'rank {culprit.rank} holds it up'}"
         ),
         evidence=_evidence(culprit, done, waiting_for_it, stuck)
         + _wait_cycle_text(waits, culprit)
-        + _stuck_keys_text(outcome)
+        + stuck_keys_text(outcome)
         + _silent_workers_text(silent),
         cause=injected
         or injected_elsewhere
@@ -153,7 +153,7 @@ def _explain_too_little_time(
 ) -> RunError:
     """Return the error if no rank is to blame, and the run only needed more time."""
     stuck = [wait for wait in waits if wait.peer != NO_PEER]
-    what = f"{_what_ended_run(spec, outcome)} while {describe_activity(outcome)}"
+    what = f"{what_ended_run(spec, outcome)} while {describe_activity(outcome)}"
     return RunError(
         what=f"{what}: {done_share:.0%} was done",
         evidence=f"{describe_progress(spec, outcome)}; ranks that wait: {_count_by_phase(stuck)}",
@@ -194,16 +194,16 @@ def _explain_missing_ranks(
         causes.append("--start-skew makes ranks late")
     everybody = name_ranks(ranks, spec.nranks, spec.ranks_per_host)
     return RunError(
-        what=f"{_what_ended_run(spec, outcome)} while {describe_activity(outcome)}: "
+        what=f"{what_ended_run(spec, outcome)} while {describe_activity(outcome)}: "
         + ", and ".join(texts),
         evidence=(
             f"{len(ranks)} of {spec.nranks} ranks are not there; "
             f"{_waiters_text(waiting_for_them, stuck, 'them')}; "
             f"ranks that wait: {_count_by_phase(stuck)}"
-            f"{_stuck_keys_text(outcome)}"
+            f"{stuck_keys_text(outcome)}"
         ),
         cause="; ".join(causes),
-        next=f"look at {everybody}{_deadline_hint(outcome)}",
+        next=f"look at {everybody}{deadline_hint(outcome)}",
         rank=first.rank,
         phase=first.phase,
         worker=first.worker,
@@ -224,11 +224,11 @@ def _explain_silent_workers(
     whose = name_ranks(ranks, spec.nranks, spec.ranks_per_host)
     answer = "does not answer" if len(silent) == 1 else "do not answer"
     return RunError(
-        what=f"{_what_ended_run(spec, outcome)} while {describe_activity(outcome)}: "
+        what=f"{what_ended_run(spec, outcome)} while {describe_activity(outcome)}: "
         f"{', '.join(silent[:8])} {answer}: {whose}",
         evidence=f"{describe_progress(spec, outcome)}; ranks that wait: {_count_by_phase(stuck)}",
         cause="it is stopped, or gets no CPU",
-        next="look at its process (`ps -o pid,stat,comm`)" + _deadline_hint(outcome),
+        next="look at its process (`ps -o pid,stat,comm`)" + deadline_hint(outcome),
         rank=ranks[0] if ranks else None,
         phase=_UNKNOWN,
         worker=int(silent[0].split()[1]),
@@ -259,14 +259,14 @@ def _prefer_faulty_rank(
     return next(faulty, culprit)
 
 
-def _what_ended_run(spec: Spec, outcome: Outcome) -> str:
+def what_ended_run(spec: Spec, outcome: Outcome) -> str:
     """Return as text that the deadline passed or, in virtual time, that nothing more can happen."""
     if isinstance(outcome.trouble, Standstill):
         return f"nothing is under way at {outcome.trouble.at_s:g} s of virtual time"
     return f"the deadline of {spec.deadline_s:g} s passed"
 
 
-def _deadline_hint(outcome: Outcome) -> str:
+def deadline_hint(outcome: Outcome) -> str:
     """Return the advice to raise the deadline; in virtual time, where a standstill never ends, an
     empty text.
     """
@@ -361,18 +361,18 @@ def _explain_silent_server(
     injected = describe_injected_faults(spec)
     return RunError(
         what=(
-            f"{_what_ended_run(spec, outcome)} while {describe_activity(outcome)}: "
+            f"{what_ended_run(spec, outcome)} while {describe_activity(outcome)}: "
             f"{fault or f'the {name} does not answer'}"
         ),
         evidence=(
             f"{waiting} of {spec.nranks} ranks wait for the {name} "
             f"({_server_place(spec, outcome, name)}), the first of them rank {first.rank} in phase "
-            f"{first.phase}; ranks that wait: {_count_by_phase(stuck)}{_stuck_keys_text(outcome)}"
+            f"{first.phase}; ranks that wait: {_count_by_phase(stuck)}{stuck_keys_text(outcome)}"
         ),
         cause=injected
         or f"the {name} is stopped, overloaded, or lost what it was sent"
         + (_foreign_root_text(spec) if name == "root" else ""),
-        next="leave --inject out" if injected else f"look at the {name}" + _deadline_hint(outcome),
+        next="leave --inject out" if injected else f"look at the {name}" + deadline_hint(outcome),
         rank=first.rank,
         phase=first.phase,
         peer=name,
@@ -390,7 +390,7 @@ def _explain_held_up_root(spec: Spec, outcome: Outcome, waits: list[Wait]) -> Ru
     stuck = [wait for wait in waits if wait.peer != NO_PEER]
     return RunError(
         what=(
-            f"{_what_ended_run(spec, outcome)} while {describe_activity(outcome)}: the root is "
+            f"{what_ended_run(spec, outcome)} while {describe_activity(outcome)}: the root is "
             "held up by a peer that says nothing"
         ),
         evidence=f"{evidence_of(held_up, spec)}; ranks that wait: {_count_by_phase(stuck)}",
@@ -402,7 +402,7 @@ def _explain_held_up_root(spec: Spec, outcome: Outcome, waits: list[Wait]) -> Ru
     )
 
 
-def _stuck_keys_text(outcome: Outcome) -> str:
+def stuck_keys_text(outcome: Outcome) -> str:
     """Return the keys in the store that no client has set, with the number of clients that wait for
     each.
     """
@@ -485,7 +485,7 @@ def find_culprit(waits: list[Wait]) -> Wait | None:
         wait.peer for wait in waits if wait.peer in by_rank and wait.peer != wait.rank
     )
     if not waited_for:
-        idle = [wait for wait in waits if wait.phase in _NOT_STARTED]
+        idle = [wait for wait in waits if wait.phase in NOT_STARTED]
         if not idle and any(wait.peer == PEER_ALL for wait in waits):
             # Several ranks may keep all others waiting: a stagger lets the last of them go last.
             idle = [wait for wait in waits if wait.peer == NO_PEER][-1:]
@@ -497,7 +497,7 @@ def find_culprit(waits: list[Wait]) -> Wait | None:
     ]
     candidates = [end for end in ends if not end.phase.endswith((".barrier", "loop"))] or ends
     if candidates:
-        never = [end for end in candidates if end.phase in _NOT_STARTED]
+        never = [end for end in candidates if end.phase in NOT_STARTED]
         return max(never or candidates, key=lambda end: (waited_for[end.rank], -end.rank))
     circle = _find_wait_cycle(by_rank, next(iter(waited_for)))
     return by_rank[max(circle, key=lambda rank: (waited_for[rank], -rank))]
@@ -544,8 +544,8 @@ def _waiters_text(waiting_for_it: list[int], stuck: list[Wait], it: str = "it") 
 
 def _cause(culprit: Wait) -> str:
     """Return the likely cause, from the phase that the culprit is in."""
-    if culprit.phase in _NOT_STARTED:
-        return _NOT_STARTED[culprit.phase]
+    if culprit.phase in NOT_STARTED:
+        return NOT_STARTED[culprit.phase]
     return "the rank, or the peer that it waits for, is stuck or slow"
 
 

@@ -27,7 +27,7 @@ from emucoll.harness.run.circumstances import (
     describe_injected_faults,
     describe_progress,
 )
-from emucoll.harness.run.delay import explain_delay
+from emucoll.harness.run.deadlock import explain_hang
 from emucoll.harness.run.faults import affects_rank, describe_faults, find_blamed_faults
 from emucoll.harness.spec.spec import (
     Injection,
@@ -46,7 +46,7 @@ def diagnose(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
         case Interruption():
             return _explain_interruption(spec, outcome), INTERRUPTED
         case DeadlineMissed() | Standstill():
-            return explain_delay(spec, outcome), HARNESS
+            return explain_hang(spec, outcome), HARNESS
         case ProcessLoss() as lost:
             return _explain_lost_process(spec, outcome, lost), HARNESS
         case RankFailure() as failure:

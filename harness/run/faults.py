@@ -4,9 +4,9 @@ so that an error names the dead host and not the rank that noticed it first. Thi
 
 from collections.abc import Iterable
 
-from emucoll.harness.run.together import name_numbers
 from emucoll.harness.spec.network_faults import STORE, HostFault, LinkFault, severs
 from emucoll.harness.spec.spec import Injection, RankFault, Spec
+from emucoll.harness.text.together import name_numbers
 from emucoll.spans import NO_PEER, PEER_ALL, PEER_STORE
 
 

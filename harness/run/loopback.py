@@ -11,12 +11,13 @@ from collections.abc import Callable
 
 import msgspec
 
+from emucoll.harness.board import current_board
 from emucoll.harness.control.controller import Controller, Outcome
 from emucoll.harness.control.lifecycle import Stage
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.preflight.arithmetic import Layout
 from emucoll.harness.preflight.machine import Machine, read_machine
-from emucoll.harness.progress import Progress, Silent
+from emucoll.harness.progress import Progress
 from emucoll.harness.results.environment import Environment, read_environment
 from emucoll.harness.results.keeping import lock_directory
 from emucoll.harness.results.schema import RunResult, RunWarning
@@ -30,7 +31,9 @@ from emucoll.harness.results.storage import (
 )
 from emucoll.harness.run.advance import StageTimeLeft, formed_share, share_with_groups
 from emucoll.harness.run.assemble import EngineMeasurements
+from emucoll.harness.run.deadlock import join_stacks
 from emucoll.harness.run.ending import finish_run
+from emucoll.harness.run.inquiry import Answer, offer_stacks
 from emucoll.harness.run.kernel import KernelMemory
 from emucoll.harness.run.layout import (
     can_keep_store_open,
@@ -42,6 +45,7 @@ from emucoll.harness.run.local import is_charged, measure_charges
 from emucoll.harness.run.queues import add_full_queues, find_full_queue, listen_overflows
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.spec import Spec
+from emucoll.harness.stuck import Stacks
 from emucoll.harness.usage import cpu_s
 
 
@@ -103,7 +107,7 @@ def _run(
         charged,
         keep_store,
     )
-    outcome = asyncio.run(controller.run())
+    outcome = asyncio.run(_control(controller))
     kernel.sample()
     measured = EngineMeasurements(
         environment=_with_loop(environment, outcome),
@@ -118,10 +122,24 @@ def _run(
     result = finish_run(
         resolved, placement, outcome, measured, lambda result: add_full_queues(result, full)
     )
-    if controller.interrupted_late and isinstance(progress, Silent):
+    if controller.interrupted_late and progress.expects_more_runs:
         # This run is complete, but the command that it is a part of is not, and has to end.
         signal.raise_signal(signal.SIGINT)
     return result
+
+
+async def _control(controller: Controller) -> Outcome:
+    """Let the controller run, and answer inquiries for the ranks' stacks meanwhile."""
+    loop, outcome = asyncio.get_running_loop(), controller.outcome
+
+    def collect(answer: Answer) -> None:
+        if controller.lifecycle.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING):
+            controller.stack_poll.start(lambda: answer(join_stacks(outcome.stacks, outcome.pids)))
+        else:
+            answer(Stacks())
+
+    with offer_stacks(lambda answer: loop.call_soon_threadsafe(collect, answer)):
+        return await controller.run()
 
 
 def _with_loop(environment: Environment, outcome: Outcome) -> Environment:
@@ -161,6 +179,8 @@ class _RunObserver:
         self._stage: Stage | None = None
         self._advance = StageTimeLeft()
         self._sampled = 0.0
+        if (board := current_board()) is not None:
+            board.begin_run(f"{self._spec.nranks:,} ranks, {self._spec.label}", is_simulated=False)
 
     def report_pids(self, pids: dict[str, int]) -> None:
         """Report the process ids on stderr and in the output folder."""

@@ -10,12 +10,14 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
+from emucoll.harness.board import Board, current_board
 from emucoll.harness.control.lifecycle import Stage
-from emucoll.harness.control.ranks import count_checked_in, count_phases
+from emucoll.harness.control.ranks import count_checked_in, count_phases, slowest_ranks
 from emucoll.harness.progress import Progress
 from emucoll.harness.run.advance import StageTimeLeft, formed_share, share_with_groups
 from emucoll.harness.run.played import is_played
 from emucoll.harness.run.virtual import VirtualRun
+from emucoll.harness.vitals import Vitals
 
 UPDATE_INTERVAL_S = 1.0
 """The seconds between two updates, approximately. One update takes 10 ms with 98,304 ranks."""
@@ -53,6 +55,9 @@ class SimulatedProgress:
                 traffic = gather.schedule.traffic(n, rounds, gather.record_bytes)
                 self._to_send_bytes += n * traffic.sent_bytes
         self._rounds_told_s = clock()
+        self._board = current_board()
+        if self._board is not None:
+            self._board.begin_run(f"{n:,} ranks, {run.spec.label}", is_simulated=True)
         run.loop.looks_at, run.loop.looks = FIRST_UPDATE_EVENTS, self._on_events
         run.on_rounds = self._on_rounds_played
 
@@ -89,6 +94,21 @@ class SimulatedProgress:
             share = share_with_groups(gathered, run.done, n, bool(run.spec.groups))
         left_s = self._advance.left_s(stage, share, now)
         self._progress.update(phases, n, stage.value, share, left_s)
+        if self._board is not None:
+            self._post_vitals(self._board)
+
+    def _post_vitals(self, board: Board) -> None:
+        """Post the figures of the ranks and the servers, by the virtual clock."""
+        run, now_s = self._run, self._run.loop.time()
+        messages = sum(network.counters.messages for network in run.networks)
+        totals: dict[str, float] = {"ranks formed": run.formed, "messages": messages}
+        slowest = slowest_ranks(run.ranks, 0, run.trace)
+        board.post_vitals("workers", Vitals(at_s=now_s, totals=totals, slowest=slowest))
+        stores = [] if run.store_network is None else [run.store_network]
+        for name, networks in (("root", run.root_networks), ("store", stores)):
+            if networks:
+                totals = {"messages": sum(each.counters.messages for each in networks)}
+                board.post_vitals(name, Vitals(at_s=now_s, totals=totals))
 
     def _gathered_share(self) -> float:
         """Return which share of the AllGathers is done. If some of them are simulated message by

@@ -8,6 +8,7 @@ in the same form as in a measured run.
 import asyncio
 import gc
 import hashlib
+import inspect
 import random
 from array import array
 from collections.abc import Awaitable, Callable, Iterator
@@ -43,7 +44,10 @@ from emucoll.harness.control.ranks import (
 )
 from emucoll.harness.control.server_report import report_servers
 from emucoll.harness.control.signals import interrupt_between_events
+from emucoll.harness.control.stacks import report_stacks
 from emucoll.harness.results.schema import FullQueue
+from emucoll.harness.run.deadlock import join_stacks
+from emucoll.harness.run.inquiry import offer_stacks
 from emucoll.harness.run.played import PlayedInitialization
 from emucoll.harness.run.queues import fullest_queues
 from emucoll.harness.spec.late import skew_s
@@ -131,6 +135,7 @@ class VirtualRun:
         self.store: StoreServer | None = None
         self.store_network: VirtualNetwork | None = None
         self._tasks: list[tuple[Rank, DirectTask]] = []
+        self._job: Job | None = None
         self._serving: list[DirectTask] = []
         self._troubled: asyncio.Future[None] | None = None
         """Completed as soon as the run has met trouble."""
@@ -143,6 +148,7 @@ class VirtualRun:
             pause_gc(),
             report_missing_awaits(self._fail_forgotten_await),
             interrupt_between_events(self.loop, self._interrupt),
+            offer_stacks(lambda answer: answer(join_stacks(self._stacks()))),
         ):
             runner = asyncio.Runner(loop_factory=lambda: self.loop)
             try:
@@ -183,7 +189,7 @@ class VirtualRun:
             network = self.world.network(host, shared.get(r) or Serial(slow))
             self.networks.append(network)
             self.ranks.append(Rank(r, r, network, self.world.clock, self.trace, jitter))
-        job = self._start_servers(draws)
+        job = self._job = self._start_servers(draws)
         initialization = PlayedInitialization(self, job)
         self._troubled = self.loop.create_future()
         for rank in self.ranks_in_start_order():
@@ -411,8 +417,19 @@ class VirtualRun:
     def _note_waiting(self) -> None:
         """Record which peer each rank waits for, and the store's keys that clients wait for."""
         self.outcome.waiting["worker 0"] = waiting_ranks(self.ranks, self.trace, self.totals)
+        self.outcome.stacks = self._stacks()
         if self.store is not None:
             self.outcome.stuck_keys = self.store.state.stuck_waits()[:MAX_STUCK_KEYS]
+
+    def _stacks(self) -> dict[str, m.RankStacks]:
+        """Return where the ranks wait, as the report of a single worker. Nothing is changed, so a
+        signal handler may call this in the middle of an event.
+        """
+        if self._job is None:
+            return {}
+        tasks = {rank.slot: task for rank, task in self._tasks}
+        running = inspect.currentframe()
+        return {"worker 0": report_stacks(self.ranks, 0, tasks, self.totals, self._job, running)}
 
     def name_of(self, process: int) -> str:
         """Return the name of a process, `rank 7`, `root 0`, `group root 0` or `store`, from its

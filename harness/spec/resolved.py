@@ -140,7 +140,7 @@ def resolve(spec: Spec) -> Resolved:
 
 
 def extent_of(spec: Spec) -> Extent:
-    """Return the numbers that determine the length of local loops."""
+    """Return the sizes on which the work that each rank does by itself depends."""
     return Extent(spec.nranks, spec.ranks_per_host, spec.channels or DEFAULT_CHANNELS)
 
 

@@ -67,6 +67,32 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
     wrong: int | None = None
 
 
+class Commit(msgspec.Struct, frozen=True, kw_only=True):
+    """The commit that was checked out when a run began."""
+
+    repository: str
+    """The top folder of the working tree."""
+    hash: str
+    committed_at: int
+    """The time of the commit, in seconds since 1970."""
+    subject: str
+    is_dirty: bool
+    """True if there were, or may have been, uncommitted changes."""
+
+    @property
+    def label(self) -> str:
+        """The beginning of the hash, and a + for uncommitted changes."""
+        return self.hash[:7] + "+" * self.is_dirty
+
+
+class KeptRun(StoredRun, frozen=True, kw_only=True):
+    """A run in the history."""
+
+    commit: Commit | None = None
+    kind: str | None = None
+    """`measured` or `simulated`."""
+
+
 class RunsResult(Document, kw_only=True, tag="emucoll.runs/1"):
     """A list of stored runs."""
 
@@ -76,3 +102,5 @@ class RunsResult(Document, kw_only=True, tag="emucoll.runs/1"):
     runs: list[StoredRun] = msgspec.field(default_factory=list)
     of: int | None = None
     """The number of stored runs, including those that the filter leaves out."""
+    history: list[KeptRun] = msgspec.field(default_factory=list)
+    """The runs that `emucoll run` has kept, the oldest first; none with `--in`."""

@@ -91,7 +91,7 @@ class RunLibrary:
     def add_to_index(self, results: Mapping[str, tuple[int, RunResult]]) -> None:
         """Add runs to the index. `results` has by id the number of the repeat and the result."""
         rows = [
-            msgspec.structs.astuple(_index_entry(run, repeat, result))
+            msgspec.structs.astuple(index_entry(run, repeat, result))
             for run, (repeat, result) in results.items()
         ]
         names, places = ", ".join(_COLUMNS), ", ".join("?" * len(_COLUMNS))
@@ -144,10 +144,10 @@ class RunLibrary:
             raise UsageError(f"cannot use {path}: {error}; {then}") from error
 
 
-def _index_entry(run: str, repeat: int, result: RunResult) -> StoredRun:
+def index_entry(run: str, repeat: int, result: RunResult) -> StoredRun:
     """Return the row of the index for a run that has just ended."""
     spec = result.spec
-    assert spec is not None, "a run of a sweep has a spec"
+    assert spec is not None, "a run that has begun has a spec"
     return StoredRun(
         id=run,
         finished_at=time.time(),

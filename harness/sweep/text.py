@@ -13,7 +13,8 @@ from emucoll.harness.results.metrics import metrics_of
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import RESULT_FILE, SWEEP_PICTURE_FILE
 from emucoll.harness.spec.series import series_key, series_names
-from emucoll.harness.sweep.document import Law, RunsResult, StoredRun, SweepResult
+from emucoll.harness.spec.units import pluralize
+from emucoll.harness.sweep.document import KeptRun, Law, RunsResult, StoredRun, SweepResult
 from emucoll.harness.sweep.spec import SweepSpec, points_of
 from emucoll.harness.text.failure import failure_lines, printable
 from emucoll.harness.text.table import align, format_bytes, format_number, join_blocks, wrap_comment
@@ -132,11 +133,23 @@ def _growth_text(law: Law) -> str:
 
 def render_runs(result: RunsResult) -> str:
     """Return the list of stored runs, for stdout; it ends with a newline."""
-    rows: list[tuple[str, ...]] = [("id", "ranks", "ok", "total", "formation", "cpu", "finished")]
-    rows += [_run_row(each) for each in result.runs]
-    head, *body = align(rows, indent="  ")
-    count = f"# {len(result.runs)} of {result.of} runs in {printable(result.directory or '')}"
-    return "".join(f"{line}\n" for line in (f"#{head[1:]}", *body, count))
+    lines = []
+    columns = ("id", "ranks", "ok", "total", "formation", "cpu", "finished")
+    if result.of is not None:
+        head, *body = align([columns, *map(_run_row, result.runs)], indent="  ")
+        count = f"# {len(result.runs)} of {result.of} runs in {printable(result.directory or '')}"
+        lines += [f"#{head[1:]}", *body, count]
+    if result.history or result.of is None:
+        rows = [(*columns, "commit", "kind", "what"), *map(_kept_run_row, result.history)]
+        head, *body = align(rows, indent="  ")
+        lines += [f"#{head[1:]}", *body, f"# {pluralize(len(body), 'run')} from the history"]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _kept_run_row(run: KeptRun) -> tuple[str, ...]:
+    """Return the row of a run of the history in the list."""
+    commit = "-" if run.commit is None else run.commit.label
+    return (*_run_row(run), commit, run.kind or "-", run.plan or f"{run.formation} {run.allgather}")
 
 
 def _run_row(run: StoredRun) -> tuple[str, ...]:

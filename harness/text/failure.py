@@ -9,6 +9,8 @@ none reaches the terminal.
 import textwrap
 
 from emucoll.harness.results.schema import Document, RunError, RunResult
+from emucoll.harness.stuck import Stacks
+from emucoll.harness.text.stacks import stack_lines
 
 _MAX_WAITING_SHOWN = 20
 """The number of waiting ranks that are listed; further ranks are only counted, and listed in the
@@ -20,8 +22,19 @@ _WIDTH = 100
 
 
 def render_failure(result: Document) -> str:
-    """Return the failure alone, for stderr; an empty string if the run did not fail."""
-    return "".join(f"{line}\n" for line in failure_lines(result, comment=""))
+    """Return the failure alone, with where ranks wait, for people; an empty string if the run did
+    not fail.
+    """
+    text = "".join(f"{line}\n" for line in failure_lines(result, comment=""))
+    return text + render_stacks(None if result.error is None else result.error.stacks, "  ")
+
+
+def render_stacks(stacks: Stacks | None, indent: str = "") -> str:
+    """Return where ranks wait, with a heading; an empty string for None."""
+    if stacks is None:
+        return ""
+    lines = ["where ranks are:", *(f"  {printable(line)}" for line in stack_lines(stacks))]
+    return "".join(f"{indent}{line}\n" for line in lines)
 
 
 def failure_lines(result: Document, comment: str = "# ") -> list[str]:

@@ -3,12 +3,12 @@
 
 Each line that does not begin with `#` is one AllGather, in the format of all_gather_perf (only out
 of place, and with two more columns at the end), so that programs which read nccl-tests' output can
-read this. The layout is plain ASCII without colours. Everything shown is in the result; no
-statistics are calculated here.
+read this. The layout is plain ASCII without colours. Everything shown is in the result.
 """
 
 import textwrap
 from collections.abc import Iterable, Sequence
+from statistics import median, stdev
 
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.keeping import is_saved
@@ -32,6 +32,7 @@ def render(result: RunResult) -> str:
     blocks = [
         _header_lines(result),
         _formation_lines(result),
+        _repeat_lines(result),
         _restarts_table(result),
         _allgathers_table(result),
         _phases_table(result),
@@ -167,6 +168,25 @@ def _formation_lines(result: RunResult) -> list[str]:
     if formation.roots is not None and formation.roots > 1:
         line += f", {formation.roots} roots"
     return [line]
+
+
+def _repeat_lines(result: RunResult) -> list[str]:
+    """Return how the times varied, if the run was repeated."""
+    if len(result.repeats) < 2:
+        return []
+    totals = [each.total_s for each in result.repeats]
+    formations = [each.formation_s or 0.0 for each in result.repeats]
+    return [
+        f"# total {median(totals):.4g} s, {describe_spread(totals)}",
+        f"# formation {median(formations):.4g} s, {describe_spread(formations)}",
+        "# all else describes the last run",
+    ]
+
+
+def describe_spread(seconds: Sequence[float]) -> str:
+    """Return the words that follow the median of several times: their range and deviation."""
+    low, high = min(seconds), max(seconds)
+    return f"median of {len(seconds)}: {low:.3g} to {high:.3g} s, stdev {stdev(seconds):.2g} s"
 
 
 def _restarts_table(result: RunResult) -> list[str]:

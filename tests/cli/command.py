@@ -13,8 +13,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -176,6 +176,20 @@ class Commands:
         in_fork = popen.keys() <= {"cwd"}
         with self.start(*arguments, in_fork=in_fork, **popen) as running:
             return running.end()
+
+    def on_terminal(self, *arguments: object, **popen: Any) -> Ended:
+        """The command from start to end, with a terminal as its stdout."""
+        ours, theirs = os.openpty()
+        with (
+            open(ours, "rb", 0) as screen,
+            self.start(*arguments, stdout=theirs, **popen) as running,
+        ):
+            os.close(theirs)
+            shown = b""
+            with suppress(OSError):  # how a terminal says that its last writer has gone
+                while more := screen.read(65536):
+                    shown += more
+            return replace(running.end(), out=shown.replace(b"\r\n", b"\n"))
 
 
 def send(pid: int, number: signal.Signals) -> None:

@@ -19,13 +19,15 @@ pytestmark = pytest.mark.waits
 WITH_EXAMPLES = [page for page in PAGES if examples_in(page.read_text())]
 
 
+@pytest.mark.usefixtures("state")
 @pytest.mark.parametrize("page", WITH_EXAMPLES, ids=lambda page: str(page.relative_to(CHECKOUT)))
 def test_examples_print_what_the_page_shows(page: Path, emucoll: Commands, tmp_path: Path) -> None:
     folder = tmp_path / "working-folder"
     folder.mkdir()
     link_what_examples_use(folder)
     for example in examples_in(page.read_text()):
-        ended = emucoll(*example.arguments, cwd=folder)
+        start = emucoll.on_terminal if example.is_on_terminal else emucoll
+        ended = start(*example.arguments, cwd=folder)
         output = ended.err + ended.out.decode()
         assert not stale_lines(example, output), f"{example.arguments} printed:\n{output}"
 

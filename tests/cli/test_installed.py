@@ -1,6 +1,7 @@
 """emucoll as users install it, beside folders of their own that are called as ours are."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -28,6 +29,14 @@ def test_each_name_is_the_users_own(emucoll):
     assert all("users" in each.__file__ for each in (harness, profiles, tests))
     assert emucoll.run(np=4, formation="harness.bootstrap:Mine", steps=1).ok
 """
+CHECK = """
+[[runs]]
+np = [8]
+formation = "mine:Backward"
+
+[[gates]]
+exact = "store.requests"
+"""
 
 
 class Installed(NamedTuple):
@@ -36,8 +45,8 @@ class Installed(NamedTuple):
     environment: Path
     folder: Path
 
-    def __call__(self, *command: str, **variables: str) -> str:
-        """What a command of that environment prints; it must succeed."""
+    def __call__(self, *command: str, exit_code: int = 0, **variables: str) -> str:
+        """What a command of that environment prints; it must end with `exit_code`."""
         program = self.environment / "bin" / command[0]
         inherited = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
         done = subprocess.run(
@@ -48,7 +57,7 @@ class Installed(NamedTuple):
             text=True,
             timeout=100,
         )
-        assert done.returncode == 0, done.stdout + done.stderr
+        assert done.returncode == exit_code, done.stdout + done.stderr
         return done.stdout
 
 
@@ -135,3 +144,36 @@ def test_other_programs_do_not_load_it(installed: Installed) -> None:
     """The link that finds the former name is there in every Python of the environment."""
     program = "import sys; print([name for name in sys.modules if 'emucoll' in name])"
     assert installed("python", "-c", program) == "[]\n"
+
+
+@pytest.mark.parametrize("installed", ["folder"], indirect=True)
+def test_the_first_hour(installed: Installed, tmp_path: Path, state: Path) -> None:
+    """With nothing but the wheel, the README's formation, and a check file."""
+    user = installed._replace(folder=tmp_path)
+    assert "0 OK" in user("python", "-m", "emucoll", "run", "-np", "256", "--live")
+    assert (state / "live-report.html").exists()
+
+    readme = (CHECKOUT / "README.md").read_text()
+    [source] = re.findall(r"<!-- own-formation: backward.py -->\n```python\n(.*?)```", readme, re.S)
+    (tmp_path / "mine.py").write_text(source)
+    mine = ("--formation", "mine:Backward")
+    assert "0 OK" in user("emucoll", "run", "-np", "8", *mine, "--out", "good")
+
+    dial = "prev = await connect_bootstrap(rank, address, job)"
+    (tmp_path / "stuck.py").write_text(source.replace(dial, "prev = await listener.accept()"))
+    stuck = ("--formation", "stuck:Backward", "--deadline", "2s")
+    told = user("emucoll", "run", "-np", "8", *stuck, exit_code=3)
+    line = source[: source.index(dial)].count("\n") + 1
+    assert "a deadlock of ranks 0 to 7" in " ".join(told.replace("#", "").split())
+    assert f"stuck.py:{line}" in told
+
+    user("emucoll", "report", "good", "last", "--out", "both.html")
+    assert f"stuck.py:{line}" in (tmp_path / "both.html").read_text()
+    assert re.search(r"store\.requests +n ", user("emucoll", "sweep", "-np", "4..64", *mine))
+
+    (tmp_path / "checks").mkdir()
+    (tmp_path / "checks" / "mine.toml").write_text(CHECK)
+    user("emucoll", "check", "checks/mine.toml", "--update")
+    (tmp_path / "mine.py").write_text(source.replace("store.close()", "await store.add(b'n', 1)"))
+    assert "store.requests" in user("emucoll", "check", "checks/mine.toml", exit_code=1)
+    assert len(list((state / "runs").iterdir())) == 3, "sweeps and checks keep nothing there"

@@ -368,7 +368,7 @@ def test_a_formation_in_virtual_time(formation: str, bounded_scale: bool) -> Non
 @pytest.mark.alone
 def test_as_many_roots_in_virtual_time(bounded_scale: bool) -> None:
     """What grows with the ranks of several roots is how many roots work at a time, whose state a
-    small cache does not hold (docs/architecture.md). With as many of them nothing does.
+    small cache does not hold (docs/measurements.md). With as many of them nothing does.
     """
     if bounded_scale:
         pytest.skip("48 roots are few for the ranks of the bounded run")

@@ -1,5 +1,5 @@
 """Initialization times that others published, as far as the models can express them: each an input
-with its outcome, misses included. docs/fidelity.md lists them.
+with its outcome, misses included.
 """
 
 import asyncio

@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.run.together import name_ranks
+from emucoll.harness.text.together import name_ranks
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,52 @@
+"""`emucoll stacks`: asks a running command where its ranks wait."""
+
+import shlex
+
+import click
+import psutil
+
+from emucoll.errors import UsageError
+from emucoll.harness.cli.ending import exit_on_error, finish
+from emucoll.harness.results.schema import StacksResult
+from emucoll.harness.run.inquiry import ask, running_commands
+from emucoll.harness.text.failure import render_stacks
+
+
+@click.command("stacks")
+@click.argument("pid", type=click.IntRange(1, 2**31 - 1), required=False)
+@click.option(
+    "--json",
+    "as_json",
+    is_flag=True,
+    help="Print one JSON document to stdout (schema emucoll.stacks/1).",
+)
+def stacks(pid: int | None, as_json: bool) -> None:
+    """Show in which lines the ranks of a running run, sweep or profile wait. The run goes on.
+
+    PID is the command's process id, and is needed only if several are running.
+
+    Exit codes: 0 ok, 2 there is no such command, 3 it does not answer.
+    """
+    with exit_on_error(as_json, lambda failed: StacksResult(ok=False, error=failed.error)):
+        pid = pid or _only_command()
+        found = ask(pid)
+    finish(StacksResult(ok=True, pid=pid, stacks=found), render_stacks(found), as_json, 0)
+
+
+def _only_command() -> int:
+    """Return the process id of the one running command. Raises UsageError for none or several."""
+    pids = running_commands()
+    if not pids:
+        raise UsageError("no emucoll run, sweep or profile of yours is running on this machine")
+    if len(pids) > 1:
+        listed = "".join(f"\n{pid}: {_command_line(pid)}" for pid in pids)
+        raise UsageError(f"{len(pids)} commands are running: name one, emucoll stacks PID{listed}")
+    return pids[0]
+
+
+def _command_line(pid: int) -> str:
+    """Return the arguments of a process, without its interpreter."""
+    try:
+        return shlex.join(psutil.Process(pid).cmdline()[1:])
+    except psutil.Error:
+        return "has just ended"

@@ -1,0 +1,120 @@
+"""Finds the frames in which a suspended task waits, and names them for people.
+
+A suspended coroutine has no stack: it only knows what it awaits. That chain is followed here, also
+through the helpers that step a coroutine themselves, and into the tasks that a rank has started.
+"""
+
+import asyncio
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from types import CoroutineType, FrameType, GeneratorType
+
+import emucoll
+from emucoll.loading import is_users_file
+from emucoll.net.waits import DirectTask, drive, drive_all, within
+from emucoll.trace import Metered
+
+MAX_TASK_DEPTH = 16
+"""How far tasks that wait for tasks are followed. They may wait for each other in a circle."""
+_STEPPING = (within.__code__, drive.__code__, drive_all.__code__)
+"""The functions that step a coroutine instead of awaiting it."""
+_ASYNCIO = os.path.dirname(asyncio.__file__) + os.sep
+_PACKAGE = os.path.dirname(emucoll.__file__)
+_PLUMBING = (
+    _ASYNCIO,
+    *(f"{_PACKAGE}/{part}" for part in ("net/", "sim/", "formation/base.", "formation/store_")),
+)
+"""The beginnings of the file names of what algorithms call in order to wait."""
+
+_is_users_file = cache(is_users_file)
+
+
+def is_users(frame: FrameType) -> bool:
+    """Return whether the frame runs code of the user's own."""
+    return _is_users_file(frame.f_code.co_filename)
+
+
+def waiting_frames(task: object, depth: int = 0) -> list[FrameType]:
+    """Return the frames of a suspended task, the outermost first. Where it waits for several
+    things at once, one of those that have not finished is followed.
+    """
+    if depth > MAX_TASK_DEPTH:
+        return []
+    if not isinstance(task, asyncio.Task | DirectTask):
+        return _frames_of_any(getattr(task, "_children", ()), depth)  # what asyncio.gather returns
+    frames = list(_follow_awaits(task.get_coro()))
+    awaited: list[object] = [getattr(task, "_fut_waiter", None), getattr(task, "_waits_for", None)]
+    if frames and frames[-1].f_code.co_filename.startswith(_ASYNCIO):
+        # wait_for, wait and TaskGroup await a future of their own, and hold the tasks beside it.
+        for value in frames[-1].f_locals.values():
+            value = getattr(value, "_tasks", value)
+            awaited += value if isinstance(value, set) else [value]
+    return frames + _frames_of_any(awaited, depth)
+
+
+def _frames_of_any(candidates: Iterable[object], depth: int) -> list[FrameType]:
+    """Return the frames of one of the unfinished tasks among `candidates`: of that which waits in
+    the earliest line, so that ranks in the same state give the same answer.
+    """
+    pending = (each for each in candidates if asyncio.isfuture(each) and not each.done())
+    found = filter(None, (waiting_frames(each, depth + 1) for each in pending))
+    return min(found, key=lambda frames: frames[0].f_lineno, default=[])
+
+
+def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
+    """Yield the frame of a coroutine, then that of the coroutine which it awaits, and so on."""
+    while True:
+        if isinstance(coroutine, Metered):
+            coroutine = coroutine.wrapped
+        if isinstance(coroutine, CoroutineType):
+            frame, coroutine = coroutine.cr_frame, coroutine.cr_await
+        elif isinstance(coroutine, GeneratorType):
+            frame, coroutine = coroutine.gi_frame, coroutine.gi_yieldfrom
+        else:
+            return
+        if frame is None:
+            return
+        if frame.f_code in _STEPPING:
+            names = frame.f_locals
+            chains = (
+                list(_follow_awaits(c)) for c in names.get("coroutines") or [names["coroutine"]]
+            )
+            yield from next(filter(None, chains), ())
+            return
+        if not frame.f_code.co_name.endswith("comp>"):  # Python 3.11 gives comprehensions a frame
+            yield frame
+
+
+def index_of_place(frames: Sequence[FrameType]) -> int:
+    """Return which frame says best where a rank is: the innermost one of the user's, else the
+    innermost one of an algorithm.
+    """
+    inward_out = range(len(frames) - 1, -1, -1)
+    for index in inward_out:
+        if is_users(frames[index]):
+            return index
+    return next(
+        (i for i in inward_out if not frames[i].f_code.co_filename.startswith(_PLUMBING)), 0
+    )
+
+
+def short_file_name(frame: FrameType) -> str:
+    """Return the frame's file from emucoll's package or from the working folder on, if it lies
+    there.
+    """
+    file = frame.f_code.co_filename
+    if file.startswith(_PACKAGE + os.sep):
+        return f"emucoll{file.removeprefix(_PACKAGE)}"
+    try:
+        return file.removeprefix(os.getcwd() + os.sep)
+    except FileNotFoundError:  # the working folder was removed
+        return file
+
+
+def call_name(frame: FrameType) -> str:
+    """Return the frame's function as algorithms know it: `Channel.recv` in either world."""
+    name = frame.f_code.co_qualname
+    for world in ("Tcp", "Virtual", "Late"):
+        name = name.removeprefix(world)
+    return name

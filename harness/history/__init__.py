@@ -1,0 +1,1 @@
+"""The history: every `emucoll run` is kept with its commit, listed, and drawn over commits."""

@@ -1,0 +1,60 @@
+"""Draws a metric over commits as text: a bar for each commit."""
+
+from emucoll.harness.history.document import HistoryResult, Point, Series
+from emucoll.harness.spec.units import pluralize
+from emucoll.harness.text.failure import printable
+from emucoll.harness.text.table import align, format_bytes, join_blocks, wrap_comment
+
+BAR_COLUMNS, SUBJECT_COLUMNS = 20, 36
+"""The widths of the longest bar and of a commit's subject."""
+
+
+def render_history(result: HistoryResult) -> str:
+    """Return a table for each series, for stdout."""
+    blocks = [
+        [*wrap_comment(describe_series(each)), *_table(each.points, result)]
+        for each in result.series
+    ]
+    if any(p.commit and p.commit.is_dirty for each in result.series for p in each.points):
+        blocks.append(["# a + after a commit: with uncommitted changes"])
+    if result.file is not None:
+        blocks.append([f"# Picture: {printable(result.file)}"])
+    return join_blocks(blocks)
+
+
+def describe_series(series: Series) -> str:
+    """Return what was run, and where."""
+    kind = f"{series.kind} on {series.machine}" if series.machine else series.kind
+    parts = (series.name, pluralize(series.nranks, "rank"), kind, series.repository)
+    return ", ".join(filter(None, parts))
+
+
+def name_point(point: Point) -> str:
+    """Return the commit's short name, or the run's id where there is no commit."""
+    return f"run {point.runs[0]}" if point.commit is None else point.commit.label
+
+
+def _table(points: list[Point], result: HistoryResult) -> list[str]:
+    """Return a line for each point, with its change from the one before."""
+    rows = [("commit", "runs", result.metric or "", "spread", "change")]
+    for before, point in zip([None, *points], points, strict=False):
+        off = max(point.high - point.value, point.value - point.low)
+        spread = f"±{off / point.value:.0%}" if off and point.value else "-"
+        change = f"{point.value / before.value - 1:+.0%}" if before and before.value else "-"
+        value = _format_value(point.value, result.unit)
+        rows.append((name_point(point), str(len(point.runs)), value, spread, change))
+    head, *body = align(rows, indent="  ")
+    most = max(point.value for point in points) or 1.0
+    lines = [f"#{head[1:]}"]
+    for line, point in zip(body, points, strict=True):
+        bar = "█" * round(BAR_COLUMNS * point.value / most)
+        subject = printable(point.commit.subject)[:SUBJECT_COLUMNS] if point.commit else ""
+        lines.append(f"{line}  {bar:{BAR_COLUMNS}}  {subject}".rstrip())
+    return lines
+
+
+def _format_value(value: float, unit: str) -> str:
+    """Return a value with its unit; a count with all of its digits."""
+    if unit == "B":
+        return format_bytes(value)
+    return f"{value:.4g} {unit}" if unit else f"{value:.15g}"

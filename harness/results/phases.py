@@ -1,0 +1,24 @@
+"""Finds the phase of a run that took longest."""
+
+from msgspec.structs import replace
+
+from emucoll.harness.results.schema import Phase, RunResult
+
+EMUCOLL_ONLY_PHASES = ("bootstrap.barrier",)
+"""The phases of a run that only emucoll has, and that have no counterpart in a job."""
+
+
+def largest_phase(result: RunResult) -> Phase | None:
+    """Return the phase that takes the most of a rank's total, with its mean less those of the
+    phases within it. emucoll's own barrier does not count, because no real job has it.
+    """
+    own_s = {phase.name: phase.mean_s or 0.0 for phase in result.phases}
+    for phase in result.phases:
+        if phase.within in own_s:
+            own_s[phase.within] -= phase.mean_s or 0.0
+    counted = [
+        replace(phase, mean_s=own_s[phase.name])
+        for phase in result.phases
+        if phase.name not in EMUCOLL_ONLY_PHASES and (phase.within is None or phase.within in own_s)
+    ]
+    return max(counted, key=lambda phase: own_s[phase.name], default=None)

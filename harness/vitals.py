@@ -1,0 +1,31 @@
+"""What a process tells a live page about itself. This module only defines data."""
+
+from typing import NamedTuple
+
+import msgspec
+
+VITALS_INTERVAL_S = 0.5
+"""The seconds between two reports of a server's vitals."""
+MAX_SLOWEST = 8
+"""The number of slowest ranks that are shown."""
+CPU, MEMORY = "CPU", "memory"
+"""The names of a process's CPU seconds among its totals, and of its bytes among its levels."""
+
+
+class Slow(NamedTuple):
+    """A rank or replica, what it does, and for how many seconds it has."""
+
+    who: str
+    what: str
+    seconds: float
+
+
+class Vitals(msgspec.Struct, frozen=True, kw_only=True, tag="vitals"):
+    """The figures of one process at the time `at_s` of its own clock."""
+
+    at_s: float
+    totals: dict[str, float] = {}
+    """Counts that only grow. They are shown as rates."""
+    levels: dict[str, float] = {}
+    """Values that are shown as they are."""
+    slowest: list[Slow] = []

@@ -1,0 +1,117 @@
+"""The live page: what it shows in a browser, whom it answers, and how it ends."""
+
+import http.client
+import json
+import re
+import signal
+import socket
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from emucoll.harness.board import MAX_MOMENTS, Board
+from emucoll.harness.vitals import Vitals
+from tests.browser import CHROMIUM, browser
+from tests.cli.command import Commands, Running, listeners, send
+
+pytestmark = pytest.mark.waits
+HANGING = ("-np", 16, "--inject", "rank=7:never-start")
+
+
+def address_of(running: Running) -> str:
+    running.until(lambda: "live page: " in running.err)
+    return str(re.findall(r"live page: (\S+)", running.err)[0])
+
+
+def get(url: str) -> tuple[int, bytes]:
+    with closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=60)) as connection:
+        connection.request("GET", urlsplit(url).path)
+        answer = connection.getresponse()
+        return answer.status, answer.read()
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
+def test_it_shows_the_run_and_ends_as_the_report(
+    emucoll: Commands, state: Path, tmp_path: Path
+) -> None:
+    command = ("run", "-np", 16, "--formation", "tests.planted.deadlocks:Gated", "--live", "--json")
+    gate = tmp_path / "gate"
+    with emucoll.start(*command, env={"GATE": str(gate)}) as running, browser(tmp_path) as page:
+        url = address_of(running)
+        page.resize(390, 800)
+        page.open(url)
+        for part, text in {
+            "legend": "bootstrap.barrier 13",
+            "slowest": "rank 7bootstrap.<b>gate",
+            "servers": "requests/s",
+            "rates": "messages/s",
+        }.items():
+            page.until(f"document.getElementById('{part}').textContent.includes('{text}')")
+        assert page.evaluate("document.documentElement.scrollWidth") <= 390
+        gate.touch()
+        assert running.end().document["spec"]["out"] is None
+        page.until("!!document.querySelector('#chart-heat .main-svg')")
+        assert "16 ranks took" in page.evaluate("document.getElementById('verdict').textContent")
+        assert page.errors == []
+        assert all(each.startswith(url) for each in page.requests)
+
+
+def test_loopback_a_token_and_a_port_that_is_taken(emucoll: Commands) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as taken,
+        emucoll.start("run", *HANGING, "--live-port", taken.getsockname()[1]) as running,
+    ):
+        url = address_of(running)
+        port = urlsplit(url).port or 0
+        assert running.err.count("cannot be used") == 1
+        assert ("127.0.0.1", port) in listeners(running.process.pid)
+        with socket.create_connection(("127.0.0.1", port)):  # and says nothing
+            wrong = [f"http://127.0.0.1:{port}/{path}" for path in ("", "state", "x/state")]
+            assert [get(each)[0] for each in (url, *wrong)] == [200, 403, 403, 403]
+            send(running.process.pid, signal.SIGTERM)
+            assert running.end().exit_code == 130
+
+
+@pytest.mark.parametrize(
+    ("command", "server"),
+    [
+        (("sweep", *HANGING), "store"),
+        pytest.param(
+            ("profile", "-np", "2K,4K", "--target", "4K"), "store", marks=pytest.mark.broad
+        ),
+        (
+            ("ft", "run", "--replicas", 2, "--ranks-per-replica", 2, "--steps", 10_000),
+            "coordinator",
+        ),
+    ],
+    ids=["sweep", "profile", "ft"],
+)
+def test_other_commands(
+    emucoll: Commands, command: tuple[object, ...], server: str, tmp_path: Path
+) -> None:
+    def is_whole() -> bool:
+        shown = json.loads(get(f"{url}state")[1])
+        parts = (shown["bars"], shown["moments"], shown["slowest"], shown["ranks"]["rates"])
+        return all(parts) and server in shown["servers"]
+
+    with emucoll.start(*command, "--live", "--out", tmp_path / "out") as running:
+        url = address_of(running)
+        running.until(is_whole)
+        send(running.process.pid, signal.SIGTERM)
+        while get(f"{url}state")[1].startswith(b"{"):
+            pass
+        assert running.end().exit_code == 130
+
+
+def test_rates_are_summed_and_moments_bounded() -> None:
+    board = Board()
+    for process, every_s in (("worker 0", 1.0), ("worker 1", 2.0), ("store", 5.0)):
+        for count in range(3):
+            board.post_vitals(process, Vitals(at_s=count * every_s, totals={"sent": 10 * count}))
+    for done in range(1000):
+        board.post_phases(None, {"done": done})
+    shown = board.snapshot()
+    assert (shown.ranks.rates, shown.servers["store"].rates) == ({"sent": 15}, {"sent": 2})
+    assert len(shown.moments) <= MAX_MOMENTS and shown.moments[-1][1] == {"done": 999}
