@@ -5,6 +5,7 @@
 #   make test          unit, conformance, agreement and command-line tests
 #   make test-scale    thousands of ranks (SCALE=ci: a bounded part)
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P (SCALE=ci: likewise)
+#   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root (SCALE=ci: likewise)
 #   make lint          ruff, mypy --strict, import-linter
 #   make bench         what emucoll reaches of what the kernel allows, as ratios (about 5 minutes)
 #   make clean         removes .venv and everything that was built or measured here
@@ -28,10 +29,10 @@ CFLAGS ?= -O2
 WARNINGS := -std=gnu11 -Wall -Wextra
 
 # Tests start emucoll thousands of times: it is compiled once, whatever the environment says.
-test test-scale test-interop $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
+test test-scale test-interop test-cluster $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-scale test-interop lint bench clean
+.PHONY: help demo test test-scale test-interop test-cluster lint bench clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -42,7 +43,7 @@ demo: $(VENV)/.installed
 
 # In the order of their files: those of the command take longest, and no process may have them left at the end.
 test: $(VENV)/.compiled
-	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m "not scale and not interop and not waits and not alone" $(PYTEST_ARGS) || $(IF_ANY)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m "not scale and not interop and not cluster and not waits and not alone" $(PYTEST_ARGS) || $(IF_ANY)
 	$(PYTEST) -n 5 -m "waits and not scale" tests/cli $(PYTEST_ARGS) || $(IF_ANY)
 	$(PYTEST) -m "alone and not scale" tests/cli tests/unit/net $(PYTEST_ARGS) || $(IF_ANY)
 
@@ -52,6 +53,10 @@ test-scale: $(VENV)/.installed-dev
 # The [interop] extra stays out: the tests fetch single wheels into EMUCOLL_CACHE and load libnccl from there.
 test-interop: $(VENV)/.installed-dev
 	EMUCOLL_SCALE=$(SCALE) $(PYTEST) -n 3 -o faulthandler_timeout=3600 -m interop tests/interop $(PYTEST_ARGS)
+
+# Slurm comes from the system's packages (slurm-wlm, munge): its tests are skipped without.
+test-cluster: $(VENV)/.installed-ray
+	EMUCOLL_SCALE=$(SCALE) $(PYTEST) $(if $(filter ci,$(SCALE)),-n 3 --dist loadfile) -m cluster tests/cluster $(PYTEST_ARGS)
 
 lint: $(VENV)/.installed-dev
 	$(VENV)/bin/ruff check --output-format=concise .
@@ -82,6 +87,11 @@ $(VENV)/.installed-dev: pyproject.toml constraints.txt $(VENV)/.created
 	@echo "Installing emucoll and its development tools into $(VENV)" >&2
 	@$(INSTALL) --no-compile -e '.[dev]'  # half the time: what is imported is compiled then
 	@touch $@ $(VENV)/.installed
+
+$(VENV)/.installed-ray: $(VENV)/.installed-dev
+	@echo "Installing Ray into $(VENV)" >&2
+	@$(INSTALL) --no-compile -e '.[ray]'
+	@touch $@
 
 # The tests' processes start at the same time: what they need is compiled before, once and not by each.
 $(VENV)/.compiled: tests/kernels.py emucoll/plans/local.py $(wildcard emucoll/sim/*.py) $(VENV)/.installed-dev

@@ -27,6 +27,7 @@ from emucoll.harness.compare.document import CompareResult
 from emucoll.harness.options.grids import specs_of
 from emucoll.harness.progress import Callback
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.spec import launch
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.sweep.document import Law, SweepResult
 
@@ -161,14 +162,19 @@ def check(
     base: str | None = None,
     force: bool = False,
     progress: Progress | None = None,
+    **hosts: Option,
 ) -> CheckResult:
     """Run a check file, as `emucoll check` does; the result's `verdict` is pass, fail or
     inconclusive. The code is compared with the git revision `base`, or without one with the
-    baseline that is stored beside the file. Raises UsageError.
+    baseline that is stored beside the file. `hosts` are `launcher` and the options that go with it.
+    Raises UsageError.
     """
     from emucoll.harness.check.engine import check as run_check
 
     wanted = file if isinstance(file, CheckSpec) else read_check(str(file))
+    if unknown := sorted(hosts.keys() - set(launch.OPTIONS)):
+        raise UsageError(f"unknown option {unknown[0]!r}: expected {', '.join(launch.OPTIONS)}")
+    wanted = wanted.on_hosts(specs(np=1, **hosts)[0].launch)
     baseline = None if base is not None else load_baseline(wanted, baseline_path(wanted.file))
     reporter = Callback(progress)
     return run_check(

@@ -31,6 +31,7 @@ PLACES = {
     "waits": ("cli/",),
     "alone": ("cli/", "scale/", "unit/net/"),
     "interop": ("interop/",),
+    "cluster": ("cluster/",),
 }
 """Where tests of these markers are: the Makefile looks nowhere else for them."""
 BROAD = (

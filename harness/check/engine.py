@@ -264,7 +264,7 @@ class _Checker:
         turned = len(wanted[0].candidate) % 2 == 1
         trees = self._trees[::-1] if turned else self._trees
         results = self._side_by_side.run(
-            [(tree, each.run.words) for each in wanted for tree in trees]
+            [(tree, each.run.arguments) for each in wanted for tree in trees]
         )
         for number, history in enumerate(wanted):
             of_run = results[number * len(trees) : (number + 1) * len(trees)]

@@ -6,7 +6,8 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.spec.launch import Launch
+from emucoll.harness.spec.spec import Spec, on_hosts
 
 GateKind: TypeAlias = Literal["exact", "law", "projection", "time"]
 """The kinds of gates; `Gate` describes each."""
@@ -23,6 +24,13 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     spec: Spec
     name: str | None = None
     """The name by which gates refer to this run."""
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        """`words`, and those about hosts. A baseline knows its runs by `words` alone, since counts
+        are the same on any hosts.
+        """
+        return self.words if self.spec.launch is None else (*self.words, *self.spec.launch.words())
 
 
 class Gate(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,3 +79,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     def needs_base(self) -> bool:
         """True if one of the gates compares the candidate with a base."""
         return any(gate.needs_base for gate in self.gates)
+
+    def on_hosts(self, launch: Launch | None) -> "CheckSpec":
+        """Return this check with its real runs spread over hosts. Raises UsageError."""
+        runs = (msgspec.structs.replace(run, spec=on_hosts(run.spec, launch)) for run in self.runs)
+        return msgspec.structs.replace(self, runs=tuple(runs))

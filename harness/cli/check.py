@@ -3,7 +3,7 @@
 import contextlib
 import os
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import click
 
@@ -12,8 +12,10 @@ from emucoll.harness.check.document import CheckResult
 from emucoll.harness.check.text import describe_gate, summary
 from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
 from emucoll.harness.exits import INTERRUPTED
+from emucoll.harness.options.options import launch_options
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import RunError, RunResult, failure_result
+from emucoll.harness.spec.launch import pop_launch
 
 _EXIT_CODES = {"pass": 0, "fail": 1, "inconclusive": 4}
 """The exit code by verdict."""
@@ -41,6 +43,7 @@ _EXIT_CODES = {"pass": 0, "fail": 1, "inconclusive": 4}
     help="Print one JSON document to stdout (schema emucoll.check/1).",
 )
 @click.option("--quiet", is_flag=True, help="Show no progress on stderr.")
+@launch_options
 def check(
     file: str,
     base: str | None,
@@ -52,6 +55,7 @@ def check(
     markdown: str | None,
     as_json: bool,
     quiet: bool,
+    **hosts: Any,
 ) -> None:
     """Compare the working tree with a revision, or with a stored baseline: run what FILE asks for
     in both, and check its gates on work, growth, projected and measured time.
@@ -79,7 +83,7 @@ def check(
         return failed
 
     with exit_on_error(as_json, not_checked, progress):
-        spec = read_check(file)
+        spec = read_check(file).on_hosts(pop_launch(hosts))
         for flag, place in (("--junit", junit), ("--markdown", markdown)):
             if place is not None:
                 check_file_writable(place, flag)

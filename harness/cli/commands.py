@@ -24,7 +24,7 @@ _MODULES = {
         name: name
         for name in (
             *("run", "doctor", "compare", "calibrate", "validate", "project", "profile"),
-            *("report", "ett", "ft", "export", "sweep", "runs", "check", "stacks"),
+            *("report", "ett", "ft", "export", "sweep", "runs", "check", "stacks", "attach"),
         )
     },
     **dict.fromkeys(("show", "history"), "runs"),

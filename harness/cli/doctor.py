@@ -10,14 +10,16 @@ from emucoll.harness.cli.ending import exit_on_error, finish
 from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.options.options import make_spec, spec_options
+from emucoll.harness.preflight import arithmetic
 from emucoll.harness.preflight.arithmetic import Layout
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit
 from emucoll.harness.run.layout import deadline_warning, lay_out
 from emucoll.harness.run.refuse import refuse_impossible, refuse_missing_worker
-from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.text.doctor import render_doctor
+from emucoll.harness.text.table import join_blocks, wrap_comment
 
 
 @click.command("doctor", cls=GroupedCommand, groups=RUN_GROUPS)
@@ -37,8 +39,10 @@ def doctor(as_json: bool, **options: Any) -> None:
         spec = make_spec(options)
         resolved = resolve(spec)
         refuse_impossible(resolved)
+        if spec.launch is not None:
+            finish(*_examine_hosts(resolved), as_json, 0)
         layout = lay_out(resolved)
-        refuse_missing_worker(spec, layout)
+        refuse_missing_worker(spec, layout.workers)
     result = _result(spec, layout)
     finish(result, render_doctor(result, layout), as_json, 0 if layout.fits else 2)
 
@@ -46,18 +50,7 @@ def doctor(as_json: bool, **options: Any) -> None:
 def _result(spec: Spec, layout: Layout) -> DoctorResult:
     """Return the limits and estimates of a layout as a result."""
     estimates, too_long = layout.estimates, deadline_warning(spec, layout)
-    limits = [
-        Limit(
-            name=limit.name,
-            have=limit.have,
-            need=limit.need,
-            because=limit.because,
-            remedy=limit.remedy,
-            fits=None if limit.have is None else limit.ok,
-            severity=limit.severity,
-        )
-        for limit in layout.limits
-    ]
+    limits = [_limit(limit.name, limit) for limit in layout.limits]
     because = (
         f"start {estimates.start_s:.1f} s + formation {estimates.formation_s:.1f} s + AllGather "
         f"{estimates.allgather_s:.1f} s; between {estimates.low_s:.0f} and {estimates.high_s:.0f} s"
@@ -83,3 +76,39 @@ def _result(spec: Spec, layout: Layout) -> DoctorResult:
             because=because,
         ),
     )
+
+
+def _limit(name: str, limit: arithmetic.Limit) -> Limit:
+    """Return a limit as documents have it."""
+    return Limit(
+        name=name,
+        have=limit.have,
+        need=limit.need,
+        because=limit.because,
+        remedy=limit.remedy,
+        fits=None if limit.have is None else limit.ok,
+        severity=limit.severity,
+    )
+
+
+def _examine_hosts(resolved: Resolved) -> tuple[DoctorResult, str]:
+    """Return the result and the text about a run that fits its hosts. Raises UsageError if it does
+    not, and HarnessError.
+    """
+    from emucoll.harness.launch.text import distribution_lines
+    from emucoll.harness.run.cluster import limit_warnings, preflight
+
+    found = preflight(resolved)
+    result = DoctorResult(
+        kind="projected",
+        spec=resolved.spec,
+        environment=read_environment(LOOP),
+        seed=resolved.spec.seed,
+        ok=True,
+        warnings=limit_warnings(found),
+        fits=True,
+        limits=[_limit(f"{host}: {limit.name}", limit) for host, limit in found.limits],
+    )
+    warnings = (wrap_comment(f"WARNING {each.code}: {each.text}") for each in result.warnings)
+    verdict = ["# It fits, and all hosts reach each other."]
+    return result, join_blocks([distribution_lines(found), *warnings, verdict])

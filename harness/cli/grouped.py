@@ -5,11 +5,15 @@ from typing import Any
 
 import click
 
+from emucoll.harness.spec import launch
+
 Groups = Mapping[str, Sequence[str]]
 """Names of options by heading. Both are in the order in which the help shows them."""
 
 OUTPUT = "Output"
 """The heading for options about results, which all commands have."""
+
+HOSTS_GROUP: Groups = {"Several hosts": launch.OPTIONS}
 
 RUN_GROUPS: Groups = {
     "Size and layout": (
@@ -26,6 +30,7 @@ RUN_GROUPS: Groups = {
     "Conditions and faults": (
         *("hop_delay", "start_skew", "inject", "deadline", "handshake_timeout"),
     ),
+    **HOSTS_GROUP,
     OUTPUT: ("out", "record", "live", "live_port", "verbose", "json", "quiet", "help"),
 }
 """The groups of the options that say what to run, which `run`, `doctor` and `sweep` share."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
+from emucoll.harness.cli.grouped import HOSTS_GROUP, OUTPUT, GroupedCommand, Groups
 from emucoll.harness.cli.parting import start_fork_server
 from emucoll.harness.cli.watching import (
     live_options,
@@ -20,10 +20,11 @@ from emucoll.harness.cli.watching import (
     wants_short_answer,
     watched,
 )
-from emucoll.harness.options.options import COUNT, COUNTS, SIZE, TIME, defaults_of
+from emucoll.harness.options.options import COUNT, COUNTS, SIZE, TIME, defaults_of, launch_options
 from emucoll.harness.profile.spec import STEPS, ProfileSpec
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
+from emucoll.harness.spec.launch import pop_launch
 from emucoll.loading import look_in_working_folder
 
 _GROUPS: Groups = {
@@ -33,6 +34,7 @@ _GROUPS: Groups = {
     ),
     "Servers": ("root", "roots", "store"),
     "Measurement": ("repeat", "sample", "deadline"),
+    **HOSTS_GROUP,
     OUTPUT: ("out", "live", "live_port", "verbose", "json", "quiet", "help"),
 }
 
@@ -120,6 +122,7 @@ _GROUPS: Groups = {
     help="Print one JSON document to stdout (schema emucoll.profile/1).",
 )
 @click.option("--quiet", is_flag=True, help="Show no progress on stderr.")
+@launch_options
 @live_options
 @verbose_option
 def profile(as_json: bool, quiet: bool, verbose: bool, **options: Any) -> None:
@@ -157,7 +160,8 @@ def profile(as_json: bool, quiet: bool, verbose: bool, **options: Any) -> None:
         exit_on_error(as_json, unfinished, progress, known),
         watched(progress, pop_live_port(options), options["out"]) as out,
     ):
-        spec = replace(ProfileSpec(**options), out=out)
+        launch = pop_launch(options)
+        spec = replace(ProfileSpec(**options), out=out, launch=launch)
         try:
             make(spec, lambda stage, share: progress.step("profile", share, stage, None), result)
         except KeyboardInterrupt:

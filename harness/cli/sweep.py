@@ -16,6 +16,8 @@ from emucoll.harness.options.grids import grid_options, make_specs, read_grids
 from emucoll.harness.options.options import COUNT
 from emucoll.harness.options.remarks import add_remarks
 from emucoll.harness.progress import Progress
+from emucoll.harness.spec import launch
+from emucoll.harness.spec.spec import on_hosts
 from emucoll.harness.sweep.library import DEFAULT_FOLDER
 
 
@@ -83,6 +85,8 @@ def sweep(
         else:
             _refuse_run_options(context)
             specs, of_file, seed_of_file = read_grids(file)
+            hosts = launch.pop_launch(options)
+            specs = [on_hosts(each, hosts) for each in specs]
             repeat = of_file if repeat is None else repeat
             seed = seed if seed_of_file is None else seed_of_file
         spec = SweepSpec(
@@ -114,5 +118,5 @@ def _refuse_run_options(context: click.Context) -> None:
     for option in context.command.params:
         name = option.name or ""
         given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        if given and name not in beside:
+        if given and name not in (*beside, *launch.OPTIONS):
             raise UsageError(f"{option.opts[0]} and a file: the file says what is run; give one")

@@ -7,11 +7,10 @@ left when `run` returns.
 
 import asyncio
 import os
-import random
 import secrets
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 
 import zmq.asyncio
@@ -19,7 +18,7 @@ import zmq.asyncio
 from emucoll.errors import HarnessError
 from emucoll.harness.board import current_board
 from emucoll.harness.control import messages as m
-from emucoll.harness.control.launch import FORKING, Launcher, Process, SourceAddresses
+from emucoll.harness.control.launch import Process
 from emucoll.harness.control.lifecycle import (
     DUMP_TIMEOUT_S,
     GRACE_S,
@@ -28,6 +27,7 @@ from emucoll.harness.control.lifecycle import (
     DeadlineReached,
     Event,
     HarnessFailure,
+    HostLoss,
     Instruction,
     Interrupted,
     Interruption,
@@ -42,8 +42,8 @@ from emucoll.harness.control.lifecycle import (
     Trouble,
     UsageMistake,
 )
-from emucoll.harness.control.reception import ControllerSocket
 from emucoll.harness.control.signals import record_signals
+from emucoll.harness.control.site import Site, ThisMachine
 from emucoll.harness.control.stack_poll import StackPoll
 from emucoll.harness.external.endpoints import external_root, external_servers, external_store
 from emucoll.harness.results.storage import Rendezvous
@@ -73,6 +73,8 @@ class Placement:
     shares: tuple[range, ...]
     window: int | None
     """How many ranks of a worker may be in formation at once; None if all form together."""
+    windows: tuple[int | None, ...] = ()
+    """The window of each worker where hosts differ; `window` is then the largest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +95,8 @@ class Outcome:
     """The stage in which the run ended or failed."""
     trouble: Trouble | None = None
     formation_s: float | None = None
+    formed_s: dict[str, float] = field(default_factory=dict)
+    """The seconds that each worker's ranks took to form, from its own start."""
     finished: dict[str, m.Finished] = field(default_factory=dict)
     servers: dict[str, m.ServerReport] = field(default_factory=dict)
     server_versions: dict[str, str] = field(default_factory=dict)
@@ -110,6 +114,8 @@ class Outcome:
     pids: dict[str, int] = field(default_factory=dict)
     loop: str | None = None
     strangers: int = 0
+    turned_away: int = 0
+    """The number of connections to the controller without the run's keys."""
     earlier: list[BringUp] = field(default_factory=list)
     """The bring-ups before the last one, in their order."""
     killed: list[str] = field(default_factory=list)
@@ -157,15 +163,14 @@ class Controller:
         self._magic = secrets.randbits(64)
         self._comm = secrets.token_hex(4)
         self._processes: dict[str, Process] = {}
-        self._forked = Launcher()
+        self._holding: set[str] = set()
+        """The workers that are done, and hold their results back."""
         self._ready: dict[str, m.ServerReady] = {}
         self._addresses: dict[str, bytes] = {}
         self._done = asyncio.Event()
         self._stopping = False
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._sources = SourceAddresses(random.Random(secrets.randbits(64)))
-        self._source_of: dict[str, str] = {}
         self._interrupts = 0
         self.interrupted_late = False
         """True if the user interrupted the run after all was done, so that the outcome doesn't show
@@ -184,18 +189,17 @@ class Controller:
 
     # -- the run as a whole
 
-    async def run(self) -> Outcome:
-        """Run to the end and return the outcome, which also tells of any failure within the run.
+    async def run(self, site: Site | None = None) -> Outcome:
+        """Run to the end on `site`, or on this machine, and return the outcome, which also tells of
+        any failure within the run.
 
         Raises HarnessError if the run cannot begin.
         """
-        with (
-            self._handle_signals(),
-            zmq.asyncio.Context() as context,
-            closing(
-                ControllerSocket(context, self.spec.bind, self._is_expected)
-            ) as self._reception,
-        ):
+        with self._handle_signals(), ExitStack() as stack:
+            if site is None:
+                context = stack.enter_context(zmq.asyncio.Context())
+                site = stack.enter_context(closing(ThisMachine(context, self.spec)))
+            self._site, self._reception = site, site.reception
             await self._run()
         return self.outcome
 
@@ -213,12 +217,12 @@ class Controller:
             self.stack_poll.finish()
             await self._wait_for_exits()
             self.outcome.strangers = self._reception.strangers
+            self.outcome.turned_away = self._reception.turned_away
             for timer in (deadline, self._timer):
                 if timer is not None:
                     timer.cancel()
             for task in list(self._tasks):
                 task.cancel()
-            self._sources.release()
 
     @contextmanager
     def _handle_signals(self) -> Iterator[None]:
@@ -229,20 +233,11 @@ class Controller:
         # Signals that came too late for the event loop to handle them:
         self.interrupted_late |= len(came) > self._interrupts
 
-    def _is_expected(self, process: str) -> bool:
-        """Return whether a process of this name belongs to the run."""
-        return process in self._servers or process in self._workers
-
     async def _launch(self) -> None:
-        """Start the servers and workers, one after the other. A failure becomes an event of the
-        run.
-        """
-        endpoint, token = self._reception.endpoint, self._reception.token
+        """Start the servers and workers. A failure becomes an event of the run."""
         try:
-            for name in (*self._servers, *self._workers):
-                if self._stopping:
-                    return
-                self._add_process(await self._forked.start(name, endpoint, token))
+            async for process in self._site.start([*self._servers, *self._workers]):
+                self._add_process(process)
         except HarnessError as error:
             if not self._stopping:
                 self._handle_event(HarnessFailure(str(error)))
@@ -272,13 +267,12 @@ class Controller:
         if not self._stopping:
             self._stop_all()
         patience_s = STOP_TIMEOUT_S + STOP_S_PER_RANK * self.spec.nranks
-        if isinstance(self.lifecycle.trouble, Interruption):
+        if isinstance(self.lifecycle.trouble, Interruption | HostLoss):
             patience_s = INTERRUPTED_STOP_S
         processes = list(self._processes.values())
         by_themselves = await asyncio.gather(*(each.wait_or_kill(patience_s) for each in processes))
-        self._forked.close()
-        if isinstance(self.lifecycle.trouble, Interruption):
-            return  # to be killed after an interruption is no fault
+        if isinstance(self.lifecycle.trouble, Interruption | HostLoss):
+            return  # to be killed then is no fault
         self.outcome.killed += [
             process.name
             for process, itself in zip(processes, by_themselves, strict=True)
@@ -304,7 +298,7 @@ class Controller:
 
     async def _watch_exit(self, process: Process) -> None:
         """Wait until the process has ended, and report an exit that was not expected. The loss of
-        the forking process, which ends all others, is reported in its place.
+        the forking process or of a host, which ends many, is reported in its place.
         """
         code = await process.wait()
         if self._stopping:
@@ -312,17 +306,13 @@ class Controller:
             reported = process.name not in self._servers or process.name in self.outcome.servers
             if reported or self.lifecycle.stage is not Stage.CLOSING:
                 return
-        if self._forked.lost is None:
-            self._handle_event(ProcessLoss(process.name, code, process.output_tail()))
-            return
-        if self._forked.pid is not None:
-            self.outcome.pids[FORKING] = self._forked.pid
-        self._handle_event(self._forked.lost)
+        loss = self._site.common_loss(self.outcome.pids)
+        self._handle_event(loss or ProcessLoss(process.name, code, process.output_tail()))
 
     async def _listen(self) -> None:
         """Handle the messages of all processes as they come."""
         while True:
-            name, message = await self._reception.receive()
+            name, message = await self._site.receive()
             if isinstance(message, m.Hello):
                 self._handle_hello(message)
             else:
@@ -367,8 +357,14 @@ class Controller:
                 self._handle_progress(name, message)
             case m.Formed():
                 self._addresses[name] = message.addresses
+                self.outcome.formed_s[name] = message.seconds
                 self.outcome.formation_s = max(self.outcome.formation_s or 0.0, message.seconds)
                 self._handle_event(AllFormed(name))
+            case m.Done():
+                self._holding.add(name)
+                if len(self._holding) == len(self._workers):
+                    self._holding.clear()
+                    self._tell_workers(m.Collect())
             case m.Finished():
                 self.outcome.finished[name] = message
                 self._handle_event(AllGathered(name))
@@ -399,8 +395,8 @@ class Controller:
         check-ins, kill it once that many ranks have checked in.
         """
         self.outcome.progress[name] = progress
-        checked_in = sum(each.checked_in for each in self.outcome.progress.values())
-        if self._checked_in_kill is not None and checked_in >= self._checked_in_kill:
+        checked_in = (each.checked_in for each in self.outcome.progress.values())
+        if self._checked_in_kill is not None and sum(checked_in) >= self._checked_in_kill:
             self._checked_in_kill = None
             for fault in self.spec.inject:
                 if isinstance(fault, ServerKill):
@@ -428,7 +424,7 @@ class Controller:
             case Instruction.START:
                 self._start_ranks()
             case Instruction.SEND_RECORDS:
-                self._tell_workers(m.Records(addresses=self._published_addresses()))
+                self._site.share(m.Records(addresses=self._published_addresses()), self._workers)
             case Instruction.BEGIN:
                 self._tell_workers(m.Begin())
                 self._on_progress(self)  # the time left is counted from here
@@ -461,19 +457,16 @@ class Controller:
         self._timer = asyncio.get_running_loop().call_later(s, self._handle_event, TimeUp())
 
     def _tell_workers(self, message: m.AnyMessage) -> None:
-        for name in self._workers:
-            self._reception.send(name, message)
+        self._reception.send_to_all(self._workers, message)
 
     def _stop_all(self) -> None:
         """Tell every process to stop, and kill those that no message reaches."""
         self._stopping = True
-        self._forked.cancel_start()
+        self._site.cancel_start()
         for name in self._processes:
             self._reception.send(name, m.Stop())
         for name, process in self._processes.items():
-            if not self._reception.is_registered(
-                name
-            ):  # it hasn't said hello, so no message reaches it
+            if not self._reception.is_registered(name):  # no message reaches it
                 process.kill()
 
     def _setup_all(self) -> None:
@@ -481,6 +474,7 @@ class Controller:
         spec = self.spec
         for server in self._servers:
             self._reception.send(server, self._server_setup(server))
+        windows = self.placement.windows or [self.placement.window] * len(self._workers)
         killed = {fault.worker for fault in spec.inject if isinstance(fault, WorkerKill)}
         for index, (name, share) in enumerate(
             zip(self._workers, self.placement.shares, strict=True)
@@ -489,8 +483,9 @@ class Controller:
                 spec=spec,
                 first=share.start,
                 count=len(share),
-                source=self._source_address(name),
-                window=self.placement.window,
+                source=self._site.source_address(name),
+                window=windows[index],
+                workers=len(self._workers),
                 magic=self._magic,
                 comm=self._comm,
                 report_check_ins=self._checked_in_kill is not None,
@@ -503,15 +498,6 @@ class Controller:
                 live=self._board is not None,
             )
             self._reception.send(name, setup)
-
-    def _source_address(self, name: str) -> str:
-        """Return the process's own source address. After a restart it is the same as before, though
-        ports of it may still be in TIME_WAIT.
-        """
-        source = self._source_of.get(name)
-        if source is None:
-            source = self._source_of[name] = self._sources.take(self.spec.ip)
-        return source
 
     def _server_setup(self, server: str) -> m.ServerSetup:
         """Return the setup of the root or the store."""
@@ -536,7 +522,7 @@ class Controller:
             several_roots=formation.ranks_per_root > 0,
             check_in_bytes=formation.check_in.size,
             windowed=self.placement.window is not None,
-            source=self._source_address(server),
+            source=self._site.source_address(server),
             magic=self._magic,
             library=library or None,
             handshake_s=spec.handshake_s,
@@ -544,9 +530,7 @@ class Controller:
             hop_delay_s=spec.hop_delay_s,
             record=spec.is_recorded,
             kill_at=(check_ins + 1) // 2 if kills and kind == server else None,
-            workers={}
-            if spec.ip == "6"  # all share the address ::1
-            else {self._source_address(worker): worker for worker in self._workers},
+            workers=self._site.address_owners(self._workers),
             external=bool(spec.external_ranks),
             live=self._board is not None,
         )

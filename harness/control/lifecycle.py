@@ -154,6 +154,15 @@ class ProcessLoss:
 
 
 @dataclass(frozen=True, slots=True)
+class HostLoss:
+    """One of several hosts has fallen silent or has ended, with all its processes."""
+
+    weight: ClassVar = BlameWeight.PROCESS_LOST
+    host: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
 class UsageMistake:
     """A process cannot do what the user has asked for."""
 
@@ -185,7 +194,7 @@ class Interruption:
     stage: Stage
 
 
-Failure: TypeAlias = RankFailure | HarnessFailure | ProcessLoss | UsageMistake
+Failure: TypeAlias = RankFailure | HarnessFailure | ProcessLoss | HostLoss | UsageMistake
 """The troubles that the controller reports as events."""
 Trouble: TypeAlias = Failure | DeadlineMissed | Standstill | Interruption
 """The reason why a run did not finish."""
@@ -223,7 +232,12 @@ class Lifecycle:
     stage: Stage = Stage.LAUNCHING
     trouble: Trouble | None = None
     """The likeliest cause of a failure so far; None without a failure."""
+    _all: frozenset[str] = field(init=False)
     _said: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        """Join the names once: a thousand workers send a thousand events in each stage."""
+        self._all = self.workers | self.servers
 
     def handle(self, event: Event) -> list[Instruction]:
         """Update the state for one event. Return the instructions that follow from it, in order."""
@@ -234,7 +248,7 @@ class Lifecycle:
                 return self._on_interrupt()
             case DeadlineReached():
                 return self._on_deadline()
-            case RankFailure() | HarnessFailure() | ProcessLoss() | UsageMistake():
+            case RankFailure() | HarnessFailure() | ProcessLoss() | HostLoss() | UsageMistake():
                 return self._on_failure(event)
             case TimeUp():
                 return self._on_timer()
@@ -255,7 +269,7 @@ class Lifecycle:
         if not isinstance(event, expected):
             return []
         everyone = {
-            "all": self.workers | self.servers,
+            "all": self._all,
             "workers": self.workers,
             "servers": self.servers,
         }[who]

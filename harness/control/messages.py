@@ -11,6 +11,7 @@ from typing import TypeAlias
 import msgspec
 
 from emucoll.faulttolerance.attempt import Attempt
+from emucoll.harness.control.host_messages import HostMessage
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.stuck import Place
 from emucoll.harness.vitals import Vitals
@@ -165,6 +166,8 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True, tag="setup"):
     """True if the worker records every span of every rank, and what it does over time."""
     live: bool = False
     """True if the worker sends its `Vitals`, for a live page."""
+    workers: int = 1
+    """The number of all workers. The more there are, the less often each reports its progress."""
 
 
 class Prepared(msgspec.Struct, frozen=True, kw_only=True, tag="prepared"):
@@ -211,6 +214,8 @@ class Records(msgspec.Struct, frozen=True, kw_only=True, tag="records"):
     """
 
     addresses: bytes | None
+    file: str | None = None
+    """A file on the worker's host that has the addresses instead."""
 
 
 class Begin(msgspec.Struct, frozen=True, kw_only=True, tag="begin"):
@@ -248,6 +253,16 @@ class GroupsUp(msgspec.Struct, frozen=True, kw_only=True):
     wrong_blocks: list[Wrong]
 
 
+class Done(msgspec.Struct, frozen=True, kw_only=True, tag="done"):
+    """All ranks of a worker on another host have finished. It holds its `Finished` back until
+    `Collect`, so that no megabytes cross the network while other ranks are still being timed.
+    """
+
+
+class Collect(msgspec.Struct, frozen=True, kw_only=True, tag="collect"):
+    """All workers are `Done`, and may send their results."""
+
+
 class Finished(msgspec.Struct, frozen=True, kw_only=True, tag="finished"):
     """All ranks of the worker have finished: what they did, and how long each of them was in each
     phase.
@@ -282,6 +297,8 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, tag="finished"):
     """If the run is recorded: what the worker did over time, as in `ServerReport`."""
     started_at: float = 0.0
     """The time of day when the worker started its ranks."""
+    began: float = 0.0
+    """The same moment by the ranks' clock."""
 
 
 class Spans(msgspec.Struct, frozen=True, kw_only=True):
@@ -484,6 +501,9 @@ AnyMessage: TypeAlias = (
     | WrongSum
     | Trained
     | Stop
+    | Done
+    | Collect
+    | HostMessage
 )
 
 _encoder = msgspec.msgpack.Encoder()

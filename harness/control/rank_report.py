@@ -67,4 +67,5 @@ def report_ranks(
         else Spans(names=trace.names, began=began, **trace.spans.packed()),
         series=series or {},
         started_at=started_at,
+        began=began,
     )

@@ -181,9 +181,9 @@ class Server:
 
     def _start_libnccl(self) -> ServerReady:
         """Start the roots of a real libnccl, each with a thread of its own."""
-        from emucoll.harness.external.libnccl import LibncclRoot, find_library
+        from emucoll.harness.external.libnccl import LibncclRoot, find_library, interface_of
 
-        nccl = LibncclRoot(find_library(self._setup.library))
+        nccl = LibncclRoot(find_library(self._setup.library), interface_of(self._setup.source))
         version = version_text(nccl.version())
         layout = layout_for(nccl.version())
         self._check_nccl_release(version, layout)

@@ -14,6 +14,7 @@ import signal
 import sys
 import time
 from array import array
+from pathlib import Path
 from types import FrameType
 from typing import Any, cast
 
@@ -29,6 +30,8 @@ from emucoll.harness.control.messages import (
     AnyMessage,
     Begin,
     Broken,
+    Collect,
+    Done,
     Dump,
     DumpStacks,
     Finished,
@@ -76,6 +79,8 @@ PROGRESS_SHARE = 0.05
 """The pause between two progress messages as a share of the time that the stage has taken so far.
 A stage of two seconds needs as many messages for its time left as one of ten.
 """
+MAX_REPORTS_PER_S = 1000
+"""The most progress messages that all workers together send in a second."""
 MAX_ADMITTED_PER_TURN = 64
 """How many ranks are admitted in one turn of the event loop."""
 
@@ -137,6 +142,7 @@ class Worker:
         self._reads = self._writes = self._sent_before = 0
         self._cpu_before = cpu_s()
         self._idle_rss_bytes: int | None = None
+        self._results: Finished
         self._ticker: asyncio.Task[None] | None = None
         loop.set_task_factory(_metered_task)
 
@@ -147,6 +153,10 @@ class Worker:
         match message:
             case Start():
                 self._start(message)
+            case Collect():
+                self._link.send(self._results)
+            case Records(file=str(file)):
+                self._take_records(Path(file).read_bytes())
             case Records():
                 self._take_records(message.addresses)
             case Begin():
@@ -159,7 +169,7 @@ class Worker:
                 )
                 self._begin.set_result(None)
                 if not self._own:
-                    self._link.send(self._finished_message())
+                    self._finish()
             case DumpStacks():
                 self.send_stacks()
             case Dump():
@@ -261,7 +271,7 @@ class Worker:
         self._totals[rank.slot] = self._clock.now() - began - rank.excused_s
         self._gathered += 1
         if self._gathered == self._own:
-            self._link.send(self._finished_message())
+            self._finish()
 
     def _since_start_s(self) -> float:
         """Return the seconds since the ranks were started."""
@@ -348,6 +358,7 @@ class Worker:
                 last = progress
             in_stage_s = now - (self._began or self._started)
             pause_s = min(PROGRESS_INTERVAL_S, max(FIRST_PROGRESS_S, PROGRESS_SHARE * in_stage_s))
+            pause_s = max(pause_s, self._setup.workers / MAX_REPORTS_PER_S)
             await asyncio.sleep(0.002 if self._setup.report_check_ins else pause_s)
 
     def _progress(self) -> Progress:
@@ -376,6 +387,11 @@ class Worker:
         if wrong := self._initialization.first_wrong():
             failed = msgspec.structs.replace(failed, what=f"{failed.what}; before that: {wrong}")
         self._link.send(failed)
+
+    def _finish(self) -> None:
+        """Report that all ranks are done: from another host without their results, for now."""
+        self._results = self._finished_message()
+        self._link.send(self._results if self._spec.launch is None else Done())
 
     def _finished_message(self) -> Finished:
         """Return the results of all ranks."""

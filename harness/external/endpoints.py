@@ -53,9 +53,9 @@ def _is_listening(address: Address) -> bool:
     they cannot be read.
     """
     port = f"{address.port:04X}"
-    ours = {f"{_format_proc_ip(ip)}:{port}" for ip in (address.host, "0.0.0.0", "::")}
+    ours = {f"{format_proc_ip(ip)}:{port}" for ip in (address.host, "0.0.0.0", "::")}
     if not address.is_ipv6:  # a listener for both families is listed so
-        ours.add(f"{_format_proc_ip(f'::ffff:{address.host}')}:{port}")
+        ours.add(f"{format_proc_ip(f'::ffff:{address.host}')}:{port}")
     try:
         for table in ("/proc/net/tcp", "/proc/net/tcp6"):
             with open(table) as lines:
@@ -71,7 +71,7 @@ def _is_listening(address: Address) -> bool:
     return False
 
 
-def _format_proc_ip(ip: str) -> str:
+def format_proc_ip(ip: str) -> str:
     """Return the IP address as /proc/net/tcp and tcp6 write it: in words of the host's
     byte order.
     """

@@ -64,6 +64,14 @@ def find_library(path: str | None = None) -> Path:
     )
 
 
+def interface_of(address: str) -> str:
+    """Return the interface that has this address. All of 127.0.0.0/8 is on `lo`, unlisted."""
+    import psutil
+
+    interfaces = psutil.net_if_addrs().items()
+    return next((name for name, own in interfaces if any(a.address == address for a in own)), "lo")
+
+
 def _find_in_wheels() -> Path | None:
     """Return the library in an installed wheel of NVIDIA's, or None."""
     import importlib.metadata  # here, since it imports email and zipfile: slow

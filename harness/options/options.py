@@ -9,6 +9,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.options.remarks import remark
 from emucoll.harness.spec.groups import GROUP_INITS, parse_groups
+from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.numbers import (
     parse_count,
@@ -100,6 +101,41 @@ START_SKEW = ParsedType("skew", parse_start_skew)
 INJECTION = ParsedType("what", parse_injection)
 GROUPS = ParsedType("groups", parse_groups)
 
+
+LAUNCH_OPTIONS = [
+    click.option(
+        "--launcher",
+        metavar="slurm|ray|attach:N|COMMAND",
+        help="Spread the ranks over the hosts of a Slurm allocation or a Ray cluster, over N "
+        "hosts that run emucoll attach, "
+        "or over --hosts by a command as 'ssh {host} {command}' [this machine alone].",
+    ),
+    click.option("--hosts", metavar="A,B,…|FILE", help="Hosts to use [all of Slurm's or Ray's]."),
+    click.option(
+        "--network",
+        metavar="CIDR",
+        help="Network of the ranks' addresses [that by which hosts reach the controller].",
+    ),
+    click.option(
+        "--servers-on", metavar="HOST", help="Host of the root and the store [the first]."
+    ),
+    click.option(
+        "--remote-python", metavar="PATH", help="Interpreter on the hosts [this one's path]."
+    ),
+    click.option(
+        "--control-port",
+        type=click.IntRange(0, 65535),
+        metavar="PORT",
+        help="Port at which the controller listens for the hosts [any].",
+    ),
+    click.option(
+        "--launch-timeout",
+        type=TIME,
+        metavar="T",
+        help="Time within which all hosts must register [60s; with attach, 600s].",
+    ),
+]
+"""The options that spread a run over several hosts; `pop_launch` reads them."""
 
 SPEC_OPTIONS = [
     click.option(
@@ -260,7 +296,8 @@ SPEC_OPTIONS = [
         "--bind",
         default=DEFAULTS.bind,
         metavar="IP",
-        help="Address at which the controller listens for its workers [127.0.0.1].",
+        help="Address at which the controller listens for its workers [127.0.0.1; with "
+        "--launcher, this host's own].",
     ),
     click.option(
         "--external-ranks",
@@ -298,6 +335,7 @@ SPEC_OPTIONS = [
         default=DEFAULTS.record,
         help="With --out, also keep every span of every rank [yes].",
     ),
+    *LAUNCH_OPTIONS,
 ]
 """The options of `run` that make a spec, in the order in which help shows them."""
 
@@ -325,9 +363,17 @@ def spec_options(command: Command) -> Command:
     return command
 
 
+def launch_options(command: Command) -> Command:
+    """Give a command that takes no spec the options about several hosts."""
+    for option in reversed(LAUNCH_OPTIONS):
+        command = option(command)
+    return command
+
+
 def make_spec(options: dict[str, Any]) -> Spec:
     """Return the spec that the options describe. Raises UsageError."""
     values = dict(options)
+    values["launch"] = pop_launch(values)
     values["deadline_s"] = values.pop("deadline")
     handshake_s = values.pop("handshake_timeout")
     if handshake_s is None:  # with many ranks on few cores, a busy one can be silent for long

@@ -101,6 +101,7 @@ def failure_blocks(result: Document) -> list[Block]:
             ("phase", error.phase),
             ("peer", error.peer),
             ("worker", error.worker),
+            ("host", error.host),
             ("evidence", error.evidence),
             ("likely cause", error.cause),
             ("next", error.next),

@@ -128,8 +128,8 @@ def choose_layout(demand: Demand, machine: Machine, costs: Costs | None = None) 
 
 
 def fits(demand: Demand, machine: Machine, costs: Costs | None = None) -> bool:
-    """Return whether any layout of `demand` fits `machine`: the same as `fit(...).fits`, without
-    the estimates.
+    """Return whether any layout of `demand` fits `machine`: the same as `choose_layout(...).fits`,
+    without the estimates.
 
     Raises UsageError for counts below 1.
     """

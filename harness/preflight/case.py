@@ -50,6 +50,8 @@ class Demand:
     """What a run asks for. Counts are per rank unless the name says otherwise."""
 
     nranks: int
+    all_ranks: int | None = None
+    """The ranks of the whole run, if this is the demand on one of several hosts."""
     gathers: tuple[GatherDemand, ...]
     """The AllGathers of the run, which run one after the other."""
     formed_descriptors: int
@@ -164,8 +166,13 @@ class Case:
 
     @property
     def nranks(self) -> int:
-        """The number of all ranks."""
+        """The number of ranks on this machine."""
         return self.demand.nranks
+
+    @property
+    def all_ranks(self) -> int:
+        """The number of ranks on all hosts."""
+        return self.demand.all_ranks or self.nranks
 
     @property
     def max_ranks_per_worker(self) -> int:
@@ -188,16 +195,16 @@ class Case:
 
     @property
     def forming_bound(self) -> int:
-        """An upper bound of `forming` that never shrinks when ranks are added. `forming` itself may
-        shrink: a window that is chosen automatically is smaller where a worker has more ranks to
-        hold, and what fits must not depend on that.
+        """An upper bound of `max_forming_ranks` that never shrinks when ranks are added. That
+        itself may shrink: a window that is chosen automatically is smaller where a worker has more
+        ranks to hold, and what fits must not depend on that.
         """
         chosen = self.window is not None and self.demand.window is None
         return self.store_capacity if chosen else self.max_forming_ranks
 
     def blocks(self, gather: GatherDemand) -> int:
         """Return the number of blocks that the AllGather brings to one rank."""
-        every = self.nranks - 1
+        every = self.all_ranks - 1
         return every if gather.blocks is None else min(gather.blocks, every)
 
     @property
@@ -380,7 +387,8 @@ class Case:
         worker's ranks, which are neighbours in the ring, can receive.
         """
         return sum(
-            min(self.nranks, self.max_ranks_per_worker + self.blocks(gather)) * gather.record_bytes
+            min(self.all_ranks, self.max_ranks_per_worker + self.blocks(gather))
+            * gather.record_bytes
             for gather in self.demand.gathers
         )
 

@@ -124,6 +124,20 @@ def read_machine(root: Path = Path("/")) -> Machine:
     )
 
 
+def listen_overflows(root: Path = Path("/")) -> int | None:
+    """Return how many connections have found an accept queue of this network namespace full since
+    the namespace was created, or None if the kernel does not reveal it. `root` is the folder that
+    contains `proc`.
+    """
+    try:
+        lines = (root / "proc/net/netstat").read_text().splitlines()
+    except OSError:
+        return None
+    names, values = ([line.split() for line in lines if line.startswith("TcpExt:")] + [[], []])[:2]
+    count = dict(zip(names, values, strict=False)).get("ListenOverflows", "")
+    return int(count) if count.isdecimal() else None
+
+
 # --- Files of /proc and /sys ---------------------------------------------------------------------
 
 

@@ -172,7 +172,10 @@ def _profile(
         progress(f"every span: {max(spec.n)} ranks", 0.5)
         result.warnings += record_largest_run(spec, os.path.join(spec.out, RUN_FOLDER))
     sampled: list[RoleSamples] = []
-    if spec.sample:
+    if spec.sample and spec.launch is not None:
+        text = "functions are sampled on one machine only: leave --launcher out to see them"
+        result.warnings += [RunWarning(code="not-sampled", text=text)]
+    elif spec.sample:
         sampled, unseen = sample(spec, measured.totals_s, _stage_progress(progress, 0.5, 0.7))
         result.warnings += unseen
     functions = _function_figures(sampled, spec)

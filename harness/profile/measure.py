@@ -21,7 +21,7 @@ from emucoll.harness.results.schema import (
     RunWarning,
     error_from_exception,
 )
-from emucoll.harness.run.loopback import run
+from emucoll.harness.run.worlds import run
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.work import Work

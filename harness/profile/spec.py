@@ -7,6 +7,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.analysis.growth import MIN_SIZES
 from emucoll.harness.run.refuse import refuse_impossible
+from emucoll.harness.spec.launch import Launch
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.resolved import extent_of, resolve
 from emucoll.harness.spec.spec import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
@@ -56,6 +57,8 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     sample: bool = True
     """Whether each size is run once more to sample which functions use the CPU."""
     out: str | None = None
+    launch: Launch | None = None
+    """The hosts over which the measured runs are spread; None for this machine."""
 
     @property
     def real_servers(self) -> frozenset[str]:
@@ -95,6 +98,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             ranks_per_host=find_cluster(self.cluster, self.target).gpus_per_host,
             seed=self.seed,
             deadline_s=self.deadline_s,
+            launch=self.launch,
         )
         resolved, ends = resolve(spec), (min(self.n), max(self.n))
         long = [
@@ -128,6 +132,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             deadline_s=DEADLINE_S,
             handshake_s=DEADLINE_S,
             world="virtual",
+            launch=None,
             cluster=self.cluster,
             root="builtin",
             store="builtin",

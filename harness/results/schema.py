@@ -57,6 +57,8 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     waiting: list[Waiting] = []
     ranks: list[int] = []
     """All ranks that are to blame, if there are several; `rank` is the first of them."""
+    host: str | None = None
+    """With several hosts, the one that was lost, or that of the worker or server."""
     stacks: Stacks | None = None
     """Where the unfinished ranks were, if the run hung."""
 
@@ -215,6 +217,21 @@ class BringUp(msgspec.Struct, frozen=True, kw_only=True):
     wrong: int
 
 
+class Host(msgspec.Struct, frozen=True, kw_only=True):
+    """One of the hosts over which a run was spread. Ranks and workers are numbered through the
+    hosts in their order.
+    """
+
+    name: str
+    addresses: list[str]
+    ranks: int
+    workers: int
+    start_window: int | None
+    has_servers: bool
+    clock_uncertainty_s: float
+    """How far its times may be off on the controller's clock."""
+
+
 class Repeat(msgspec.Struct, frozen=True, kw_only=True):
     """The times of one of the runs that `--repeat` asks for, in seconds."""
 
@@ -272,6 +289,10 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     trace_hash: str | None = None
     simulation: Simulation | None = None
     """The time and memory that the simulation itself took, with `--world virtual`."""
+    hosts: list[Host] = []
+    """The hosts, with `--launcher`."""
+    resolution_s: float | None = None
+    """With `--launcher`, the step to which wall times are rounded for the clocks' uncertainty."""
     repeats: list[Repeat] = []
     """Every run in order, with `--repeat`, and without those of `--warmup`. All other fields
     describe the last run.

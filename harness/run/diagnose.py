@@ -12,6 +12,7 @@ from emucoll.harness.control.launch import FORKING, describe_exit
 from emucoll.harness.control.lifecycle import (
     DeadlineMissed,
     HarnessFailure,
+    HostLoss,
     Interruption,
     ProcessLoss,
     RankFailure,
@@ -20,6 +21,7 @@ from emucoll.harness.control.lifecycle import (
 )
 from emucoll.harness.control.link import EXIT_CONTROLLER_LOST
 from emucoll.harness.exits import HARNESS, INTERRUPTED, USAGE, WRONG
+from emucoll.harness.launch.ticket import LEASE_S
 from emucoll.harness.results.schema import RunError, RunResult
 from emucoll.harness.run.circumstances import (
     PEERS,
@@ -49,6 +51,8 @@ def diagnose(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
             return explain_hang(spec, outcome), HARNESS
         case ProcessLoss() as lost:
             return _explain_lost_process(spec, outcome, lost), HARNESS
+        case HostLoss() as loss:
+            return _explain_lost_host(outcome, loss), HARNESS
         case RankFailure() as failure:
             return _explain_failed_rank(spec, failure)
         case UsageMistake(what):
@@ -109,6 +113,19 @@ def explain_wrong_data(run: RunResult, placement: Placement) -> RunError:
         phase=first.phase,
         peer=first.peer,
         worker=worker,
+    )
+
+
+def _explain_lost_host(outcome: Outcome, loss: HostLoss) -> RunError:
+    """Return the error for a host that has fallen silent, or whose processes were ended."""
+    return RunError(
+        what=f"host {loss.host} was lost while {describe_activity(outcome)}",
+        evidence=loss.why,
+        cause="it is down or cut off, or the scheduler or somebody else has ended its job",
+        next=f"look at {loss.host}, or run without it; what it still runs ends by itself "
+        f"within {LEASE_S:g} s",
+        phase=outcome.stage.value,
+        host=loss.host,
     )
 
 

@@ -173,7 +173,7 @@ def lay_out_or_refuse(resolved: Resolved, machine: Machine | None = None) -> Lay
     layout = lay_out(resolved, machine)
     if not layout.fits:
         raise PreflightRefused(refusal_message(layout))
-    refuse_missing_worker(resolved.spec, layout)
+    refuse_missing_worker(resolved.spec, layout.workers)
     return layout
 
 

@@ -6,11 +6,10 @@ that is too short looks like a slow server.
 """
 
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 
 import msgspec
 
-from emucoll.harness.preflight.arithmetic import Layout
+from emucoll.harness.preflight.arithmetic import Limit
 from emucoll.harness.results.schema import FullQueue, RunResult, RunWarning
 from emucoll.net.base import LISTEN_BACKLOG
 
@@ -75,30 +74,18 @@ def _explain_queue(worst: FullQueue, nranks: int) -> tuple[str, str]:
     return what, remedy
 
 
-def listen_overflows(root: Path = Path("/")) -> int | None:
-    """Return how many connections have found an accept queue of this network namespace full since
-    the namespace was created, or None if the kernel does not reveal it. `root` is the folder that
-    contains `proc`.
-    """
-    try:
-        lines = (root / "proc/net/netstat").read_text().splitlines()
-    except OSError:
-        return None
-    names, values = ([line.split() for line in lines if line.startswith("TcpExt:")] + [[], []])[:2]
-    count = dict(zip(names, values, strict=False)).get("ListenOverflows", "")
-    return int(count) if count.isdecimal() else None
-
-
-def find_full_queue(layout: Layout, before: int | None, after: int | None) -> list[FullQueue]:
-    """Return which server's queue was full in a run on this machine. `before` and `after` are the
-    kernel's counts before and after the run.
+def find_full_queue(
+    exceeded: Iterable[Limit], before: int | None, after: int | None
+) -> list[FullQueue]:
+    """Return which server's queue was full in a run that has `exceeded` these limits. `before` and
+    `after` are the kernel's counts before and after the run.
 
     The kernel does not say whose queue it was. It is taken for that of the server whose queue is
     too short for the ranks that may connect at once; if there is no such server, the queue was
     another program's.
     """
     dropped = 0 if before is None or after is None else after - before
-    short = [limit for limit in layout.warnings if limit.name in ("backlog_root", "backlog_store")]
+    short = [limit for limit in exceeded if limit.name in ("backlog_root", "backlog_store")]
     if dropped <= 0 or not short:
         return []
     have = min(LISTEN_BACKLOG if limit.have is None else limit.have for limit in short)

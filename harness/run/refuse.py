@@ -16,7 +16,6 @@ from emucoll.harness.external.endpoints import (
 )
 from emucoll.harness.external.libnccl import find_library
 from emucoll.harness.external.torch_store import refuse_missing_torch
-from emucoll.harness.preflight.arithmetic import Layout
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.spec import ServerKill, Spec, WorkerKill
 from emucoll.loading import told
@@ -169,10 +168,8 @@ def _check_root_count(resolved: Resolved) -> None:
     )
 
 
-def refuse_missing_worker(spec: Spec, layout: Layout) -> None:
+def refuse_missing_worker(spec: Spec, workers: int) -> None:
     """Raise UsageError if a fault is injected into a worker that the run will not have."""
     for fault in spec.inject:
-        if isinstance(fault, WorkerKill) and fault.worker >= layout.workers:
-            raise UsageError(
-                f"--inject worker={fault.worker}:kill: expected 0 to {layout.workers - 1}"
-            )
+        if isinstance(fault, WorkerKill) and fault.worker >= workers:
+            raise UsageError(f"--inject worker={fault.worker}:kill: expected 0 to {workers - 1}")

@@ -71,6 +71,12 @@ def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> l
     if outcome.strangers:
         text = f"{outcome.strangers} messages from strangers came to the controller: ignored"
         warnings.append(RunWarning(code="controller-strangers", text=text))
+    if outcome.turned_away:
+        text = (
+            "connections without the run's keys that the controller has turned away: "
+            f"{outcome.turned_away}"
+        )
+        warnings.append(RunWarning(code="controller-strangers", text=text))
     if outcome.killed:
         text = f"{', '.join(outcome.killed)} did not stop when told to, and had to be killed"
         warnings.append(RunWarning(code="killed", text=text))

@@ -1,4 +1,6 @@
-"""Chooses the engine for a spec: real sockets on this machine, or virtual time."""
+"""Chooses the engine for a spec: real sockets on this machine or on several hosts, or virtual
+time.
+"""
 
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import RunResult
@@ -14,6 +16,10 @@ def run(spec: Spec, progress: Progress) -> RunResult:
         from emucoll.harness.run.simulated import run as run_simulated
 
         return run_simulated(spec, progress)
+    if spec.launch is not None:
+        from emucoll.harness.run.cluster import run as run_on_hosts
+
+        return run_on_hosts(spec, progress)
     from emucoll.harness.run.loopback import run as run_loopback
 
     return run_loopback(spec, progress)

@@ -16,6 +16,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.groups import GroupInit, GroupKind, check_groups
+from emucoll.harness.spec.launch import Launch
 from emucoll.harness.spec.network_faults import (
     EXAMPLES,
     EXPECTED_FORMS,
@@ -159,6 +160,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """The folder for the results; None: they are not kept."""
     record: bool = True
     """True if every span of every rank is kept in `out`, too."""
+    launch: Launch | None = None
+    """The hosts over which the ranks are spread; None for this machine alone."""
 
     @property
     def label(self) -> str:
@@ -231,6 +234,7 @@ def check(spec: Spec) -> None:
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
     check_groups(spec.groups, spec.nranks)
     _check_external(spec)
+    _check_launch(spec)
     if bool(spec.groups) != (spec.group_init is not None):
         raise UsageError("--groups and --group-init belong together: give both, or leave both out")
     if spec.groups and spec.allgather == NO_ALLGATHER:
@@ -269,6 +273,33 @@ def _check_external(spec: Spec) -> None:
             raise UsageError(
                 f"--inject {format_injection(fault)}: rank {fault.rank} is external: expected a "
                 "rank that runs here"
+            )
+
+
+def on_hosts(spec: Spec, launch: Launch | None) -> Spec:
+    """Return a file's spec spread over the hosts that the command line names, unless it is one of
+    virtual time. Raises UsageError.
+    """
+    if launch is not None and spec.world != "virtual":
+        spec = msgspec.structs.replace(spec, launch=launch)
+        _check_launch(spec)
+    return spec
+
+
+def _check_launch(spec: Spec) -> None:
+    """Raise UsageError for options that do not go with several hosts."""
+    if spec.launch is None:
+        return
+    if spec.world == "virtual":
+        raise UsageError("--launcher starts real processes: leave out either it or --world virtual")
+    network = spec.launch.network
+    if network is not None and (version := str(ipaddress.ip_network(network).version)) != spec.ip:
+        raise UsageError(f"--network {network} is IPv{version}: give --ip {version}")
+    for flag, server in (("--root", spec.root), ("--store", spec.store)):
+        if is_endpoint(server):
+            raise UsageError(
+                f"{flag} {server}: with --launcher the run starts its servers itself, on the "
+                "host of --servers-on"
             )
 
 

@@ -85,6 +85,7 @@ def _detail_lines(error: RunError) -> list[str]:
         "phase": error.phase,
         "peer": error.peer,
         "worker": error.worker,
+        "host": error.host,
     }
     where = ", ".join(f"{name} {value}" for name, value in places.items() if value is not None)
     for label, text in (

@@ -80,6 +80,8 @@ def render_short_run(result: RunResult, kept_as: str | None) -> str:
     spec = result.spec
     assert spec is not None, "a run that has begun has a spec"
     where = f"in virtual time on {spec.cluster}" if spec.cluster else "over real sockets"
+    if result.hosts:
+        where += f" on {pluralize(len(result.hosts), 'host')}"
     blocks = sum(each.transfers or 0 for each in result.allgathers if each.wrong is not None)
     verified = f"{pluralize(blocks, 'block')} arrived, every byte right"
     return render_short(
@@ -120,7 +122,7 @@ def _caveats(result: RunResult) -> list[RunWarning]:
     texts = {}
     if result.saturated:
         texts["saturated"] = (
-            "this machine's cores were the limit; counts carry over to a cluster, seconds do not"
+            "emucoll's own CPU was the limit; counts carry over to a cluster, seconds do not"
         )
     if any(gather.flow == "cut-through" for gather in result.allgathers):
         texts["cut-through"] = (

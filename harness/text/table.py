@@ -31,6 +31,7 @@ def render(result: RunResult) -> str:
     """Return the text of a whole run, for stdout; it ends with a newline."""
     blocks = [
         _header_lines(result),
+        _hosts_table(result),
         _formation_lines(result),
         _repeat_lines(result),
         _restarts_table(result),
@@ -92,7 +93,8 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
         f"nranks {spec.nranks} workers {_count(result.workers)} "
         f"ranks-per-host {spec.ranks_per_host} " + _describe_start_window(spec, window),
         f"{_describe_algorithms(spec)} {_describe_servers(spec, result)}".rstrip(),
-        f"world {spec.world} IPv{spec.ip} seed {spec.seed} deadline {spec.deadline_s:g} s",
+        f"world {'hosts' if spec.launch else spec.world} IPv{spec.ip} seed {spec.seed} "
+        f"deadline {spec.deadline_s:g} s",
     ]
     if spec.hop_delay_s:
         within = spec.intra_host_delay_s
@@ -153,6 +155,25 @@ def describe_environment(environment: Environment) -> str:
     if environment.load_average is not None:
         parts.append(f"load {environment.load_average:g} before")
     return ", ".join(parts)
+
+
+def _hosts_table(result: RunResult) -> list[str]:
+    """Return what each host ran, and how well its clock is known."""
+    if not result.hosts:
+        return []
+    rows: list[tuple[str, ...]] = [("host", "address", "ranks", "workers", "clock", "")]
+    for host in result.hosts:
+        counts, clock = (
+            map(str, (host.ranks, host.workers)),
+            f"+-{host.clock_uncertainty_s * 1e3:.2g} ms",
+        )
+        rows.append(
+            (host.name, " ".join(host.addresses), *counts, clock, "servers" * host.has_servers)
+        )
+    lines = align(rows, left=2)
+    if result.resolution_s is not None:
+        lines.append(f"# wall times are rounded to {result.resolution_s * 1e3:g} ms")
+    return lines
 
 
 def _formation_lines(result: RunResult) -> list[str]:

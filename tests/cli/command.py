@@ -91,7 +91,9 @@ class Running:
         with self._out.open("wb") as out, self._err.open("wb") as err:
             files = {"stdout": out, "stderr": err, "stdin": subprocess.DEVNULL}
             popen = files | {"cwd": CHECKOUT} | popen
-            self.process = subprocess.Popen(command, env=environment, **popen)
+            self.process = subprocess.Popen(
+                [*popen.pop("prefix", ()), *command], env=environment, **popen
+            )
 
     @property
     def err(self) -> str:

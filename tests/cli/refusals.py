@@ -11,12 +11,14 @@ from emucoll.harness.run.refuse import refuse_impossible
 from emucoll.harness.run.simulated import check_virtual_options
 from emucoll.harness.spec.resolved import resolve
 
+NOT_IN_A_SPEC = {"as_json", "quiet", "verbose", "live", "live_port", "repeat", "warmup"}
+
 
 def refusal(*flags: object) -> str:
     """The error's text; fails if the flags are taken."""
     try:
         options = run.make_context("run", [*map(str, flags)]).params
-        spec = make_spec({name: options[name] for name in options.keys() - {"as_json", "quiet"}})
+        spec = make_spec({name: options[name] for name in options.keys() - NOT_IN_A_SPEC})
         if spec.world == "virtual":
             check_virtual_options(spec)
         refuse_impossible(resolve(spec))

@@ -11,6 +11,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.cli.ft import run
 from emucoll.harness.ft.choices import specs_of
 from tests.cli.command import Commands, send
+from tests.cli.refusals import NOT_IN_A_SPEC
 
 SMALL = ("--replicas", 3, "--ranks-per-replica", 2, "--step-time", "50ms")
 QUICK = ("--heartbeat-timeout", "300ms", "--collective-timeout", "5s")
@@ -21,7 +22,7 @@ def refusal(*flags: object) -> str:
     """What `emucoll ft run` says to flags that it refuses; fails if it takes them."""
     try:
         options = run.make_context("run", [*map(str, flags)]).params
-        others = {"as_json", "quiet", "gpus", "failures_per_1000_node_days"}
+        others = NOT_IN_A_SPEC | {"gpus", "failures_per_1000_node_days"}
         specs_of({name: options[name] for name in options.keys() - others})
     except click.ClickException as error:
         return error.format_message()

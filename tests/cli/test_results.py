@@ -38,6 +38,8 @@ WORK = {
 ERROR = {
     *("what", "evidence", "cause", "next", "rank", "ranks", "phase", "peer", "worker"),
     "waiting",
+    "stacks",
+    "host",
 }
 
 needs_ipv6 = pytest.mark.skipif(

@@ -11,6 +11,7 @@ from emucoll.harness.cli.run import run
 from emucoll.harness.options.grids import Table, commands_of, specs_of
 from emucoll.harness.options.options import make_spec
 from emucoll.harness.spec.spec import Spec
+from tests.cli.refusals import NOT_IN_A_SPEC
 
 OPTIONS: list[dict[str, object]] = [
     {"np": 8},
@@ -32,7 +33,7 @@ OPTIONS: list[dict[str, object]] = [
 
 def spec_of_command_line(words: tuple[str, ...]) -> Spec:
     options = dict(run.make_context("run", list(words)).params)
-    spec = make_spec({name: options[name] for name in options.keys() - {"as_json", "quiet"}})
+    spec = make_spec({name: options[name] for name in options.keys() - NOT_IN_A_SPEC})
     return spec
 
 

@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from emucoll.harness.preflight.arithmetic import choose_layout
+from emucoll.harness.preflight.machine import listen_overflows
 from emucoll.harness.results.schema import FullQueue, RunResult
-from emucoll.harness.run.queues import add_full_queues, find_full_queue, listen_overflows
+from emucoll.harness.run.queues import add_full_queues, find_full_queue
 from emucoll.harness.run.simulated import run_on_cluster
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
@@ -79,6 +80,12 @@ def test_what_the_kernel_counted_is_the_servers_whose_queue_is_too_short() -> No
         choose_layout(tcpstore(500), replace(TWO_CORES, somaxconn=somaxconn))
         for somaxconn in (64, 4096)
     )
-    assert find_full_queue(short, 100, 140) == [FullQueue(who="store", backlog=64, dropped_syns=40)]
-    assert find_full_queue(short, 100, 100) == find_full_queue(short, None, None) == []
-    assert find_full_queue(enough, 100, 140) == []
+    assert find_full_queue(short.warnings, 100, 140) == [
+        FullQueue(who="store", backlog=64, dropped_syns=40)
+    ]
+    assert (
+        find_full_queue(short.warnings, 100, 100)
+        == find_full_queue(short.warnings, None, None)
+        == []
+    )
+    assert find_full_queue(enough.warnings, 100, 140) == []

@@ -1,0 +1,42 @@
+"""`emucoll attach`: lends this host to a run that waits for hosts, as a pod of Kubernetes does."""
+
+import socket
+
+import click
+
+from emucoll.errors import UsageError
+from emucoll.harness.cli.parting import start_fork_server
+from emucoll.harness.launch.host import take_part
+from emucoll.harness.launch.ticket import Ticket, keys_from_environment
+from emucoll.harness.options.options import TIME
+from emucoll.harness.spec.launch import ATTACH_TIMEOUT_S
+from emucoll.harness.spec.spec import is_endpoint
+
+
+@click.command("attach")
+@click.argument("controller", metavar="HOST:PORT")
+@click.option("--name", metavar="NAME", help="Name of this host in the run [its host name].")
+@click.option(
+    "--launch-timeout",
+    type=TIME,
+    default=ATTACH_TIMEOUT_S,
+    metavar="T",
+    help="Time to wait for the controller [600s].",
+)
+def attach(controller: str, name: str | None, launch_timeout: float) -> None:
+    """Run workers on this host for one `emucoll run --launcher attach:N` at HOST:PORT. Both need
+    the same EMUCOLL_SECRET.
+
+    Exit codes: 0 the run has ended, well or not; 2 usage; 3 the controller was not reached, or
+    lost.
+    """
+    if not is_endpoint(controller) or not 0 < int(controller.rpartition(":")[2]) < 65536:
+        raise UsageError(f"{controller!r}: expected the controller's HOST:PORT")
+    ticket = Ticket(
+        name=name or socket.gethostname(),
+        controller=f"tcp://{controller}",
+        credentials=keys_from_environment().credentials,
+        connect_s=launch_timeout,
+    )
+    start_fork_server()
+    raise SystemExit(take_part(ticket))

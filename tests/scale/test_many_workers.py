@@ -1,0 +1,99 @@
+"""A thousand workers register with the real controller, over CURVE. One other process speaks for
+their host and for each of them, on a connection each, until they are told to start.
+"""
+
+import asyncio
+import secrets
+import statistics
+import subprocess
+import sys
+import time
+from contextlib import aclosing
+
+import pytest
+import zmq.asyncio
+
+from emucoll.harness.control import host_messages as h
+from emucoll.harness.control import messages as m
+from emucoll.harness.control.controller import Controller, Placement
+from emucoll.harness.control.lifecycle import Stage, UsageMistake
+from emucoll.harness.control.loops import raise_descriptor_limit
+from emucoll.harness.launch.fleet import Fleet
+from emucoll.harness.launch.ticket import keys_from_environment
+from emucoll.harness.spec.launch import Launch
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.spec import Spec
+
+pytestmark = [pytest.mark.scale, pytest.mark.alone]
+
+
+async def register(count: int) -> tuple[float, float]:
+    """Return the seconds that so many workers take, and the controller's CPU seconds for each."""
+    with zmq.asyncio.Context() as context:
+        async with aclosing(Fleet(context, Launch(launcher="attach:1"), "127.0.0.1")) as fleet:
+            clients = subprocess.Popen([sys.executable, __file__, fleet.reception.endpoint])
+            try:
+                await fleet.assemble()
+                names = ["store", *(f"worker {index}" for index in range(count))]
+                fleet.places = dict.fromkeys(names, ("a", "127.0.0.1"))
+                placement = Placement(tuple(range(r, r + 1) for r in range(count)), None)
+                controller = Controller(resolve(Spec(nranks=count)), placement, id, id)
+                began, cpu_s = time.monotonic(), time.process_time()
+                outcome = await controller.run(fleet)
+                assert (outcome.stage, outcome.trouble) == (Stage.FORMING, UsageMistake("enough"))
+                return time.monotonic() - began, (time.process_time() - cpu_s) / count
+            finally:
+                clients.kill()
+                clients.wait()
+
+
+def test_a_thousand_cost_no_more_each(monkeypatch: pytest.MonkeyPatch, bounded_scale: bool) -> None:
+    if bounded_scale:
+        pytest.skip("it takes half a minute")
+    monkeypatch.setenv("EMUCOLL_SECRET", secrets.token_hex(32))
+    raise_descriptor_limit()
+    pairs = [(asyncio.run(register(100)), asyncio.run(register(1000))) for _ in range(5)]
+    ratio = statistics.median(many[1] / few[1] for few, many in pairs)
+    print(
+        f"1,000 in at most {max(many[0] for _, many in pairs):.1f} s; CPU each ÷ at 100: "
+        f"{ratio:.2f}"
+    )
+    assert ratio <= 1.2
+
+
+def play_clients(endpoint: str) -> None:
+    keys, context = keys_from_environment(), zmq.Context()
+    context.max_sockets = 2000
+
+    def connect(name: str) -> zmq.Socket[bytes]:
+        socket = context.socket(zmq.DEALER)
+        socket.curve_serverkey = zmq.curve_public(keys.controller)
+        socket.curve_publickey, socket.curve_secretkey = zmq.curve_public(keys.client), keys.client
+        socket.connect(endpoint)
+        socket.send(
+            m.encode(
+                m.Hello(protocol=m.PROTOCOL, token=keys.token, process=name, host="a", loop="")
+            )
+        )
+        return socket
+
+    host, sockets = connect("host a"), {}
+    while not isinstance(spawn := m.decode(host.recv()), h.Spawn):
+        pass
+    for name in spawn.names:
+        sockets[name] = connect(name)
+        host.send(m.encode(h.Spawned(name=name, pid=0)))
+    for name, socket in sockets.items():
+        assert isinstance(m.decode(socket.recv()), m.Setup | m.ServerSetup)
+        socket.send(m.encode(m.ServerReady(address=b"") if name == "store" else m.Prepared()))
+    assert isinstance(m.decode(sockets["worker 0"].recv()), m.Start)
+    sockets["worker 0"].send(m.encode(m.Broken(kind="usage", what="enough")))
+    assert isinstance(m.decode(sockets["worker 0"].recv()), m.Stop)
+    for name in sockets:
+        host.send(m.encode(h.Exited(name=name, code=0, last_words="")))
+    while True:
+        host.recv()
+
+
+if __name__ == "__main__":
+    play_clients(sys.argv[1])
