@@ -40,5 +40,7 @@ class Stacks(msgspec.Struct, frozen=True, kw_only=True):
     """True if the cycle rests on taking the last number in a store's key for the rank that sets
     it.
     """
+    variables: dict[int, dict[str, str]] = {}
+    """The local variables of the cycle's first ranks, as in `Place`."""
     silent: list[str] = []
     """The workers that did not answer."""

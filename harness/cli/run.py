@@ -52,8 +52,8 @@ def run(
 ) -> None:
     """Run ranks for real on this machine, or in virtual time.
 
-    Exit codes: 0 ok, 1 wrong data or a rank raised, 2 usage or refused, 3 the harness failed, 130
-    interrupted.
+    Exit codes: 0 ok, 1 wrong data or a rank raised, 2 usage or refused, 3 it hung or the harness
+    failed, 130 interrupted.
     """
     if options["world"] == "loopback":
         start_fork_server()

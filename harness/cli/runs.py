@@ -95,7 +95,8 @@ def show(run: str, directory: str | None, as_json: bool) -> None:
         library, run = _find_run(run, directory)
         result = library.load(run)
     stacks = None if result.error is None or not sys.stdout.isatty() else result.error.stacks
-    finish(result, render(result) + render_stacks(stacks, "# "), as_json, 0)
+    kept_in = library.folder(run) if result.spec and result.spec.out is None else None
+    finish(result, render(result, kept_in) + render_stacks(stacks, "# "), as_json, 0)
 
 
 def _find_run(start: str, directory: str | None) -> tuple[RunLibrary, str]:

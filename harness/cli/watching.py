@@ -1,5 +1,6 @@
 """What long commands offer to somebody who looks on: a live page, stacks, and a short answer."""
 
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -57,6 +58,10 @@ def watched(
             stack.enter_context(
                 accept_inquiries(lambda s: progress.note(render_stacks(s).rstrip()))
             )
+        else:
+            none = "the ranks of this command tell no stacks; Ctrl-C ends it"
+            before = signal.signal(signal.SIGQUIT, lambda *_: progress.note(none))
+            stack.callback(signal.signal, signal.SIGQUIT, before)
         if live_port is not None:
             from emucoll.harness.live.session import live_page
 

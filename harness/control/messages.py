@@ -331,9 +331,17 @@ class RankStacks(msgspec.Struct, frozen=True, kw_only=True, tag="stacks"):
 
     places: list[Place] = []
     peers: dict[int, int] = {}
-    """The rank that each rank waits for, where the worker knows it."""
+    """For ranks that wait at the store, the rank that their span names."""
+    accepting: dict[int, int] = {}
+    """For ranks that wait at a listener, the rank that their span names. Callers come in any order,
+    so it may have come already.
+    """
+    connected: dict[int, int] = {}
+    """For ranks that wait on a connection in virtual time, the rank at its other end."""
+    variables: dict[int, dict[str, str]] = {}
+    """The local variables of each rank, as in `Place`."""
     peers_by_key: dict[int, int] = {}
-    """For ranks that wait for a key of the store, the rank that the key names."""
+    """For those without a span that wait at the store, the rank that the key names."""
     far_ends: dict[int, str] = {}
     """For ranks that wait on a connection, the name of its other end in `owners`."""
     owners: dict[str, int | None] = {}

@@ -28,6 +28,8 @@ from emucoll.sim.channel import VirtualChannel
 
 MAX_VARIABLES = 8
 """The most local variables that are shown of a place."""
+MAX_RANKS_WITH_VARIABLES = 16_384
+"""The largest run in which every rank reports its variables, in case it is part of a cycle."""
 MAX_SEARCH_DEPTH, MAX_ITEMS_SEARCHED = 3, 64
 """How deep, and through how many items of each container, a rank's sockets are looked for."""
 
@@ -124,11 +126,17 @@ def _note_peer(
                 # What several ranks can reach, through an object that they share, tells nothing.
                 is_shared = report.owners.get(name, number) != number
                 report.owners[name] = None if is_shared else number
-    if isinstance(rank.peer, int):
-        report.peers[number] = rank.peer
-        return
-    for frame in frames[index_of_place(frames) + 1 :]:
+    place = index_of_place(frames)
+    if job.nranks <= MAX_RANKS_WITH_VARIABLES:
+        report.variables[number] = _numbers_in(frames[place])
+    for frame in frames[place + 1 :]:
         waited_on = frame.f_locals.get("self")
+        if isinstance(rank.peer, int) and frame.f_code.co_name == "accept":
+            report.accepting[number] = rank.peer
+            return
+        if isinstance(rank.peer, int) and isinstance(waited_on, StoreClient):
+            report.peers[number] = rank.peer
+            return
         if isinstance(waited_on, StoreClient):
             peer = rank_in_key(frame.f_locals.get("key", b""), job)
             if peer is not None and peer != number:
@@ -136,7 +144,7 @@ def _note_peer(
             return
         if isinstance(waited_on, VirtualChannel):
             if (process := waited_on.peer.network.number) < job.nranks:
-                report.peers[number] = process
+                report.connected[number] = process
             return
         if isinstance(waited_on, TcpChannel):
             with suppress(OSError):

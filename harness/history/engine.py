@@ -11,7 +11,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.history.document import HistoryResult, Point, Series
 from emucoll.harness.history.store import History
 from emucoll.harness.results.metrics import metrics_of
-from emucoll.harness.results.schema import Repeat, RunResult
+from emucoll.harness.results.schema import Repeat, RunResult, RunWarning
 from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.spec.suggest import suggest_name
@@ -41,9 +41,13 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     history, unit = History(), ""
     known: set[str] = set()
     series: dict[_SeriesKey, dict[KeptRun, list[float]]] = {}
-    for entry in select(history.entries(), {**wanted, "ok": (True,)}):
+    entries = history.entries()
+    unread = set(history.library.ids()) - {entry.id for entry in entries}
+    for entry in select(entries, {**wanted, "ok": (True,)}):
+        unread.add(entry.id)
         with suppress(UsageError):  # it was dropped meanwhile, or is damaged
             result = history.library.load(entry.id)
+            unread.remove(entry.id)
             known.update(metrics := metrics_of(result))
             if metric in metrics:
                 unit, key = metrics[metric].unit, _key_of(entry, result)
@@ -71,7 +75,9 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
         )
         for key, values in series.items()
     ]
-    return HistoryResult(ok=True, metric=metric, unit=unit, series=found)
+    text = f"runs that cannot be read are left out: {', '.join(sorted(unread)[:8])}"
+    warnings = [RunWarning(code="damaged", text=text)] if unread else []
+    return HistoryResult(ok=True, warnings=warnings, metric=metric, unit=unit, series=found)
 
 
 def _key_of(entry: KeptRun, result: RunResult) -> _SeriesKey:

@@ -10,6 +10,7 @@ import secrets
 import shutil
 from contextlib import suppress
 from pathlib import Path
+from statistics import median
 
 import msgspec
 
@@ -65,6 +66,12 @@ class History:
         entry = KeptRun(
             **msgspec.structs.asdict(index_entry(run, 1, result)), commit=commit, kind=result.kind
         )
+        if result.repeats:
+            entry = msgspec.structs.replace(
+                entry,
+                total_s=median(each.total_s for each in result.repeats),
+                formation_s=median(each.formation_s or 0.0 for each in result.repeats),
+            )
         files = {RESULT_FILE: to_json(result), ENTRY_FILE: msgspec.json.encode(entry)}
         try:
             self._runs.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -112,8 +119,10 @@ class History:
         ids = [entry.id for entry in self.entries()]
         if start == LAST:
             return ids[-1] if ids else None
-        is_known = bool(start) and any(each.startswith(start) for each in ids)
-        return self.library.resolve_id(start) if is_known else None
+        found = [each for each in ids if start and each.startswith(start)]
+        if len(found) > 1:
+            raise UsageError(f"{start!r} may be {len(found)} runs, such as {', '.join(found[:3])}")
+        return found[0] if found else None
 
     def folder_of(self, name: str) -> str:
         """Return `name` if it is a path that exists or is no kept run, else that run's folder."""

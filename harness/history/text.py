@@ -15,8 +15,7 @@ def render_history(result: HistoryResult) -> str:
         [*wrap_comment(describe_series(each)), *_table(each.points, result)]
         for each in result.series
     ]
-    if any(p.commit and p.commit.is_dirty for each in result.series for p in each.points):
-        blocks.append(["# a + after a commit: with uncommitted changes"])
+    blocks += [wrap_comment(f"WARNING {each.code}: {each.text}") for each in result.warnings]
     if result.file is not None:
         blocks.append([f"# Picture: {printable(result.file)}"])
     return join_blocks(blocks)
@@ -34,21 +33,33 @@ def name_point(point: Point) -> str:
     return f"run {point.runs[0]}" if point.commit is None else point.commit.label
 
 
+def describe_point(point: Point) -> str:
+    """Return the commit's subject, unless something else was run."""
+    if point.commit is None:
+        return ""
+    return "(uncommitted changes)" if point.commit.is_dirty else point.commit.subject
+
+
 def _table(points: list[Point], result: HistoryResult) -> list[str]:
-    """Return a line for each point, with its change from the one before."""
+    """Return a line for each point, with its change from the commit before. A trial before it was
+    committed must not take the blame from its commit.
+    """
     rows = [("commit", "runs", result.metric or "", "spread", "change")]
-    for before, point in zip([None, *points], points, strict=False):
+    before = None
+    for point in points:
         off = max(point.high - point.value, point.value - point.low)
         spread = f"±{off / point.value:.0%}" if off and point.value else "-"
         change = f"{point.value / before.value - 1:+.0%}" if before and before.value else "-"
         value = _format_value(point.value, result.unit)
         rows.append((name_point(point), str(len(point.runs)), value, spread, change))
+        if point.commit is None or not point.commit.is_dirty:
+            before = point
     head, *body = align(rows, indent="  ")
     most = max(point.value for point in points) or 1.0
     lines = [f"#{head[1:]}"]
     for line, point in zip(body, points, strict=True):
         bar = "█" * round(BAR_COLUMNS * point.value / most)
-        subject = printable(point.commit.subject)[:SUBJECT_COLUMNS] if point.commit else ""
+        subject = printable(describe_point(point))[:SUBJECT_COLUMNS]
         lines.append(f"{line}  {bar:{BAR_COLUMNS}}  {subject}".rstrip())
     return lines
 

@@ -249,7 +249,8 @@ SPEC_OPTIONS = [
         type=TIME,
         default=DEFAULTS.deadline_s,
         metavar="T",
-        help="End the run after this time, which includes the start of its processes [600s].",
+        help="End the run after this time, which includes the start of its processes; with "
+        "--world virtual it is virtual time [600s].",
     ),
     click.option(
         "--handshake-timeout",

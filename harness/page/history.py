@@ -1,7 +1,7 @@
 """The page of `emucoll history --out`: a chart over the commits for each series."""
 
 from emucoll.harness.history.document import HistoryResult, Point
-from emucoll.harness.history.text import describe_series, name_point, render_history
+from emucoll.harness.history.text import describe_point, describe_series, name_point, render_history
 from emucoll.harness.page.page import render_page
 from emucoll.harness.page.parts import PALETTE, Chart, Json, Section, Text, escape_label, layout
 
@@ -33,7 +33,7 @@ def _figure(points: list[Point], axis: str) -> Json:
             "arrayminus": [each.value - each.low for each in points],
         },
         "line": {"color": PALETTE[0]},
-        "text": [escape_label(each.commit.subject) if each.commit else "" for each in points],
+        "text": [escape_label(describe_point(each)) for each in points],
         "hovertemplate": "%{y:.4g} %{text}<extra></extra>",
     }
     ticks = {"tickvals": places, "ticktext": [escape_label(name_point(each)) for each in points]}

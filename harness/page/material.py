@@ -12,6 +12,7 @@ import numpy as np
 from emucoll.errors import UsageError
 from emucoll.harness.ett.document import EttResult
 from emucoll.harness.ft.document import FtResult
+from emucoll.harness.history.store import ENTRY_FILE
 from emucoll.harness.page.document import Missing
 from emucoll.harness.profile.document import PathSegment, ProfileResult
 from emucoll.harness.profile.links import critical_path_of_run
@@ -77,7 +78,9 @@ class Material:
     def command(self) -> str:
         """Return the command that writes such a directory again, as text for users."""
         name = "profile" if isinstance(self.result, ProfileResult) else "run"
-        return _command(name, self.directory)
+        return _command(
+            name, "DIR" if Path(self.directory, ENTRY_FILE).exists() else self.directory
+        )
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.history.store import History
 from emucoll.harness.page import ranks, verdict
 from emucoll.harness.page.document import Missing, ReportResult
 from emucoll.harness.page.material import Material, load_material
@@ -40,7 +41,7 @@ def write_pair_report(directories: list[str], out: str | None) -> ReportResult:
     file = str(Path(second.directory, PAIR_FILE)) if out is None else out
     check_file_writable(file)
     parts = [
-        _verdicts([first, second]),
+        _verdicts([first, second], a, b),
         _differences(a, b),
         _phases(a, b),
         _metrics(a, b),
@@ -68,13 +69,23 @@ def _load_run(directory: str) -> tuple[Material, RunResult]:
     return material, material.result
 
 
-def _verdicts(materials: list[Material]) -> Section:
+def _verdicts(materials: list[Material], a: RunResult, b: RunResult) -> Section:
     """Return which run is which, each with its own verdict and warnings."""
     blocks: list[Block] = []
+    if a.total_s and b.total_s and a.kind == b.kind:
+        ratio = f"B took {b.total_s / a.total_s:.3g} times as long as A ({a.kind}, one run each)."
+        blocks.append(Text(ratio, "lead"))
+    history = History()
+    commits = {
+        history.library.folder(run.id): f"run {run.id} at {run.commit.label}, {run.commit.subject}"
+        for run in history.entries()
+        if run.commit is not None
+    }
     for side, colour, material in zip(SIDES, PALETTE, materials, strict=False):
         result = material.result
         label = "" if result.spec is None else f"{result.spec.label}, "
-        blocks.append(Legend([(f"{side}: {label}{material.directory}", colour)]))
+        source = commits.get(material.directory, material.directory)
+        blocks.append(Legend([(f"{side}: {label}{source}", colour)]))
         blocks += verdict.section(material).blocks
         blocks += [Text(f"{each.code}: {each.text}", "quiet") for each in result.warnings]
     return Section("verdict", "Verdicts", blocks)

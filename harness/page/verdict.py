@@ -48,6 +48,8 @@ def _verdict_text(result: RunResult) -> str:
         text += (
             f"; the largest phase was {largest.name}, {format_seconds(largest.mean_s)} in the mean"
         )
+        if any(phase.within == largest.name for phase in result.phases):
+            text += " without the phases within it"
         if result.mean_total_s:
             text += f", {largest.mean_s / result.mean_total_s:.0%} of a rank's own total"
         text += _note_own_barrier(result, largest.mean_s)

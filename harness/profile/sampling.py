@@ -100,6 +100,7 @@ class Sampler:
                     stdin=subprocess.DEVNULL,
                     stdout=said,
                     stderr=said,
+                    process_group=0,  # Ctrl-\ asks for stacks, and would end the tool
                 )
         until = time.monotonic() + TOOL_TIMEOUT_S
         while time.monotonic() < until:
@@ -226,7 +227,10 @@ def sample(
                 if result.exit_code == INTERRUPTED:
                     raise RunFailed(result)
                 if result.error is not None:
-                    raise SamplingFailed(f"the run failed: {result.error.what}")
+                    raise SamplingFailed(
+                        f"the run failed: {result.error.what} ({result.error.evidence}); it "
+                        "brings the ranks up several times, as --restarts does"
+                    )
                 by_role = sampler.collect()
                 unseen |= sampler.unseen
         except SamplingFailed as error:

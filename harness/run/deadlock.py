@@ -25,6 +25,8 @@ from emucoll.harness.text.together import name_numbers
 
 MAX_PLACES_NAMED = 3
 """The most lines of code that one sentence names."""
+MAX_VARIABLES_TOLD = 6
+"""The most ranks of a cycle whose variables are told."""
 
 
 def join_stacks(reports: Mapping[str, RankStacks], processes: Iterable[str] = ()) -> Stacks:
@@ -48,6 +50,12 @@ def join_stacks(reports: Mapping[str, RankStacks], processes: Iterable[str] = ()
             key=lambda place: (not place.blocks_worker, not place.is_users, len(place.ranks)),
         ),
         cycle=cycle,
+        variables={
+            rank: report.variables[rank]
+            for rank in cycle[:MAX_VARIABLES_TOLD]
+            for report in reports.values()
+            if report.variables.get(rank)
+        },
         cycle_is_guessed=cycle != certain,
         silent=[name for name in processes if name.startswith("worker") and name not in reports],
     )
@@ -56,13 +64,18 @@ def join_stacks(reports: Mapping[str, RankStacks], processes: Iterable[str] = ()
 def _known_peers(reports: list[RankStacks]) -> dict[int, int]:
     """Return for which rank each rank waits, where a span or a connection says so."""
     owners = {name: rank for report in reports for name, rank in report.owners.items()}
-    peers = {rank: peer for report in reports for rank, peer in report.peers.items()}
+    connected = {rank: peer for report in reports for rank, peer in report.connected.items()}
     for report in reports:
         for rank, far_end in report.far_ends.items():
             # A connection that was not accepted yet belongs to the rank that listens there.
             owner = owners.get(far_end, owners.get(far_end.partition(" ")[0]))
             if owner is not None:
-                peers[rank] = owner
+                connected[rank] = owner
+    peers = dict(connected)
+    for report in reports:
+        peers |= report.peers
+        # Nobody waits to be dialled by a rank that already waits on a connection with it.
+        peers |= {r: peer for r, peer in report.accepting.items() if connected.get(peer) != r}
     return peers
 
 
@@ -118,7 +131,9 @@ def _do_stacks_say_more(spec: Spec, outcome: Outcome, stacks: Stacks, error: Run
     is_absent = any(place.phase in NOT_STARTED for place in stacks.places)
     if spec.inject or is_absent or stacks.silent or is_root_held_up(outcome.held_up, spec):
         return False
-    return bool(stacks.cycle) or error.peer is None
+    accepting = {rank for report in outcome.stacks.values() for rank in report.accepting}
+    is_unsure = error.peer is None or not accepting.isdisjoint((error.rank, error.peer))
+    return bool(stacks.cycle) or is_unsure
 
 
 def _explain_by_stacks(ending: str, stacks: Stacks) -> RunError | None:

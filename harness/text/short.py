@@ -64,7 +64,11 @@ def _where_more_is(result: Document, kept_as: str | None) -> str:
     out = result.spec.out if result.spec is not None and is_saved(result) else None
     tables = "-v" if kept_as is None else f"-v, or emucoll show {kept_as}"
     source = out or kept_as
-    page = "--live, or --out DIR" if source is None else f"emucoll report {shlex.quote(source)}"
+    page = (
+        "--out DIR, then emucoll report DIR"
+        if source is None
+        else f"emucoll report {shlex.quote(source)}"
+    )
     return f"tables: {tables}; a page: {page}"
 
 

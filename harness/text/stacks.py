@@ -15,6 +15,7 @@ def stack_lines(stacks: Stacks) -> list[str]:
         lines.append(f"and {more} more places (--json lists them all)")
     if stacks.cycle:
         lines.append(describe_cycle(stacks))
+        lines += [_variables_line(rank, own) for rank, own in stacks.variables.items()]
     if stacks.silent:
         lines.append(f"no answer from {', '.join(stacks.silent)}")
     return lines or ["no rank is under way at this moment"]
@@ -49,6 +50,11 @@ def _place_lines(place: Place) -> list[str]:
         lines.append(f"    {place.code}")
     lines += [f"  called at {caller}" for caller in place.callers[:MAX_CALLERS_SHOWN]]
     if place.variables:
-        values = ", ".join(f"{name} = {value}" for name, value in place.variables.items())
-        lines.append(f"  rank {place.ranks[0]} has {values}")
+        lines.append(_variables_line(place.ranks[0], place.variables))
     return lines
+
+
+def _variables_line(rank: int, variables: dict[str, str]) -> str:
+    return f"  rank {rank} has " + ", ".join(
+        f"{name} = {value}" for name, value in variables.items()
+    )

@@ -27,8 +27,10 @@ _NO_VALUE = "-"
 """Stands in a table for a value that is not known."""
 
 
-def render(result: RunResult) -> str:
-    """Return the text of a whole run, for stdout; it ends with a newline."""
+def render(result: RunResult, kept_in: str | None = None) -> str:
+    """Return the text of a whole run, for stdout; it ends with a newline. `kept_in` is its folder
+    in the history.
+    """
     blocks = [
         _header_lines(result),
         _hosts_table(result),
@@ -44,7 +46,7 @@ def render(result: RunResult) -> str:
         _warning_lines(result),
         failure_lines(result),
         _caveat_lines(result),
-        _result_files(result),
+        _result_files(result) if kept_in is None else saved_lines(result, kept_in, RESULT_FILE),
     ]
     lines: list[str] = []
     for block in filter(None, blocks):

@@ -52,6 +52,8 @@ def test_a_metric_over_the_algorithms_commits(
     assert "+20%" in drawn and "simulated" in drawn and "\x1b" not in drawn
     assert "&lt;img&gt;" in (tmp_path / "page.html").read_text()
     assert "'store.requests'" in emucoll("history", "store.request").err
+    (state / "runs" / series["points"][1]["runs"][0] / "result.json").write_text("{")
+    assert "damaged" in emucoll("history", "--json").warnings
 
 
 def test_sweeps_are_listed_first_and_not_kept(

@@ -38,6 +38,14 @@ def test_a_wrong_parent_in_a_tree(emucoll: Commands, world: tuple[object, ...]) 
         ("Channel.recv", 62),
     ]
     assert stacks["places"][1]["variables"]["children"] == "[5, 6]"
+    assert stacks["variables"]["5"]["parent"] == "47"
+
+
+@in_both_worlds
+def test_a_late_child_is_no_deadlock(emucoll: Commands, world: tuple[object, ...]) -> None:
+    error = emucoll(*planted("LateChild", 3), *world, "--json").error
+    assert error["stacks"]["cycle"] == [] and "circle" not in error["evidence"]
+    assert "clock.sleep" in error["evidence"]
 
 
 def test_a_cycle_of_keys_is_told_as_a_guess(emucoll: Commands) -> None:

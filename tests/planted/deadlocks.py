@@ -8,6 +8,7 @@ from emucoll.formation.store_client import StoreClient
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.net.base import within
 from emucoll.rank import Job, Rank, Ring
+from emucoll.wire.address import pack_address, unpack_address
 
 
 class KeyOfTheParent(TcpStoreRing):
@@ -62,3 +63,21 @@ class Gated(TcpStoreRing):
             while rank.rank == 7 and not os.path.exists(os.environ["GATE"]):
                 await rank.clock.sleep(0.02)
         return await super().form(rank, job)
+
+
+class LateChild(TcpStoreRing):
+    """Rank 0 names its children in turn as it accepts them, but 2 comes long before 1."""
+
+    async def form(self, rank: Rank, job: Job) -> Ring:
+        store, listener, children = await StoreClient.open(rank, job), rank.network.listen(), []
+        if rank.rank == 0:
+            await store.set(b"top", pack_address(listener.address))
+            for child in (1, 2):
+                with rank.span("bootstrap.accept", peer=child):
+                    children.append(await listener.accept())
+        if rank.rank == 1:
+            await rank.clock.sleep(10_000)
+        up = await rank.network.connect(unpack_address(await store.get(b"top", 28)), 10)
+        with rank.span("bootstrap.recv", peer=0):
+            await up.recv(1)
+        raise AssertionError
