@@ -1,5 +1,5 @@
 """The events that `emucoll.sim.clients` simulates, compiled: clients connect to one server, and
-send it the requests that PyTorch's clients send to their store.
+send it the requests that PyTorch's and NCCLX's clients send to their store.
 
 The first half is true of every server: a clock, machines that do one thing at a time, connections
 and a backlog. The second half knows the store's handshake alone. They share a module because numba
@@ -82,6 +82,7 @@ class Prices(NamedTuple):
     recv_s: float
     serve_s: float  # a read by the server
     byte_s: float
+    prepare_s: float  # what a client does before it tells the server something
 
 
 class World(NamedTuple):
@@ -100,7 +101,6 @@ def _schedule(world: World, events: Events, when: float, what: int, client: Reco
     """Schedule the event `what` for a client. Events at the same time happen in the order in which
     they were scheduled.
     """
-    """Let `what` happen to a client, after all that was scheduled for the same time before."""
     clock = world.clock
     clock.scheduled += 1
     event = (when, clock.scheduled, what, client.index)
@@ -209,7 +209,7 @@ def _accept_next(world: World, events: Events, clients: Records, established: li
         _schedule(world, events, _spend_cpu(world, server, world.prices.accept_s), ACCEPTED, client)
 
 
-# -- PyTorch's clients and their store
+# -- a store and its clients
 
 CLIENT = np.dtype(
     [
@@ -221,13 +221,16 @@ CLIENT = np.dtype(
         ("is_read", np.bool_),  # is the store's CPU busy reading from it?
         ("has_told", np.bool_),  # has the store received, but not read, what it tells?
         ("has_asked", np.bool_),  # has the store received, but not read, its request?
+        ("is_heard", np.bool_),  # has the store read what it tells?
+        ("is_held", np.bool_),  # does its answer wait until the next client is heard?
     ],
     align=True,
 )
 STORE = np.dtype(
     [
         *LISTENING,
-        ("awaiting", np.int64),  # the request that is answered only after all clients have told
+        ("awaiting", np.int64),  # the request that is answered only after others have told
+        ("awaits_next", np.bool_),  # is that the next client alone, and not all of them?
         ("untold", np.int64),  # the number of clients that have yet to tell
     ],
     align=True,
@@ -239,7 +242,7 @@ ASK = np.dtype(
         ("reads", np.int64),
     ]
 )
-"""See `emucoll.sim.clients.Ask`."""
+"""See `emucoll.sim.clients.Ask`. Arrays of them are indexed by `[client, request]`."""
 
 TOLD, ASKED, READ, ANSWERED, TAKEN = range(4, 9)
 """The events of a request: what the client tells reaches the store; the request reaches the store;
@@ -252,8 +255,9 @@ it.
 def _send_request(world: World, events: Events, asks: Records, client: Record) -> None:
     """Let a client make its next request, preceded by what it has to tell the store."""
     if client.request == world.server.awaiting and client.tells_bytes > 0:
+        _spend_cpu(world, client, world.prices.prepare_s)
         _send_to_server(world, events, client, client.tells_bytes, TOLD)
-    _send_to_server(world, events, client, asks[client.request].request_bytes, ASKED)
+    _send_to_server(world, events, client, asks[client.index, client.request].request_bytes, ASKED)
 
 
 @_inlined
@@ -280,21 +284,31 @@ def _handle(
     if client.has_told:
         client.has_told = False
         store.untold -= 1
+        client.is_heard = True
+        previous = clients[client.index - 1]
+        if previous.is_held:
+            _answer(world, events, asks, previous)
         if store.untold == 0:
             for index in held:
                 _answer(world, events, asks, clients[index])
     if client.has_asked:
         client.has_asked = False
-        if client.request == store.awaiting and store.untold > 0:
-            held.append(client.index)
-        else:
+        following = clients[(client.index + 1) % len(clients)]
+        is_told = following.is_heard if store.awaits_next else store.untold == 0
+        if is_told or client.request != store.awaiting:
             _answer(world, events, asks, client)
+        elif store.awaits_next:
+            client.is_held = True
+        else:
+            held.append(client.index)
 
 
 @_inlined
 def _answer(world: World, events: Events, asks: Records, client: Record) -> None:
     """Let the store answer a client's request."""
-    _send_to_client(world, events, client, asks[client.request].answer_bytes, ANSWERED)
+    _send_to_client(
+        world, events, client, asks[client.index, client.request].answer_bytes, ANSWERED
+    )
 
 
 @_inlined
@@ -316,7 +330,7 @@ def _finish_answer_part(
         return
     ends[client.request, client.index] = world.clock.now_s
     client.request += 1
-    if client.request < len(asks):
+    if client.request < len(ends):
         _send_request(world, events, asks, client)
 
 
@@ -366,7 +380,7 @@ def play(
         elif what == READ:
             _handle(world, events, asks, clients, held, client)
         elif what == ANSWERED:
-            client.reads_left = asks[client.request].reads
+            client.reads_left = asks[index, client.request].reads
             _read_answer_part(world, events, client)
         else:
             _finish_answer_part(world, events, asks, ends, client)

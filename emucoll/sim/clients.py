@@ -21,7 +21,8 @@ Seconds = npt.NDArray[np.float64]
 class Ask(NamedTuple):
     """A request that every client makes, and its answer."""
 
-    request_bytes: int
+    request_bytes: int | Sequence[int]
+    """One size for all clients, or one for each."""
     answer_bytes: int
     reads: int = 1
     """The number of reads in which the client receives the answer."""
@@ -35,12 +36,16 @@ def ask_all(
     latency_s: Seconds,
     costs: Costs,
     backlog: int,
+    *,
+    awaits_next: bool = False,
+    prepare_s: float = 0.0,
 ) -> Seconds | None:
     """Return when each client has each answer, as `[ask, client]`, if all connect at 0 s in this
     `order`.
 
     `told` has, by client, the bytes that it tells the server before it makes the request number
-    `awaiting`; the server answers that request only after it has heard all of these clients.
+    `awaiting`; the server answers that request only after it has heard all of these clients, or
+    with `awaits_next` the next client in a ring. A client works for `prepare_s` before it tells.
     `latency_s` is that from each client to the server, which listens with that `backlog`. Returns
     None where this simulation would not be exact: for costs of zero, which leave the order of
     events open, for answers larger than half the window, and when a client gives up connecting.
@@ -60,7 +65,12 @@ def ask_all(
     store["cpu_free_s"] = costs.listen_s
     store["backlog"] = min(backlog, costs.somaxconn)
     store["awaiting"] = awaiting
+    store["awaits_next"] = awaits_next
     store["untold"] = np.count_nonzero(clients["tells_bytes"])
+    asks_by_client = np.empty((len(order), len(asks)), dtype=events.ASK)
+    for number, ask in enumerate(asks):
+        for field, value in ask._asdict().items():
+            asks_by_client[field][:, number] = value
     ends = np.empty((len(asks), len(order)))
     all_through = events.play(
         np.zeros(1, dtype=events.CLOCK),
@@ -73,10 +83,11 @@ def ask_all(
             recv_s=costs.recv_s,
             serve_s=costs.recv_s if costs.store_read_s is None else costs.store_read_s,
             byte_s=costs.byte_s,
+            prepare_s=prepare_s,
         ),
         np.array(costs.syn_retries_s),
         np.array(order, dtype=np.int64),
-        np.array(list(asks), dtype=events.ASK),
+        asks_by_client,
         ends,
     )
     return ends if all_through else None

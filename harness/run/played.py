@@ -8,8 +8,9 @@ ranks of a host pass their barrier in the same way, if chance does not make its 
 
 If everything after the formation can be played, ranks park only once, and whole steps are played
 for all of them, one after another. If the user wants nothing but times, the requests that all ranks
-send to a server in front are calculated as well. Everything else is run as a worker runs it. This
-module does not know how a run begins or what is done with its result.
+send to a server in front are calculated as well, and so is the formation (see
+`emucoll.harness.run.formations`). Everything else is run as a worker runs it. This module does not
+know how a run begins or what is done with its result.
 """
 
 from collections.abc import Awaitable, Coroutine
@@ -25,6 +26,7 @@ from emucoll.collectives.table import RecordTable
 from emucoll.harness.control import messages as m
 from emucoll.harness.control.initialization import BOOTSTRAP, GatherCall, Initialization
 from emucoll.harness.run.barriers import PlayedBarriers
+from emucoll.harness.run.formations import play_formation
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.values.clusters import Setting
 from emucoll.net.base import LISTEN_BACKLOG, Address
@@ -90,9 +92,19 @@ class PlayedInitialization(Initialization):
         """True if the steps after the formation are played for all ranks at once."""
         self._first_phase = next(iter(self._plays), "")
         """The phase that ranks are in while they wait for the last one to form."""
-        self._front_ends_s = self._play_front(job) if self._at_once else None
+        in_numbers = (
+            self._at_once
+            and run.setting.times_alone  # the calculations count no messages
+            and run.spec.start_skew is None
+            and run.trace.spans is None
+        )
+        self._front_ends_s = self._play_front(job) if in_numbers else None
         """The time at which each rank has finished the front, in seconds; None if that is not
         calculated beforehand.
+        """
+        self._formed_s = self._play_formation(job) if in_numbers else None
+        """The time at which each rank has formed, in seconds; None if that is not calculated
+        beforehand.
         """
 
     def _make_tables(self) -> None:
@@ -111,7 +123,18 @@ class PlayedInitialization(Initialization):
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
         """Return the coroutine of one rank; see Initialization.run."""
+        if self._formed_s is not None:
+            return self._run_formed(rank, float(self._formed_s[rank.slot]))
         return self._run_parking_once(rank) if self._at_once else super().run(rank)
+
+    async def _run_formed(self, rank: Rank, formed_s: float) -> None:
+        """Run a rank whose front and formation were calculated beforehand."""
+        phase = rank.phase
+        began = 0.0 if self._front_ends_s is None else float(self._front_ends_s[rank.slot])
+        await until(self._run.loop, formed_s)
+        await self._run.note_formed(rank)
+        await self._park_after_formation(rank, began)
+        rank.phase, rank.peer = phase, None
 
     async def _run_parking_once(self, rank: Rank) -> None:
         """Run a rank that parks only once, for all steps after its formation."""
@@ -120,9 +143,7 @@ class PlayedInitialization(Initialization):
         rank.phase, began = rank.trace.phase(BOOTSTRAP), now()
         ring = await self.plan.formation.form(rank, self.job)
         await self._finish_formation(rank, ring)
-        rank.phase = rank.trace.phase(self._first_phase)
-        rank.peer = (rank.rank - 1) % self._spec.nranks
-        await self._park_after_formation(rank.slot, began, now())
+        await self._park_after_formation(rank, began)
         rank.phase, rank.peer = phase, None
         await self._bring_up_groups(rank, ring)
 
@@ -140,13 +161,10 @@ class PlayedInitialization(Initialization):
 
     def _play_front(self, job: Job) -> Times | None:
         """Calculate when each rank has finished its requests to the server in front, and return
-        these times. Return None if the requests must be simulated one by one: if the user wants
-        more than times (this calculation counts no messages), or if the case cannot be calculated.
+        these times. Return None if the requests must be simulated one by one.
         """
         run, front = self._run, self.plan.front
-        if front is None or not run.setting.times_alone or run.spec.start_skew is not None:
-            return None
-        if run.trace.spans is not None or front.server == self.plan.formation.server:
+        if front is None or front.server == self.plan.formation.server:
             return None
         requests = front.requests(job)
         if requests is None:
@@ -175,6 +193,25 @@ class PlayedInitialization(Initialization):
             _add_spans(run.trace, phase, NO_PEERS, since, until_then)
             since = until_then
         _add_spans(run.trace, front.name, NO_PEERS, np.zeros(len(since)), since)
+        return since
+
+    def _play_formation(self, job: Job) -> Times | None:
+        """Calculate when each rank has formed, and return these times. Return None if the formation
+        must be simulated event by event.
+        """
+        since = np.zeros(job.nranks) if self.plan.front is None else self._front_ends_s
+        if since is None or self._spec.groups:  # groups need the ring's connections and listeners
+            return None
+        ends = play_formation(self._run, job, since)
+        if ends is None:
+            return None
+        trace = self._run.trace
+        trace.phase(BOOTSTRAP)
+        for phase, until_then in ends.items():
+            _add_spans(trace, phase, NO_PEERS, since, until_then)
+            since = until_then
+        if self.plan.listeners:
+            trace.phase("bootstrap.listen")  # no rank waits for a listener to open
         return since
 
     async def _publish_addresses(self, rank: Rank) -> None:
@@ -267,13 +304,15 @@ class PlayedInitialization(Initialization):
 
     # -- all steps at once
 
-    def _park_after_formation(self, slot: int, began: float, now: float) -> Awaitable[None]:
+    def _park_after_formation(self, rank: Rank, began: float) -> Awaitable[None]:
         """Park a rank that has formed; it began to do so at `began`. The steps are played when the
         last rank has come.
         """
-        parked = self._parked_at(BOOTSTRAP)
-        parked.began[slot] = began
-        nap = parked.reach(slot, now)
+        rank.phase = rank.trace.phase(self._first_phase)
+        rank.peer = (rank.rank - 1) % self._spec.nranks
+        parked, now = self._parked_at(BOOTSTRAP), self._run.loop.time()
+        parked.began[rank.slot] = began
+        nap = parked.reach(rank.slot, now)
         if parked.is_complete():
             del self._parked[BOOTSTRAP]
             # Not now, while the event loop resumes a rank: a barrier's own world does so, too.

@@ -1,0 +1,148 @@
+"""A formation that is played in numbers takes each rank what it takes event by event, to the last
+digit.
+"""
+
+import random
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+
+from emucoll.formation.tcpstore import TcpStoreRing
+from emucoll.harness.project.engine import setting_of, spec_of
+from emucoll.harness.project.spec import ProjectSpec
+from emucoll.harness.run import formations
+from emucoll.harness.run.virtual import VirtualRun
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.spec import Spec
+from emucoll.harness.values.clusters import Setting, find_cluster, sequential_hosts
+from emucoll.harness.values.jitter import Jitter
+from emucoll.plans import PLANS
+from emucoll.sim.cost import Costs
+from emucoll.trace import IDLE
+
+CLUSTER = "h100-roce-98k"
+PLAYED = ["ncclx"]
+ONE_PER_SERVER = ["ncclx"]
+
+
+class OwnStoreRing(TcpStoreRing):
+    """A user's formation."""
+
+
+OWN_STORE = replace(PLANS["ncclx"], formation=OwnStoreRing())
+
+
+@pytest.fixture(autouse=True)
+def play_small_stores(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formations, "MIN_STORE_RANKS", 2)
+
+
+def case_of(plan: str, n: int, **options: Any) -> tuple[Spec, Setting]:
+    cluster = find_cluster(CLUSTER, n)
+    spec = spec_of(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=CLUSTER), cluster)
+    return msgspec.structs.replace(spec, **options), setting_of(cluster, sequential_hosts(n, 8))
+
+
+def observe(spec: Spec, setting: Setting) -> tuple[list[object], bool]:
+    """Return all times of a run, and whether it did without the formation's own code."""
+    run = VirtualRun(resolve(spec), setting)
+    outcome = run.run()
+    phases = [each for each in zip(run.trace.names, run.trace.wall, strict=True) if each[0] != IDLE]
+    servers = [*run.roots] or [run.store]
+    is_played = not any(server and server.connections for server in servers)
+    return [*phases, run.totals, outcome.formation_s, type(outcome.trouble)], is_played
+
+
+def compare(spec: Spec, setting: Setting) -> bool:
+    """Assert that the times are those of full play, and return whether the shortcut was taken."""
+    by_events, is_played = observe(spec, replace(setting, times_alone=False))
+    assert not is_played
+    in_numbers, is_played = observe(spec, setting)
+    assert in_numbers == by_events
+    return is_played
+
+
+def draw_costs(draws: random.Random) -> Costs:
+    """Half of the draws are few multiples of a power of two, so that many events coincide."""
+    coincide = draws.random() < 0.5
+
+    def seconds() -> float:
+        return draws.randint(1, 4) / 2**16 if coincide else 10 ** draws.uniform(-6.5, -3)
+
+    return Costs(
+        latency_s=seconds(),
+        intra_host_latency_s=draws.choice([None, 0.0, seconds()]),
+        intra_rack_latency_s=draws.choice([None, seconds()]),
+        hosts_per_rack=draws.randint(1, 4),
+        handshake_latency_s=draws.choice([None, None, 0.0, seconds()]),
+        send_s=seconds(),
+        recv_s=seconds(),
+        store_read_s=draws.choice([None, seconds()]),
+        byte_s=draws.choice([0.0, seconds() / 16, seconds() / 1024]),
+        contention_s=draws.choice([0.0, seconds()]),
+        connect_s=draws.choice([0.0, seconds(), seconds()]),
+        accept_s=seconds(),
+        listen_s=draws.choice([0.0, seconds(), seconds()]),
+        somaxconn=draws.choice([40, 65_535]),
+    )
+
+
+@pytest.mark.parametrize("plan", PLAYED)
+@pytest.mark.parametrize(
+    "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.broad) for seed in range(5, 60))]
+)
+def test_times_are_equal_for_drawn_costs_and_sizes(plan: str, seed: int) -> None:
+    draws = random.Random(f"{plan} {seed}")
+    n = draws.choice([draws.randint(2, 20), draws.randint(21, 300), draws.randint(129, 300)])
+    spec, setting = case_of(plan, n, steps=1)
+    hosts = setting.hosts
+    if draws.random() < 0.5:
+        hosts = np.random.default_rng(seed).permutation(hosts)
+    assert compare(spec, replace(setting, hosts=hosts, costs=draw_costs(draws)))
+
+
+@pytest.mark.parametrize("plan", PLAYED)
+def test_whole_plans_are_equal_on_a_bundled_cluster(plan: str) -> None:
+    assert compare(*case_of(plan, 260))
+
+
+@pytest.mark.parametrize("plan", ONE_PER_SERVER)
+@pytest.mark.parametrize(
+    "costs",
+    [
+        {"accept_s": 0.0},
+        {"store_read_s": 0.0},
+        {"window_bytes": 64},
+        {"somaxconn": 4, "syn_retries_s": (1.0,)},
+    ],
+    ids=str,
+)
+def test_costs_beyond_the_numbers_are_played_in_full(plan: str, costs: dict[str, Any]) -> None:
+    spec, setting = case_of(plan, 16, steps=1)
+    assert not compare(spec, replace(setting, costs=replace(setting.costs, **costs)))
+
+
+@pytest.mark.parametrize("plan", ONE_PER_SERVER)
+@pytest.mark.parametrize("limit", ["handshake_s", "deadline_s"])
+def test_what_may_time_out_is_played_in_full(plan: str, limit: str) -> None:
+    assert not compare(*case_of(plan, 16, **{limit: 8e-4}))
+
+
+@pytest.mark.parametrize("plan", ONE_PER_SERVER)
+def test_jitter_and_shared_cpus_are_played_in_full(plan: str) -> None:
+    spec, setting = case_of(plan, 8, steps=1)
+    assert not compare(spec, replace(setting, jitter=Jitter(mean_s=1e-5)))
+    assert not compare(spec, replace(setting, sharing=(range(4),)))
+
+
+@pytest.mark.parametrize("plan", ["OWN_STORE"])
+def test_a_subclass_is_played_in_full(plan: str) -> None:
+    assert not compare(*case_of(f"{__name__}:{plan}", 8))
+
+
+def test_a_small_store_needs_no_compiled_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formations, "MIN_STORE_RANKS", 9)
+    assert not compare(*case_of("ncclx", 8))
