@@ -10,9 +10,10 @@ Lanes are simulated as if the rank had a CPU for each: lanes that share a CPU ar
 rounds. Schedules that connect to peers (bruck) are not supported. Pure: times in, times out.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import groupby
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -91,6 +92,35 @@ def wires(hosts: npt.NDArray[np.int64], costs: Costs) -> Wiring:
     return latency
 
 
+class Stretch(NamedTuple):
+    """Successive rounds that differ only in which blocks they carry."""
+
+    first: tuple[Exchange, ...]
+    """The exchanges of the first of them."""
+    rounds: int
+
+
+def stretches_of(schedule: Schedule, n: int, rounds: int) -> list[Stretch]:
+    """Ask a schedule of `n` ranks for its first `rounds`. The result holds for all its lanes, and
+    for records of any size.
+    """
+    exchanges = (schedule.exchanges(n, step) for step in range(rounds))
+    return [_stretch(alike) for _, alike in groupby(exchanges, _without_block_numbers)]
+
+
+def _stretch(rounds: Iterator[tuple[Exchange, ...]]) -> Stretch:
+    """Return the stretch that these rounds make up."""
+    return Stretch(next(rounds), 1 + sum(1 for _ in rounds))
+
+
+def _without_block_numbers(exchanges: tuple[Exchange, ...]) -> object:
+    """Return all of a round that its time depends on."""
+    return [
+        [(each.to, each.part, each.blocks, each.lane) for each in exchange]
+        for exchange in exchanges
+    ]
+
+
 def play(
     schedule: Schedule,
     rounds: int,
@@ -101,14 +131,16 @@ def play(
     noise: Noise | None = None,
     slow: Mapping[int, float] | None = None,
     heard: Callable[[int], object] = lambda rounds: None,
+    stretches: Sequence[Stretch] | None = None,
 ) -> Played:
     """Simulate the first `rounds` of `schedule` with records of `record_bytes`, for ranks that
     begin at `starts`.
 
     `slow` has the factors by which the CPUs of certain ranks are slower. In a cut-through schedule
     each rank is assumed to read every block by itself, as it would where latency dominates. `heard`
-    is called now and then with the number of rounds simulated since its last call. Raises
-    UsageError for a schedule that connects to peers.
+    is called now and then with the number of rounds simulated since its last call. `stretches` is
+    the result of `stretches_of`, if the caller has it. Raises UsageError for a schedule that
+    connects to peers.
     """
     n = len(starts)
     if schedule.peers(n):
@@ -119,11 +151,13 @@ def play(
             send_s=costs.send_s + costs.contention_s,
             recv_s=costs.recv_s + costs.contention_s,
         )
+    if stretches is None:
+        stretches = stretches_of(schedule, n, rounds)
     since = float(starts.min())  # small numbers have small rounding errors
     finish, messages, sent_bytes = starts - since, 0, 0
     for lane in range(schedule.lanes):
         cpu, wire = starts - since, np.zeros(n)
-        for shape, times in _shapes(schedule, n, rounds, record_bytes, lane):
+        for shape, times in _shapes(stretches, record_bytes, lane):
             messages += times * len(shape.lines)
             sent_bytes += times * sum(shape.sizes)
             shape.play(times, cpu, wire, costs, wiring, noise, slow or {}, heard)
@@ -294,20 +328,13 @@ def _window_max(values: Times, first: int, last: int, width: int) -> Times:
 
 
 def _shapes(
-    schedule: Schedule, n: int, rounds: int, record_bytes: int, lane: int
+    stretches: Sequence[Stretch], record_bytes: int, lane: int
 ) -> Iterator[tuple[_RoundShape, int]]:
     """Yield the shapes of the rounds in their order, each with the number of successive rounds that
     have it.
     """
-    last, times = None, 0
-    for step in range(rounds):
-        shape = _shape(schedule.exchanges(n, step), record_bytes, lane)
-        if shape != last and last is not None:
-            yield last, times
-            times = 0
-        last, times = shape, times + 1
-    if last is not None:
-        yield last, times
+    for shape, alike in groupby(stretches, lambda each: _shape(each.first, record_bytes, lane)):
+        yield shape, sum(each.rounds for each in alike)
 
 
 def _shape(exchanges: tuple[Exchange, ...], record_bytes: int, lane: int) -> _RoundShape:

@@ -35,7 +35,7 @@ from emucoll.plans.steps import REST, Barrier, Gather, Local, Step, host_of
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.naps import Nap, until
-from emucoll.sim.rounds import Times, play
+from emucoll.sim.rounds import Stretch, Times, play, stretches_of
 from emucoll.spans import NO_PEER
 from emucoll.trace import Trace
 from emucoll.wire.address import pack_address
@@ -58,6 +58,10 @@ class PlayedInitialization(Initialization):
         self.played_messages = self.played_bytes = 0
         self._parked: dict[str, _ParkedRanks] = {}
         """The ranks that wait at the start of each phase."""
+        self._stretches: dict[tuple[int, int], list[Stretch]] = {}
+        """What schedules have answered, by the schedule's `id` and the number of rounds. A user's
+        schedule need not be hashable.
+        """
         setup = m.Setup(
             spec=run.spec,
             first=0,
@@ -285,9 +289,13 @@ class PlayedInitialization(Initialization):
         busy.
         """
         run, n, costs = self._run, self._spec.nranks, self._run.world.costs
+        rounds = gather.rounds(n, self._spec.steps)
+        key = id(gather.schedule), rounds
+        if key not in self._stretches:
+            self._stretches[key] = stretches_of(gather.schedule, n, rounds)
         played = play(
             gather.schedule,
-            gather.rounds(n, self._spec.steps),
+            rounds,
             gather.record_bytes,
             starts,
             costs,
@@ -295,6 +303,7 @@ class PlayedInitialization(Initialization):
             run.noise,
             {slot: each.cpu.slow for slot, each in enumerate(run.networks) if each.cpu.slow != 1},
             run.on_rounds,
+            self._stretches[key],
         )
         self.played_messages += played.messages
         self.played_bytes += played.bytes

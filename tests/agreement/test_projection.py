@@ -2,9 +2,12 @@
 give, it repeats by its seed.
 """
 
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 
+from emucoll.collectives.rings import Ring
 from emucoll.harness.project import engine
 from emucoll.harness.project.engine import (
     exclusive_times,
@@ -112,3 +115,12 @@ def test_shuffled_ranks_are_slower_than_ranks_by_host() -> None:
     inside, outside = 15e-6 + 10e-6, 50e-6 + 10e-6
     expected = outside / ((7 * inside + outside) / 8)
     assert by_order["random"] / by_order["host"] == pytest.approx(expected, rel=0.05)
+
+
+def test_a_schedule_is_asked_once_for_all_its_allgathers_and_lanes() -> None:
+    plan, n, name = "ncclx-2025", 16, "h100-roce-98k"
+    spec, cluster = ProjectSpec(plan=(plan,), n=(n,), cluster=name), find_cluster(name, n)
+    task = Task(spec_of(plan, n, spec, cluster), setting_of(cluster, sequential_hosts(n, 8)))
+    with patch.object(Ring, "exchanges", autospec=True, side_effect=Ring.exchanges) as exchanges:
+        simulate(task)
+    assert exchanges.call_count == n // 2
