@@ -12,15 +12,17 @@ from typing import TYPE_CHECKING, TypeAlias
 import numpy as np
 
 from emucoll.collectives.schedule import PREV
+from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.net.base import LISTEN_BACKLOG
 from emucoll.rank import Job
+from emucoll.sim.check_ins import Newcomer, check_in_all
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import Times
 from emucoll.wire import tcpstore
 from emucoll.wire.address import ADDRESS_BYTES
-from emucoll.wire.nccl import HELLO_BYTES
+from emucoll.wire.nccl import HELLO_BYTES, root_ranks
 
 if TYPE_CHECKING:
     from emucoll.harness.run.virtual import VirtualRun
@@ -60,6 +62,8 @@ def _find_successors(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | 
     kind = type(run.plan.formation)  # a subclass may do anything
     if kind is TcpStoreRing and job.nranks >= MIN_STORE_RANKS and not starts.any():
         return _ask_store(run, job)
+    if kind in (NcclRoot, NcclMultiRoot, NcclRoot222):
+        return _ask_roots(run, job, starts)
     return None
 
 
@@ -93,6 +97,35 @@ def _ask_store(run: "VirtualRun", job: Job) -> PhaseEnds | None:
         "bootstrap.create": greeted,
         "bootstrap.set_key": greeted,
         "bootstrap.get_key": found,
+    }
+
+
+def _ask_roots(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | None:
+    """Play `NcclRoot.form` until each rank has its root's answer."""
+    formation, nroots = run.plan.formation, len(job.roots)
+    if formation.check_in.collects and nroots > 1:  # such roots refuse their ranks
+        return None
+    staggers_s = [
+        formation.stagger_s(local_id, owned, job.uid_stagger_threshold, job.uid_stagger_rate)
+        for owned in (len(root_ranks(job.nranks, nroots, iroot)) for iroot in range(nroots))
+        for local_id in range(owned)
+    ]
+    times = check_in_all(
+        list(map(Newcomer, run.setting.hosts.tolist(), starts.tolist(), staggers_s)),
+        [rank.slot for rank in run.ranks_in_start_order()],
+        [network.host for network in run.root_networks],
+        formation.check_in,
+        run.world.costs,
+        LISTEN_BACKLOG,
+    )
+    if times is None:
+        return None
+    checked_in, found = times
+    return {
+        "bootstrap.create": starts,
+        "bootstrap.delay": starts + np.array(staggers_s),
+        "bootstrap.send": checked_in,
+        "bootstrap.recv": found,
     }
 
 

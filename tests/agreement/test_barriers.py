@@ -52,7 +52,8 @@ def cluster() -> Cluster:
 
 def run(plan: str, n: int, cluster: Cluster, name: str, hosts: np.ndarray) -> RunResult:
     spec = spec_of(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=name), cluster)
-    result = run_on_cluster(resolve(spec), setting_of(cluster, hosts))
+    setting = replace(setting_of(cluster, hosts), times_alone=False)  # work is compared, too
+    result = run_on_cluster(resolve(spec), setting)
     assert result.ok
     return result
 

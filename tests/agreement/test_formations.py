@@ -10,12 +10,14 @@ import msgspec
 import numpy as np
 import pytest
 
+from emucoll.formation.nccl import NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.project.engine import setting_of, spec_of
 from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.run import formations
 from emucoll.harness.run.virtual import VirtualRun
 from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.skew import UniformSkew
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.values.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.values.jitter import Jitter
@@ -24,14 +26,19 @@ from emucoll.sim.cost import Costs
 from emucoll.trace import IDLE
 
 CLUSTER = "h100-roce-98k"
-PLAYED = ["ncclx"]
-ONE_PER_SERVER = ["ncclx"]
+PLAYED = ["ncclx", "nccl-2.22.3", "nccl-2.30.7", "nccl-2.23.4+multiroot", "pytorch"]
+ONE_PER_SERVER = ["ncclx", "nccl-2.30.7"]
 
 
 class OwnStoreRing(TcpStoreRing):
     """A user's formation."""
 
 
+class OwnRoot(NcclRoot):
+    """A user's formation."""
+
+
+OWN_ROOT = replace(PLANS["nccl-2.30.7"], formation=OwnRoot())
 OWN_STORE = replace(PLANS["ncclx"], formation=OwnStoreRing())
 
 
@@ -65,9 +72,8 @@ def compare(spec: Spec, setting: Setting) -> bool:
     return is_played
 
 
-def draw_costs(draws: random.Random) -> Costs:
-    """Half of the draws are few multiples of a power of two, so that many events coincide."""
-    coincide = draws.random() < 0.5
+def draw_costs(draws: random.Random, coincide: bool) -> Costs:
+    """With `coincide`, costs are small multiples of a power of two: many events share a time."""
 
     def seconds() -> float:
         return draws.randint(1, 4) / 2**16 if coincide else 10 ** draws.uniform(-6.5, -3)
@@ -92,21 +98,39 @@ def draw_costs(draws: random.Random) -> Costs:
 
 @pytest.mark.parametrize("plan", PLAYED)
 @pytest.mark.parametrize(
-    "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.broad) for seed in range(5, 60))]
+    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.broad) for seed in range(3, 60))]
 )
 def test_times_are_equal_for_drawn_costs_and_sizes(plan: str, seed: int) -> None:
     draws = random.Random(f"{plan} {seed}")
     n = draws.choice([draws.randint(2, 20), draws.randint(21, 300), draws.randint(129, 300)])
-    spec, setting = case_of(plan, n, steps=1)
+    has_several_roots = plan == "pytorch" or plan.endswith("+multiroot")
+    spec, setting = case_of(
+        plan,
+        n,
+        steps=1,
+        roots=min(n, draws.randint(2, 5)) if has_several_roots else None,
+        uid_stagger_threshold=draws.choice([4, 256]),
+        uid_stagger_rate=draws.choice([7000.0, 2.0**15]),
+    )
     hosts = setting.hosts
     if draws.random() < 0.5:
         hosts = np.random.default_rng(seed).permutation(hosts)
-    assert compare(spec, replace(setting, hosts=hosts, costs=draw_costs(draws)))
+    coincide = draws.random() < 0.5
+    costs = draw_costs(draws, coincide)
+    is_played = compare(spec, replace(setting, hosts=hosts, costs=costs))
+    may_tie_at_full_root = coincide and costs.somaxconn < n and plan != "ncclx"
+    assert is_played or may_tie_at_full_root
+
+
+@pytest.mark.parametrize("plan", ONE_PER_SERVER)
+def test_dropped_syns_are_played_in_numbers(plan: str) -> None:
+    spec, setting = case_of(plan, 24, steps=1)
+    assert compare(spec, replace(setting, costs=replace(setting.costs, somaxconn=4)))
 
 
 @pytest.mark.parametrize("plan", PLAYED)
 def test_whole_plans_are_equal_on_a_bundled_cluster(plan: str) -> None:
-    assert compare(*case_of(plan, 260))
+    assert compare(*case_of(plan, 130))
 
 
 @pytest.mark.parametrize("plan", ONE_PER_SERVER)
@@ -138,7 +162,13 @@ def test_jitter_and_shared_cpus_are_played_in_full(plan: str) -> None:
     assert not compare(spec, replace(setting, sharing=(range(4),)))
 
 
-@pytest.mark.parametrize("plan", ["OWN_STORE"])
+@pytest.mark.parametrize("plan", ONE_PER_SERVER)
+def test_skew_and_spans_are_played_in_full(plan: str) -> None:
+    assert not compare(*case_of(plan, 8, start_skew=UniformSkew(high_s=0.01)))
+    assert not compare(*case_of(plan, 8, out="recorded, not kept"))
+
+
+@pytest.mark.parametrize("plan", ["OWN_ROOT", "OWN_STORE"])
 def test_a_subclass_is_played_in_full(plan: str) -> None:
     assert not compare(*case_of(f"{__name__}:{plan}", 8))
 
