@@ -148,7 +148,9 @@ def _find_longest_paths(
         for number in range(2 * n):
             r = number if number < n else 2 * n - 1 - number
             for k in range(-reach, reach + 1):
-                other = (r - k) % n
+                other = r - k
+                if not 0 <= other < n:  # a division for every rank would take most of the time
+                    other %= n
                 time = times[other] + weights[r, reach + k]
                 if time > times[r] + same:
                     times[r] = time
