@@ -25,6 +25,7 @@ from emucoll.harness.launch.launchers import POLL_S, choose_launcher
 from emucoll.harness.launch.ticket import (
     BEAT_S,
     HOST_PREFIX,
+    LEASE_S,
     MISSED_BEATS,
     SECRET_VARIABLE,
     Ticket,
@@ -104,7 +105,7 @@ class Fleet:
         while len(self._hosts) != launcher.count:
             for name, said in launcher.failures().items():
                 if name not in self._hosts:
-                    raise UsageError(_explain_failed_start(name, said))
+                    raise UsageError(_explain_failed_start(name, self._without_keys(said)))
             self._raise_if_lost()
             if time.monotonic() > deadline:
                 raise HarnessError(self._explain_absence())
@@ -116,6 +117,12 @@ class Fleet:
                     f"instead of {m.PROTOCOL}: install the same on all hosts"
                 )
         return launcher.names or sorted(self._hosts, key=lambda name: (len(name), name))
+
+    def _without_keys(self, said: str) -> str:
+        """Return a launcher's output without the run's keys, which a terminal echoes (ssh -tt)."""
+        for key in self._keys.credentials.split():
+            said = said.replace(key, "…")
+        return said
 
     def _explain_absence(self) -> str:
         """Return who has not registered in time, and what to look at."""
@@ -265,7 +272,12 @@ class Fleet:
                     self._lose(name, f"no heartbeat came from it for {MISSED_BEATS * BEAT_S:g} s")
                 elif not host.is_lost:
                     self.reception.send(HOST_PREFIX + name, h.Beat())
+            beat_at = time.monotonic()
             await asyncio.sleep(BEAT_S)
+            if (held_s := time.monotonic() - beat_at) > LEASE_S:
+                why = f"the controller was held up for {held_s:.0f} s, so all hosts' leases ran out"
+                for name in self._hosts:
+                    self._lose(name, why)
 
     def _lose(self, name: str, why: str) -> None:
         """Give a host up, and wake all that waits for it."""

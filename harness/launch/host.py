@@ -133,7 +133,7 @@ class Host:
     async def _survey(self, asked: h.Survey) -> None:
         """Tell what this host has, and listen for the probes of the others."""
         with suppress(OSError):  # hosts need not share the folder
-            os.chdir(asked.folder)
+            await asyncio.to_thread(os.chdir, asked.folder)  # an automount takes seconds
         look_in(asked.folder)
         machine = read_machine()
         addresses = survey.rank_addresses(asked.network, asked.ipv6, self._ticket.controller)

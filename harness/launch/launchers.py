@@ -196,12 +196,14 @@ def host_command(launch: Launch) -> list[str]:
 
 def fill_template(template: str, host: str, command: Sequence[str]) -> list[str]:
     """Return the words of a template for one host. `{command}` by itself becomes the command's
-    words; within a longer word, as that of `sh -c`, they are quoted for a shell.
+    words; within a longer word, as that of `sh -c`, they are quoted for a shell. So they are
+    after `ssh`, which hands them to one.
     """
     words: list[str] = []
     for word in shlex.split(template):
         filled = word.replace("{host}", host).replace("{command}", shlex.join(command))
-        words += command if word == "{command}" else [filled]
+        is_after_ssh = any(os.path.basename(each) == "ssh" for each in words)
+        words += command if word == "{command}" and not is_after_ssh else [filled]
     return words
 
 

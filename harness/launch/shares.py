@@ -182,6 +182,8 @@ def _room_of(part: Demand, facts: Facts, machine: Machine, roots: int) -> Room:
     """Return how many ranks a host can hold beside `roots` roots."""
     half = Case(demand=part, machine=facts.machine, costs=Costs()).half_port_range or INT_MAX
     taken, listeners = facts.ports_in_use + SPARE_PORTS + roots, max(1, part.listeners_per_rank)
+    if part.uses_store != "none":
+        listeners *= part.bring_ups  # the ports of earlier bring-ups are still in TIME_WAIT
     per_address = max(0, half - taken) // listeners
     by_ports = per_address * len(facts.addresses)
     fullest = choose_layout(replace(part, nranks=max(1, by_ports)), machine)
@@ -191,10 +193,9 @@ def _room_of(part: Demand, facts: Facts, machine: Machine, roots: int) -> Room:
         return Room(most, limit.name, f"{limit.because}; remedy: {limit.remedy}", per_address)
     advice = (
         f"{len(facts.addresses)} × ({half:,} ports of an address for listeners - {taken:,} in "
-        "use, in TIME_WAIT or "
-        f"spare) ÷ {listeners} for each rank; remedy: sysctl -w "
-        "net.ipv4.ip_local_port_range='1024 65535', "
-        "or more addresses within --network"
+        f"use, in TIME_WAIT or spare) ÷ {listeners} for each rank; remedy: sysctl -w "
+        "net.ipv4.ip_local_port_range='1024 65535', or more addresses within --network; "
+        "TIME_WAIT ends a minute after the last run"
     )
     return Room(by_ports, "ports", advice, per_address)
 

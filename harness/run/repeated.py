@@ -24,6 +24,10 @@ def check_repeats(spec: Spec, repeat: int, warmup: int) -> None:
             "--repeat and --warmup: external ranks, and a root that runs already, take part only "
             "once; leave one or the other out"
         )
+    if repeat + warmup > 1 and spec.launch is not None and spec.launch.kind == "attach":
+        raise UsageError(
+            "--repeat and --warmup: hosts that attach leave after one run; choose another launcher"
+        )
 
 
 def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> RunResult:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from emucoll.api import UsageError, spec
 from emucoll.harness.launch.launchers import choose_launcher, fill_template
 from emucoll.harness.launch.survey import read_software, refuse_other_software
+from emucoll.harness.run.repeated import check_repeats
 from emucoll.harness.spec.launch import Launch, parse_hosts
 
 SSH = "ssh {host} {command}"
@@ -58,6 +59,11 @@ def test_allocations_that_are_refused(
         choose_launcher(Launch(launcher="slurm"))
 
 
+def test_hosts_that_attach_cannot_repeat() -> None:
+    with pytest.raises(UsageError, match="leave after one run"):
+        check_repeats(spec(np=8, launcher="attach:2", control_port=7447), 2, 0)
+
+
 def test_templates() -> None:
     command = ["my python", "-m", "x"]
     assert fill_template("kubectl exec -i {host} -- {command}", "a", command)[3:] == [
@@ -65,6 +71,7 @@ def test_templates() -> None:
         "--",
         *command,
     ]
+    assert fill_template(SSH, "a", command) == ["ssh", "a", "'my python' -m x"]
     assert fill_template("ssh {host} 'exec {command}'", "a", command)[2:] == [
         "exec 'my python' -m x"
     ]

@@ -37,6 +37,11 @@ def test_every_rank_has_one_place_with_a_port(addresses: list[int], load: float)
     assert max(listeners.values()) <= (USUAL_PORTS[1] - USUAL_PORTS[0] + 1) // 2
 
 
+def test_restarts_need_ports_of_their_own() -> None:
+    with pytest.raises(PreflightRefused, match="holds 7,008, by its ports"):
+        share_out(Spec(nranks=14_000, restarts=1), [assumed_host(0)])
+
+
 def test_workers_are_counted_over_all_hosts() -> None:
     hosts = [assumed_host(number) for number in range(3)]
     assert [each.workers for each in share_out(Spec(nranks=99, workers=7), hosts).hosts] == [
