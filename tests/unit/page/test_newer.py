@@ -18,7 +18,7 @@ def reported(directory: Path, change: dict[str, Any]) -> tuple[ReportResult, str
     file = directory / RESULT_FILE
     document = msgspec.json.decode(file.read_bytes())
     for name, value in change.items():
-        (document if name in ("hosts", "verdict") else document["spec"])[name] = value
+        (document if name in ("racks", "verdict") else document["spec"])[name] = value
     file.write_bytes(msgspec.json.encode(document))
     return write_report(str(directory)), " ".join(read(directory).words)
 
@@ -43,8 +43,8 @@ def test_a_run_of_something_that_is_not_known(
 
 
 def test_a_part_that_is_not_known(tmp_path: Path) -> None:
-    result, _ = reported(run_in(tmp_path, whole_run()), {"hosts": [{"name": "a"}]})
-    assert "hosts" in [each.what for each in result.missing]
+    result, _ = reported(run_in(tmp_path, whole_run()), {"racks": [{"name": "a"}]})
+    assert "racks" in [each.what for each in result.missing]
 
 
 def test_a_profile_of_a_plan_and_a_resource_that_are_not_known(tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ def test_names_and_keys_that_are_not_known() -> None:
     assert unknown_names(Spec(nranks=2, plan="nccl-9.9")) == ["plan 'nccl-9.9'"]
     there = Spec(nranks=2, formation="swarm", allgather="mine:RING")
     assert unknown_names(there) == ["formation 'swarm'"]
-    assert unknown_keys(written(hosts=[{"name": "a"}], tunnels=[]), RunResult) == ["hosts"]
+    assert unknown_keys(written(racks=[{"name": "a"}], tunnels=[]), RunResult) == ["racks"]
 
 
 def test_a_comparison_says_what_it_does_not_know(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_an_index_of_stored_runs_with_a_column_more(tmp_path: Path) -> None:
     library = RunLibrary(str(tmp_path))
     library.add_to_index({"one": (0, whole_run())})
     with contextlib.closing(sqlite3.connect(tmp_path / INDEX_FILE)) as index, index:
-        index.execute("ALTER TABLE runs ADD COLUMN hosts")
+        index.execute("ALTER TABLE runs ADD COLUMN racks")
     library.add_to_index({"two": (1, whole_run())})
     found, count = library.find({})
     assert ([each.id for each in found], count) == (["one", "two"], 2)
