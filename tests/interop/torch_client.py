@@ -18,7 +18,7 @@ def main(host: str, port: int) -> None:
     store.set("a", "hello")
     expect("get", store.get("a"), b"hello")
     expect("add", [store.add("n", 5), store.add("n", -7)], [5, -2])
-    expect("check", [store.raise_if_lost(["a"]), store.raise_if_lost(["a", "none"])], [True, False])
+    expect("check", [store.check(["a"]), store.check(["a", "none"])], [True, False])
     expect("compare_set", store.compare_set("a", "hello", "there"), b"there")
     expect("compare_set of another", store.compare_set("a", "x", "y"), b"there")
     expect("compare_set of none", store.compare_set("c", "", "new"), b"new")
