@@ -34,6 +34,10 @@ LAST_MESSAGE_S = 0.5
 """The seconds that a process on another host has to read a `Stop` that came just before the end of
 its connection.
 """
+KEEPALIVE_S = 60
+"""The seconds of silence after which TCP probes a connection between hosts, lest a firewall forget
+it.
+"""
 EXIT_CONTROLLER_LOST = 3
 """The exit code of a process that has lost its controller."""
 
@@ -72,6 +76,7 @@ class Link:
                 secret,
                 zmq.curve_public(secret),
             )
+            self._socket.tcp_keepalive, self._socket.tcp_keepalive_idle = 1, KEEPALIVE_S
         self._socket.ipv6 = "[" in endpoint
         self._monitor = self._socket.get_monitor_socket(
             zmq.EVENT_DISCONNECTED | (zmq.EVENT_CONNECT_RETRIED if patience_s is None else 0)

@@ -67,6 +67,8 @@ class Host:
         for task in self._tasks:
             task.cancel()
         self._launcher.close()
+        for server in self._probed:
+            server.close()
         if why is not None:
             self._link.send(m.Broken(kind="harness", what=why))
             with suppress(OSError):  # stderr may lead to a launcher that has gone
@@ -138,7 +140,7 @@ class Host:
         machine = read_machine()
         addresses = survey.rank_addresses(asked.network, asked.ipv6, self._ticket.controller)
         self._source = next(iter(addresses), "")
-        for address in addresses:
+        for address in addresses[len(self._probed) :]:  # a host may be surveyed again
             self._probed.append(
                 await asyncio.start_server(lambda _, peer: peer.close(), address, 0, backlog=4096)
             )
@@ -175,8 +177,6 @@ class Host:
 
     async def _spawn(self, names: list[str]) -> None:
         """Start workers and servers, which connect to the controller themselves."""
-        for server in self._probed:
-            server.close()
         for name in names:
             process = await self._launcher.start(
                 name, self._ticket.controller, self._ticket.credentials

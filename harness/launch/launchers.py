@@ -91,7 +91,7 @@ class HostLauncher:
         """Start the hosts' processes, each with `ticket` in its own name. Raises UsageError."""
 
     def failures(self) -> dict[str, str]:
-        """Return what was said last of each host whose command has failed. Raises UsageError if the
+        """Return what was said last of each host whose command has ended. Raises UsageError if the
         launcher as a whole has.
         """
         return {}
@@ -119,9 +119,9 @@ class TemplateLauncher(HostLauncher):
     def failures(self) -> dict[str, str]:
         """See HostLauncher.failures."""
         return {
-            name: log_tail(child.log) or f"exit code {child.process.returncode}"
+            name: log_tail(child.log) or f"it ended with exit code {child.process.returncode}"
             for name, child in zip(self.names, self._children, strict=False)
-            if child.process.poll()
+            if child.process.poll() is not None
         }
 
 

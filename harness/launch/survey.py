@@ -1,5 +1,6 @@
 """Reads what a host has, and refuses hosts that cannot work together."""
 
+import ast
 import hashlib
 import importlib.util
 import ipaddress
@@ -8,10 +9,11 @@ import platform
 import socket
 import sys
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from types import ModuleType
 
 import psutil
 
@@ -19,6 +21,7 @@ import emucoll
 from emucoll.errors import UsageError
 from emucoll.harness.control.host_messages import Facts, Software
 from emucoll.harness.external.endpoints import format_proc_ip
+from emucoll.loading import is_users_file
 
 MAX_ADDRESSES = 16
 """The most addresses of one host that ranks use."""
@@ -93,6 +96,33 @@ def kernel_id() -> str:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return socket.gethostname()
+
+
+def with_own_imports(modules: Sequence[str]) -> list[str]:
+    """Return the user's modules, which this process has imported, and those of the user's that they
+    import in turn. Installed packages other than their own are left out.
+    """
+    found, packages = list(modules), {name.partition(".")[0] for name in modules}
+    for importer in found:  # which grows meanwhile
+        for name in _names_imported_by(sys.modules[importer]):
+            file = getattr(sys.modules.get(name), "__file__", None)
+            if name in found or file is None or not is_users_file(file):
+                continue
+            if "-packages/" not in file or name.partition(".")[0] in packages:
+                found.append(name)
+    return found
+
+
+def _names_imported_by(module: ModuleType) -> Iterator[str]:
+    """Yield all names in a module's import statements that may be modules; none without source."""
+    with suppress(OSError, SyntaxError, ValueError, ImportError):
+        for node in ast.walk(ast.parse(Path(module.__file__ or "").read_bytes())):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                written = "." * node.level + (node.module or "")
+                origin = importlib.util.resolve_name(written, module.__package__)
+                yield from (origin, *(f"{origin}.{alias.name}" for alias in node.names))
 
 
 def read_software(modules: Sequence[str]) -> Software:

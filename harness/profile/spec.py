@@ -7,7 +7,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.analysis.growth import MIN_SIZES
 from emucoll.harness.run.refuse import refuse_impossible
-from emucoll.harness.spec.launch import Launch
+from emucoll.harness.spec.launch import Launch, refuse_attach
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.resolved import extent_of, resolve
 from emucoll.harness.spec.spec import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
@@ -153,6 +153,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 def check_profile(spec: ProfileSpec) -> None:
     """Raise UsageError for input that makes no sense, or from which no growth can be told."""
+    refuse_attach(spec.launch, "a profile")
     if spec.plan is not None and (spec.formation or spec.allgather or spec.record_bytes):
         raise UsageError(
             f"--plan {spec.plan}: a plan has a formation and AllGathers of its own; leave "

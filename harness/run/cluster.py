@@ -5,6 +5,7 @@ on one machine, and brings their times together.
 import asyncio
 import ipaddress
 import os
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from typing import TypeVar
@@ -12,10 +13,10 @@ from typing import TypeVar
 import zmq.asyncio
 from msgspec.structs import replace
 
-from emucoll.errors import HarnessError, UsageError
+from emucoll.errors import HarnessError, PreflightRefused, UsageError
 from emucoll.harness.control import host_messages as h
 from emucoll.harness.control.controller import Outcome
-from emucoll.harness.control.lifecycle import Interruption
+from emucoll.harness.control.lifecycle import DeadlineMissed, Interruption, RankFailure
 from emucoll.harness.control.loops import raise_descriptor_limit
 from emucoll.harness.control.signals import record_signals
 from emucoll.harness.launch import clocks, survey
@@ -24,7 +25,7 @@ from emucoll.harness.launch.shares import Distribution, distribute
 from emucoll.harness.launch.text import distribution_lines
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.keeping import lock_directory
-from emucoll.harness.results.schema import FullQueue, Host, RunResult, RunWarning
+from emucoll.harness.results.schema import FullQueue, Host, RunError, RunResult, RunWarning
 from emucoll.harness.run.assemble import SATURATED_SHARE
 from emucoll.harness.run.layout import resource_demand
 from emucoll.harness.run.queues import add_full_queues, find_full_queue
@@ -34,6 +35,9 @@ from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.spec import Spec
 from emucoll.loading import is_path
 
+TIME_WAIT_S, SURVEY_PAUSE_S = 65.0, 5.0
+"""The seconds that a run waits for the ports of the run before it, and between two looks.
+"""
 _T = TypeVar("_T")
 
 
@@ -53,7 +57,7 @@ def run(spec: Spec, progress: Progress) -> RunResult:
 
 def preflight(resolved: Resolved) -> Distribution:
     """Return how the run would be shared out among its hosts. Raises what `run` raises."""
-    return _with_fleet(resolved.spec, lambda fleet: _survey_and_distribute(fleet, resolved))
+    return _with_fleet(resolved.spec, lambda fleet: _survey_and_distribute(fleet, resolved, 0.0))
 
 
 def _with_fleet(spec: Spec, work: Callable[[Fleet], Awaitable[_T]]) -> _T:
@@ -84,35 +88,60 @@ def _with_fleet(spec: Spec, work: Callable[[Fleet], Awaitable[_T]]) -> _T:
         raise KeyboardInterrupt from None
 
 
-async def _survey_and_distribute(fleet: Fleet, resolved: Resolved) -> Distribution:
-    """Start the hosts, check all that can be known of them beforehand, and share the ranks out."""
+async def _survey_and_distribute(
+    fleet: Fleet, resolved: Resolved, patience_s: float
+) -> Distribution:
+    """Start the hosts, check all that can be known of them beforehand, and share the ranks out.
+    Ports that are in use are waited for up to `patience_s` seconds.
+    """
     spec, launch = resolved.spec, resolved.spec.launch
     assert launch is not None
     names = await fleet.assemble()
     servers_on = launch.servers_on or names[0]
     if servers_on not in names:
         raise UsageError(f"--servers-on {servers_on}: expected one of {', '.join(names[:16])}")
+
+    async def share_out(hosts: Mapping[str, h.Facts]) -> Distribution:
+        demand = resource_demand(resolved, hosts[servers_on].machine)
+        return await asyncio.to_thread(distribute, demand, hosts, servers_on)  # leases go on
+
+    distribution, give_up_at = None, time.monotonic() + patience_s
+    while distribution is None:
+        hosts = await _survey(fleet, names, spec, launch.network)
+        try:
+            distribution = await share_out(hosts)
+        except PreflightRefused:
+            if time.monotonic() >= give_up_at:
+                raise
+            # This is refused, too, if waiting cannot help.
+            await share_out({name: replace(each, ports_in_use=0) for name, each in hosts.items()})
+            await asyncio.sleep(SURVEY_PAUSE_S)
+    refuse_missing_worker(spec, len(distribution.placement.shares))
+    if (path := await _find_broken_path(fleet, distribution)) is not None:
+        raise UsageError(f"{path.what}: {path.next}\n{path.evidence}")
+    return distribution
+
+
+async def _survey(
+    fleet: Fleet, names: list[str], spec: Spec, network: str | None
+) -> dict[str, h.Facts]:
+    """Return what each host has. Raises UsageError if they cannot work together."""
     algorithms = (spec.plan, spec.formation, spec.allgather)
-    modules = [name.partition(":")[0] for name in algorithms if name and is_path(name)]
-    question = h.Survey(
-        folder=os.getcwd(), modules=modules, network=launch.network, ipv6=spec.ip == "6"
+    modules = survey.with_own_imports(
+        [name.partition(":")[0] for name in algorithms if name and is_path(name)]
     )
+    question = h.Survey(folder=os.getcwd(), modules=modules, network=network, ipv6=spec.ip == "6")
     answers = await asyncio.gather(*(fleet.ask(name, question, h.Facts) for name in names))
     hosts, ours = dict(zip(names, answers, strict=True)), survey.read_software(modules)
     for name, facts in hosts.items():
         survey.refuse_other_software(name, facts.software, ours)
-    survey.refuse_bad_addresses(hosts, launch.network)
-    demand = resource_demand(resolved, hosts[servers_on].machine)
-    distribution = await asyncio.to_thread(distribute, demand, hosts, servers_on)  # leases go on
-    refuse_missing_worker(spec, len(distribution.placement.shares))
-    await _refuse_firewalls(fleet, hosts)
-    return distribution
+    survey.refuse_bad_addresses(hosts, network)
+    return hosts
 
 
-async def _refuse_firewalls(fleet: Fleet, hosts: Mapping[str, h.Facts]) -> None:
-    """Raise UsageError unless every host can connect to every other at a port such as ranks
-    have.
-    """
+async def _find_broken_path(fleet: Fleet, distribution: Distribution) -> RunError | None:
+    """Return which hosts cannot connect to which, at a port such as ranks have; None if all can."""
+    hosts = {host.name: host.facts for host in distribution.hosts}
     owners = {address: name for name, facts in hosts.items() for address in facts.addresses}
     targets = [
         t for each in hosts.values() for t in zip(each.addresses, each.probe_ports, strict=True)
@@ -123,15 +152,17 @@ async def _refuse_firewalls(fleet: Fleet, hosts: Mapping[str, h.Facts]) -> None:
         for name, probed in zip(hosts, await asyncio.gather(*probes), strict=True)
         for address, why in sorted(probed.failures.items())
     ]
-    if failed:
-        name, address, _ = failed[0]
-        machine = hosts[owners[address]].machine
-        pairs = "".join(f"\n{one} → {owners[at]} at {at}: {why}" for one, at, why in failed[:8])
-        raise UsageError(
-            f"host {name} cannot connect to host {owners[address]}: open TCP ports "
-            f"{machine.port_low}-{machine.port_high} between all hosts in the firewall, or "
-            f"choose another --network{pairs}"
-        )
+    if not failed:
+        return None
+    name, address, _ = failed[0]
+    machine = hosts[owners[address]].machine
+    return RunError(
+        what=f"host {name} cannot connect to host {owners[address]}",
+        evidence="; ".join(f"{one} → {owners[at]} at {at}: {why}" for one, at, why in failed[:8]),
+        next=f"open TCP ports {machine.port_low}-{machine.port_high} between all hosts in the "
+        "firewall, or choose another --network",
+        host=name,
+    )
 
 
 def limit_warnings(distribution: Distribution) -> list[RunWarning]:
@@ -153,6 +184,7 @@ class _SpreadRun:
         self._resolved, self._real, self._progress = resolved, real, progress
         self._offsets: dict[str, clocks.Offset] = {}
         self._full_queues: list[FullQueue] = []
+        self._broken_path: RunError | None = None
         self._distribution: Distribution
         self._outcome: Outcome
 
@@ -160,7 +192,10 @@ class _SpreadRun:
         """Survey the hosts and run the ranks, between two measurements of the clocks."""
         real = self._real
         self._progress.note(f"waiting for the hosts at {fleet.reception.endpoint}")
-        shared = self._distribution = await _survey_and_distribute(fleet, self._resolved)
+        patience_s = TIME_WAIT_S if self._progress.expects_more_runs else 0.0
+        shared = self._distribution = await _survey_and_distribute(
+            fleet, self._resolved, patience_s
+        )
         self._progress.note("\n".join(distribution_lines(shared)))
         real.warnings += limit_warnings(shared)
         layouts = (host.layout for host in shared.hosts if host.layout is not None)
@@ -181,8 +216,11 @@ class _SpreadRun:
             self._full_queues = find_full_queue(
                 exceeded, before.listen_overflows, after.listen_overflows
             )
+            if isinstance(outcome.trouble, DeadlineMissed | RankFailure):
+                self._broken_path = await _find_broken_path(fleet, shared)
         # Ranks often notice a lost host before its heartbeats are missed. They are not the cause.
-        outcome.trouble = fleet.loss or outcome.trouble
+        if fleet.loss is not None:
+            outcome.trouble, self._broken_path = fleet.loss, None
         if outcome.trouble is None:
             clocks.align(
                 outcome, {name: self._offsets[host] for name, (host, _) in fleet.places.items()}
@@ -208,6 +246,9 @@ class _SpreadRun:
             process = str(error.peer) if error.worker is None else f"worker {error.worker}"
             if process in places:
                 result.error = replace(error, host=places[process][0])
+            if (path := self._broken_path) is not None:
+                cause = f"{path.what}, as it could before the run ({path.evidence})"
+                result.error = replace(error, cause=cause, next=path.next, host=path.host)
         if result.total_s:
             result.saturated = result.saturated or self._is_a_host_saturated(result.total_s)
             worst_s = max(host.clock_uncertainty_s for host in result.hosts)

@@ -8,6 +8,7 @@ from emucoll.harness.results.keeping import try_save
 from emucoll.harness.results.schema import Repeat, RunResult
 from emucoll.harness.results.storage import RESULT_FILE, save_file
 from emucoll.harness.run import worlds
+from emucoll.harness.spec.launch import refuse_attach
 from emucoll.harness.spec.spec import Spec, is_endpoint
 
 MAX_REPEATS = 1000
@@ -24,10 +25,8 @@ def check_repeats(spec: Spec, repeat: int, warmup: int) -> None:
             "--repeat and --warmup: external ranks, and a root that runs already, take part only "
             "once; leave one or the other out"
         )
-    if repeat + warmup > 1 and spec.launch is not None and spec.launch.kind == "attach":
-        raise UsageError(
-            "--repeat and --warmup: hosts that attach leave after one run; choose another launcher"
-        )
+    if repeat + warmup > 1:
+        refuse_attach(spec.launch, "--repeat and --warmup")
 
 
 def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> RunResult:

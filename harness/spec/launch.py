@@ -68,6 +68,12 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(f"{_flag(name)}={values[name]}" for name in OPTIONS if values[name])
 
 
+def refuse_attach(launch: Launch | None, what: str) -> None:
+    """Raise UsageError if `what`, which makes several runs, is to have hosts that attach."""
+    if launch is not None and launch.kind == "attach":
+        raise UsageError(f"{what}: hosts that attach leave after one run; choose another launcher")
+
+
 def _flag(option: str) -> str:
     return f"--{option.replace('_', '-')}"
 

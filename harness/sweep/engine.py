@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from emucoll.errors import HarnessError, UsageError
+from emucoll.errors import HarnessError, PreflightRefused, UsageError
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.exits import INTERRUPTED, exit_code_of
 from emucoll.harness.progress import Silent
@@ -131,6 +131,8 @@ def _run(point: Point, library: RunLibrary) -> RunResult:
     try:
         return worlds.run(spec, Silent())
     except (UsageError, HarnessError) as error:
+        if spec.launch is not None and not isinstance(error, PreflightRefused):
+            raise  # a host that cannot take part would fail every run
         why = error_from_exception(error)
         code = exit_code_of(error)
         refused = failure_result(why.what, exit_code=code, evidence=why.evidence, spec=spec)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.spec.launch import refuse_attach
 from emucoll.harness.spec.spec import Spec
 
 MAX_POINTS = 100_000
@@ -86,5 +87,7 @@ def check_sweep(sweep: SweepSpec) -> None:
         )
     if len({*map(_digest, sweep.runs)}) < len(sweep.runs):
         raise UsageError("two runs of the sweep are the same: name each once, and use --repeat")
+    for spec in sweep.runs:
+        refuse_attach(spec.launch, "a sweep")
     if sweep.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")

@@ -242,3 +242,32 @@ def test_another_version(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
 def test_a_firewall(emucoll: Commands, lab: Lab, blocked: str, says: str) -> None:
     lab.shell("n3", f"ip neigh add {ADDRESSES[blocked]} lladdr 02:00:00:00:00:99 dev eth0")
     assert says in refusal(emucoll, lab)
+
+
+@unbounded
+def test_a_launcher_that_only_echoes(emucoll: Commands, lab: Lab) -> None:
+    said = refusal(emucoll, lab, "--launcher", "sh -c 'head -n 1' {host} {command}")
+    assert "try the launcher by hand" in said and '"credentials":"… … …"' in said
+
+
+@unbounded
+def test_a_path_that_breaks_during_the_run(emucoll: Commands, lab: Lab) -> None:
+    command = (*SMALL, "--start-skew", "ranks:20=4s", "--deadline", "8s", *lab.flags)
+    with emucoll.start(*command, prefix=lab.enter(HEAD)) as running:
+        running.until(lambda: "forming" in running.err)
+        lab.shell("n2", f"ip neigh replace {ADDRESSES['n3']} lladdr 02:00:00:00:00:99 dev eth0")
+        assert running.process.wait() == 3
+        assert "host n2 cannot connect to host n3, as it could" in " ".join(running.err.split())
+
+
+@unbounded
+def test_a_sweep_waits_for_ports_and_stops_at_a_bad_host(
+    emucoll: Commands, lab: Lab, tmp_path: Path
+) -> None:
+    for name in HOSTS:
+        lab.shell(name, "echo 40000 40599 >/proc/sys/net/ipv4/ip_local_port_range")  # for 200 ranks
+    command = ("sweep", "-np", "560,570", *lab.flags, "--json")
+    assert (
+        emucoll(*command, "--hosts", "n1,n9", prefix=lab.enter(HEAD), cwd=tmp_path).exit_code == 2
+    )
+    assert emucoll(*command, prefix=lab.enter(HEAD), cwd=tmp_path).document["ok"]

@@ -1,5 +1,6 @@
 """What users type about hosts, and what is refused without asking any."""
 
+import importlib
 from pathlib import Path
 
 import pytest
@@ -7,9 +8,10 @@ from msgspec.structs import replace
 
 from emucoll.api import UsageError, spec
 from emucoll.harness.launch.launchers import choose_launcher, fill_template
-from emucoll.harness.launch.survey import read_software, refuse_other_software
+from emucoll.harness.launch.survey import read_software, refuse_other_software, with_own_imports
 from emucoll.harness.run.repeated import check_repeats
 from emucoll.harness.spec.launch import Launch, parse_hosts
+from emucoll.harness.sweep.spec import SweepSpec, check_sweep
 
 SSH = "ssh {host} {command}"
 
@@ -62,6 +64,22 @@ def test_allocations_that_are_refused(
 def test_hosts_that_attach_cannot_repeat() -> None:
     with pytest.raises(UsageError, match="leave after one run"):
         check_repeats(spec(np=8, launcher="attach:2", control_port=7447), 2, 0)
+    with pytest.raises(UsageError, match="leave after one run"):
+        check_sweep(SweepSpec(runs=(spec(np=8, launcher="attach:2", control_port=7447),), out="o"))
+
+
+def test_what_a_users_module_imports_is_compared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "theirs").mkdir()
+    (tmp_path / "theirs/ring.py").write_text(
+        "import json, numpy, emucoll.rank\nfrom . import sizes"
+    )
+    (tmp_path / "theirs/sizes.py").write_text("from their_constants import FAN_OUT")
+    (tmp_path / "their_constants.py").write_text("FAN_OUT = 2")
+    monkeypatch.syspath_prepend(tmp_path)
+    importlib.import_module("theirs.ring")
+    assert with_own_imports(["theirs.ring"]) == ["theirs.ring", "theirs.sizes", "their_constants"]
 
 
 def test_templates() -> None:
