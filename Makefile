@@ -94,7 +94,7 @@ $(VENV)/.installed-ray: $(VENV)/.installed-dev
 	@touch $@
 
 # The tests' processes start at the same time: what they need is compiled before, once and not by each.
-$(VENV)/.compiled: tests/kernels.py emucoll/plans/local.py $(wildcard emucoll/sim/*.py) $(VENV)/.installed-dev
+$(VENV)/.compiled: tests/kernels.py emucoll/engine/loop.py emucoll/plans/local.py $(wildcard emucoll/sim/*.py) $(VENV)/.installed-dev
 	@echo "Compiling what the tests need" >&2
 	@$(PYTEST) --collect-only -qq >/dev/null || true  # the tests will say why
 	@$(VENV)/bin/python -m tests.kernels

@@ -5,8 +5,8 @@ Importing numba costs a process one second of CPU and 130 MiB, even for function
 compiled before. So their machine code is kept beside the source and loaded by llvmlite alone, which
 takes 0.1 s and 50 MiB.
 
-A function that can be kept uses nothing outside its module and raises no exception. It takes arrays
-and one integer, and returns an integer.
+A function that can be kept uses nothing outside its module but `emucoll.libc`, allocates nothing
+and raises no exception. It takes arrays and one integer, and returns an integer.
 """
 
 import ctypes
@@ -18,11 +18,14 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import llvmlite
 import llvmlite.binding as llvm
 import numpy.typing as npt
+
+from emucoll import libc
 
 Array = npt.NDArray[Any]
 Bound = Callable[[int], int]
@@ -104,22 +107,43 @@ def _as_arguments(arrays: Sequence[Array]) -> list[int]:
 # -- the cache on disk
 
 
+def is_kept(function: Callable[..., int], arrays: Sequence[Array]) -> bool:
+    """Return whether `compile_once` would find the machine code, and so need no numba."""
+    return any(map(_read_cache, _cache_files(function, arrays)))
+
+
+def can_keep(function: Callable[..., int]) -> bool:
+    """Return whether there is a folder to which the function's machine code can be written."""
+    for file in _cache_files(function, ()):
+        with suppress(OSError):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            tempfile.TemporaryFile(dir=file.parent).close()
+            return True
+    return False
+
+
 def _machine_code(function: Callable[..., int], arrays: Sequence[Array]) -> bytes:
-    """Return what `_compile` returns for this function, from the cache on disk if it is there. The
-    cached file's name depends on the source, the kinds of arrays and the CPU.
+    """Return what `_compile` returns for this function, from the cache on disk if it is there."""
+    files = _cache_files(function, arrays)
+    kept = next(filter(None, map(_read_cache, files)), None)
+    if kept is None:
+        kept = _compile(function, arrays)
+        for file in files:
+            _write_cache(file, kept)
+    return kept
+
+
+def _cache_files(function: Callable[..., int], arrays: Sequence[Array]) -> list[Path]:
+    """Return where machine code is kept: beside the source for other users, and in the user's cache
+    for other checkouts. The name depends on the source, the kinds of arrays and the CPU.
     """
     target = f"{llvmlite.__version__} {llvm.get_host_cpu_name()} {_cpu_features()}"
     source = Path(sys.modules[function.__module__].__file__ or "")
-    cache_key = hashlib.sha256(
-        repr((target, _array_signatures(arrays))).encode() + source.read_bytes()
-    )
+    cache_key = hashlib.sha256(repr((target, _array_signatures(arrays))).encode())
+    for file in (source, Path(libc.__file__), Path(__file__)):
+        cache_key.update(file.read_bytes())
     name = f"{source.stem}.{function.__name__}.{cache_key.hexdigest()[:16]}.machine"
-    folders = [source.parent / "__pycache__", *_user_cache_folder()]
-    kept = next(filter(None, (_read_cache(folder / name) for folder in folders)), None)
-    if kept is None:
-        kept = _compile(function, arrays)
-        any(_write_cache(folder / name, kept) for folder in folders)
-    return kept
+    return [folder / name for folder in (source.parent / "__pycache__", *_user_cache_folder())]
 
 
 def _cpu_features() -> str:
@@ -131,7 +155,7 @@ def _cpu_features() -> str:
 
 
 def _user_cache_folder() -> Iterator[Path]:
-    """Yield the user's cache folder, for when the source's folder is not writable."""
+    """Yield the user's cache folder, if there is one."""
     named = os.environ.get("XDG_CACHE_HOME")
     with suppress(RuntimeError):  # a user without a home
         yield (Path(named) if named else Path.home() / ".cache") / "emucoll"
@@ -149,15 +173,15 @@ def _read_cache(path: Path) -> bytes | None:
     return kept if hashlib.sha256(kept).digest() == digest else None
 
 
-def _write_cache(path: Path, kept: bytes) -> bool:
-    """Write `kept` with its checksum to the cache and return whether that succeeded. The file
+def _write_cache(path: Path, kept: bytes) -> None:
+    """Write `kept` with its checksum to the cache, if that can be written. The file
     appears complete or not at all, since other processes may read it meanwhile.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         descriptor, temporary = tempfile.mkstemp(dir=path.parent)
     except OSError:
-        return False
+        return
     try:
         with open(descriptor, "wb") as file:
             file.write(hashlib.sha256(kept).digest() + kept)
@@ -165,8 +189,6 @@ def _write_cache(path: Path, kept: bytes) -> bool:
         os.replace(temporary, path)
     except OSError:
         os.unlink(temporary)
-        return False
-    return True
 
 
 # -- compiling and loading
@@ -179,12 +201,13 @@ def _compile(function: Callable[..., int], arrays: Sequence[Array]) -> bytes:
     numba: Any = importlib.import_module("numba")  # its type hints lack some of its options
     # The user's setting of DISABLE_JIT is meant for the user's own functions.
     disabled, numba.config.DISABLE_JIT = numba.config.DISABLE_JIT, 0
-    alone = numba.njit(function, no_cpython_wrapper=True, no_cfunc_wrapper=True)
+    alone = _jitted_namespace(numba, function)[function.__name__]
     numba.config.DISABLE_JIT = disabled
     alone.compile((*map(numba.typeof, arrays), numba.int64))
     (text,) = alone.inspect_llvm().values()
     module = llvm.parse_assembly(text)
-    (function_alone,) = (each for each in module.functions if not each.is_declaration)
+    (compiled,) = alone.overloads.values()
+    function_alone = module.get_function(compiled.fndesc.mangled_name)
     kinds = [str(argument.type) for argument in function_alone.arguments]
     symbol = f"{function_alone.name}.of_arguments"
     module.link_in(llvm.parse_assembly(_wrapper_code(symbol, function_alone.name, kinds)))
@@ -198,6 +221,31 @@ def _compile(function: Callable[..., int], arrays: Sequence[Array]) -> bytes:
     )
     code: bytes = machine.emit_object(module)
     return f"{symbol}\n".encode() + code
+
+
+def _jitted_namespace(numba: Any, function: Callable[..., int]) -> dict[str, Any]:
+    """Return the globals of a function's module as compiled code needs them: its own functions
+    compiled on demand, and those of the C library called by their names.
+    """
+    names = dict(function.__globals__)
+    for name, value in function.__globals__.items():
+        if isinstance(value, FunctionType) and value.__module__ == function.__module__:
+            names[name] = numba.njit(
+                FunctionType(value.__code__, names),
+                no_cpython_wrapper=True,
+                no_cfunc_wrapper=True,
+                error_model="numpy",
+                forceinline=True,
+                _nrt=False,  # its reference counting lives in numba's own libraries
+            )
+        elif callable(value) and value is getattr(libc, name, None):
+            declared: Any = value
+            returns, *takes = (
+                numba.types.Integer.from_bitwidth(8 * ctypes.sizeof(kind))
+                for kind in (declared.restype, *declared.argtypes)
+            )
+            names[name] = numba.types.ExternalFunction(declared.__name__, returns(*takes))
+    return names
 
 
 def _wrapper_code(symbol: str, name: str, kinds: list[str]) -> str:

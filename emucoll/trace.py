@@ -3,8 +3,8 @@ used.
 
 A worker has one Trace for all its ranks. Wall time is kept per rank and phase. CPU time is kept per
 phase, summed over the ranks: whenever a rank is resumed, the thread's CPU from then on counts for
-that rank's phase, and the rest counts for the phase `loop`. The CPU clock is read only when the
-phase changes, so that a thousand ranks in the same phase cost nothing.
+that rank's phase, and the rest counts for the phase `loop`. Reading the CPU clock is a system call,
+so it is read once a turn of the loop, and shared out among the phases by the monotonic clock.
 
 This module records and does not interpret phases: their names come from the formations and follow
 NCCL's timing lines.
@@ -13,7 +13,7 @@ NCCL's timing lines.
 import asyncio
 import time
 from array import array
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from functools import partial
 from typing import Any, Protocol
 
@@ -23,6 +23,10 @@ LOOP = "loop"
 """The phase for CPU time that belongs to no rank: that of the event loop."""
 IDLE = "starting"
 """The phase of a rank that has not entered any yet."""
+LONG_STRETCH_S = 200e-6
+"""After a longer stay in one phase the CPU clock is read at once: the thread may have slept or lost
+its core, and that time must not count as the phase's share.
+"""
 
 
 class Strangers(list[str]):
@@ -56,11 +60,13 @@ class Trace:
         self.wall: list[array[float]] = [array("d", bytes(8 * count))]
         """For each phase, each rank's seconds of wall time, by slot."""
         self.cpu: list[float] = [0.0]
-        """The seconds of CPU time of each phase, summed over the ranks."""
+        """The seconds of CPU time of each phase, summed over the ranks. Whole after `to_loop`."""
         self._index = {LOOP: 0}
         self._resumptions: dict[int, Callable[[], None]] = {}
         self._slot = 0
-        self._last = time.thread_time()
+        self._stretches: dict[int, float] = {}
+        """The seconds on the monotonic clock by phase, since the CPU clock was read."""
+        self._switched_at, self._cpu_read = time.monotonic(), time.thread_time()
         self.moved: Callable[[Timed], None] | None = None
         """A function that is called with a rank whenever the rank has changed its phase; None for
         none.
@@ -87,10 +93,34 @@ class Trace:
     def switch(self, phase: int) -> None:
         """Count this thread's CPU time for `phase` from now on."""
         if phase != self._slot:
-            now = time.thread_time()
-            self.cpu[self._slot] += now - self._last
-            self._last = now
+            now = time.monotonic()
+            stretch_s = now - self._switched_at
+            if stretch_s > LONG_STRETCH_S:
+                self._settle()
+            else:
+                self._stretches[self._slot] = self._stretches.get(self._slot, 0.0) + stretch_s
+                self._switched_at = now
             self._slot = phase
+
+    def _settle(self) -> None:
+        """Count the CPU time so far; what earlier stretches leave of it for the present phase."""
+        self.share_out({self._slot: 1})
+
+    def share_out(self, weights: Mapping[int, float]) -> None:
+        """Read the CPU clock, and count the time since the last `switch` for these phases, in
+        proportion to their weights.
+        """
+        before, self._cpu_read = self._cpu_read, time.thread_time()
+        self._switched_at, left_s = time.monotonic(), self._cpu_read - before
+        if short_s := sum(self._stretches.values()):
+            running = min(1.0, left_s / short_s)
+            for phase, stretch_s in self._stretches.items():
+                self.cpu[phase] += running * stretch_s
+            self._stretches.clear()
+            left_s = max(0.0, left_s - short_s)
+        whole = sum(weights.values())
+        for phase, weight in weights.items():
+            self.cpu[phase] += left_s * weight / whole
 
     def resumption(self, phase: int) -> Callable[[], None]:
         """Return a function that calls `switch` with `phase`. All ranks share the same function."""
@@ -101,7 +131,8 @@ class Trace:
 
     def to_loop(self) -> None:
         """Count this thread's CPU time for no rank from now on."""
-        self.switch(0)
+        self._settle()
+        self._slot = 0
 
     def within(self, prefix: str) -> "Trace":
         """Return a trace that records into this one, but has counters of its own and puts `prefix`
@@ -117,6 +148,9 @@ class Unmetered(Trace):
 
     def switch(self, phase: int) -> None:
         """Do nothing: there is no CPU time to count."""
+
+    def to_loop(self) -> None:
+        """Do nothing, as `switch`."""
 
 
 class _PrefixedTrace(Trace):
@@ -136,6 +170,9 @@ class _PrefixedTrace(Trace):
 
     def switch(self, phase: int) -> None:
         self._whole.switch(phase)
+
+    def to_loop(self) -> None:
+        self._whole.to_loop()
 
     def resumption(self, phase: int) -> Callable[[], None]:
         return self._whole.resumption(phase)

@@ -9,7 +9,7 @@ network it runs on, nor of processes.
 import asyncio
 from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import (
@@ -49,7 +49,7 @@ class Peers(Protocol):
         """Return the connection that rank + line opened with this tag."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Collective:
     """One AllGather of one communicator, shared by the ranks of one process."""
 
@@ -62,16 +62,44 @@ class Collective:
     """The expected content of every block."""
     wrong: WrongBlocks = field(default_factory=WrongBlocks)
     """The blocks that ranks of this process received with wrong content."""
+    compiled_ranks: int = 0
+    """The number of ranks of this process that an engine has run from the start to the end."""
+
+
+class Place(NamedTuple):
+    """How far one lane of a rank has come: in transfers in lockstep, in bytes if cut-through."""
+
+    sent: int = 0
+    received: int = 0
+
+
+_START = Place()
+
+
+class Engine(Protocol):
+    """A faster driver for the usual case."""
+
+    def take(
+        self, rank: Rank, lines: dict[Line, Channel], collective: Collective
+    ) -> Awaitable[list[Place] | None] | None:
+        """Start a rank's part, or return None if that is not possible. The result must be awaited
+        at once, and gives None at the end, or the place of each lane if the engine has given up.
+        """
 
 
 def run(
-    rank: Rank, lines: dict[Line, Channel], collective: Collective, peers: Peers | None = None
+    rank: Rank,
+    lines: dict[Line, Channel],
+    collective: Collective,
+    peers: Peers | None = None,
+    engine: Engine | None = None,
 ) -> Awaitable[object]:
     """Start `rank`'s part of the collective and return an awaitable for its end, which must be
     awaited at once.
 
     `lines` are the two connections of the ring; `peers` opens others and is needed if the schedule
-    has peers. Raises ConnectionClosed when a neighbour is lost.
+    has peers. `engine` does as much of the work as it can.
+    Raises ConnectionClosed when a neighbour is lost.
 
     This is not a coroutine function, because a hundred thousand ranks wait here at once and each
     would hold one more frame.
@@ -85,11 +113,39 @@ def run(
     shared = both_ways(schedule, collective.n, collective.rounds)
     for line in lines.values():
         line.both_ways = shared
-    if schedule.flow == "cut-through":
-        return _drive(rank, _run_cut_through(rank.rank, lines[PREV], lines[NEXT], collective))
+    if engine is not None and rank.slow == 1 and (taken := engine.take(rank, lines, collective)):
+        return _run_compiled(rank, lines, collective, taken)
+    return _run_from(rank, lines, collective, [_START] * schedule.lanes)
+
+
+async def _run_compiled(
+    rank: Rank,
+    lines: dict[Line, Channel],
+    collective: Collective,
+    engine: Awaitable[list[Place] | None],
+) -> None:
+    """Wait for the engine, and go on where it has given up, if it does."""
+    places = await engine
+    if places is None:
+        collective.compiled_ranks += 1
+    else:
+        await _run_from(rank, lines, collective, places)
+
+
+def _run_from(
+    rank: Rank, lines: dict[Line, Channel], collective: Collective, places: list[Place]
+) -> Awaitable[object]:
+    """Run a ring's lanes from these places on."""
+    if collective.schedule.flow == "cut-through":
+        return _drive(
+            rank, _run_cut_through(rank.rank, lines[PREV], lines[NEXT], collective, places[0])
+        )
     return _drive(
         rank,
-        *(_run_lockstep(rank.rank, lines, collective, lane) for lane in range(schedule.lanes)),
+        *(
+            _run_lockstep(rank.rank, lines, collective, lane, place)
+            for lane, place in enumerate(places)
+        ),
     )
 
 
@@ -108,10 +164,10 @@ def _drive(rank: Rank, *loops: Coroutine[Any, Any, None]) -> Awaitable[object]:
 
 
 async def _run_lockstep(
-    rank: int, lines: dict[Line, Channel], collective: Collective, lane: int
+    rank: int, lines: dict[Line, Channel], collective: Collective, lane: int, place: Place
 ) -> None:
     """Run one lane of a lockstep schedule: in each exchange send first, then wait for everything
-    that is to be received.
+    that is to be received. The transfers before `place` are passed over.
     """
     n, schedule, table = collective.n, collective.schedule, collective.table
     size = table.record_bytes
@@ -123,12 +179,15 @@ async def _run_lockstep(
     not be read.
     """
     several_lanes = schedule.lanes > 1
+    sent_before, received_before = place
     for step in range(collective.rounds):
         for exchange in schedule.exchanges(n, step):
             if several_lanes:
                 exchange = tuple(each for each in exchange if each.lane == lane)
             for transfer in exchange:
-                if transfer.part is Part.HEADER:
+                if sent_before:
+                    sent_before -= 1
+                elif transfer.part is Part.HEADER:
                     lines[transfer.to].send(header)
                 elif size:
                     block = transfer.sent_block(rank, n)
@@ -138,7 +197,9 @@ async def _run_lockstep(
                 fresh = {}
             for transfer in exchange:
                 block = transfer.received_block(rank, n)
-                if transfer.part is Part.HEADER:
+                if received_before:
+                    received_before -= 1
+                elif transfer.part is Part.HEADER:
                     came = await lines[transfer.source].recv(HEADER_BYTES)
                     if came != header:
                         announced = int.from_bytes(came, "little", signed=True)
@@ -154,7 +215,7 @@ async def _run_lockstep(
                         collective.wrong.add(Wrong(rank, block, what, peer, step))
             for transfer in exchange:
                 written = lines[transfer.to].flush()
-                if written is not READY:
+                if written is not READY and not sent_before:
                     await written
 
 
@@ -166,19 +227,24 @@ def _first_difference(came: bytes, expected: bytes) -> str:
     return f"data differs from byte {at} on"
 
 
-async def _run_cut_through(rank: int, source: Channel, to: Channel, collective: Collective) -> None:
+async def _run_cut_through(
+    rank: int, source: Channel, to: Channel, collective: Collective, place: Place
+) -> None:
     """Run a pipelined ring: receive one stream of blocks from `source`, the previous rank, and
-    forward it to the next rank as it arrives.
+    forward it to the next rank as it arrives, from `place` on.
     """
     n, table = collective.n, collective.table
     size = table.record_bytes
     if not size:
         return
-    to.send(table.record(rank))
-    total = collective.rounds * size
+    total, (sent, got) = collective.rounds * size, place
+    while sent < (has := min(total, size + got)):  # at first, the rank's own block
+        piece = table.piece(table.stream(rank) + sent, has - sent)
+        to.send(piece, messages=(sent + len(piece)) // size - sent // size)
+        sent += len(piece)
     forward = total - size
     at = table.stream((rank - 1) % n)
-    got, last_wrong = 0, -1
+    last_wrong = -1
     while got < total:
         data = await _recv_piece(source, (rank - 1) % n, got, total)
         count = len(data)

@@ -80,9 +80,10 @@ class RecordTable:
         """
         self.n = n
         self.record_bytes = record_bytes
-        self._first = n - 1 if first is None else first
+        self.first = n - 1 if first is None else first
         self._rows = rows
-        self._view = memoryview(rows).toreadonly()
+        self.rows = memoryview(rows).toreadonly()
+        """The records. This view keeps them at their address."""
         self.unknown: set[int] = set()
         """Ranks whose record is not known in advance: the first content that is received counts as
         right.
@@ -118,22 +119,22 @@ class RecordTable:
     def lay_over(self, columns: npt.NDArray[np.uint8], at: int) -> None:
         """Overwrite bytes of every record, from byte `at` on: row r of `columns` has rank r's."""
         table = np.frombuffer(self._rows, dtype=np.uint8).reshape(-1, self.record_bytes)
-        ranks = (self._first - np.arange(len(table), dtype=np.int64)) % self.n
+        ranks = (self.first - np.arange(len(table), dtype=np.int64)) % self.n
         table[:, at : at + columns.shape[1]] = columns[ranks]
 
     def put(self, rank: int, at: int, data: bytes) -> None:
         """Overwrite some bytes of one rank's record, from its byte `at` on."""
-        start = ((self._first - rank) % self.n) * self.record_bytes + at
+        start = ((self.first - rank) % self.n) * self.record_bytes + at
         self._rows[start : start + len(data)] = data
 
     def record(self, block: int) -> bytes:
         """Return the record of rank `block`."""
-        start = ((self._first - block) % self.n) * self.record_bytes
-        return bytes(self._view[start : start + self.record_bytes])
+        start = ((self.first - block) % self.n) * self.record_bytes
+        return bytes(self.rows[start : start + self.record_bytes])
 
     def holds(self, block: int, data: Buffer) -> bool:
         """Return whether `data` is the record of rank `block`."""
-        start = ((self._first - block) % self.n) * self.record_bytes
+        start = ((self.first - block) % self.n) * self.record_bytes
         return len(data) == self.record_bytes and self._rows.startswith(data, start)
 
     def learn(self, block: int, data: Buffer) -> bool:
@@ -152,14 +153,14 @@ class RecordTable:
         """Return the position in the table at which the blocks `block`, `block` - 1, ... (mod n)
         begin, for `matches`, `piece` and `differences`.
         """
-        return ((self._first - block) % self.n) * self.record_bytes
+        return ((self.first - block) % self.n) * self.record_bytes
 
     def piece(self, at: int, limit: int) -> bytes:
         """Return 1 to `limit` bytes of the table from position `at` on; fewer than `limit` at its
         end.
         """
         at %= len(self._rows)
-        return bytes(self._view[at : at + limit])
+        return bytes(self.rows[at : at + limit])
 
     def matches(self, at: int, data: Buffer) -> bool:
         """Return whether `data` equals the table's content from position `at` on, which continues
@@ -187,5 +188,5 @@ class RecordTable:
         while start < len(data):
             take = min(size - (at + start) % size, len(data) - start)
             if not self.matches(at + start, memoryview(data)[start : start + take]):
-                yield (self._first - (at + start) // size) % self.n
+                yield (self.first - (at + start) // size) % self.n
             start += take

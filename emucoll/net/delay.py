@@ -165,7 +165,7 @@ class LateChannel(TcpChannel):
             except OSError as error:
                 if error.errno == errno.EINTR:
                     continue
-                self._error = self._closed(error)
+                self._error = self.error_for(error)
                 data = b""
             self._held += len(data)
             self._full = self._held > HELD_BYTES

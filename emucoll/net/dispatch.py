@@ -7,7 +7,7 @@ not kept waiting by busy ranks.
 
 import asyncio
 import select
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from heapq import heappop, heappush
 from typing import Protocol
 
@@ -39,6 +39,21 @@ class Watched(Protocol):
         """Close the descriptor at once, leaving no connection in TIME_WAIT."""
 
 
+class Borrower(Protocol):
+    """A compiled loop that has borrowed some of the descriptors, and polls for all of them."""
+
+    can_go_on: bool
+    """True if it has work that no further event will announce."""
+
+    def turn(self, postpone: Callable[[list[tuple[int, int]]], None], /) -> None:
+        """Work for a bounded time. Other descriptors and their events go to `postpone`, before
+        anything runs that could close them.
+        """
+
+    def poll(self) -> list[tuple[int, int]]:
+        """Note the events of the borrowed descriptors, and return the others with theirs."""
+
+
 class Dispatcher:
     """Serves the events of one epoll instance from the running event loop."""
 
@@ -64,20 +79,33 @@ class Dispatcher:
         """The events of the descriptors in `_heap`."""
         self._heap: list[tuple[float, int]] = []
         self._next_turn: asyncio.Handle | None = None
+        self._borrower: Borrower | None = None
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(epoll.fileno(), self._serve_batch)
+
+    def lend(self, borrower: Borrower | None) -> None:
+        """Let `borrower` poll from now on, and give it a turn soon. None ends that."""
+        self._borrower = borrower
+        if borrower is not None:
+            self._ask_for_turn()
+
+    def _ask_for_turn(self) -> None:
+        if self._next_turn is None:
+            self._next_turn = self._loop.call_soon(self._serve_batch)
 
     def _serve_batch(self) -> None:
         """Serve a bounded number of events, and ask for another turn if some are left."""
         if self._next_turn is not None:
             self._next_turn.cancel()
             self._next_turn = None
+        if self._borrower is not None:
+            self._borrower.turn(self._postpone)
         if self.by_priority:
             self._serve_by_priority()
         else:
             self._serve_as_arrived()
-        if self._heap or self._postponed:  # epoll will not report these again
-            self._next_turn = self._loop.call_soon(self._serve_batch)
+        if self._heap or self._postponed or (self._borrower and self._borrower.can_go_on):
+            self._ask_for_turn()  # epoll will not report these again
         if self._after_turn is not None:
             self._after_turn()
 
@@ -87,6 +115,8 @@ class Dispatcher:
             postponed, self._postponed = self._postponed, []
             # A descriptor may have been closed meanwhile, and its number given to another socket.
             return [(fd, event) for fd, event, was in postponed if self._channels.get(fd) is was]
+        if self._borrower is not None:
+            return self._borrower.poll()
         self._counters.other += 1
         return self._epoll.poll(0, EVENTS_PER_POLL)
 
@@ -106,10 +136,10 @@ class Dispatcher:
                         self._postpone(events)
                         return
 
-    def _postpone(self, events: Iterator[tuple[int, int]]) -> None:
+    def _postpone(self, events: Iterable[tuple[int, int]]) -> None:
         """Keep the events for the next turn."""
         channels = self._channels
-        self._postponed = [(fd, event, channels[fd]) for fd, event in events if fd in channels]
+        self._postponed += [(fd, event, channels[fd]) for fd, event in events if fd in channels]
 
     def _serve_by_priority(self) -> None:
         """Serve up to ORDERED_BATCH events, the lowest `order` first, and poll before each."""

@@ -31,6 +31,7 @@ from emucoll.net.dispatch import Dispatcher, Watched
 from emucoll.net.waits import (
     READY,
     Pollable,
+    Stepped,
     begin_read_wait,
     never_inside_drive,
     wait_readable,
@@ -114,7 +115,7 @@ class TcpChannel(Pollable):
             except BlockingIOError:
                 sent = 0
             except OSError as error:
-                raise self._closed(error) from None
+                raise self.error_for(error) from None
             if sent == len(data):
                 return READY
             self._queue = bytearray(memoryview(data)[sent:])
@@ -214,7 +215,7 @@ class TcpChannel(Pollable):
                     self._mark_unreadable()
                     continue
                 except OSError as error:
-                    raise self._closed(error) from None
+                    raise self.error_for(error) from None
                 if len(more) < want:
                     if not more:
                         raise self._short_read_error(n, len(data))
@@ -293,7 +294,7 @@ class TcpChannel(Pollable):
             self._mark_unreadable()
             return -1
         except OSError as error:
-            raise self._closed(error) from None
+            raise self.error_for(error) from None
         if got < len(view) and got and not self._gone:
             self._mark_unreadable()
         return got
@@ -314,6 +315,36 @@ class TcpChannel(Pollable):
         """Return the peer's address. Raises OSError if the connection has ended."""
         return Address(*self._sock.getpeername())
 
+    # -- lending the descriptor to a `Borrower`
+
+    def is_idle(self) -> bool:
+        """Return whether the channel can be lent: it is open, nothing is queued, nobody reads, and
+        at most one byte was read ahead.
+        """
+        return (
+            self._fd >= 0
+            and len(self._ahead) < 2
+            and not (self._queue or self._broken or self.reader)
+        )
+
+    def lend(self, reader: Stepped) -> tuple[int, bool, bool, int]:
+        """Return the descriptor (-1 if closed), whether it may be readable, whether the peer has
+        gone, and the byte that was read ahead (-1 if none). `reader` is told when these change.
+        """
+        self.reader = reader
+        if not self._registered:
+            self._mark_unreadable()
+        return self._fd, self._readable, self._gone, self._ahead[0] if self._ahead else -1
+
+    def take_back(self, readable: bool, gone: bool, ahead: int) -> None:
+        """End the loan, with what the borrower knows by now."""
+        self.reader, self._readable, self._gone = None, readable or self._fd < 0, gone
+        self._ahead = b"" if ahead < 0 else bytes((ahead,))
+
+    def put_back(self, data: bytes) -> None:
+        """Let `data` be received before anything else."""
+        self._ahead = data + self._ahead
+
     # -- events and closing
 
     def ready(self, event: int) -> None:
@@ -329,7 +360,7 @@ class TcpChannel(Pollable):
             if self.reader is not None:
                 self.reader.step()
 
-    def _closed(self, error: OSError) -> Exception:
+    def error_for(self, error: OSError) -> Exception:
         """Return the exception for an error of the socket."""
         if error.errno in _RESET_ERRNOS or self._fd < 0:
             return ConnectionClosed(f"the connection was lost: {error.strerror or error}")
@@ -483,7 +514,7 @@ class TcpNetwork:
         self.peak_descriptors = 0
         """The highest number that a socket's descriptor has had."""
         self._family = socket.AF_INET6 if ":" in source else socket.AF_INET
-        self._dispatcher = Dispatcher(self.epoll, self.channels, self.counters, after_dispatch)
+        self.dispatcher = Dispatcher(self.epoll, self.channels, self.counters, after_dispatch)
 
     def dispatch_in_order(self, channels: Iterable[tuple[Channel, float]]) -> None:
         """Serve the ready channel with the lowest order first from now on.
@@ -496,7 +527,7 @@ class TcpNetwork:
         for channel, order in channels:
             assert isinstance(channel, TcpChannel)
             channel.order = order
-        self._dispatcher.by_priority = True
+        self.dispatcher.by_priority = True
 
     def listen(self, backlog: int = LISTEN_BACKLOG) -> TcpListener:
         """See Network.listen."""
@@ -612,5 +643,5 @@ class TcpNetwork:
             channel.abort()
         self.channels.clear()
         if not self.epoll.closed:
-            self._dispatcher.close()
+            self.dispatcher.close()
             self.epoll.close()

@@ -78,7 +78,7 @@ def wait_writable(channel: Pollable) -> Generator[object, None, None]:
     to a channel.
     """
     assert channel.writer is None, "two writers wait on one channel"
-    channel.writer = waiter = _Waiter() if _running is None else _running
+    channel.writer = waiter = running_waiter()
     try:
         yield waiter.waits_for
     finally:
@@ -95,6 +95,13 @@ def begin_read_wait(channel: Pollable) -> object:
     assert channel.reader is None, "two readers wait on one channel"
     channel.reader = waiter = _Waiter() if _running is None else _running
     return waiter.waits_for
+
+
+def running_waiter() -> Stepped:
+    """Return the object whose `step` resumes the running coroutine, which must yield its
+    `waits_for` next.
+    """
+    return _Waiter() if _running is None else _running
 
 
 class _Waiter:

@@ -18,7 +18,7 @@ HOSTS_GROUP: Groups = {"Several hosts": launch.OPTIONS}
 RUN_GROUPS: Groups = {
     "Size and layout": (
         *("nranks", "ranks_per_host", "world", "cluster", "workers", "start_window"),
-        *("external_ranks", "ip", "bind"),
+        *("external_ranks", "ip", "bind", "driver", "serve"),
     ),
     "Algorithm": (
         *("formation", "allgather", "record_bytes", "steps", "plan", "channels"),

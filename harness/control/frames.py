@@ -23,7 +23,10 @@ _ASYNCIO = os.path.dirname(asyncio.__file__) + os.sep
 _PACKAGE = os.path.dirname(emucoll.__file__)
 _PLUMBING = (
     _ASYNCIO,
-    *(f"{_PACKAGE}/{part}" for part in ("net/", "sim/", "formation/base.", "formation/store_")),
+    *(
+        f"{_PACKAGE}/{part}"
+        for part in ("net/", "sim/", "engine/", "formation/base.", "formation/store_")
+    ),
 )
 """The beginnings of the file names of what algorithms call in order to wait."""
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from emucoll.collectives.driver import Collective, run
+from emucoll.collectives.driver import Collective, Engine, run
 from emucoll.collectives.schedule import NEXT, PREV
 from emucoll.collectives.table import RecordTable, derived_records
 from emucoll.formation.split import SPLIT_INFO_BYTES, form_split, split_magic
@@ -105,13 +105,14 @@ class Groups:
         ranks: list[Rank],
         since_start_s: Callable[[], float],
         work: Callable[[Rank, Local], Awaitable[None]],
+        engine: Engine | None,
     ) -> None:
         """`work` runs a rank's local work."""
         self._spec = spec = resolved.spec
         self._plan = resolved.plan
         self._formation = resolved.group_formation
         self._since_start_s = since_start_s
-        self._work = work
+        self._work, self._engine = work, engine
         self._ids: tuple[UniqueId, ...] = ()
         self._kept: list[Ring | Listener] = []
         sorts = resolved.split_sorts
@@ -166,7 +167,7 @@ class Groups:
             assert kind.sort is not None
             with rank.span(f"groups.{kind.name}.colors", peer=(rank.rank - 1) % parent.job.nranks):
                 lines = {NEXT: parent.ring.next, PREV: parent.ring.prev}
-                await run(rank, lines, kind.colors)
+                await run(rank, lines, kind.colors, engine=self._engine)
             await self._work(rank, kind.sort)
         if place is None:
             return
@@ -188,7 +189,7 @@ class Groups:
         for channel in (ring.next, ring.prev):
             channel.bound = max(channel.bound, gather.record_bytes)
         with rank.span(gather.phase, peer=(rank.rank - 1) % collective.n):
-            await run(rank, {NEXT: ring.next, PREV: ring.prev}, collective)
+            await run(rank, {NEXT: ring.next, PREV: ring.prev}, collective, engine=self._engine)
 
     def _job(self, kind: _KindState, place: Membership, parent: Job) -> Job:
         """Return the group's communicator. All of its ranks in this worker share it."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from emucoll.collectives.driver import Collective, run
+from emucoll.collectives.driver import Collective, Engine, run
 from emucoll.collectives.schedule import NEXT, PREV, Traffic
 from emucoll.collectives.table import RecordTable
 from emucoll.errors import UsageError
@@ -70,6 +70,7 @@ class GatherCall:
             wrong_blocks=wrong.named,
             blocks=ranks * self.traffic().blocks,
             learned=self.collective.table.learned,
+            compiled_ranks=self.collective.compiled_ranks,
         )
 
 
@@ -84,6 +85,7 @@ class Initialization:
         faults: RankFaults,
         since_start_s: Callable[[], float],
         formed: Callable[[Rank], Awaitable[None]],
+        engine: Engine | None = None,
     ) -> None:
         """`formed` is awaited by each rank that has formed, and returns when all ranks of the run
         have.
@@ -104,7 +106,7 @@ class Initialization:
         self._tagged_apart = any(
             step.tagged_apart for step in self.plan.steps if isinstance(step, Barrier)
         )
-        self._faults = faults
+        self._faults, self._engine = faults, engine
         self._since_start_s = since_start_s
         self._when_formed = formed
         self._loops = self._compile()
@@ -117,7 +119,7 @@ class Initialization:
         """The listeners of each rank by its slot, in the order of `Plan.published`; empty until the
         rank has formed.
         """
-        self._groups = Groups(resolved, ranks, since_start_s, self._run_local_work)
+        self._groups = Groups(resolved, ranks, since_start_s, self._run_local_work, engine)
         self.rings: list[Ring | None] = [None] * len(ranks)
         self._job: Job | None = None
 
@@ -334,7 +336,7 @@ class Initialization:
             lines[NEXT] = flips(ring.next)
         if self._setup.kill_at_first_block:
             lines[PREV] = self._faults.kill_on_receive(ring.prev)
-        return run(rank, lines, call.collective, peers)
+        return run(rank, lines, call.collective, peers, self._engine)
 
     async def _run_local_work(self, rank: Rank, local: Local) -> None:
         """Run a rank's own loops, or wait for the time that is charged for them."""

@@ -18,7 +18,7 @@ from emucoll.harness.vitals import Vitals
 from emucoll.harness.work import Work
 from emucoll.wrong import Wrong
 
-PROTOCOL = 7
+PROTOCOL = 8
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """
@@ -237,6 +237,8 @@ class Gathered(msgspec.Struct, frozen=True, kw_only=True):
     """The number of blocks that were delivered."""
     learned: dict[int, bytes]
     """The records of external ranks by rank, as they were received first."""
+    compiled_ranks: int = 0
+    """The number of ranks that never needed the Python driver."""
 
 
 class GroupsUp(msgspec.Struct, frozen=True, kw_only=True):
@@ -299,6 +301,8 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, tag="finished"):
     """The time of day when the worker started its ranks."""
     began: float = 0.0
     """The same moment by the ranks' clock."""
+    engine_obstacle: str | None = None
+    """Why the worker's machine has no compiled engine."""
 
 
 class Spans(msgspec.Struct, frozen=True, kw_only=True):

@@ -20,7 +20,9 @@ from typing import Any, cast
 
 import msgspec
 
+from emucoll.engine.engine import Engine
 from emucoll.errors import EmucollError, UsageError
+from emucoll.harness.control.compiled import Loaded, load_engine
 from emucoll.harness.control.forgotten import report_missing_awaits
 from emucoll.harness.control.initialization import Initialization
 from emucoll.harness.control.inject import RankFaults
@@ -120,8 +122,23 @@ class Worker:
             )
             for slot, r in enumerate(range(setup.first, setup.first + setup.count))
         ]
+        self._in_ring_order = self._spec.serve == "in-ring-order"
+        compiled, self._engine_obstacle = (
+            Loaded(None) if self._spec.driver == "python" else load_engine()
+        )
+        engine = (
+            None
+            if compiled is None
+            else Engine(compiled, self._network, self._trace, self._in_ring_order)
+        )
         self._initialization = Initialization(
-            setup, resolved, self._ranks, self._faults, self._since_start_s, self._when_formed
+            setup,
+            resolved,
+            self._ranks,
+            self._faults,
+            self._since_start_s,
+            self._when_formed,
+            engine,
         )
         self._external = {
             rank - setup.first for rank in self._spec.external_ranks if rank - setup.first >= 0
@@ -296,7 +313,9 @@ class Worker:
     def _take_records(self, addresses: bytes | None) -> None:
         """Prepare the records against which the AllGathers are verified, and report to be ready."""
         self._initialization.make_tables(addresses, self._own)
-        if any(gather.schedule.flow == "cut-through" for gather in self._plan.gathers):
+        if self._in_ring_order or any(
+            gather.schedule.flow == "cut-through" for gather in self._plan.gathers
+        ):
             self._serve_in_ring_order()
         self._link.send(Prepared())
 
@@ -309,7 +328,7 @@ class Worker:
         inside = [
             (line, slot) for slot, ring in enumerate(rings) for line in (ring.next, ring.prev)
         ]
-        self._network.dispatch_in_order([*inside, (rings[0].prev, math.inf)])
+        self._network.dispatch_in_order([*inside, *((ring.prev, math.inf) for ring in rings[:1])])
 
     # -- reports to the controller
 
@@ -390,7 +409,9 @@ class Worker:
 
     def _finish(self) -> None:
         """Report that all ranks are done: from another host without their results, for now."""
-        self._results = self._finished_message()
+        self._results = msgspec.structs.replace(
+            self._finished_message(), engine_obstacle=self._engine_obstacle
+        )
         self._link.send(self._results if self._spec.launch is None else Done())
 
     def _finished_message(self) -> Finished:

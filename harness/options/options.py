@@ -267,6 +267,19 @@ SPEC_OPTIONS = [
         help="Delay of every message, as over a network; intra-host is that within a host [0].",
     ),
     click.option(
+        "--driver",
+        type=click.Choice(["compiled", "python"], case_sensitive=False),
+        default=DEFAULTS.driver,
+        help="What steps ring AllGathers; Python takes over what the engine cannot do [compiled].",
+    ),
+    click.option(
+        "--serve",
+        type=click.Choice(["message-a-visit", "in-ring-order"], case_sensitive=False),
+        default=DEFAULTS.serve,
+        help="In ring order ranks run ahead: faster, but the kernel merges their messages, and "
+        "CPU seconds no longer carry over to a cluster [message-a-visit].",
+    ),
+    click.option(
         "--start-skew",
         type=START_SKEW,
         metavar="DIST",

@@ -112,6 +112,10 @@ class AllGather(msgspec.Struct, frozen=True, kw_only=True):
     blocks_per_read: float | None = None
     note: str | None = None
     """A sentence about what this AllGather does not show."""
+    driver: Literal["compiled", "python", "both"] | None = None
+    """What has stepped the ranks; None in virtual time."""
+    compiled_ranks: int | None = None
+    """The number of ranks that never needed the Python driver."""
 
 
 class WrongBlock(msgspec.Struct, frozen=True, kw_only=True):

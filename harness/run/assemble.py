@@ -4,7 +4,7 @@ measured here.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -350,7 +350,10 @@ def _allgather(
     cut_through = (
         "cut-through: it coalesces blocks and does not exercise a cost per step; not what NCCL does"
     )
+    compiled = sum(each.compiled_ranks for each in gathered) if spec.world != "virtual" else None
     return AllGather(
+        driver=_driver_of(compiled, spec.ranks_here),
+        compiled_ranks=compiled,
         name=schedule.name,
         phase=gather.phase,
         record_bytes=gather.record_bytes,
@@ -369,6 +372,13 @@ def _allgather(
         blocks_per_read=transfers / reads if reads else None,
         note=cut_through if schedule.flow == "cut-through" else None,
     )
+
+
+def _driver_of(compiled: int | None, ranks: int) -> Literal["compiled", "python", "both"] | None:
+    """Return what has run an AllGather, if `compiled` of its `ranks` ranks never needed Python."""
+    if compiled is None:
+        return None
+    return "compiled" if compiled == ranks else "both" if compiled else "python"
 
 
 def _phases(

@@ -43,6 +43,7 @@ def check_virtual_options(spec: Spec) -> None:
         "--workers": spec.workers is not None,
         "--start-window": spec.start_window is not None,
         "--hop-delay": bool(spec.hop_delay_s),
+        "--serve in-ring-order": spec.serve == "in-ring-order",
         "--ip 6": spec.ip == "6",
         "--restarts": bool(spec.restarts),
         **{

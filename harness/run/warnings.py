@@ -46,7 +46,7 @@ def warnings_of_regime(resolved: Resolved, saturated: bool, busy: float) -> list
 def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> list[RunWarning]:
     """Return the warnings about how the run went."""
     spec, plan = resolved.spec, resolved.plan
-    warnings = []
+    warnings = _warnings_of_driver(resolved, outcome)
     if not plan.gathers and outcome.trouble is None:
         text = "no AllGather ran, so nothing has checked that each rank has the right neighbours"
         warnings.append(RunWarning(code="not-verified", text=text))
@@ -103,6 +103,22 @@ def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> l
             "do not come round"
         )
         warnings.append(RunWarning(code="no-barrier", text=text))
+    return warnings
+
+
+def _warnings_of_driver(resolved: Resolved, outcome: Outcome) -> list[RunWarning]:
+    """Return the warnings about what has stepped the AllGathers, and in which order."""
+    warnings, gathers = [], resolved.plan.gathers
+    obstacles = (report.engine_obstacle for report in outcome.finished.values())
+    if gathers and (obstacle := next(filter(None, obstacles), None)):
+        text = f"the AllGathers ran in the slower Python driver, as {obstacle}"
+        warnings.append(RunWarning(code="python-driver", text=text))
+    if gathers and resolved.spec.serve == "in-ring-order":
+        text = (
+            "ranks were served in ring order and ran ahead, so the kernel merged their messages "
+            "into fewer segments: counts hold, but CPU seconds do not carry over to a cluster"
+        )
+        warnings.append(RunWarning(code="in-ring-order", text=text))
     return warnings
 
 

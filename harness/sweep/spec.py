@@ -66,8 +66,9 @@ def label_of(spec: Spec) -> str:
 def _digest(spec: Spec) -> str:
     """Return a short hash of everything in the spec except the folder of its result."""
     data = msgspec.json.encode(msgspec.structs.replace(spec, out=None))
-    # Stored sweeps are resumed by these hashes, and their specs may lack the key.
-    data = data.replace(b',"launch":null', b"")
+    # Stored sweeps are resumed by these hashes, and their specs may lack these keys.
+    for default in (b',"launch":null', b',"driver":"compiled"', b',"serve":"message-a-visit"'):
+        data = data.replace(default, b"")
     return hashlib.blake2b(data, digest_size=4).hexdigest()
 
 

@@ -98,6 +98,9 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
         f"world {'hosts' if spec.launch else spec.world} IPv{spec.ip} seed {spec.seed} "
         f"deadline {spec.deadline_s:g} s",
     ]
+    if drivers := {each.driver for each in result.allgathers if each.driver}:
+        driver = "compiled and python" if len(drivers) > 1 or "both" in drivers else drivers.pop()
+        lines.append(f"driver {driver}" + " in ring order" * (spec.serve == "in-ring-order"))
     if spec.hop_delay_s:
         within = spec.intra_host_delay_s
         near = "" if within is None else f", {within:g} s within a host"

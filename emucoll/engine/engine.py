@@ -1,0 +1,310 @@
+"""Takes ranks and their connections into the compiled loop, runs it in turns of the event loop, and
+gives them back when they have finished or need the Python driver.
+
+A rank is in at most one collective at a time, but the ranks of a process may be in different ones.
+"""
+
+import os
+import types
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from typing import TypeAlias
+
+import numpy as np
+
+from emucoll.collectives.driver import CHUNK_BYTES, Collective, Place
+from emucoll.collectives.rings import HEADER_BYTES
+from emucoll.collectives.schedule import NEXT, PREV, Line
+from emucoll.engine import loop
+from emucoll.engine.loop import NO_END, Array, Memory
+from emucoll.engine.program import translate
+from emucoll.net.base import Channel
+from emucoll.net.tcp import TcpChannel, TcpNetwork
+from emucoll.net.waits import Stepped, running_waiter
+from emucoll.rank import Rank
+from emucoll.trace import Trace
+
+TURN_NS = 5_000_000
+"""The nanoseconds after which the loop returns, so that timers and the controller are served."""
+CompiledLoop: TypeAlias = Callable[[Sequence[Array]], Callable[[int], int]]
+"""What binds the machine code of `loop.serve` to a memory."""
+
+
+def allocate(count: int) -> Memory:
+    """Return the loop's memory for `count` ranks. What depends on their work grows on demand."""
+    return Memory(
+        control=np.zeros(1, loop.CONTROL),
+        counts=np.zeros(1, loop.COUNTS),
+        ranks=np.zeros(count, loop.RANK),
+        ends=np.zeros((count, 2), loop.END),
+        lanes=np.zeros((count, loop.MAX_LANES), loop.LANE),
+        is_marked=np.zeros(count, np.bool_),
+        left=np.zeros(count, np.int32),
+        end_of_fd=np.zeros(0, np.int32),
+        collectives=np.zeros(0, loop.COLLECTIVE),
+        programs=np.zeros((0, loop.MAX_LANES), loop.PROGRAM),
+        transfers=np.zeros(0, loop.TRANSFER),
+        spent_ns=np.zeros(0, np.int64),
+        events=np.zeros(2 * loop.EVENTS_PER_POLL, loop.EVENT),
+        buffer=np.zeros(CHUNK_BYTES, np.uint8),
+        scratch=np.zeros(2, np.int64),
+    )
+
+
+class _Guest:
+    """A rank while it is in the loop. Its channels know it as their reader."""
+
+    __slots__ = ("engine", "slot", "next", "prev", "waiter", "stop")
+    waits_for = None
+
+    def __init__(
+        self, engine: "Engine", slot: int, to_next: TcpChannel, to_prev: TcpChannel
+    ) -> None:
+        self.engine, self.slot, self.next, self.prev = engine, slot, to_next, to_prev
+        self.waiter: Stepped = running_waiter()
+        self.stop: tuple[int, bytes, int] | None = None
+        """If it has not finished: a connection, bytes read from it but not accepted, its errno."""
+
+    def step(self) -> None:
+        """Pass on that a channel was closed, or has an event that was polled before the
+        rank came.
+        """
+        self.engine.notice(self)
+
+
+class Engine:
+    """The compiled loop of one process (implements `emucoll.collectives.driver.Engine` and
+    `emucoll.net.dispatch.Borrower`).
+    """
+
+    def __init__(
+        self, compiled: CompiledLoop, network: TcpNetwork, trace: Trace, in_ring_order: bool
+    ) -> None:
+        """Serve the ranks of `trace`. `in_ring_order` lets each take all its messages at
+        a visit.
+        """
+        self.can_go_on = False
+        self._compiled, self._network, self._trace = compiled, network, trace
+        self._memory = allocate(trace.count)
+        self._memory.control["epoll"] = network.epoll.fileno()
+        self._memory.control["in_ring_order"] = in_ring_order
+        self._serve = compiled(self._memory)
+        self._guests: dict[int, _Guest] = {}
+        self._arrived: list[int] = []
+        """For each rank that is not in the memory yet: its slot, then the first fields of its RANK
+        and of both ENDs. To write many at once is faster.
+        """
+        self._numbers: dict[Collective, int | None] = {}
+        """The index of each collective; None if the loop cannot run it."""
+        self._programs: dict[tuple[int, int, int], list[tuple[int, int]] | None] = {}
+        """By the schedule's id, ranks and rounds: process groups run the same one many times."""
+        self._transfer_count = 0
+
+    # -- ranks come
+
+    def take(
+        self, rank: Rank, lines: dict[Line, Channel], collective: Collective
+    ) -> Awaitable[list[Place] | None] | None:
+        """See driver.Engine.take. Late channels and those with faults are of other types."""
+        to_next, to_prev = lines[NEXT], lines[PREV]
+        if type(to_next) is not TcpChannel or type(to_prev) is not TcpChannel or to_next is to_prev:
+            return None
+        if collective not in self._numbers:
+            self._numbers[collective] = self._add_collective(collective)
+        number = self._numbers[collective]
+        if number is None or not (to_next.is_idle() and to_prev.is_idle()):
+            return None
+        if not self.can_go_on or not self._guests:
+            self.can_go_on = True
+            self._network.dispatcher.lend(self)
+        guest = self._guests[rank.slot] = _Guest(self, rank.slot, to_next, to_prev)
+        self._arrived += (
+            rank.slot,
+            number,
+            rank.rank,
+            rank.phase,
+            *to_next.lend(guest),
+            *to_prev.lend(guest),
+        )
+        return self._stay(guest, collective)
+
+    @types.coroutine
+    def _stay(
+        self, guest: _Guest, collective: Collective
+    ) -> Generator[object, None, list[Place] | None]:
+        """Wait until the rank has left the loop. Return where it has stopped; None at the end."""
+        try:
+            yield guest.waiter.waits_for
+        finally:
+            if guest.slot in self._guests:  # it was cancelled
+                self._release([guest.slot])
+        return None if guest.stop is None else self._hand_over(guest, collective, *guest.stop)
+
+    def _add_collective(self, collective: Collective) -> int | None:
+        """Describe a collective to the loop, and return its index; None if it cannot be run."""
+        table, number = collective.table, len(self._numbers)
+        is_stream = collective.schedule.flow == "cut-through"
+        programs = [] if is_stream else self._programs_of(collective)
+        if programs is None or table.unknown:
+            return None
+        rows = np.frombuffer(table.rows, np.uint8)
+        self._with_room("collectives", number + 1)[number] = (
+            collective.n,
+            table.record_bytes,
+            rows.ctypes.data,
+            len(rows),
+            table.first,
+            collective.rounds * table.record_bytes if is_stream else 0,
+            len(programs),
+        )
+        self._with_room("programs", number + 1)[number, : len(programs)] = programs
+        return number
+
+    def _programs_of(self, collective: Collective) -> list[tuple[int, int]] | None:
+        """Return each lane's first transfer in the memory and their number, or None."""
+        key = id(collective.schedule), collective.n, collective.rounds
+        if key not in self._programs:
+            programs = []
+            for rows in translate(collective.schedule, collective.n, collective.rounds) or ():
+                first, end = self._transfer_count, self._transfer_count + len(rows)
+                self._with_room("transfers", end)[first:end] = rows
+                self._transfer_count = end
+                programs.append((first, len(rows)))
+            self._programs[key] = programs or None
+        return self._programs[key]
+
+    def _with_room(self, name: str, length: int, fill: int = 0) -> Array:
+        """Return one of the memory's arrays, grown to at least `length`."""
+        array: Array = getattr(self._memory, name)
+        if len(array) < length:
+            more = max(length - len(array), len(array))
+            array = np.concatenate((array, np.full((more, *array.shape[1:]), fill, array.dtype)))
+            self._memory = self._memory._replace(**{name: array})
+            self._serve = self._compiled(self._memory)
+        return array
+
+    def _admit_arrived(self) -> None:
+        """Write the ranks that have come into the memory, and mark them."""
+        if not self._arrived:
+            return
+        columns, self._arrived = np.array(self._arrived, np.int64).reshape(-1, 3, 4), []
+        slots, ends = columns[:, 0, 0], columns[:, 1:]
+        self._with_room("spent_ns", len(self._trace.names))
+        self._with_room("end_of_fd", ends[..., 0].max() + 1, NO_END)
+        memory = self._memory
+        memory.ranks[slots] = memory.ends[slots] = memory.lanes[slots] = 0
+        _as_integers(memory.ranks)[slots, :3] = columns[:, 0, 1:]
+        _as_integers(memory.ends)[slots, :, :4] = ends
+        memory.end_of_fd[ends[..., 0]] = 2 * slots[:, None] + (loop.TO_NEXT, loop.TO_PREV)
+        memory.is_marked[slots] = True
+
+    # -- the dispatcher's side
+
+    def turn(self, postpone: Callable[[list[tuple[int, int]]], None]) -> None:
+        """See Borrower.turn."""
+        self._trace.to_loop()
+        left = self._call(TURN_NS)
+        postpone(self._foreign_events())
+        memory, phases = self._memory, self._memory.spent_ns.nonzero()[0]
+        if len(phases):
+            self._trace.share_out({each: memory.spent_ns.item(each) for each in phases.tolist()})
+            memory.spent_ns[phases] = 0
+        if not left:
+            return
+        if memory.ranks[left[-1]]["state"] == loop.STOPPED:
+            connection, count, errno = memory.control[["unread_on", "unread_bytes", "errno"]].item()
+            self._guests[left[-1]].stop = connection, memory.buffer[:count].tobytes(), errno
+        for guest in self._release(left):
+            guest.waiter.step()
+
+    def poll(self) -> list[tuple[int, int]]:
+        """See Borrower.poll."""
+        self._call(0)
+        return self._foreign_events()
+
+    def _call(self, budget_ns: int) -> list[int]:
+        """Run the loop and count what it did. Return the slots of the ranks that have left."""
+        self._admit_arrived()
+        self.can_go_on = bool(self._serve(budget_ns))
+        memory, counters = self._memory, self._network.counters
+        reads, writes, other, messages, bytes_sent, left = memory.counts.item()
+        memory.counts[0] = 0
+        counters.reads += reads
+        counters.writes += writes
+        counters.other += other
+        counters.messages += messages
+        counters.bytes_sent += bytes_sent
+        slots: list[int] = memory.left[:left].tolist()
+        return slots
+
+    def _foreign_events(self) -> list[tuple[int, int]]:
+        """Take the descriptors and events that the loop has kept."""
+        kept = self._memory.control["foreign"]
+        count, kept[0] = kept.item(), 0
+        return [(fd, event) for event, fd, _ in self._memory.events[:count].tolist()]
+
+    def notice(self, guest: _Guest) -> None:
+        """Act on what a rank's channels have learned without the loop."""
+        self._admit_arrived()
+        for end, channel in zip(
+            self._memory.ends[guest.slot], (guest.next, guest.prev), strict=True
+        ):
+            fd, is_readable, is_gone, _ = channel.lend(guest)
+            if fd < 0:
+                guest.stop = 0, b"", 0
+                self._release([guest.slot])
+                guest.waiter.step()
+                return
+            end["is_readable"] |= is_readable
+            end["is_gone"] |= is_gone
+        self.can_go_on = self._memory.is_marked[guest.slot] = True
+
+    # -- ranks leave
+
+    def _release(self, slots: list[int]) -> list[_Guest]:
+        """Take ranks out of the loop, and give their connections back to the channels."""
+        self._admit_arrived()
+        memory, guests = self._memory, [self._guests.pop(slot) for slot in slots]
+        ends = _as_integers(memory.ends)[slots]
+        memory.end_of_fd[ends[..., 0]] = NO_END
+        memory.is_marked[slots] = False
+        for guest, (to_next, to_prev) in zip(guests, ends[..., 1:4].tolist(), strict=True):
+            guest.next.take_back(*to_next)
+            guest.prev.take_back(*to_prev)
+        if not self._guests:
+            self._network.dispatcher.lend(None)
+        return guests
+
+    def _hand_over(
+        self, guest: _Guest, collective: Collective, connection: int, unread: bytes, errno: int
+    ) -> list[Place]:
+        """Return where each lane of a stopped rank goes on. The Python driver knows only whole
+        messages in lockstep: what was received of one is put back, and the rest of one is sent.
+        """
+        memory, channels, table = self._memory, (guest.next, guest.prev), collective.table
+        if errno:  # the kernel tells it only once
+            raise channels[connection].error_for(OSError(errno, os.strerror(errno)))
+        channels[connection].put_back(unread)
+        lanes = memory.lanes[guest.slot, : collective.schedule.lanes].tolist()
+        if collective.schedule.flow == "cut-through":
+            _, sent_bytes, _, received_bytes = lanes[0]
+            return [Place(sent_bytes, received_bytes)]
+        number, rank, *_ = memory.ranks[guest.slot].item()
+        header, places = table.record_bytes.to_bytes(HEADER_BYTES, "little"), []
+        for lane, (sent, sent_bytes, received, received_bytes) in enumerate(lanes):
+            transfers = memory.transfers[memory.programs[number, lane]["first"] :]
+            if sent_bytes:
+                to, is_header, offset, _, _ = transfers[sent].item()
+                channels[to].send(
+                    (header if is_header else table.record(rank + offset))[sent_bytes:]
+                )
+            if received_bytes:
+                to, is_header, _, offset, _ = transfers[received].item()
+                whole = header if is_header else table.record(rank + offset)
+                channels[1 - to].put_back(whole[:received_bytes])
+            places.append(Place(sent + bool(sent_bytes), received))
+        return places
+
+
+def _as_integers(records: Array) -> Array:
+    """Return a view of a structured array whose last axis is the fields."""
+    return records.view(np.int64).reshape(*records.shape, -1)

@@ -1,0 +1,422 @@
+"""The engine's inner loop and the layout of its memory. `emucoll.machine_code` compiles `serve`.
+
+Ranks that can go on are marked, and visited in the order of their slots. A rank sends from the
+table of records, which is right because every byte that it has received was equal to the table's.
+At the first byte that is not, it leaves with that read still in the buffer.
+
+The sockets stay in their network's epoll instance, edge-triggered, and are read as `TcpChannel`
+reads them. Events of other sockets are kept for Python.
+"""
+
+from errno import EAGAIN
+from typing import Any, NamedTuple, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from emucoll.libc import (
+    CLOCK_MONOTONIC,
+    EPOLL_CTL_MOD,
+    EPOLLERR,
+    EPOLLET,
+    EPOLLHUP,
+    EPOLLIN,
+    EPOLLOUT,
+    EPOLLRDHUP,
+    MSG_DONTWAIT,
+    MSG_NOSIGNAL,
+    clock_gettime,
+    epoll_ctl,
+    epoll_wait,
+    errno_location,
+    memchr,
+    memcmp,
+    memcpy,
+    recv,
+    send,
+)
+
+Array: TypeAlias = npt.NDArray[Any]
+Record: TypeAlias = Any
+"""One element of a structured array. Compiled code has its fields as attributes."""
+
+
+def _integers(*fields: str) -> np.dtype[np.void]:
+    return np.dtype([(name, np.int64) for name in fields], align=True)
+
+
+TO_NEXT, TO_PREV = 0, 1
+"""The indices of a rank's two connections."""
+MAX_LANES = 2
+NO_BYTE = NO_END = -1
+EVENTS_PER_POLL = 1024
+RUNNING, FINISHED, STOPPED = range(3)
+"""The states of a rank. One that is STOPPED has met what the Python driver must handle."""
+
+EVENT = np.dtype([("events", np.uint32), ("fd", np.int32), ("unused", np.int32)])
+"""`struct epoll_event`, which is packed like this on x86-64 alone."""
+TRANSFER = _integers(
+    "to",  # the connection on which it is sent; it is received on the other one
+    "is_header",
+    "sends",  # the blocks, as offsets from the rank
+    "receives",
+    "after",  # how many of its lane's transfers belong to earlier exchanges
+)
+COLLECTIVE = _integers(
+    "n",
+    "record_bytes",
+    "table",  # the address of the records, which are sorted by descending rank
+    "table_bytes",
+    "first_block",  # the rank whose record is at that address
+    "stream_bytes",  # what a rank sends in a cut-through ring; 0 in lockstep
+    "lanes",
+)
+PROGRAM = _integers("first", "count")
+"""The transfers of one lane of a collective."""
+RANK = _integers("collective", "number", "phase", "state")
+END = _integers(
+    "fd",
+    "is_readable",  # False once a read has emptied the socket, until its next event
+    "is_gone",  # the peer has closed, so no further event will come
+    "ahead",  # the byte that was read beyond the last message, or NO_BYTE
+    "is_full",  # True once a write has filled the socket, until its next event
+    "hears_of_room",  # epoll reports EPOLLOUT
+)
+"""A rank's end of a connection."""
+LANE = _integers("sent", "sent_bytes", "received", "received_bytes")
+"""How many transfers are complete, and how many bytes of the next. A stream is one transfer."""
+COUNTS = _integers("reads", "writes", "other", "messages", "bytes_sent", "left")
+"""What one call has done. `left` counts the ranks that have finished or stopped."""
+CONTROL = _integers(
+    "epoll",
+    "in_ring_order",
+    "next_slot",  # where the round of visits goes on
+    "foreign",  # how many of the first events are those of other sockets
+    "unread_on",  # of the rank that has stopped: the connection whose bytes are in the buffer,
+    "unread_bytes",  # their number,
+    "errno",  # and the error of its socket, if it had one
+)
+
+
+class Memory(NamedTuple):
+    """All that the loop reads and writes."""
+
+    control: Array
+    counts: Array
+    ranks: Array
+    """By slot, as are the next three."""
+    ends: Array
+    lanes: Array
+    is_marked: Array
+    left: Array
+    """The slots of the ranks that have left in this call."""
+    end_of_fd: Array
+    """2 × slot + connection for each descriptor, or NO_END."""
+    collectives: Array
+    programs: Array
+    """By collective and lane."""
+    transfers: Array
+    spent_ns: Array
+    """The time of this call by phase."""
+    events: Array
+    buffer: Array
+    scratch: Array
+    """Two integers, for what the C library takes or gives by address."""
+
+
+def serve(
+    control: Array,
+    counts: Array,
+    ranks: Array,
+    ends: Array,
+    lanes: Array,
+    is_marked: Array,
+    left: Array,
+    end_of_fd: Array,
+    collectives: Array,
+    programs: Array,
+    transfers: Array,
+    spent_ns: Array,
+    events: Array,
+    buffer: Array,
+    scratch: Array,
+    budget_ns: int,
+) -> int:
+    """Poll, then visit ranks until none can go on, one has stopped, or `budget_ns` have passed.
+    Return 1 if marked ranks may be left, else 0.
+    """
+    memory = Memory(
+        control,
+        counts,
+        ranks,
+        ends,
+        lanes,
+        is_marked,
+        left,
+        end_of_fd,
+        collectives,
+        programs,
+        transfers,
+        spent_ns,
+        events,
+        buffer,
+        scratch,
+    )
+    began = now = _now_ns(memory)
+    _poll(memory)
+    while now - began < budget_ns:
+        slot = _next_marked(memory, control[0].next_slot)
+        if slot < 0:
+            _poll(memory)
+            slot = _next_marked(memory, 0)
+            if slot < 0:
+                return 0
+        is_marked[slot], control[0].next_slot = False, slot + 1
+        _visit(memory, slot)
+        before, now = now, _now_ns(memory)
+        spent_ns[ranks[slot].phase] += now - before
+        if ranks[slot].state == STOPPED:
+            break
+    return int(_next_marked(memory, 0) >= 0)
+
+
+def _now_ns(memory: Memory) -> int:
+    clock_gettime(CLOCK_MONOTONIC, memory.scratch.ctypes.data)
+    return int(memory.scratch[0] * 1_000_000_000 + memory.scratch[1])
+
+
+def _next_marked(memory: Memory, start: int) -> int:
+    """Return the first marked slot from `start` on, or -1."""
+    marks = _address(memory.is_marked)
+    found = memchr(marks + start, 1, len(memory.is_marked) - start)
+    return found - marks if found else -1
+
+
+def _address(array: Array) -> int:
+    """Return where an array lies, as a signed number: numba adds mixed ones as floats."""
+    return int(np.int64(array.ctypes.data))
+
+
+def _poll(memory: Memory) -> None:
+    """Mark the ranks whose sockets have events, and keep the other events while there is room."""
+    control, events, count = memory.control[0], memory.events, EVENTS_PER_POLL
+    while count == EVENTS_PER_POLL and control.foreign + EVENTS_PER_POLL <= len(events):
+        start = control.foreign
+        memory.counts[0].other += 1
+        count = epoll_wait(control.epoll, _address(events) + start * events.itemsize, count, 0)
+        for index in range(start, start + count):
+            fd, event = events[index].fd, events[index].events
+            if fd >= len(memory.end_of_fd) or memory.end_of_fd[fd] == NO_END:
+                events[control.foreign].fd, events[control.foreign].events = fd, event
+                control.foreign += 1
+                continue
+            slot, connection = divmod(memory.end_of_fd[fd], 2)
+            end = memory.ends[slot, connection]
+            end.is_gone |= event & (EPOLLRDHUP | EPOLLHUP | EPOLLERR) != 0
+            end.is_readable |= event != EPOLLOUT
+            end.is_full &= event == EPOLLIN
+            memory.is_marked[slot] = memory.ranks[slot].state == RUNNING
+
+
+def _visit(memory: Memory, slot: int) -> None:
+    """Let one rank go on."""
+    rank = memory.ranks[slot]
+    collective = memory.collectives[rank.collective]
+    is_finished = True
+    if collective.stream_bytes:
+        is_finished = _step_stream(memory, slot, collective)
+    for lane in range(collective.lanes):
+        if rank.state == RUNNING:
+            is_finished &= _step_lane(memory, slot, collective, lane)
+    if rank.state == RUNNING and is_finished:
+        rank.state = FINISHED
+    if rank.state != RUNNING:
+        memory.is_marked[slot] = False
+        memory.left[memory.counts[0].left] = slot
+        memory.counts[0].left += 1
+    if collective.stream_bytes or memory.control[0].in_ring_order:
+        _poll(memory)  # so that the next rank takes what this one has sent, in this same round
+
+
+def _stop(memory: Memory, slot: int, unread_on: int, unread_bytes: int, errno: int) -> None:
+    """Leave a rank to the Python driver."""
+    control, memory.ranks[slot].state = memory.control[0], STOPPED
+    control.unread_on, control.unread_bytes, control.errno = unread_on, unread_bytes, errno
+
+
+# -- cut-through
+
+
+def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
+    """Read one piece of a pipelined ring, and forward all that may be. Return whether the rank has
+    finished.
+    """
+    rank, lane = memory.ranks[slot], memory.lanes[slot, 0]
+    size, total = collective.record_bytes, collective.stream_bytes
+    own_at = (collective.first_block - rank.number) % collective.n * size
+    if lane.received_bytes < total:
+        count = _read(memory, slot, TO_PREV, total - lane.received_bytes)
+        if not _equals_table(memory, collective, own_at + size + lane.received_bytes, count):
+            _stop(memory, slot, TO_PREV, count, 0)
+            return False
+        lane.received_bytes += count
+        memory.is_marked[slot] = _has_input(memory.ends[slot, TO_PREV])
+    has = min(total, size + lane.received_bytes)
+    while lane.sent_bytes < has and rank.state == RUNNING:
+        at = (own_at + lane.sent_bytes) % collective.table_bytes
+        count = min(has - lane.sent_bytes, collective.table_bytes - at)
+        count = _write(memory, slot, TO_NEXT, collective.table + at, count)
+        if not count:
+            break
+        memory.counts[0].messages += (lane.sent_bytes + count) // size - lane.sent_bytes // size
+        lane.sent_bytes += count
+    return bool(lane.sent_bytes == lane.received_bytes == total)
+
+
+def _equals_table(memory: Memory, collective: Record, start: int, count: int) -> bool:
+    """Return whether the buffer's first bytes are the table's from `start` on, round its end."""
+    done = 0
+    while done < count:
+        at = (start + done) % collective.table_bytes
+        part = min(count - done, collective.table_bytes - at)
+        if memcmp(_address(memory.buffer) + done, collective.table + at, part):
+            return False
+        done += part
+    return True
+
+
+# -- lockstep
+
+
+def _step_lane(memory: Memory, slot: int, collective: Record, index: int) -> bool:
+    """Receive one message of a lane, or in ring order all that have come, and send what is due.
+    Return whether the lane has ended.
+    """
+    rank, lane = memory.ranks[slot], memory.lanes[slot, index]
+    program, may_read = memory.programs[rank.collective, index], True
+    while True:
+        # A full socket does not keep the rank from reading: all ranks could be sending at once.
+        while lane.sent < program.count:
+            transfer = memory.transfers[program.first + lane.sent]
+            if lane.received < transfer.after or not _send(
+                memory, slot, collective, lane, transfer
+            ):
+                break
+        if rank.state != RUNNING or lane.received == program.count:
+            return bool(lane.sent == program.count)
+        transfer = memory.transfers[program.first + lane.received]
+        if lane.sent < transfer.after:
+            return False
+        if not (transfer.is_header or collective.record_bytes):
+            lane.received += 1
+        elif not may_read:
+            memory.is_marked[slot] |= _has_input(memory.ends[slot, 1 - transfer.to])
+            return False
+        elif _receive(memory, slot, collective, lane, transfer):
+            may_read = memory.control[0].in_ring_order != 0
+        else:
+            return False
+
+
+def _message(
+    memory: Memory, slot: int, collective: Record, is_header: int, offset: int
+) -> tuple[int, int]:
+    """Return the address and length of a header, or of the block of rank + `offset`. If the table
+    lacks that block, the rank is stopped.
+    """
+    size = collective.record_bytes
+    if is_header:
+        memory.scratch[1] = size
+        return _address(memory.scratch) + 8, 4
+    at = (collective.first_block - memory.ranks[slot].number - offset) % collective.n * size
+    if at + size > collective.table_bytes:
+        _stop(memory, slot, 0, 0, 0)
+    return collective.table + at, size
+
+
+def _send(memory: Memory, slot: int, collective: Record, lane: Record, transfer: Record) -> bool:
+    """Send as much of a transfer as the socket takes. Return whether it is complete."""
+    address, size = _message(memory, slot, collective, transfer.is_header, transfer.sends)
+    while lane.sent_bytes < size:
+        count = _write(memory, slot, transfer.to, address + lane.sent_bytes, size - lane.sent_bytes)
+        if not count:
+            return False
+        lane.sent_bytes += count
+    memory.counts[0].messages += size > 0
+    lane.sent, lane.sent_bytes = lane.sent + 1, 0
+    return True
+
+
+def _receive(memory: Memory, slot: int, collective: Record, lane: Record, transfer: Record) -> bool:
+    """Read and compare as much of a transfer as has come. Return whether it is complete."""
+    address, size = _message(memory, slot, collective, transfer.is_header, transfer.receives)
+    while lane.received_bytes < size:
+        count = _read(memory, slot, 1 - transfer.to, size - lane.received_bytes)
+        if not count:
+            return False
+        if memcmp(_address(memory.buffer), address + lane.received_bytes, count):
+            _stop(memory, slot, 1 - transfer.to, count, 0)
+            return False
+        lane.received_bytes += count
+    lane.received, lane.received_bytes = lane.received + 1, 0
+    return True
+
+
+# -- sockets
+
+
+def _has_input(end: Record) -> bool:
+    return bool(end.is_readable or end.ahead != NO_BYTE)
+
+
+def _read(memory: Memory, slot: int, connection: int, limit: int) -> int:
+    """Read up to `limit` bytes into the buffer, and return their number. The end of the stream and
+    an error stop the rank.
+    """
+    end, buffer, have = memory.ends[slot, connection], memory.buffer, 0
+    if memory.ranks[slot].state != RUNNING:
+        return 0
+    if end.ahead != NO_BYTE:
+        buffer[0], end.ahead, have = end.ahead, NO_BYTE, 1
+    if have == limit or not end.is_readable:
+        return have
+    # One byte more than needed: a shorter result shows that the socket is empty, and saves a read.
+    wanted = min(limit + 1, len(buffer)) - have
+    memory.counts[0].reads += 1
+    count = recv(end.fd, _address(buffer) + have, wanted, MSG_DONTWAIT)
+    errno = _errno(memory) if count < 0 else 0
+    if count <= 0 and errno != EAGAIN:
+        _stop(memory, slot, connection, have, errno)
+        return 0
+    end.is_readable = count == wanted or (count > 0 and end.is_gone)
+    have += max(count, 0)
+    if have > limit:
+        end.ahead = buffer[limit]
+    return min(have, limit)
+
+
+def _write(memory: Memory, slot: int, connection: int, address: int, size: int) -> int:
+    """Write up to `size` bytes, and return their number. An error stops the rank."""
+    end, counts = memory.ends[slot, connection], memory.counts[0]
+    if end.is_full or memory.ranks[slot].state != RUNNING:
+        return 0
+    counts.writes += 1
+    count = send(end.fd, address, size, MSG_DONTWAIT | MSG_NOSIGNAL)
+    if count >= 0:
+        counts.bytes_sent += count
+        return count
+    end.is_full = True
+    if _errno(memory) != EAGAIN:
+        _stop(memory, slot, connection, 0, _errno(memory))
+    elif not end.hears_of_room:
+        end.hears_of_room = True
+        counts.other += 1
+        memory.scratch[0] = end.fd << 32 | EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET  # an EVENT
+        epoll_ctl(memory.control[0].epoll, EPOLL_CTL_MOD, end.fd, _address(memory.scratch))
+    return 0
+
+
+def _errno(memory: Memory) -> int:
+    memory.scratch[0] = 0
+    memcpy(_address(memory.scratch), errno_location(), 4)
+    return int(memory.scratch[0])
