@@ -7,7 +7,7 @@
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P (SCALE=ci: likewise)
 #   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root (SCALE=ci: likewise)
 #   make lint          ruff, mypy --strict, import-linter
-#   make bench         what emucoll reaches of what the kernel allows, as ratios (about 5 minutes)
+#   make bench         emucoll beside C programs and beside its first release, as ratios (about 15 minutes)
 #   make clean         removes .venv and everything that was built or measured here
 #
 # PYTHON names the interpreter, EMUCOLL_CACHE the one folder for wheels and big downloads.
@@ -29,7 +29,7 @@ CFLAGS ?= -O2
 WARNINGS := -std=gnu11 -Wall -Wextra
 
 # Tests start emucoll thousands of times: it is compiled once, whatever the environment says.
-test test-scale test-interop test-cluster $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
+test test-scale test-interop test-cluster bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
 
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-scale test-interop test-cluster lint bench clean
@@ -63,7 +63,7 @@ lint: $(VENV)/.installed-dev
 	$(VENV)/bin/mypy --strict
 	$(VENV)/bin/lint-imports --no-logo
 
-bench: $(BUILD)/ring_limit $(BUILD)/bare_connect $(VENV)/.installed
+bench: $(BUILD)/ring_limit $(BUILD)/bare_connect $(BUILD)/98e21c2 $(VENV)/.installed
 	EMUCOLL_HISTORY=off $(VENV)/bin/python -m benchmarks.run $(BENCH_ARGS)
 
 clean:
@@ -94,11 +94,15 @@ $(VENV)/.installed-ray: $(VENV)/.installed-dev
 	@touch $@
 
 # The tests' processes start at the same time: what they need is compiled before, once and not by each.
-$(VENV)/.compiled: tests/kernels.py emucoll/engine/loop.py emucoll/plans/local.py $(wildcard emucoll/sim/*.py) $(VENV)/.installed-dev
+$(VENV)/.compiled: tests/kernels.py emucoll/plans/local.py $(wildcard emucoll/engine/*.py emucoll/sim/*.py) $(VENV)/.installed-dev
 	@echo "Compiling what the tests need" >&2
 	@$(PYTEST) --collect-only -qq >/dev/null || true  # the tests will say why
 	@$(VENV)/bin/python -m tests.kernels
 	@touch $@
+
+$(BUILD)/98e21c2:
+	@mkdir -p $(@D)
+	git archive --prefix=$(@F)/ $(@F) | tar -x -C $(@D)
 
 $(BUILD)/%: benchmarks/%.c benchmarks/loopback.h
 	@mkdir -p $(@D)

@@ -9,7 +9,10 @@
  * size goes to next while prev's 4 bytes are read, and only then the block. That is two messages a
  * block.
  *
- * usage: ring_limit N K B [chunk] [--headers]
+ * With --in-ring-order, which implies --headers, there is no epoll: ranks take turns, and each
+ * reads until nothing is there.
+ *
+ * usage: ring_limit N K B [chunk] [--headers] [--in-ring-order]
  * Prints one line of name=value. blocks = N*K, messages = blocks, or twice that with --headers;
  * bytes are all bytes carried, sizes included. Setting up the connections is not part of seconds
  * and cpu_s (user and system). */
@@ -34,7 +37,7 @@ struct rank {
 struct ring {
     int n;
     long blocks, block_size, chunk;
-    bool headers;
+    bool headers, in_ring_order;
     struct rank *ranks;
     unsigned char *buffer;      /* one for all: a rank's data never outlives its turn */
     unsigned char header[HEADER_SIZE];
@@ -143,6 +146,17 @@ static void run(struct ring *ring, int epoll) {
     }
 }
 
+static void run_in_ring_order(struct ring *ring) {
+    for (int i = 0; i < ring->n; i++) send_all(ring->ranks[i].out, ring->header, HEADER_SIZE);
+    for (int i = 0, left = ring->n; left; i = (i + 1) % ring->n) {
+        struct rank *self = &ring->ranks[i];
+        for (long before = -1; self->steps < ring->blocks && before != ring->reads;) {
+            before = ring->reads;
+            left -= exchange(ring, self);
+        }
+    }
+}
+
 static int watch(struct ring *ring) {
     int epoll = epoll_create1(EPOLL_CLOEXEC);
     if (epoll < 0) die("epoll_create1");
@@ -159,11 +173,12 @@ static struct ring parse(int argc, char **argv) {
     struct ring ring = {0};
     for (int i = 1; i < argc; i++) {
         if (!strcmp(argv[i], "--headers")) ring.headers = true;
+        else if (!strcmp(argv[i], "--in-ring-order")) ring.headers = ring.in_ring_order = true;
         else if (argv[i][0] != '-' && count < 4) numbers[count++] = argv[i];
         else count = 5;
     }
     if (count < 3 || count > 4) {
-        fprintf(stderr, "usage: ring_limit N K B [chunk] [--headers]\n");
+        fprintf(stderr, "usage: ring_limit N K B [chunk] [--headers] [--in-ring-order]\n");
         exit(2);
     }
     ring.n = (int)whole_number("N", numbers[0], 2, 254L * PORTS_PER_ADDRESS);
@@ -189,10 +204,11 @@ int main(int argc, char **argv) {
     memset(ring.buffer, 7, ring.chunk);
     for (int i = 0; i < ring.n; i++) ring.ranks[i].expects_header = ring.headers;
     connect_ring(&ring);
-    int epoll = watch(&ring);
+    int epoll = ring.in_ring_order ? -1 : watch(&ring);
 
     double wall = wall_seconds(), cpu = cpu_seconds();
-    run(&ring, epoll);
+    if (ring.in_ring_order) run_in_ring_order(&ring);
+    else run(&ring, epoll);
     wall = wall_seconds() - wall;
     cpu = cpu_seconds() - cpu;
 

@@ -1,13 +1,14 @@
 """What emucoll reaches of the physical limit, as ratios from one run: `make bench`.
 
-Each figure pairs emucoll with a C program, or with itself at another size; the two sides run in
-turns, in the same minutes, and the median of the pairs' ratios is printed with its range. CPU
-seconds are compared where one side could have been disturbed; wall time where a core's idling
-counts.
+Each figure pairs emucoll with a C program, with its first release, or with itself at another size;
+the two sides run in turns, in the same minutes, and the median of the pairs' ratios is printed with
+its range. CPU seconds are compared where one side could have been disturbed; wall time where a
+core's idling counts.
 """
 
 import argparse
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import numpy as np
@@ -27,7 +29,8 @@ from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import Noise, play, wires
 
 BUILD = Path("build/bench")
-
+RELEASE = "98e21c2"
+"""The first release, which `make bench` unpacks into BUILD."""
 
 ASKED_TRANSFERS_PER_S = 1.5e8
 
@@ -89,42 +92,85 @@ def side_by_side(nranks: int, *runs: Sequence[object]) -> list[dict]:
     return results
 
 
+def now_and_released(*arguments: object) -> list[dict]:
+    """Run a command of this checkout, then the same of RELEASE; their results, with `wall_s`.
+    `{module}` in an argument differs between the two.
+    """
+    results = []
+    for folder, module in ((Path(), "emucoll"), (BUILD / RELEASE, "harness.cli.main")):
+        words = (str(each).format(module=module) for each in arguments)
+        command = [sys.executable, "-m", module, *words, "--json", "--quiet"]
+        environment = {**os.environ, "PYTHONPATH": str(folder.resolve())}
+        began = time.monotonic()
+        done = subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True)
+        results.append(json.loads(done.stdout) | {"wall_s": time.monotonic() - began})
+    return results
+
+
 def phase(result: dict, name: str) -> dict:
     """One phase of a result."""
     return next(phase for phase in result["phases"] if phase["name"] == name)
 
 
-def lockstep(allgather: str, figure: Figure) -> None:
+def bytes_per_s(result: dict) -> float:
+    """What the AllGather of a run has delivered in a second."""
+    gather = result["allgathers"][0]
+    return gather["transfers"] * gather["record_bytes"] / gather["seconds"]
+
+
+def lockstep(one_way: Figure, both_ways: Figure, in_ring_order: Figure) -> None:
     """Messages a second of one core: NCCL's sizes and blocks in lockstep, 1,000 ranks, 28 bytes,
     300 blocks a rank; the C program sends as many one way.
     """
-    blocks = 300
-    steps = blocks // 2 if allgather == "ring-bidir" else blocks
-    flags = ("--record-bytes", 28, "--steps", steps, "--workers", 1)
-    result = emucoll(1000, "--allgather", allgather, *flags)
-    ours = 2 * result["allgathers"][0]["transfers"] / phase(result, "bootstrap.ring")["cpu_s"]
-    theirs = c_program("ring_limit", 1000, blocks, 28, "--headers")
-    figure.pairs.append((ours, 2 * 1000 * blocks / theirs["cpu_s"]))
+    n, blocks = 1000, 300
+
+    def ours(allgather: str, steps: int, *flags: str) -> float:
+        result = emucoll(n, "--allgather", allgather, "--steps", steps, "--workers", 1, *flags)
+        return 2 * result["allgathers"][0]["transfers"] / phase(result, "bootstrap.ring")["cpu_s"]
+
+    def theirs(flag: str) -> float:
+        return 2 * n * blocks / c_program("ring_limit", n, blocks, 28, flag)["cpu_s"]
+
+    ring, as_arrived = ours("ring", blocks), theirs("--headers")
+    one_way.pairs.append((ring, as_arrived))
+    both_ways.pairs.append((ours("ring-bidir", blocks // 2), as_arrived))
+    in_ring_order.pairs.append(
+        (ours("ring", blocks, "--serve=in-ring-order"), theirs("--in-ring-order"))
+    )
 
 
-def pipelined(figure: Figure) -> None:
+def lockstep_released(allgather: str, figure: Figure) -> None:
+    """CPU seconds of the first 50 steps of 1,000 ranks."""
+    pair = now_and_released(
+        "run", "-np", 1000, "--allgather", allgather, "--steps=50", "--workers=1"
+    )
+    now, released = (phase(each, "bootstrap.ring")["cpu_s"] for each in pair)
+    figure.pairs.append((now, released))
+
+
+def pipelined(by_c: Figure, by_release: Figure) -> None:
     """Bytes a second of one core: cut-through, 6,000 ranks, 28 bytes, one worker."""
-    gather = emucoll(6000, "--workers", 1)["allgathers"][0]
-    theirs = c_program("ring_limit", 6000, 5999, 28, 262144)
-    figure.pairs.append((gather["transfers"] * 28 / gather["seconds"], theirs["bytes_per_s"]))
+    now, released = map(bytes_per_s, now_and_released("run", "-np", 6000, "--workers", 1))
+    by_c.pairs.append((now, c_program("ring_limit", 6000, 5999, 28, 262144)["bytes_per_s"]))
+    by_release.pairs.append((now, released))
 
 
-def cpu_per_rank(figure: Figure) -> None:
-    """CPU of a formed rank, its share of the store's and of the event loop's included, against a
-    bare connection. As in the main job no process has a core to itself. The harness's barrier and
-    the AllGather come after.
+def cpu_per_rank(by_c: Figure, by_release: Figure) -> None:
+    """CPU of a formed rank, its share of the store's and of the event loop's included. As in the
+    main job no process has a core to itself. The harness's barrier and the AllGather come after.
     """
     n, workers = 12_000, 2
-    result = emucoll(n, "--workers", workers, "--steps", 1)
-    forming = phase(result, "bootstrap")["cpu_s"] + phase(result, "loop")["cpu_s"]
-    forming -= sum(phase(result, f"bootstrap.{name}")["cpu_s"] for name in ("barrier", "ring"))
-    ours = (forming + result["work"]["store"]["cpu_s"]) / n * 1e6
-    figure.pairs.append((ours, c_program("bare_connect", n // workers)["cpu_us_per_rank"]))
+
+    def us_per_rank(result: dict) -> float:
+        forming = phase(result, "bootstrap")["cpu_s"] + phase(result, "loop")["cpu_s"]
+        forming -= sum(phase(result, f"bootstrap.{name}")["cpu_s"] for name in ("barrier", "ring"))
+        return (forming + result["work"]["store"]["cpu_s"]) / n * 1e6
+
+    now, released = map(
+        us_per_rank, now_and_released("run", "-np", n, "--workers", workers, "--steps", 1)
+    )
+    by_c.pairs.append((now, c_program("bare_connect", n // workers)["cpu_us_per_rank"]))
+    by_release.pairs.append((now, released))
 
 
 def recording(figure: Figure) -> None:
@@ -141,19 +187,30 @@ def recording(figure: Figure) -> None:
     figure.pairs.append((with_spans_s, without_s))
 
 
-def formation_scaling(figure: Figure) -> None:
-    """Formed ranks a second at 98,304 against 6,144."""
-    rates = [emucoll(n, "--steps", 1)["formation"]["ranks_per_s"] for n in (98304, 6144)]
-    figure.pairs.append((rates[0], rates[1]))
+def main_job(
+    wall: Figure, bandwidth: Figure, memory: Figure, forming: Figure, scaling: Figure
+) -> None:
+    """The run of `make demo`, against the release and against fewer ranks."""
+    with tempfile.TemporaryDirectory() as folder:
+        now, released = now_and_released("run", "-np", 98304, "--out", f"{folder}/{{module}}")
+    wall.pairs.append((now["wall_s"], released["wall_s"]))
+    bandwidth.pairs.append((bytes_per_s(now), bytes_per_s(released)))
+    memory.pairs.append(
+        (now["memory"]["rss_bytes_per_rank"], released["memory"]["rss_bytes_per_rank"])
+    )
+    forming.pairs.append(
+        (now["formation"]["ranks_per_s"], emucoll(6144, "--steps", 1)["formation"]["ranks_per_s"])
+    )
+    scaling.pairs.append((bytes_per_s(now), bytes_per_s(emucoll(12288))))
 
 
-def bandwidth_scaling(figure: Figure) -> None:
-    """Bytes a second of the pipelined ring at 98,304 against 12,288."""
-    rates = []
-    for n in (98304, 12288):
-        gather = emucoll(n)["allgathers"][0]
-        rates.append(gather["transfers"] * 28 / gather["seconds"])
-    figure.pairs.append((rates[0], rates[1]))
+def projection(plan: str, figure: Figure) -> None:
+    """Wall seconds of a projection to 98,304 ranks, when both sides have compiled their loops."""
+    flags = "project", "--plan", plan, "--cluster", "h100-roce-98k", "--draws", 0, "-np"
+    if not figure.pairs:
+        now_and_released(*flags, 8192)
+    now, released = now_and_released(*flags, 98304)
+    figure.pairs.append((now["wall_s"], released["wall_s"]))
 
 
 def vectorised_ring(figure: Figure) -> None:
@@ -172,33 +229,44 @@ def vectorised_ring(figure: Figure) -> None:
     figure.pairs.append((n * rounds / (time.process_time() - began), ASKED_TRANSFERS_PER_S))
 
 
-SMALL: list[tuple[Figure, Callable[[Figure], None]]] = [
-    (
-        Figure("ring: messages/s per core ÷ C with headers", ">= 0.7", "messages/s"),
-        partial(lockstep, "ring"),
-    ),
-    (
-        Figure("ring-bidir: messages/s per core ÷ C with headers", ">= 0.5", "messages/s"),
-        partial(lockstep, "ring-bidir"),
-    ),
-    (Figure("ring-pipelined, 6,000 ranks: bytes/s ÷ C", ">= 0.5", "bytes/s"), pipelined),
-    (Figure("CPU per formed rank, store included ÷ bare connect", "<= 12", "us"), cpu_per_rank),
-    (Figure("CPU with every span kept ÷ without", "<= 1.05", "s"), recording),
-    (
-        Figure("98,304 in virtual time, noisy ring ÷ 150M transfers/s", ">= 1", "transfers/s"),
-        vectorised_ring,
-    ),
-]
-LARGE: list[tuple[Figure, Callable[[Figure], None]]] = [
-    (
+Benchmarks = dict[Callable[..., None], list[Figure]]
+"""Each function adds one pair to each of its figures."""
+SMALL: Benchmarks = {
+    lockstep: [
+        Figure("ring: messages/s per core ÷ C with headers", ">= 0.95", "messages/s"),
+        Figure("ring-bidir: messages/s per core ÷ C with headers", ">= 1.2", "messages/s"),
+        Figure("ring in ring order: messages/s per core ÷ C in ring order", ">= 0.9", "messages/s"),
+    ],
+    **{
+        partial(lockstep_released, name): [Figure(f"{name}: CPU ÷ {RELEASE}", "< 1", "s")]
+        for name in ("ring", "ring-bidir", "ring-bidir-headerless")
+    },
+    pipelined: [
+        Figure("ring-pipelined, 6,000 ranks: bytes/s ÷ C", ">= 0.5", "bytes/s"),
+        Figure(f"ring-pipelined, 6,000 ranks: bytes/s ÷ {RELEASE}", ">= 2", "bytes/s"),
+    ],
+    cpu_per_rank: [
+        Figure("CPU per formed rank, store included ÷ bare connect", "<= 12", "us"),
+        Figure(f"CPU per formed rank, store included ÷ {RELEASE}", "<= 0.85", "us"),
+    ],
+    recording: [Figure("CPU with every span kept ÷ without", "<= 1.05", "s")],
+    vectorised_ring: [
+        Figure("98,304 in virtual time, noisy ring ÷ 150M transfers/s", ">= 1", "transfers/s")
+    ],
+}
+LARGE: Benchmarks = {
+    main_job: [
+        Figure(f"the demo's run: wall ÷ {RELEASE}", "<= 0.5", "s"),
+        Figure(f"ring-pipelined, 98,304 ranks: bytes/s ÷ {RELEASE}", ">= 2", "bytes/s"),
+        Figure(f"memory per rank at 98,304 ÷ {RELEASE}", "<= 1.1", "bytes"),
         Figure("formation, tcpstore: ranks/s at 98,304 ÷ at 6,144", ">= 0.7", "ranks/s"),
-        formation_scaling,
-    ),
-    (
         Figure("ring-pipelined: bytes/s at 98,304 ÷ at 12,288", ">= 0.8", "bytes/s"),
-        bandwidth_scaling,
-    ),
-]
+    ],
+    **{
+        partial(projection, plan): [Figure(f"project {plan}: wall ÷ {RELEASE}", f"<= {bound}", "s")]
+        for plan, bound in (("ncclx", 0.25), ("nccl-2.22.3", 0.4), ("nccl-2.30.7", 0.4))
+    },
+}
 
 
 def main() -> None:
@@ -208,18 +276,15 @@ def main() -> None:
     parser.add_argument("--large", type=int, default=1, help="pairs of those at 98,304 ranks [1]")
     parser.add_argument("--only", default="", help="figures whose name has this in it [all]")
     options = parser.parse_args()
-    for figures, repeat in ((SMALL, options.repeat), (LARGE, options.large)):
-        for _ in range(repeat):
-            for figure, measure in figures:
-                if options.only not in figure.name:
-                    continue
-                measure(figure)
-                print(
-                    f"  {figure.name}: {figure.pairs[-1][0] / figure.pairs[-1][1]:.2f}",
-                    file=sys.stderr,
-                )
+    for benchmarks, repeat in ((SMALL, options.repeat), (LARGE, options.large)):
+        for measure, figures in [*benchmarks.items()] * repeat:
+            if any(options.only in figure.name for figure in figures):
+                measure(*figures)
+                for figure in figures:
+                    ours, theirs = figure.pairs[-1]
+                    print(f"  {figure.name}: {ours / theirs:.2f}", file=sys.stderr)
     print(f"{'figure':<62} {'emucoll':>12} {'against':>12} {'':<14} ratio (range)     asked")
-    for figure, _ in [*SMALL, *LARGE]:
+    for figure in chain(*SMALL.values(), *LARGE.values()):
         if figure.pairs:
             print(figure.line())
 

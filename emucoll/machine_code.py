@@ -227,9 +227,9 @@ def _jitted_namespace(numba: Any, function: Callable[..., int]) -> dict[str, Any
     """Return the globals of a function's module as compiled code needs them: its own functions
     compiled on demand, and those of the C library called by their names.
     """
-    names = dict(function.__globals__)
-    for name, value in function.__globals__.items():
-        if isinstance(value, FunctionType) and value.__module__ == function.__module__:
+    names, modules = vars(libc) | function.__globals__, (function.__module__, libc.__name__)
+    for name, value in list(names.items()):
+        if isinstance(value, FunctionType) and value.__module__ in modules:
             names[name] = numba.njit(
                 FunctionType(value.__code__, names),
                 no_cpython_wrapper=True,
@@ -238,13 +238,12 @@ def _jitted_namespace(numba: Any, function: Callable[..., int]) -> dict[str, Any
                 forceinline=True,
                 _nrt=False,  # its reference counting lives in numba's own libraries
             )
-        elif callable(value) and value is getattr(libc, name, None):
-            declared: Any = value
+        elif name in vars(libc) and hasattr(value, "restype"):
             returns, *takes = (
                 numba.types.Integer.from_bitwidth(8 * ctypes.sizeof(kind))
-                for kind in (declared.restype, *declared.argtypes)
+                for kind in (value.restype, *value.argtypes)
             )
-            names[name] = numba.types.ExternalFunction(declared.__name__, returns(*takes))
+            names[name] = numba.types.ExternalFunction(value.__name__, returns(*takes))
     return names
 
 

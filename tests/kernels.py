@@ -6,7 +6,7 @@ processes would all begin with the same work, of many seconds.
 
 import numpy as np
 
-from emucoll.harness.control.compiled import load_engine
+from emucoll.harness.control.compiled import LOOPS, load_engine
 from emucoll.harness.project.engine import setting_of, spec_of
 from emucoll.harness.project.simulate import Task, simulate
 from emucoll.harness.project.spec import ProjectSpec
@@ -24,7 +24,8 @@ ids of several roots is one of them, and who is in a steady state after some rou
 
 def use_all() -> None:
     """The engine, the loops of all plans, and runs in virtual time."""
-    load_engine()
+    for role in LOOPS:
+        load_engine(role)
     steps = [step for plan in PLANS.values() for step in plan.steps]
     loops = {step.work.code: step.work for step in steps if isinstance(step, Local)}
     for work in (*loops.values(), split_sort(np.zeros((2, 2), dtype=np.int32), 2)):

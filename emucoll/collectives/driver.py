@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
+import numpy as np
+
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import (
     NEXT,
@@ -110,11 +112,11 @@ def run(
     if schedule.peers(collective.n):
         assert peers is not None, "this schedule needs more lines than the ring's"
         return _run_over_peers(rank, peers, collective)
+    if engine is not None and rank.slow == 1 and (taken := engine.take(rank, lines, collective)):
+        return _run_compiled(rank, lines, collective, taken)
     shared = both_ways(schedule, collective.n, collective.rounds)
     for line in lines.values():
         line.both_ways = shared
-    if engine is not None and rank.slow == 1 and (taken := engine.take(rank, lines, collective)):
-        return _run_compiled(rank, lines, collective, taken)
     return _run_from(rank, lines, collective, [_START] * schedule.lanes)
 
 
@@ -221,9 +223,7 @@ async def _run_lockstep(
 
 def _first_difference(came: bytes, expected: bytes) -> str:
     """Return a message that names the first byte in which two blocks of equal length differ."""
-    at = next(
-        at for at, (one, other) in enumerate(zip(came, expected, strict=True)) if one != other
-    )
+    at = (np.frombuffer(came, np.uint8) != np.frombuffer(expected, np.uint8)).argmax()
     return f"data differs from byte {at} on"
 
 

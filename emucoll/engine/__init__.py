@@ -1,5 +1,6 @@
-"""The compiled engine, which steps the ring AllGathers of all ranks of a process over TCP.
+"""Compiled loops for the usual case over TCP: ring AllGathers (`gather`) and the store's requests
+of a formation (`store`).
 
-`program` translates a schedule, `loop` is what is compiled, and `engine` takes ranks in and out.
-Whatever is unusual is left to `emucoll.collectives.driver`, from the place where it was met.
+The modules `…_loop` are what is compiled. Whatever is unusual goes on in Python, from the place
+where it was met, so that faults are diagnosed by one piece of code.
 """

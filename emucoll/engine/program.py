@@ -3,14 +3,14 @@ since blocks are named by their offset from the rank. This module is pure.
 """
 
 from emucoll.collectives.schedule import NEXT, PREV, Line, Part, Schedule
-from emucoll.engine.loop import MAX_LANES
+from emucoll.engine.gather_loop import MAX_LANES
 
 LINES: tuple[Line, Line] = (NEXT, PREV)
 """The lines by the loop's indices of connections."""
 MAX_ROUNDS = 1 << 17
 """The most rounds that are translated. So many take a second and 20 MB."""
 Row = tuple[int, bool, int, int, int]
-"""The fields of `emucoll.engine.loop.TRANSFER`."""
+"""The fields of `emucoll.engine.gather_loop.TRANSFER`."""
 
 
 def translate(schedule: Schedule, n: int, rounds: int) -> list[list[Row]] | None:

@@ -418,6 +418,10 @@ class TcpListener(Pollable):
             await wait_readable(self)
         return channel
 
+    def fileno(self) -> int:
+        """Return the descriptor, for a compiled loop that accepts while `accept` is not called."""
+        return self._fd
+
     def waiting(self) -> int:
         """Return how many connections have not been accepted yet; 0 if the kernel does not say."""
         if self._fd < 0:

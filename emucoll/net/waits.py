@@ -104,6 +104,32 @@ def running_waiter() -> Stepped:
     return _Waiter() if _running is None else _running
 
 
+class Gate:
+    """What thousands of tasks await until it opens, once. With a Future each would cost a
+    handle.
+    """
+
+    def __init__(self) -> None:
+        """Begin closed."""
+        self._waiting: dict[Stepped, None] = {}
+
+    def __await__(self) -> Generator[object, None, None]:
+        waiter = running_waiter()
+        self._waiting[waiter] = None
+        try:
+            yield waiter.waits_for
+        finally:
+            del self._waiting[waiter]
+
+    def open(self) -> None:
+        """Resume all that wait, in their order, in the event loop's next turn."""
+        asyncio.get_running_loop().call_soon(self._resume_all)
+
+    def _resume_all(self) -> None:
+        for waiter in list(self._waiting):
+            waiter.step()
+
+
 class _Waiter:
     """The wait of an ordinary Task, by means of a Future."""
 

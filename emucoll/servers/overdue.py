@@ -27,9 +27,9 @@ class Overdue:
         """
         self._somebody = asyncio.Event()
 
-    def expect(self, channel: Channel) -> None:
-        """Start the time limit for a client."""
-        self.since[channel] = self._clock.now()
+    def expect(self, channel: Channel, since: float | None = None) -> None:
+        """Start the time limit for a client: now, or at `since`, which is after all others'."""
+        self.since[channel] = self._clock.now() if since is None else since
         self._somebody.set()
 
     def settle(self, channel: Channel) -> None:

@@ -30,6 +30,10 @@ UNREAD_S = 60.0
 """The seconds after which a client is disconnected if it leaves more replies unread than its
 channel may queue.
 """
+Forerunner = Callable[[], Awaitable[list[tuple[float, Channel]]]]
+"""Serves a listener for a while, and returns its clients in the order and with the time of their
+coming.
+"""
 
 
 class StoreServer:
@@ -79,10 +83,12 @@ class StoreServer:
         self._replies: list[bytes] = []
         """The replies that this client is to be sent."""
 
-    async def serve(self, listener: Listener) -> None:
-        """Accept and serve clients until cancelled."""
+    async def serve(self, listener: Listener, forerunner: Forerunner | None = None) -> None:
+        """Accept and serve clients until cancelled; with a `forerunner`, once that has given up."""
         watching = [asyncio.create_task(each.watch()) for each in (self._newcomers, self._unread)]
         try:
+            for since, channel in await forerunner() if forerunner else ():
+                self._welcome(channel, listener, since)
             while True:
                 try:
                     channel = await listener.accept()
@@ -91,10 +97,7 @@ class StoreServer:
                     self.full += 1
                     await self._clock.sleep(0.001)
                     continue
-                self.connections += 1
-                self._newcomers.expect(channel)
-                self._clients[channel] = client = self._serve_client(channel)
-                begin_drive(client, partial(self._client_failed, listener))
+                self._welcome(channel, listener)
         except ConnectionClosed:
             if self._fault is not None:
                 raise self._fault from None
@@ -104,6 +107,13 @@ class StoreServer:
                 each.cancel()
             for client in list(self._clients.values()):
                 client.close()
+
+    def _welcome(self, channel: Channel, listener: Listener, since: float | None = None) -> None:
+        """Begin to serve a client that has come now, or at the time `since`."""
+        self.connections += 1
+        self._newcomers.expect(channel, since)
+        self._clients[channel] = client = self._serve_client(channel)
+        begin_drive(client, partial(self._client_failed, listener))
 
     def _client_failed(self, listener: Listener, error: BaseException) -> None:
         """End the whole server because of an error that only a bug in emucoll can cause."""

@@ -139,6 +139,10 @@ class StoreState(Generic[Client]):
             self._answered, self._answered_reply = frozenset(), b""
         return _HANDLERS[op](self, client, request)
 
+    def restore(self, key: bytes, value: bytes, reads: int) -> None:
+        """Take over a key that was set, and read so many times, before there were clients here."""
+        self._values[key], self._asked[key] = value, reads
+
     def disconnect(self, client: Client) -> None:
         """Forget the keys for which a client waits. The values that it has written remain."""
         wait = self._waits.pop(client, None)

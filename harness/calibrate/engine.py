@@ -310,11 +310,11 @@ class Calibrator:
 
 def specs_of(sizes: Sizes) -> dict[str, Spec]:
     """Return the specs of the runs by their purpose. The number of workers is left to the
-    harness.
+    harness. They use the Python driver, as do the runs with a hop delay that the costs predict.
     """
 
     def spec(nranks: int, steps: int | None, **more: str | int) -> Spec:
-        fields = {"allgather": "ring-pipelined", "record_bytes": 28, **more}
+        fields = {"allgather": "ring-pipelined", "record_bytes": 28, "driver": "python", **more}
         return Spec(nranks=nranks, steps=steps, deadline_s=DEADLINE_S, handshake_s=30.0, **fields)  # type: ignore[arg-type]
 
     lockstep, cut_through = sizes.lockstep, sizes.cut_through

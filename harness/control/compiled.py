@@ -1,16 +1,24 @@
-"""Loads the machine code of the AllGather engine, once for all workers that are forked
+"""Loads the machine code of the compiled loops, once for all processes that are forked
 afterwards.
 """
 
 import os
 import platform
 import signal
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import NamedTuple
 
-from emucoll.engine.engine import CompiledLoop, allocate
-from emucoll.engine.loop import serve
+from emucoll.engine import gather, gather_loop, store, store_loop
+from emucoll.engine.calling import CompiledLoop
+from emucoll.libc import Array
+
+LOOPS: dict[str, tuple[Callable[..., int], Callable[[int], Sequence[Array]]]] = {
+    "worker": (gather_loop.serve, gather.allocate),
+    "store": (store_loop.serve, store.allocate),
+}
+"""The loop of each role that has one, and what makes its memory."""
 
 
 class Loaded(NamedTuple):
@@ -21,14 +29,15 @@ class Loaded(NamedTuple):
 
 
 @cache
-def load_engine() -> Loaded:
-    """Return the compiled loop. The first call after an installation compiles it."""
+def load_engine(role: str) -> Loaded:
+    """Return a role's compiled loop. The first call after an installation compiles it."""
     if platform.machine() != "x86_64":
         return Loaded(None, f"the compiled engine is for x86-64, and this is {platform.machine()}")
     try:
         from emucoll import machine_code
     except (ImportError, OSError) as error:
         return Loaded(None, f"llvmlite cannot be loaded ({error}): install it")
+    serve, allocate = LOOPS[role]
     memory = allocate(0)
     if not machine_code.is_kept(serve, memory):
         if not machine_code.can_keep(serve):
@@ -36,7 +45,7 @@ def load_engine() -> Loaded:
                 None, "no folder can keep the compiled engine: name one with XDG_CACHE_HOME"
             )
         with suppress(OSError):
-            _compile_in_child()
+            _compile_in_child(serve, memory)
         if not machine_code.is_kept(serve, memory):
             return Loaded(
                 None,
@@ -46,7 +55,7 @@ def load_engine() -> Loaded:
     return Loaded(machine_code.compile_once(serve, memory))
 
 
-def _compile_in_child() -> None:
+def _compile_in_child(serve: Callable[..., int], memory: Sequence[Array]) -> None:
     """Compile the loop into the cache. numba's 130 MiB must not be in what workers are
     forked from.
     """
@@ -54,7 +63,7 @@ def _compile_in_child() -> None:
 
     if not (child := os.fork()):
         try:
-            compile_once(serve, allocate(0))
+            compile_once(serve, memory)
         finally:
             os._exit(0)
     try:

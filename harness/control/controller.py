@@ -506,6 +506,7 @@ class Controller:
         kind = "libnccl" if real else server
         if server == "store" and spec.store == "torch":
             kind = "torch"
+        formations = (1 + len(spec.groups)) * (1 + spec.restarts)
         _, _, library = spec.root.partition(":")
         kills = any(
             isinstance(fault, ServerKill) and fault.server == server for fault in spec.inject
@@ -528,6 +529,7 @@ class Controller:
             handshake_s=spec.handshake_s,
             deadline_s=spec.deadline_s,
             hop_delay_s=spec.hop_delay_s,
+            compiled_keys=0 if spec.driver == "python" else spec.nranks * formations,
             record=spec.is_recorded,
             kill_at=(check_ins + 1) // 2 if kills and kind == server else None,
             workers=self._site.address_owners(self._workers),

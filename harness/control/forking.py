@@ -138,8 +138,8 @@ class ForkServer:
             run.close()
             return None
         request, log = received
-        if request.name.startswith("worker"):
-            importlib.import_module("emucoll.harness.control.compiled").load_engine()
+        if (role := request.name.partition(" ")[0]) in ("worker", "store"):
+            importlib.import_module("emucoll.harness.control.compiled").load_engine(role)
         # The new process must not get a signal before it has set its handlers.
         signal.pthread_sigmask(signal.SIG_BLOCK, _END_SIGNALS)
         try:

@@ -97,6 +97,8 @@ class Initialization:
         self._spec = resolved.spec
         self.plan = resolved.plan
         self._extent = resolved.extent
+        self._gathers = self.plan.gathers
+        self._largest_record = max((gather.record_bytes for gather in self._gathers), default=0)
         self._timers = list(under_timers(self.plan.steps))
         self._bootstrap: list[Step] = []
         """The steps after the formation that NCCL counts under its bootstrap timer."""
@@ -262,9 +264,8 @@ class Initialization:
                 connection.close()
             rank.kept = ()
         await self._when_formed(rank)
-        largest = max((gather.record_bytes for gather in self.plan.gathers), default=0)
         for channel in (ring.next, ring.prev):
-            channel.bound = max(channel.bound, largest)
+            channel.bound = max(channel.bound, self._largest_record)
 
     def _set_intra_host_delay(self, rank: int, ring: Ring) -> None:
         """Shorten the delay between neighbours that are on the same emulated host."""
@@ -321,7 +322,7 @@ class Initialization:
             call.began_s = self._since_start_s()
         lines = {NEXT: ring.next, PREV: ring.prev}
         peers: RingPeers | None = None
-        is_last = call.gather is self.plan.gathers[-1]
+        is_last = call.gather is self._gathers[-1]
         flips = self._faults.corrupting_wrapper(rank.rank) if is_last else None
         if call.gather.schedule.peers(self._spec.nranks):
             peers = RingPeers(
@@ -329,7 +330,7 @@ class Initialization:
                 self._spec.nranks,
                 self._point_to_point(rank, RING),
                 lambda peer: self._address(RING, peer),
-                self.plan.gathers.index(call.gather),
+                self._gathers.index(call.gather),
                 flips,
             )
         elif flips is not None:

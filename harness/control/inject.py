@@ -31,6 +31,7 @@ class RankFaults:
         Raises UsageError for a fault that could never happen.
         """
         self._faults = [fault for fault in spec.inject if isinstance(fault, RankFault)]
+        self._kinds = {(fault.rank, fault.what) for fault in self._faults}
         self._flips: dict[int, set[int]] = {}
         for fault in self._faults:
             if fault.what == "corrupt" and fault.where is not None:
@@ -42,17 +43,13 @@ class RankFaults:
             if isinstance(kill, WorkerKill):
                 _check_kill(kill, spec, plan)
 
-    def _has_fault(self, rank: int, what: str) -> bool:
-        """Return whether a fault of the kind `what` is injected into the rank."""
-        return any(fault.rank == rank and fault.what == what for fault in self._faults)
-
     def never_starts(self, rank: int) -> bool:
         """Return whether this rank never starts."""
-        return self._has_fault(rank, "never-start")
+        return (rank, "never-start") in self._kinds
 
     def raises(self, rank: int) -> bool:
         """Return whether this rank raises when it starts."""
-        return self._has_fault(rank, "raise")
+        return (rank, "raise") in self._kinds
 
     def slowdown_factor(self, rank: int) -> float:
         """Return the factor by which this rank's own work takes longer than usual; 1.0 for most

@@ -98,6 +98,8 @@ class ServerSetup(msgspec.Struct, frozen=True, kw_only=True, tag="server-setup")
     """True if other programs take part as ranks."""
     live: bool = False
     """True if the server sends its `Vitals`, for a live page."""
+    compiled_keys: int = 0
+    """The number of keys for which the store's compiled loop has room; 0 for a store without it."""
 
 
 class ServerReady(msgspec.Struct, frozen=True, kw_only=True, tag="server-ready"):
@@ -130,6 +132,8 @@ class ServerReport(msgspec.Struct, frozen=True, kw_only=True, tag="server-report
     """
     stranger_count: int = 0
     stranger_requests: int = 0
+    compiled_requests: int = 0
+    """How many requests the store's compiled loop has handled."""
 
 
 # -- to and from workers

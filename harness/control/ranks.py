@@ -7,6 +7,8 @@ import traceback
 from array import array
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import compress
+from operator import attrgetter, not_
 
 from emucoll.errors import (
     ConnectionClosed,
@@ -53,9 +55,10 @@ def count_phases(
     ranks: Sequence[Rank], totals: Sequence[float], names: Sequence[str]
 ) -> Counter[str]:
     """Return the number of ranks in each phase. `totals` has 0 for ranks that have not finished."""
-    pairs = zip(ranks, totals, strict=True)
-    numbers = Counter(-1 if total else rank.phase for rank, total in pairs)
-    return Counter({DONE if phase < 0 else names[phase]: count for phase, count in numbers.items()})
+    # Without a loop in Python: a worker counts thousands of ranks up to 20 times a second.
+    numbers = Counter(map(attrgetter("phase"), compress(ranks, map(not_, totals))))
+    counts = Counter({names[phase]: count for phase, count in numbers.items()})
+    return counts + Counter({DONE: len(ranks) - counts.total()})
 
 
 def count_checked_in(phases: Mapping[str, int], front: Front | None) -> int:

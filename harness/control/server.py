@@ -12,11 +12,14 @@ import secrets
 import signal
 import sys
 from collections.abc import Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from emucoll.engine.store import CompiledStore, allocate
 from emucoll.errors import EmucollError, UsageError
+from emucoll.harness.control.compiled import load_engine
 from emucoll.harness.control.life import run_process
 from emucoll.harness.control.link import Link
 from emucoll.harness.control.messages import (
@@ -63,6 +66,7 @@ class Server:
         self._network: TcpNetwork | None = None
         self._roots: list[RootServer] = []
         self._store: StoreServer | None = None
+        self._compiled: CompiledStore | None = None
         self._torch: TorchStore | None = None
         self._listener: TcpListener | None = None
         """The listener of emucoll's own store."""
@@ -116,12 +120,26 @@ class Server:
             self._listener = self._network.listen()
             self._peers.watch(self._listener)
             self._listeners.append(self._listener)
-            self._tasks.append(
-                asyncio.create_task(self._serve_or_report(self._store.serve(self._listener)))
-            )
+            forerunner = None
+            if self._suits_compiled_loop() and (loop := load_engine("store").loop):
+                memory = allocate(setup.compiled_keys, setup.workers)
+                self._compiled = CompiledStore(
+                    loop, memory, self._store, self._network, self._listener
+                )
+                forerunner = partial(self._compiled.serve, setup.handshake_s)
+            serving = self._store.serve(self._listener, forerunner)
+            self._tasks.append(asyncio.create_task(self._serve_or_report(serving)))
         assert self._store is not None
         self._store.spans = self._spans
         return ServerReady(address=pack_address(self._listener.address))
+
+    def _suits_compiled_loop(self) -> bool:
+        """Return whether the store's clients are known by their addresses, and nothing is
+        injected.
+        """
+        setup = self._setup
+        is_plain = not (setup.external or setup.hop_delay_s) and setup.kill_at is None
+        return bool(setup.compiled_keys and setup.workers and is_plain)
 
     def _start_torch(self) -> ServerReady:
         """Start PyTorch's store, unless it runs already."""
@@ -267,6 +285,8 @@ class Server:
         """Return the MAX_STUCK_KEYS keys that most clients of emucoll's own store wait for, each
         with their number.
         """
+        if self._compiled is not None and (stuck := self._compiled.stuck_waits()):
+            return stuck[:MAX_STUCK_KEYS]
         return [] if self._store is None else self._store.state.stuck_waits()[:MAX_STUCK_KEYS]
 
     def stall_report(self) -> HeldUp | None:
@@ -300,6 +320,7 @@ class Server:
         strangers = self._peers.strangers
         return msgspec.structs.replace(
             report,
+            compiled_requests=0 if self._compiled is None else self._compiled.requests,
             strangers=list(strangers),
             stranger_count=strangers.in_all,
             stranger_requests=0 if self._store is None else self._store.stranger_requests,

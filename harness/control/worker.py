@@ -16,11 +16,11 @@ import time
 from array import array
 from pathlib import Path
 from types import FrameType
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
-from emucoll.engine.engine import Engine
+from emucoll.engine.gather import Engine
 from emucoll.errors import EmucollError, UsageError
 from emucoll.harness.control.compiled import Loaded, load_engine
 from emucoll.harness.control.forgotten import report_missing_awaits
@@ -68,7 +68,7 @@ from emucoll.harness.work import Work
 from emucoll.loading import look_in
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
-from emucoll.net.waits import DirectTask
+from emucoll.net.waits import DirectTask, Gate
 from emucoll.rank import Rank
 from emucoll.spans import SpanLog
 from emucoll.trace import IDLE, Metered, Trace, current_rank
@@ -124,7 +124,7 @@ class Worker:
         ]
         self._in_ring_order = self._spec.serve == "in-ring-order"
         compiled, self._engine_obstacle = (
-            Loaded(None) if self._spec.driver == "python" else load_engine()
+            Loaded(None) if self._spec.driver == "python" else load_engine("worker")
         )
         engine = (
             None
@@ -148,11 +148,11 @@ class Worker:
         """The number of ranks that run here: all of the worker's but the external ones."""
         for slot in self._external.intersection(range(setup.count)):
             self._ranks[slot].phase = self._trace.phase(EXTERNAL)
-        self._tasks: set[DirectTask] = set()
-        self._forget = self._tasks.discard
+        self._tasks: dict[int, DirectTask] = {}
+        """The tasks of the ranks that run, by slot."""
         self._totals = array("d", bytes(8 * setup.count))
         loop = asyncio.get_running_loop()
-        self._begin: asyncio.Future[None] = loop.create_future()
+        self._all_formed = Gate()
         self._failed = False
         self._started = self._started_at = self._began = 0.0
         self._admitted = self._formed = self._gathered = 0
@@ -184,7 +184,7 @@ class Worker:
                     counters.writes,
                     counters.bytes_sent,
                 )
-                self._begin.set_result(None)
+                self._all_formed.open()
                 if not self._own:
                     self._finish()
             case DumpStacks():
@@ -270,9 +270,7 @@ class Worker:
     def _launch(self, rank: Rank) -> None:
         """Run a rank as a task of its own."""
         rank.phase = self._trace.phase(IDLE)
-        task = DirectTask(Metered(self._run_rank(rank), rank))
-        self._tasks.add(task)
-        task.add_done_callback(self._forget)
+        self._tasks[rank.slot] = DirectTask(Metered(self._run_rank(rank), rank))
 
     async def _run_rank(self, rank: Rank) -> None:
         """Run the whole plan on one rank. Record its total time, and report a failure."""
@@ -285,6 +283,8 @@ class Worker:
         except (Exception, SystemExit) as error:
             self._report_rank_failure(rank, error)
             return
+        finally:
+            del self._tasks[rank.slot]
         self._totals[rank.slot] = self._clock.now() - began - rank.excused_s
         self._gathered += 1
         if self._gathered == self._own:
@@ -303,7 +303,7 @@ class Worker:
             self._link.send(self._formed_message())
         self._admit()
         with rank.span("bootstrap.barrier", peer="all"):
-            await self._begin
+            await self._all_formed
 
     def _formed_message(self) -> Formed:
         return Formed(
@@ -337,9 +337,8 @@ class Worker:
         if not self._started:
             self._link.send(RankStacks())
             return
-        tasks = {cast(Metered, task.get_coro()).rank.slot: task for task in self._tasks}
         first, job = self._setup.first, self._initialization.job
-        self._link.send(report_stacks(self._ranks, first, tasks, self._totals, job, running))
+        self._link.send(report_stacks(self._ranks, first, self._tasks, self._totals, job, running))
 
     def _vitals(self) -> Vitals:
         """Return what a live page shows of this worker."""
@@ -473,7 +472,7 @@ class Worker:
         self._failed = True
         for handle in self._late:
             handle.cancel()
-        for task in list(self._tasks):
+        for task in list(self._tasks.values()):
             task.cancel()
         if self._ticker is not None:
             self._ticker.cancel()

@@ -270,7 +270,8 @@ SPEC_OPTIONS = [
         "--driver",
         type=click.Choice(["compiled", "python"], case_sensitive=False),
         default=DEFAULTS.driver,
-        help="What steps ring AllGathers; Python takes over what the engine cannot do [compiled].",
+        help="What steps ring AllGathers and the store; Python takes over whatever the compiled "
+        "engine cannot do [compiled].",
     ),
     click.option(
         "--serve",

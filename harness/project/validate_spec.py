@@ -123,6 +123,7 @@ def _make_run_spec(
         record_bytes=28,
         steps=steps,
         hop_delay_s=late_s,
+        driver="python",  # whose costs a calibration measures
         deadline_s=_DEADLINE_S,
         handshake_s=_DEADLINE_S,
     )

@@ -86,6 +86,8 @@ class Formation(msgspec.Struct, frozen=True, kw_only=True):
     ranks_per_s: float | None = None
     roots: int | None = None
     """The number of roots; None if there were none."""
+    compiled_requests: int | None = None
+    """How many of the store's requests its compiled loop has handled; None without a store."""
 
 
 class AllGather(msgspec.Struct, frozen=True, kw_only=True):

@@ -318,7 +318,9 @@ def servers_of(resolved: Resolved, outcome: Outcome) -> dict[str, str]:
 def _formation(resolved: Resolved, outcome: Outcome) -> Formation:
     """Return how long the ranks took to form the ring."""
     seconds = outcome.formation_s
+    store = outcome.servers.get("store")
     return Formation(
+        compiled_requests=None if store is None else store.compiled_requests,
         name=resolved.formation_name,
         seconds=seconds,
         ranks_per_s=resolved.spec.nranks / seconds if seconds else None,

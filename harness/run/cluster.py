@@ -57,7 +57,7 @@ def run(spec: Spec, progress: Progress) -> RunResult:
 
 def preflight(resolved: Resolved) -> Distribution:
     """Return how the run would be shared out among its hosts. Raises what `run` raises."""
-    return _with_fleet(resolved.spec, lambda fleet: _survey_and_distribute(fleet, resolved, 0.0))
+    return _with_fleet(resolved.spec, lambda fleet: _survey_and_distribute(fleet, resolved, None))
 
 
 def _with_fleet(spec: Spec, work: Callable[[Fleet], Awaitable[_T]]) -> _T:
@@ -89,10 +89,10 @@ def _with_fleet(spec: Spec, work: Callable[[Fleet], Awaitable[_T]]) -> _T:
 
 
 async def _survey_and_distribute(
-    fleet: Fleet, resolved: Resolved, patience_s: float
+    fleet: Fleet, resolved: Resolved, progress: Progress | None
 ) -> Distribution:
     """Start the hosts, check all that can be known of them beforehand, and share the ranks out.
-    Ports that are in use are waited for up to `patience_s` seconds.
+    One of several runs, as its `progress` tells, waits for ports that are in use.
     """
     spec, launch = resolved.spec, resolved.spec.launch
     assert launch is not None
@@ -105,16 +105,17 @@ async def _survey_and_distribute(
         demand = resource_demand(resolved, hosts[servers_on].machine)
         return await asyncio.to_thread(distribute, demand, hosts, servers_on)  # leases go on
 
-    distribution, give_up_at = None, time.monotonic() + patience_s
+    distribution, give_up_at = None, time.monotonic() + TIME_WAIT_S
     while distribution is None:
         hosts = await _survey(fleet, names, spec, launch.network)
         try:
             distribution = await share_out(hosts)
         except PreflightRefused:
-            if time.monotonic() >= give_up_at:
+            if not (progress and progress.expects_more_runs) or time.monotonic() >= give_up_at:
                 raise
             # This is refused, too, if waiting cannot help.
             await share_out({name: replace(each, ports_in_use=0) for name, each in hosts.items()})
+            progress.note("waiting for ports that are still in use")
             await asyncio.sleep(SURVEY_PAUSE_S)
     refuse_missing_worker(spec, len(distribution.placement.shares))
     if (path := await _find_broken_path(fleet, distribution)) is not None:
@@ -192,9 +193,8 @@ class _SpreadRun:
         """Survey the hosts and run the ranks, between two measurements of the clocks."""
         real = self._real
         self._progress.note(f"waiting for the hosts at {fleet.reception.endpoint}")
-        patience_s = TIME_WAIT_S if self._progress.expects_more_runs else 0.0
         shared = self._distribution = await _survey_and_distribute(
-            fleet, self._resolved, patience_s
+            fleet, self._resolved, self._progress
         )
         self._progress.note("\n".join(distribution_lines(shared)))
         real.warnings += limit_warnings(shared)

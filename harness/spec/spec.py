@@ -163,7 +163,9 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     launch: Launch | None = None
     """The hosts over which the ranks are spread; None for this machine alone."""
     driver: Literal["compiled", "python"] = "compiled"
-    """What steps ring AllGathers over TCP. Python does whatever the compiled engine cannot."""
+    """What steps ring AllGathers and the store over TCP. Python does whatever the compiled engine
+    cannot.
+    """
     serve: Literal["message-a-visit", "in-ring-order"] = "message-a-visit"
     """Whether a rank in lockstep takes one message when its worker visits it, or all that have
     come.

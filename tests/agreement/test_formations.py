@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from emucoll import api
 from emucoll.formation.nccl import NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.project.engine import setting_of, spec_of
@@ -166,6 +167,12 @@ def test_jitter_and_shared_cpus_are_played_in_full(plan: str) -> None:
 def test_skew_and_spans_are_played_in_full(plan: str) -> None:
     assert not compare(*case_of(plan, 8, start_skew=UniformSkew(high_s=0.01)))
     assert not compare(*case_of(plan, 8, out="recorded, not kept"))
+
+
+@pytest.mark.parametrize("plan", ONE_PER_SERVER)
+def test_a_parent_of_process_groups_is_played_in_full(plan: str) -> None:
+    grouped = api.spec(np=8, plan=plan, groups="tp=2,dp=4", group_init="split")
+    assert not compare(*case_of(plan, 8, groups=grouped.groups, group_init="split"))
 
 
 @pytest.mark.parametrize("plan", ["OWN_ROOT", "OWN_STORE"])

@@ -261,13 +261,20 @@ def test_a_path_that_breaks_during_the_run(emucoll: Commands, lab: Lab) -> None:
 
 
 @unbounded
-def test_a_sweep_waits_for_ports_and_stops_at_a_bad_host(
-    emucoll: Commands, lab: Lab, tmp_path: Path
-) -> None:
-    for name in HOSTS:
-        lab.shell(name, "echo 40000 40599 >/proc/sys/net/ipv4/ip_local_port_range")  # for 200 ranks
-    command = ("sweep", "-np", "560,570", *lab.flags, "--json")
-    assert (
-        emucoll(*command, "--hosts", "n1,n9", prefix=lab.enter(HEAD), cwd=tmp_path).exit_code == 2
-    )
-    assert emucoll(*command, prefix=lab.enter(HEAD), cwd=tmp_path).document["ok"]
+def test_a_sweep_stops_at_a_bad_host(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
+    command = ("sweep", "-np", "8,16", *lab.flags, "--hosts", "n1,n9")
+    with emucoll.start(*command, prefix=lab.enter(HEAD), cwd=tmp_path) as running:
+        assert running.process.wait() == 2
+        running.nothing_left(3 * NAMED_WITHIN_S)
+
+
+@unbounded
+def test_one_of_several_runs_waits_for_ports(emucoll: Commands, lab: Lab) -> None:
+    lab.shell("n1", "echo 40000 40599 >/proc/sys/net/ipv4/ip_local_port_range")  # for 200 ranks
+    command = ("run", "-np", 150, *lab.flags, "--hosts", "n1")
+    with emucoll.start(*command, "--start-skew", "ranks:0=1h", prefix=lab.enter(HEAD)) as holder:
+        holder.until(lambda: "forming" in holder.err)
+        with emucoll.start(*command, "--repeat", 2, prefix=lab.enter(HEAD)) as waiting:
+            waiting.until(lambda: "waiting for ports" in waiting.err)
+            holder.process.send_signal(signal.SIGINT)
+            assert waiting.process.wait() == 0

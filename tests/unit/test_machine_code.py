@@ -53,8 +53,8 @@ def kept(folder: Path) -> dict[Path, bytes]:
 
 def test_what_is_torn_or_changed_is_compiled_anew(source: Path) -> None:
     assert called(source, 7) == TOTAL + 7
-    ((path, whole),) = kept(source.parent).items()
-    path.write_bytes(whole[:-100])
+    for path, whole in kept(source.parent).items():
+        path.write_bytes(whole[:-100])
     assert called(source, 7) == TOTAL + 7
     assert path.read_bytes()[-100:] == whole[-100:]
     source.write_text(MODULE.replace("+ number", "-  number"))

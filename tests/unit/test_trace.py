@@ -151,16 +151,31 @@ def test_cpu_belongs_to_the_phase_that_was_switched_to(hands: Hands) -> None:
     assert (cpu(rank, LOOP), cpu(rank, "a"), cpu(rank, "b")) == (17, 2, 12)
 
 
-def test_the_cpu_clock_is_read_only_when_the_phase_changes(
-    hands: Hands, monkeypatch: pytest.MonkeyPatch
+def test_the_cpu_clock_is_read_once_a_turn(hands: Hands, monkeypatch: pytest.MonkeyPatch) -> None:
+    [rank], reads = make_ranks(hands, 1), itertools.count()
+    monkeypatch.setattr("time.thread_time", lambda: (next(reads), hands.cpu)[1])
+    for name, work_s in [("a", 10e-6), ("b", 30e-6)] * 500:
+        rank.trace.switch(rank.trace.phase(name))
+        hands.work(work_s)
+    rank.trace.to_loop()
+    assert next(reads) == 1
+    assert (cpu(rank, "a"), cpu(rank, "b")) == pytest.approx((0.005, 0.015))
+
+
+@pytest.mark.parametrize(("without_core_s", "share_of_a"), [(4e-3, 0.5), (100e-6, 0.75)])
+def test_phases_add_up_when_the_thread_loses_its_core(
+    hands: Hands, without_core_s: float, share_of_a: float
 ) -> None:
-    ticks = itertools.count()
-    trace = make_ranks(hands, 1)[0].trace
-    monkeypatch.setattr("time.thread_time", lambda: next(ticks))
-    number = trace.phase("a")
-    for _ in range(1000):
-        trace.switch(number)
-    assert next(ticks) == 1
+    """A long absence is nobody's time. A short one cannot be told from work."""
+    [rank] = make_ranks(hands, 1)
+    for name in "ba":
+        rank.trace.switch(rank.trace.phase(name))
+        hands.work(50e-6)
+    hands.wait(without_core_s)
+    rank.trace.switch(rank.trace.phase("b"))
+    rank.trace.to_loop()
+    assert sum(rank.trace.cpu) == pytest.approx(hands.cpu)
+    assert cpu(rank, "a") == pytest.approx(share_of_a * hands.cpu)
 
 
 async def runs(rank: Rank, hands: Hands, name: str, *works: float) -> None:

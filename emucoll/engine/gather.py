@@ -6,27 +6,23 @@ A rank is in at most one collective at a time, but the ranks of a process may be
 
 import os
 import types
-from collections.abc import Awaitable, Callable, Generator, Sequence
-from typing import TypeAlias
+from collections.abc import Awaitable, Callable, Generator
 
 import numpy as np
 
 from emucoll.collectives.driver import CHUNK_BYTES, Collective, Place
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import NEXT, PREV, Line
-from emucoll.engine import loop
-from emucoll.engine.loop import NO_END, Array, Memory
+from emucoll.engine import gather_loop as loop
+from emucoll.engine.calling import TURN_NS, CompiledLoop, collect_counts
+from emucoll.engine.gather_loop import NO_END, Memory
 from emucoll.engine.program import translate
+from emucoll.libc import EVENT, Array
 from emucoll.net.base import Channel
 from emucoll.net.tcp import TcpChannel, TcpNetwork
 from emucoll.net.waits import Stepped, running_waiter
 from emucoll.rank import Rank
 from emucoll.trace import Trace
-
-TURN_NS = 5_000_000
-"""The nanoseconds after which the loop returns, so that timers and the controller are served."""
-CompiledLoop: TypeAlias = Callable[[Sequence[Array]], Callable[[int], int]]
-"""What binds the machine code of `loop.serve` to a memory."""
 
 
 def allocate(count: int) -> Memory:
@@ -44,7 +40,7 @@ def allocate(count: int) -> Memory:
         programs=np.zeros((0, loop.MAX_LANES), loop.PROGRAM),
         transfers=np.zeros(0, loop.TRANSFER),
         spent_ns=np.zeros(0, np.int64),
-        events=np.zeros(2 * loop.EVENTS_PER_POLL, loop.EVENT),
+        events=np.zeros(2 * loop.EVENTS_PER_POLL, EVENT),
         buffer=np.zeros(CHUNK_BYTES, np.uint8),
         scratch=np.zeros(2, np.int64),
     )
@@ -225,15 +221,8 @@ class Engine:
         """Run the loop and count what it did. Return the slots of the ranks that have left."""
         self._admit_arrived()
         self.can_go_on = bool(self._serve(budget_ns))
-        memory, counters = self._memory, self._network.counters
-        reads, writes, other, messages, bytes_sent, left = memory.counts.item()
-        memory.counts[0] = 0
-        counters.reads += reads
-        counters.writes += writes
-        counters.other += other
-        counters.messages += messages
-        counters.bytes_sent += bytes_sent
-        slots: list[int] = memory.left[:left].tolist()
+        left = collect_counts(self._memory.counts, self._network.counters)["left"]
+        slots: list[int] = self._memory.left[:left].tolist()
         return slots
 
     def _foreign_events(self) -> list[tuple[int, int]]:

@@ -1,4 +1,4 @@
-"""The engine's inner loop and the layout of its memory. `emucoll.machine_code` compiles `serve`.
+"""The AllGathers' inner loop and the layout of its memory. `emucoll.machine_code` compiles `serve`.
 
 Ranks that can go on are marked, and visited in the order of their slots. A rank sends from the
 table of records, which is right because every byte that it has received was equal to the table's.
@@ -9,13 +9,9 @@ reads them. Events of other sockets are kept for Python.
 """
 
 from errno import EAGAIN
-from typing import Any, NamedTuple, TypeAlias
-
-import numpy as np
-import numpy.typing as npt
+from typing import NamedTuple
 
 from emucoll.libc import (
-    CLOCK_MONOTONIC,
     EPOLL_CTL_MOD,
     EPOLLERR,
     EPOLLET,
@@ -25,44 +21,42 @@ from emucoll.libc import (
     EPOLLRDHUP,
     MSG_DONTWAIT,
     MSG_NOSIGNAL,
-    clock_gettime,
-    epoll_ctl,
+    Array,
+    Record,
+    address_of,
     epoll_wait,
-    errno_location,
+    integers,
+    last_errno,
     memchr,
     memcmp,
-    memcpy,
+    now_ns,
     recv,
     send,
+    watch,
 )
-
-Array: TypeAlias = npt.NDArray[Any]
-Record: TypeAlias = Any
-"""One element of a structured array. Compiled code has its fields as attributes."""
-
-
-def _integers(*fields: str) -> np.dtype[np.void]:
-    return np.dtype([(name, np.int64) for name in fields], align=True)
-
 
 TO_NEXT, TO_PREV = 0, 1
 """The indices of a rank's two connections."""
 MAX_LANES = 2
 NO_BYTE = NO_END = -1
 EVENTS_PER_POLL = 1024
+PIECE_BYTES = 512 * 1024
+"""The most bytes of a stream that a rank takes at one visit."""
+WINDOW_BYTES = 32 * 1024
+"""After so long a read the peer may have waited for the window, and sends more at once. To take
+that as well keeps a piece whole on its way round the ring.
+"""
 RUNNING, FINISHED, STOPPED = range(3)
 """The states of a rank. One that is STOPPED has met what the Python driver must handle."""
 
-EVENT = np.dtype([("events", np.uint32), ("fd", np.int32), ("unused", np.int32)])
-"""`struct epoll_event`, which is packed like this on x86-64 alone."""
-TRANSFER = _integers(
+TRANSFER = integers(
     "to",  # the connection on which it is sent; it is received on the other one
     "is_header",
     "sends",  # the blocks, as offsets from the rank
     "receives",
     "after",  # how many of its lane's transfers belong to earlier exchanges
 )
-COLLECTIVE = _integers(
+COLLECTIVE = integers(
     "n",
     "record_bytes",
     "table",  # the address of the records, which are sorted by descending rank
@@ -71,10 +65,10 @@ COLLECTIVE = _integers(
     "stream_bytes",  # what a rank sends in a cut-through ring; 0 in lockstep
     "lanes",
 )
-PROGRAM = _integers("first", "count")
+PROGRAM = integers("first", "count")
 """The transfers of one lane of a collective."""
-RANK = _integers("collective", "number", "phase", "state")
-END = _integers(
+RANK = integers("collective", "number", "phase", "state")
+END = integers(
     "fd",
     "is_readable",  # False once a read has emptied the socket, until its next event
     "is_gone",  # the peer has closed, so no further event will come
@@ -83,11 +77,11 @@ END = _integers(
     "hears_of_room",  # epoll reports EPOLLOUT
 )
 """A rank's end of a connection."""
-LANE = _integers("sent", "sent_bytes", "received", "received_bytes")
+LANE = integers("sent", "sent_bytes", "received", "received_bytes")
 """How many transfers are complete, and how many bytes of the next. A stream is one transfer."""
-COUNTS = _integers("reads", "writes", "other", "messages", "bytes_sent", "left")
+COUNTS = integers("reads", "writes", "other", "messages", "bytes_sent", "left")
 """What one call has done. `left` counts the ranks that have finished or stopped."""
-CONTROL = _integers(
+CONTROL = integers(
     "epoll",
     "in_ring_order",
     "next_slot",  # where the round of visits goes on
@@ -162,7 +156,7 @@ def serve(
         buffer,
         scratch,
     )
-    began = now = _now_ns(memory)
+    began = now = now_ns(scratch)
     _poll(memory)
     while now - began < budget_ns:
         slot = _next_marked(memory, control[0].next_slot)
@@ -173,28 +167,18 @@ def serve(
                 return 0
         is_marked[slot], control[0].next_slot = False, slot + 1
         _visit(memory, slot)
-        before, now = now, _now_ns(memory)
+        before, now = now, now_ns(scratch)
         spent_ns[ranks[slot].phase] += now - before
         if ranks[slot].state == STOPPED:
             break
     return int(_next_marked(memory, 0) >= 0)
 
 
-def _now_ns(memory: Memory) -> int:
-    clock_gettime(CLOCK_MONOTONIC, memory.scratch.ctypes.data)
-    return int(memory.scratch[0] * 1_000_000_000 + memory.scratch[1])
-
-
 def _next_marked(memory: Memory, start: int) -> int:
     """Return the first marked slot from `start` on, or -1."""
-    marks = _address(memory.is_marked)
+    marks = address_of(memory.is_marked)
     found = memchr(marks + start, 1, len(memory.is_marked) - start)
     return found - marks if found else -1
-
-
-def _address(array: Array) -> int:
-    """Return where an array lies, as a signed number: numba adds mixed ones as floats."""
-    return int(np.int64(array.ctypes.data))
 
 
 def _poll(memory: Memory) -> None:
@@ -203,7 +187,7 @@ def _poll(memory: Memory) -> None:
     while count == EVENTS_PER_POLL and control.foreign + EVENTS_PER_POLL <= len(events):
         start = control.foreign
         memory.counts[0].other += 1
-        count = epoll_wait(control.epoll, _address(events) + start * events.itemsize, count, 0)
+        count = epoll_wait(control.epoll, address_of(events) + start * events.itemsize, count, 0)
         for index in range(start, start + count):
             fd, event = events[index].fd, events[index].events
             if fd >= len(memory.end_of_fd) or memory.end_of_fd[fd] == NO_END:
@@ -254,13 +238,15 @@ def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
     rank, lane = memory.ranks[slot], memory.lanes[slot, 0]
     size, total = collective.record_bytes, collective.stream_bytes
     own_at = (collective.first_block - rank.number) % collective.n * size
-    if lane.received_bytes < total:
-        count = _read(memory, slot, TO_PREV, total - lane.received_bytes)
+    end, piece_end = memory.ends[slot, TO_PREV], min(total, lane.received_bytes + PIECE_BYTES)
+    while lane.received_bytes < piece_end and _has_input(end) and rank.state == RUNNING:
+        count = _read(memory, slot, TO_PREV, piece_end - lane.received_bytes)
         if not _equals_table(memory, collective, own_at + size + lane.received_bytes, count):
             _stop(memory, slot, TO_PREV, count, 0)
             return False
         lane.received_bytes += count
-        memory.is_marked[slot] = _has_input(memory.ends[slot, TO_PREV])
+        end.is_readable |= count >= WINDOW_BYTES
+    memory.is_marked[slot] = lane.received_bytes < total and _has_input(end)
     has = min(total, size + lane.received_bytes)
     while lane.sent_bytes < has and rank.state == RUNNING:
         at = (own_at + lane.sent_bytes) % collective.table_bytes
@@ -279,7 +265,7 @@ def _equals_table(memory: Memory, collective: Record, start: int, count: int) ->
     while done < count:
         at = (start + done) % collective.table_bytes
         part = min(count - done, collective.table_bytes - at)
-        if memcmp(_address(memory.buffer) + done, collective.table + at, part):
+        if memcmp(address_of(memory.buffer) + done, collective.table + at, part):
             return False
         done += part
     return True
@@ -327,7 +313,7 @@ def _message(
     size = collective.record_bytes
     if is_header:
         memory.scratch[1] = size
-        return _address(memory.scratch) + 8, 4
+        return address_of(memory.scratch) + 8, 4
     at = (collective.first_block - memory.ranks[slot].number - offset) % collective.n * size
     if at + size > collective.table_bytes:
         _stop(memory, slot, 0, 0, 0)
@@ -354,7 +340,7 @@ def _receive(memory: Memory, slot: int, collective: Record, lane: Record, transf
         count = _read(memory, slot, 1 - transfer.to, size - lane.received_bytes)
         if not count:
             return False
-        if memcmp(_address(memory.buffer), address + lane.received_bytes, count):
+        if memcmp(address_of(memory.buffer), address + lane.received_bytes, count):
             _stop(memory, slot, 1 - transfer.to, count, 0)
             return False
         lane.received_bytes += count
@@ -383,12 +369,14 @@ def _read(memory: Memory, slot: int, connection: int, limit: int) -> int:
     # One byte more than needed: a shorter result shows that the socket is empty, and saves a read.
     wanted = min(limit + 1, len(buffer)) - have
     memory.counts[0].reads += 1
-    count = recv(end.fd, _address(buffer) + have, wanted, MSG_DONTWAIT)
-    errno = _errno(memory) if count < 0 else 0
+    count = recv(end.fd, address_of(buffer) + have, wanted, MSG_DONTWAIT)
+    errno = last_errno(memory.scratch) if count < 0 else 0
     if count <= 0 and errno != EAGAIN:
         _stop(memory, slot, connection, have, errno)
         return 0
-    end.is_readable = count == wanted or (count > 0 and end.is_gone)
+    # In ring order the rank looks again: this read's acknowledgement lets the peer's queue come.
+    looks_again = end.is_gone or memory.control[0].in_ring_order
+    end.is_readable = count == wanted or (count > 0 and looks_again)
     have += max(count, 0)
     if have > limit:
         end.ahead = buffer[limit]
@@ -406,17 +394,11 @@ def _write(memory: Memory, slot: int, connection: int, address: int, size: int) 
         counts.bytes_sent += count
         return count
     end.is_full = True
-    if _errno(memory) != EAGAIN:
-        _stop(memory, slot, connection, 0, _errno(memory))
+    if last_errno(memory.scratch) != EAGAIN:
+        _stop(memory, slot, connection, 0, last_errno(memory.scratch))
     elif not end.hears_of_room:
         end.hears_of_room = True
         counts.other += 1
-        memory.scratch[0] = end.fd << 32 | EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET  # an EVENT
-        epoll_ctl(memory.control[0].epoll, EPOLL_CTL_MOD, end.fd, _address(memory.scratch))
+        events = EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET
+        watch(memory.scratch, memory.control[0].epoll, EPOLL_CTL_MOD, end.fd, events)
     return 0
-
-
-def _errno(memory: Memory) -> int:
-    memory.scratch[0] = 0
-    memcpy(_address(memory.scratch), errno_location(), 4)
-    return int(memory.scratch[0])

@@ -1,0 +1,16 @@
+"""The compiled loops, for tests that cannot do without them."""
+
+import platform
+
+import pytest
+
+from emucoll.engine.calling import CompiledLoop
+from emucoll.harness.control.compiled import load_engine
+
+
+def compiled_loop(role: str) -> CompiledLoop:
+    if platform.machine() != "x86_64":
+        pytest.skip("the engine is for x86-64")
+    loop, obstacle = load_engine(role)
+    assert loop is not None, obstacle
+    return loop
