@@ -517,6 +517,10 @@ class TcpNetwork:
         """The buffer into which `recv_some` of all channels reads."""
         self.peak_descriptors = 0
         """The highest number that a socket's descriptor has had."""
+        self.receive_buffer_bytes: int | None = None
+        """The receive buffer of accepted connections; None lets the kernel tune it, as
+        NCCL does.
+        """
         self._family = socket.AF_INET6 if ":" in source else socket.AF_INET
         self.dispatcher = Dispatcher(self.epoll, self.channels, self.counters, after_dispatch)
 
@@ -541,8 +545,10 @@ class TcpNetwork:
         except OSError as error:
             raise ListenFailed(f"no socket for a listener: {error.strerror}") from None
         try:
-            # Accepted sockets inherit this option.
+            # Accepted sockets inherit these options.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if self.receive_buffer_bytes is not None:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, self.receive_buffer_bytes)
             sock.bind((self.source, 0))
             sock.listen(backlog)
             name = sock.getsockname()

@@ -21,8 +21,9 @@ from typing import Any
 import msgspec
 
 from emucoll.engine.gather import Engine
+from emucoll.engine.gather_loop import PIECE_BYTES
 from emucoll.errors import EmucollError, UsageError
-from emucoll.harness.control.compiled import Loaded, load_engine
+from emucoll.harness.control.compiled import load_engine
 from emucoll.harness.control.forgotten import report_missing_awaits
 from emucoll.harness.control.initialization import Initialization
 from emucoll.harness.control.inject import RankFaults
@@ -123,14 +124,8 @@ class Worker:
             for slot, r in enumerate(range(setup.first, setup.first + setup.count))
         ]
         self._in_ring_order = self._spec.serve == "in-ring-order"
-        compiled, self._engine_obstacle = (
-            Loaded(None) if self._spec.driver == "python" else load_engine("worker")
-        )
-        engine = (
-            None
-            if compiled is None
-            else Engine(compiled, self._network, self._trace, self._in_ring_order)
-        )
+        self._engine_obstacle: str | None = None
+        engine = self._make_engine()
         self._initialization = Initialization(
             setup,
             resolved,
@@ -162,6 +157,18 @@ class Worker:
         self._results: Finished
         self._ticker: asyncio.Task[None] | None = None
         loop.set_task_factory(_metered_task)
+
+    def _make_engine(self) -> Engine | None:
+        """Return the compiled engine, unless the spec or this machine rules it out."""
+        if self._spec.driver == "python" or self._spec.hop_delay_s:
+            return None
+        compiled, self._engine_obstacle = load_engine("worker")
+        if compiled is None:
+            return None
+        if {gather.schedule.flow for gather in self._plan.gathers} == {"cut-through"}:
+            # A new connection's window is 64 KiB, and the sender cuts its segments to half of it.
+            self._network.receive_buffer_bytes = PIECE_BYTES
+        return Engine(compiled, self._network, self._trace, self._in_ring_order)
 
     # -- the controller's messages, in the order in which they come
 
