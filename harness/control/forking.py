@@ -138,8 +138,9 @@ class ForkServer:
             run.close()
             return None
         request, log = received
-        if (role := request.name.partition(" ")[0]) in ("worker", "store"):
-            importlib.import_module("emucoll.harness.control.compiled").load_engine(role)
+        compiled = importlib.import_module("emucoll.harness.control.compiled")
+        if (role := request.name.partition(" ")[0]) in compiled.LOOPS:
+            compiled.load_engine(role)  # before the fork, so that all processes share it
         # The new process must not get a signal before it has set its handlers.
         signal.pthread_sigmask(signal.SIG_BLOCK, _END_SIGNALS)
         try:

@@ -335,7 +335,7 @@ class DumpStacks(msgspec.Struct, frozen=True, kw_only=True, tag="dump-stacks"):
 
 
 class RankStacks(msgspec.Struct, frozen=True, kw_only=True, tag="stacks"):
-    """Where the unfinished ranks of a worker wait and, for those in the user's code, for whom."""
+    """The places at which a worker's ranks wait, with the peers of those in the user's code."""
 
     places: list[Place] = []
     peers: dict[int, int] = {}

@@ -377,7 +377,7 @@ class NamesResult(Document, kw_only=True, tag="emucoll.names/1"):
 
 
 class StacksResult(Document, kw_only=True, tag="emucoll.stacks/1"):
-    """Where the ranks of the running command with the process id `pid` wait."""
+    """The stacks of the ranks of a running command, whose process id is `pid`."""
 
     schema: ClassVar[str] = "emucoll.stacks/1"
 

@@ -79,8 +79,8 @@ async def test_epochs_may_begin_anew(world: World) -> None:
     visitors = Visitors(world)
     visitors.door.end(40)
     visitors.door.begin(1)
-    await visitors.come(hello_for(MAGIC, 1))
-    await visitors.door.accept(1)
+    await visitors.come(hello_for(MAGIC, 1) + b"anew")
+    assert await (await visitors.door.accept(1)).recv(4) == b"anew"
 
 
 async def test_strangers_are_told_from_members(world: World) -> None:

@@ -39,5 +39,8 @@ async def test_it_can_be_stopped_at_once_and_without_a_coordinator() -> None:
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))  # and does not listen
         replica = Replica(0, 0, 1, MAGIC, Address(*refusing.getsockname()), 5.0)
+        before = set(threading.enumerate())
         heart = HeartbeatThread("127.0.0.1", replica, 0.001, lambda: None)
+        [thread] = set(threading.enumerate()) - before
         await asyncio.to_thread(heart.stop)
+        assert not thread.is_alive()
