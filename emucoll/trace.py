@@ -15,6 +15,7 @@ import time
 from array import array
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from functools import partial
+from time import monotonic
 from typing import Any, Protocol
 
 from emucoll.spans import SpanLog
@@ -51,7 +52,7 @@ class Strangers(list[str]):
 class Trace:
     """The phases and counters of `count` ranks that share one thread."""
 
-    def __init__(self, count: int, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, count: int, now: Callable[[], float] = monotonic) -> None:
         """`now` reads the ranks' clock, in seconds."""
         self.count = count
         self.now = now
@@ -66,7 +67,7 @@ class Trace:
         self._slot = 0
         self._stretches: dict[int, float] = {}
         """The seconds on the monotonic clock by phase, since the CPU clock was read."""
-        self._switched_at, self._cpu_read = self.now(), time.thread_time()
+        self._switched_at, self._cpu_read = monotonic(), time.thread_time()
         self.moved: Callable[[Timed], None] | None = None
         """A function that is called with a rank whenever the rank has changed its phase; None for
         none.
@@ -93,7 +94,7 @@ class Trace:
     def switch(self, phase: int) -> None:
         """Count this thread's CPU time for `phase` from now on."""
         if phase != self._slot:
-            now = self.now()
+            now = monotonic()
             stretch_s = now - self._switched_at
             if stretch_s > LONG_STRETCH_S:
                 self._settle()
@@ -111,7 +112,7 @@ class Trace:
         proportion to their weights.
         """
         before, self._cpu_read = self._cpu_read, time.thread_time()
-        self._switched_at, left_s = self.now(), self._cpu_read - before
+        self._switched_at, left_s = monotonic(), self._cpu_read - before
         if short_s := sum(self._stretches.values()):
             running = min(1.0, left_s / short_s)
             for phase, stretch_s in self._stretches.items():

@@ -32,6 +32,7 @@ class Hands:
 def hands(monkeypatch: pytest.MonkeyPatch) -> Hands:
     hands = Hands()
     monkeypatch.setattr("time.thread_time", lambda: hands.cpu)
+    monkeypatch.setattr("emucoll.trace.monotonic", lambda: hands.wall)
     return hands
 
 

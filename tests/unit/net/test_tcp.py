@@ -138,7 +138,7 @@ async def test_news_in_every_turn_leave_the_loop_its_turns(
             break
 
     assert isinstance(world, TcpWorld)
-    world.networks[1]._dispatcher._after_turn = more
+    world.networks[1].dispatcher._after_turn = more
     for channel in near[:50]:
         channel.send(b"x")
     most = 0
