@@ -36,8 +36,8 @@ def gathering(running: Running) -> bool:
     held = sum(len(sockets(pid)) for name, pid in pids.items() if name != "store")
     if held < 3 * 512 or len(sockets(pids["store"])) >= 50:
         return False
-    cpu_s = psutil.Process(pids["worker 0"]).cpu_times().user
-    return cpu_s > running.marks.setdefault("formed", cpu_s) + 0.04
+    cpu_s = sum(psutil.Process(pids["worker 0"]).cpu_times()[:2])  # nearly all is the kernel's
+    return cpu_s > running.marks.setdefault("formed", cpu_s) + 0.1
 
 
 def forming(running: Running) -> bool:
