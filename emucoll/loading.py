@@ -24,6 +24,7 @@ from emucoll.formation.base import Formation
 from emucoll.plans import PLANS
 from emucoll.plans.local import LocalWork
 from emucoll.plans.nccl import MULTIROOT, with_several_roots
+from emucoll.plans.releases import registered_name
 from emucoll.plans.sound import mistakes
 from emucoll.plans.steps import Barrier, Gather, Local, Plan
 from emucoll.wire.nccl import CheckInLayout
@@ -148,8 +149,8 @@ def find_policy(name: str) -> Policy:
 @lru_cache
 def find_plan(name: str) -> Plan:
     """Return the registered plan of this name, or the user's own at a dotted path. If `+multiroot`
-    follows a registered name, the plan has one root per 128 ranks. Raises the same errors as
-    `find_formation`.
+    follows a registered name, the plan has one root per 128 ranks. A release between two plans gets
+    the lower one. Raises the same errors as `find_formation`.
     """
     if is_path(name):
         if name.endswith(MULTIROOT):
@@ -158,7 +159,7 @@ def find_plan(name: str) -> Plan:
                 "nccl-multiroot"
             )
         return _checked_plan(name, _load(_PLAN, name))
-    plan = PLANS[name.removesuffix(MULTIROOT)]
+    plan = PLANS[registered_name(name.removesuffix(MULTIROOT)) or name]
     return with_several_roots(plan) if name.endswith(MULTIROOT) else plan
 
 

@@ -11,7 +11,7 @@ This module must not know which network it runs on.
 """
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from emucoll.errors import RemoteProtocolError
 from emucoll.formation.base import accept_bootstrap, connect_bootstrap
@@ -108,15 +108,21 @@ async def _recv_framed(channel: Channel, layout: struct.Struct, what: str) -> tu
 
 
 async def barrier(
-    rank: Rank, p2p: PointToPoint, members: range, addresses: Callable[[int], Address]
+    rank: Rank,
+    p2p: PointToPoint,
+    members: Sequence[int],
+    addresses: Callable[[int], Address],
+    tag: int | None = None,
 ) -> None:
     """Return once all ranks of `members` have called this function.
 
     The barrier works by dissemination: in round k each rank sends 4 bytes to the member 2^k places
     after it and receives 4 bytes from the member 2^k places before it, for ceil(log2 members)
-    rounds. `addresses` maps a rank to the address of its listener.
+    rounds. `addresses` maps a rank to the address of its listener. Without a `tag`, messages have
+    the first member's rank.
     """
-    me, count, tag = rank.rank - members.start, len(members), members.start
+    me, count = members.index(rank.rank), len(members)
+    tag = members[0] if tag is None else tag
     distance = 1
     while distance < count:
         to, source = members[(me + distance) % count], members[(me - distance) % count]

@@ -6,6 +6,7 @@ This module must not know which network it runs on.
 
 import random
 from collections.abc import Callable, Iterator
+from typing import Protocol
 
 import numpy as np
 
@@ -108,13 +109,32 @@ def _prepare_multi_get(keys: tuple[bytes, ...], value_bytes: int) -> _MultiGet:
     return _last_multi_get
 
 
+class Store(Protocol):
+    """The requests of `StoreClient`, for code that also runs on a model of the store."""
+
+    async def set(self, key: bytes, value: bytes) -> None:
+        """See StoreClient.set."""
+
+    async def add(self, key: bytes, delta: int) -> int:
+        """See StoreClient.add."""
+
+    async def wait(self, keys: tuple[bytes, ...]) -> None:
+        """See StoreClient.wait."""
+
+    async def get(self, key: bytes, limit: int) -> bytes:
+        """See StoreClient.get."""
+
+    async def multi_get(self, keys: tuple[bytes, ...], value_bytes: int) -> bytes:
+        """See StoreClient.multi_get."""
+
+
 class StoreClient:
     """One client connection to a TCPStore."""
 
     def __init__(self, channel: Channel, rank: Rank) -> None:
         """Use an established connection, on which the store has been greeted."""
         self._channel = channel
-        self._trace = rank.trace
+        self._rank = rank
 
     @classmethod
     async def open(cls, rank: Rank, job: Job, pauses: Pauses = ncclx_pauses) -> "StoreClient":
@@ -144,12 +164,12 @@ class StoreClient:
 
     async def set(self, key: bytes, value: bytes) -> None:
         """Store a value under a key. The store does not answer."""
-        self._trace.requests += 1
+        self._rank.trace.requests += 1
         await self._channel.send(set_request(key, value))
 
     async def add(self, key: bytes, delta: int) -> int:
         """Add `delta` to the number under a key and return the new total."""
-        self._trace.requests += 1
+        self._rank.trace.requests += 1
         await self._channel.send(add_request(key, delta))
         return decode_number(await self._channel.recv(NUMBER_BYTES))
 
@@ -157,8 +177,8 @@ class StoreClient:
         """Wait until the key exists and return its value: two round trips. Raises
         RemoteProtocolError for a value of more than `limit` bytes.
         """
-        await self._wait((key,))
-        self._trace.requests += 1
+        await self.wait((key,))
+        self._rank.trace.requests += 1
         await self._channel.send(get_request(key))
         length = value_length(await self._channel.recv(LENGTH_BYTES))
         if not 0 <= length <= limit:
@@ -172,8 +192,8 @@ class StoreClient:
         Each value must have `value_bytes` bytes.
         """
         many, came = _prepare_multi_get(keys, value_bytes), b""
-        await self._wait(keys, many.wait)
-        self._trace.requests += 1
+        await self.wait(many.keys)
+        self._rank.trace.requests += 1
         await self._channel.send(many.get)
         while len(came) < many.answer_bytes:
             piece = await self._channel.recv_some(min(many.answer_bytes - len(came), READ_BYTES))
@@ -182,10 +202,11 @@ class StoreClient:
             came = came + piece if came else bytes(piece)
         return many.values(came)
 
-    async def _wait(self, keys: tuple[bytes, ...], request: bytes | None = None) -> None:
-        """Wait until all keys exist. `request` is the encoded request, if there is one already."""
-        self._trace.requests += 1
-        await self._channel.send(wait_request(keys) if request is None else request)
+    async def wait(self, keys: tuple[bytes, ...]) -> None:
+        """Wait until all keys exist."""
+        self._rank.trace.requests += 1
+        is_encoded = keys is _last_multi_get.keys
+        await self._channel.send(_last_multi_get.wait if is_encoded else wait_request(keys))
         answer = await self._channel.recv(1)
         if answer[0] != STOP_WAITING:
             raise RemoteProtocolError(f"the store answered WAIT with {answer[0]}")

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.errors import UsageError
+from emucoll.hosts import HostMap, RanksPerHost
 
 Data = tuple[npt.NDArray[Any], ...]
 """The arrays that a loop works on."""
@@ -28,13 +29,18 @@ class Extent(NamedTuple):
     """The numbers on which the length of a rank's loops depends."""
 
     nranks: int
-    ranks_per_host: int
+    ranks_per_host: RanksPerHost
     channels: int
+
+    @property
+    def host_map(self) -> HostMap:
+        """Which ranks share a host."""
+        return HostMap(self.nranks, self.ranks_per_host)
 
     @property
     def hosts(self) -> int:
         """The number of emulated hosts; the last may have fewer ranks."""
-        return -(-self.nranks // self.ranks_per_host)
+        return self.host_map.count
 
 
 @dataclass(frozen=True)
@@ -203,10 +209,11 @@ def _peer_infos(record_bytes: int) -> Callable[[Extent], Data]:
         ranks = np.arange(extent.nranks, dtype=np.uint64)
         peers = np.zeros((extent.nranks, record_bytes // 8), dtype=np.uint64)
         golden = np.uint64(0x9E3779B97F4A7C15)
-        peers[:, _HOST] = (ranks // np.uint64(extent.ranks_per_host) + np.uint64(1)) * golden
+        first = _first_ranks(extent)[0].astype(np.uint64)
+        peers[:, _HOST] = (first + np.uint64(1)) * golden
         peers[:, _PID] = (ranks + np.uint64(1)) * golden
         peers[:, _UUID] = peers[:, _UUID + 1] = ranks
-        peers[:, _DEVICE] = ranks % np.uint64(extent.ranks_per_host)
+        peers[:, _DEVICE] = ranks - first
         return (peers,)
 
     return data
@@ -270,8 +277,8 @@ def _first_ranks(extent: Extent) -> Data:
     """Return the first rank on each rank's host, and scratch space for the list of hosts and for
     each rank's index in it.
     """
-    ranks = np.arange(extent.nranks, dtype=np.int32)
-    first = ranks - ranks % extent.ranks_per_host
+    sizes = extent.host_map.sizes
+    first = np.repeat(np.cumsum(sizes) - sizes, sizes).astype(np.int32)
     return first, np.zeros(extent.hosts, dtype=np.int32), np.zeros(extent.nranks, dtype=np.int32)
 
 
@@ -297,6 +304,8 @@ def _node_numbering_iterations(extent: Extent) -> int:
     + 1.
     """
     n, size, hosts = extent.nranks, extent.ranks_per_host, extent.hosts
+    if not isinstance(size, int):
+        return sum(ranks * (host + 1) for host, ranks in enumerate(extent.host_map.sizes)) - hosts
     last = n - (hosts - 1) * size
     return size * (hosts - 1) * hosts // 2 + last * hosts - hosts
 

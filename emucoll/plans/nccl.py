@@ -2,9 +2,9 @@
 
 Each plan has the steps of its release in order, with the release's record sizes, loops and
 descriptors. Source: NCCL's tags v2.22.3-1 to v2.30.7-1, src/bootstrap.cc (bootstrapInit,
-ringAllInfo, bootstrapIntraNodeBarrier) and src/init.cc (initTransportsRank); for NCCLX arXiv
-2510.20171 and `docs/plans.md`. Work on the GPU (kernels, topology search, transports) is not
-included.
+ringAllInfo, bootstrapIntraNodeBarrier) and src/init.cc (initTransportsRank); from 2.31 on, record
+sizes as in the shipped libraries; for NCCLX arXiv 2510.20171 and `docs/plans.md`. Work on the GPU
+(kernels, topology search, transports) is not included.
 """
 
 from dataclasses import replace
@@ -141,6 +141,23 @@ _NCCL_2_30_7 = _plan_since_2_23(
     duplicates=True,
 )
 
+
+def _plan_since_2_31(version: str, text: str, records: tuple[int, int, int]) -> Plan:
+    """Return the plan of a release that gathers a map of ranks for NVLink multicast."""
+    plan = _plan_since_2_23(
+        version,
+        text,
+        NcclRoot(CHECK_IN_2_29),
+        _BIDIRECTIONAL,
+        records,
+        bitmap=True,
+        duplicates=True,
+    )
+    *steps, barrier = plan.steps
+    rank_map = Gather("allgathers.rank_map", _BIDIRECTIONAL, 4, needs_nvls=True)
+    return replace(plan, steps=(*steps, rank_map, barrier))
+
+
 _NCCLX = replace(
     _NCCL_2_30_7,
     name="ncclx",
@@ -232,7 +249,26 @@ NCCL_PLANS = (
         (120, 120, 2292),
         bitmap=True,
     ),
+    _plan_since_2_23(
+        "2.29.7",
+        "NCCL 2.29.7: as 2.28.9, with a longer check-in and larger records",
+        NcclRoot(CHECK_IN_2_29),
+        _BIDIRECTIONAL,
+        (120, 128, 2300),
+        bitmap=True,
+    ),
     _NCCL_2_30_7,
+    _plan_since_2_31(
+        "2.31.2",
+        "NCCL 2.31.2: a fourth AllGather where hosts have NVLink multicast",
+        (120, 152, 2324),
+    ),
+    _plan_since_2_31(
+        "2.32.3", "NCCL 2.32.3 without TLS: as 2.31.2, with larger peer info", (120, 168, 2324)
+    ),
+    _plan_since_2_31(
+        "2.32.7", "NCCL 2.32.7 without TLS: as 2.32.3, with larger records", (120, 184, 2328)
+    ),
     _NCCLX,
     _NCCLX_2025,
     _NCCLX_2026,

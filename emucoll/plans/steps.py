@@ -8,7 +8,7 @@ a plan.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol, TypeAlias
 
 from emucoll.collectives import RING_PIPELINED
@@ -49,6 +49,8 @@ class Gather:
     """The places of the real addresses in a record, which are those of its sender's listeners."""
     limited: bool = True
     """Whether the option `--steps` applies to this AllGather."""
+    needs_nvls: bool = False
+    """Whether it runs only where ranks of a host use NVLink multicast."""
 
     def hops(self, n: int, steps: int | None) -> int:
         """Return the least number of messages that have to arrive one after another. Each round
@@ -76,6 +78,8 @@ class Local:
 
     phase: str
     work: LocalWork
+    extent: Extent | None = None
+    """That of the process group which runs the loop; None: that of all ranks."""
 
 
 @dataclass(frozen=True)
@@ -206,7 +210,7 @@ class Plan:
         book = self.address_book(self.p2p)
         if book is None:
             return False
-        n, others = extent.nranks, min(extent.ranks_per_host, extent.nranks) - 1
+        n, others = extent.nranks, extent.host_map.most - 1
         gather = self.gathers[book[0]]
         below, above = gather.knows(n, steps)
         whole = gather.rounds(n, steps) == gather.schedule.rounds(n)
@@ -215,8 +219,13 @@ class Plan:
 
 def host_of(rank: int, extent: Extent) -> range:
     """Return the ranks of the host on which `rank` is."""
-    first = rank - rank % extent.ranks_per_host
-    return range(first, min(first + extent.ranks_per_host, extent.nranks))
+    return extent.host_map.beside(rank)
+
+
+def without_nvls(plan: Plan) -> Plan:
+    """Return the plan as it runs without NVLink multicast: itself, if that changes nothing."""
+    steps = tuple(step for step in plan.steps if not (isinstance(step, Gather) and step.needs_nvls))
+    return plan if len(steps) == len(plan.steps) else replace(plan, steps=steps)
 
 
 def under_timers(steps: tuple[Step, ...]) -> Iterator[tuple[str, list[Step]]]:

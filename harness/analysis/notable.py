@@ -6,6 +6,8 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
+from emucoll.hosts import HostMap, RanksPerHost
+
 MAX_LEADERS_SHOWN = 4
 """The number of hosts, counted from the first, whose leaders are shown."""
 
@@ -24,7 +26,7 @@ def extremes(ranks: Sequence[int], totals: npt.NDArray[np.float64]) -> dict[str,
 def name_ranks(
     ranks: Sequence[int],
     totals: npt.NDArray[np.float64],
-    ranks_per_host: int,
+    ranks_per_host: RanksPerHost,
     asked: Sequence[int] | None,
 ) -> dict[int, str]:
     """Return the ranks to show in ascending order, with names such as `rank 57 (slowest)`.
@@ -33,17 +35,18 @@ def name_ranks(
     and the leaders of the first hosts. `ranks` are all ranks in ascending order, which include
     those in `asked`, and `totals` are their seconds.
     """
+    hosts = HostMap(max(ranks, default=0) + 1, ranks_per_host)
     notes: dict[int, list[str]] = {}
     for note, rank in extremes(ranks, totals).items():
         notes.setdefault(rank, []).append(note)
     if asked is None:
-        leaders = range(0, MAX_LEADERS_SHOWN * ranks_per_host, ranks_per_host)
+        leaders = (hosts.ranks_of(host).start for host in range(MAX_LEADERS_SHOWN))
         asked = [*notes, *set(leaders).intersection(ranks)]
     names = {}
     for rank in sorted(set(asked)):
         said = notes.get(rank, [])
-        if rank % ranks_per_host == 0 and ranks_per_host > 1:
-            said = [*said, f"leader of host {rank // ranks_per_host}"]
+        if rank == hosts.beside(rank).start and ranks_per_host != 1:
+            said = [*said, f"leader of host {hosts.host_of(rank)}"]
         names[rank] = f"rank {rank} ({', '.join(said)})" if said else f"rank {rank}"
     return names
 

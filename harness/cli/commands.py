@@ -25,6 +25,7 @@ _MODULES = {
         for name in (
             *("run", "doctor", "compare", "calibrate", "validate", "project", "profile"),
             *("report", "ett", "ft", "export", "sweep", "runs", "check", "stacks", "attach"),
+            "gallery",
         )
     },
     **dict.fromkeys(("show", "history"), "runs"),
@@ -74,6 +75,7 @@ _DOCUMENTS = {
     "profile": "profile.document.ProfileResult",
     "report": "page.document.ReportResult",
     "ett": "ett.document.EttResult",
+    "gallery": "gallery.document.GalleryResult",
     "ft": "ft.document.FtResult",
     "ft fuzz": "ft.document.FuzzResult",
     "ft torchft": "ft.coordination.document.CoordinationResult",

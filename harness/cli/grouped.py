@@ -14,16 +14,20 @@ OUTPUT = "Output"
 """The heading for options about results, which all commands have."""
 
 HOSTS_GROUP: Groups = {"Several hosts": launch.OPTIONS}
+PROCESS_GROUPS: Groups = {
+    "Process groups": ("groups", "group_init", "group_callers", "group_barrier", "used_groups")
+}
 
 RUN_GROUPS: Groups = {
     "Size and layout": (
-        *("nranks", "ranks_per_host", "world", "cluster", "workers", "start_window"),
+        *("nranks", "ranks_per_host", "nvls", "world", "cluster", "workers", "start_window"),
         *("external_ranks", "ip", "bind", "driver", "serve"),
     ),
     "Algorithm": (
         *("formation", "allgather", "record_bytes", "steps", "plan", "channels"),
-        *("groups", "group_init", "restarts", "seed"),
+        *("restarts", "seed"),
     ),
+    **PROCESS_GROUPS,
     "Servers": (
         *("root", "roots", "unique_id", "store", "uid_stagger_rate", "uid_stagger_threshold"),
     ),

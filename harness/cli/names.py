@@ -66,7 +66,7 @@ def plans(as_json: bool) -> None:
         blocks += [f"    {step}\n" for step in name.does]
     blocks.append(
         f"\n{MULTIROOT} after a name with a root that forwards eagerly: one root per 128 ranks, "
-        "unless --roots says how many.\n"
+        "unless --roots says how many.\nA release between two plans takes the lower one.\n"
     )
     finish(NamesResult(ok=True, names=names), "".join(blocks), as_json, 0)
 
@@ -86,6 +86,7 @@ def _describe_steps(plan: Plan) -> list[str]:
             case Gather():
                 lines.append(
                     f"{step.phase}: {step.schedule.name}, {step.record_bytes} bytes a rank"
+                    + ", with NVLink multicast" * step.needs_nvls
                 )
             case Local():
                 lines.append(f"{step.phase}: {step.work.text}")

@@ -5,8 +5,14 @@ from typing import Any
 import click
 
 from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
-from emucoll.harness.options.options import COUNT, COUNTS, NAMES, defaults_of
+from emucoll.harness.cli.grouped import OUTPUT, PROCESS_GROUPS, GroupedCommand, Groups
+from emucoll.harness.options.options import (
+    COUNT,
+    COUNTS,
+    NAMES,
+    defaults_of,
+    group_and_host_options,
+)
 from emucoll.harness.options.remarks import add_remarks
 from emucoll.harness.progress import Progress
 from emucoll.harness.project.spec import ProjectSpec
@@ -15,7 +21,8 @@ from emucoll.loading import look_in_working_folder
 
 _GROUPS: Groups = {
     "What to project": ("plan", "nranks", "channels"),
-    "Cluster": ("cluster", "rank_order"),
+    "Cluster": ("cluster", "rank_order", "ranks_per_host", "nvls"),
+    **PROCESS_GROUPS,
     "Accuracy": ("draws", "seed", "validation"),
     OUTPUT: ("out", "json", "quiet", "help"),
 }
@@ -57,6 +64,7 @@ _GROUPS: Groups = {
     metavar="FILE",
     help="Result of emucoll validate, for a plan with parts of your own (repeatable) [none].",
 )
+@group_and_host_options
 @click.option("--seed", type=COUNT, metavar="S", help="Seed of the draws [1].")
 @click.option(
     "--out",

@@ -519,7 +519,7 @@ class Controller:
             nranks=spec.nranks,
             formation=self._resolved.formation_name,
             nroots=self._resolved.nroots,
-            group_roots=self._resolved.group_roots,
+            group_roots=tuple(root[:3] for root in self._resolved.groups.roots),
             several_roots=formation.ranks_per_root > 0,
             check_in_bytes=formation.check_in.size,
             windowed=self.placement.window is not None,
@@ -579,7 +579,7 @@ class Controller:
         roots = unpack_unique_ids(start.unique_ids)
         store = None if start.store is None else unpack_address(start.store)
         master = store or roots[0].root
-        host = self.spec.ranks_per_host
+        hosts = self.spec.host_map
         common = {
             "WORLD_SIZE": str(self.spec.nranks),
             "MASTER_ADDR": master.host,
@@ -598,8 +598,8 @@ class Controller:
                 common
                 | {
                     "RANK": str(rank),
-                    "LOCAL_RANK": str(rank % host),
-                    "LOCAL_WORLD_SIZE": str(min(host, self.spec.nranks - rank // host * host)),
+                    "LOCAL_RANK": str(hosts.beside(rank).index(rank)),
+                    "LOCAL_WORLD_SIZE": str(len(hosts.beside(rank))),
                 }
                 for rank in self.spec.external_ranks
             ],

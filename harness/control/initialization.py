@@ -121,7 +121,15 @@ class Initialization:
         """The listeners of each rank by its slot, in the order of `Plan.published`; empty until the
         rank has formed.
         """
-        self._groups = Groups(resolved, ranks, since_start_s, self._run_local_work, engine)
+        self._groups = Groups(
+            resolved,
+            ranks,
+            since_start_s,
+            self._run_local_work,
+            engine,
+            setup.charges,
+            setup.attempt,
+        )
         self.rings: list[Ring | None] = [None] * len(ranks)
         self._job: Job | None = None
 
@@ -146,7 +154,7 @@ class Initialization:
         """
         extent = self._extent
         return {
-            local.phase: local.work.on(local.work.data(extent), extent)
+            local.phase: local.work.on(local.work.data(local.extent or extent), extent)
             for local in self._resolved.local_work
             if local.phase not in self._setup.charges
         }
@@ -273,7 +281,7 @@ class Initialization:
         if spec.intra_host_delay_s is None:
             return
         for channel, peer in ((ring.next, rank + 1), (ring.prev, rank - 1)):
-            same = rank // spec.ranks_per_host == peer % spec.nranks // spec.ranks_per_host
+            same = peer % spec.nranks in host_of(rank, self._extent)
             if same and isinstance(channel, LateChannel):
                 channel.delay_s = spec.intra_host_delay_s
 

@@ -18,7 +18,7 @@ from emucoll.harness.vitals import Vitals
 from emucoll.harness.work import Work
 from emucoll.wrong import Wrong
 
-PROTOCOL = 8
+PROTOCOL = 9
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """
@@ -73,10 +73,8 @@ class ServerSetup(msgspec.Struct, frozen=True, kw_only=True, tag="server-setup")
     formation: str
     nroots: int
     """The number of roots for all ranks; 0 for a store."""
-    group_roots: tuple[int, ...]
-    """The number of ranks of each process group that has a root. These roots run beside the roots
-    of all ranks.
-    """
+    group_roots: tuple[tuple[int, int, int], ...]
+    """For each root of a process group: the group's ranks, its index, and the group's roots."""
     several_roots: bool
     """True if the formation can use more than one root."""
     check_in_bytes: int
@@ -246,17 +244,18 @@ class Gathered(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupsUp(msgspec.Struct, frozen=True, kw_only=True):
-    """The results of one kind of process group on the ranks of one worker. `began_s` is None if no
-    rank began.
-    """
+    """The results of one kind of process group on the ranks of one worker."""
 
-    began_s: float | None
-    ended_s: float
+    stages_s: list[tuple[float, float]]
+    """When the ranks began and ended. Groups that are initialized at first use have two stages."""
     connections: int
     requests: int
     retries: int
+    descriptors: int
     wrong: int
     wrong_blocks: list[Wrong]
+    is_played: bool = False
+    """Whether any of the AllGathers was played, and so not verified."""
 
 
 class Done(msgspec.Struct, frozen=True, kw_only=True, tag="done"):

@@ -44,7 +44,10 @@ def one_rank_s(work: LocalWork, extent: Extent) -> float:
 def sample(spec: Spec) -> dict[str, float]:
     """Return the seconds that one rank's local work takes, by phase."""
     resolved = resolve(spec)
-    return {local.phase: one_rank_s(local.work, resolved.extent) for local in resolved.local_work}
+    return {
+        local.phase: one_rank_s(local.work, local.extent or resolved.extent)
+        for local in resolved.local_work
+    }
 
 
 def main() -> None:

@@ -160,7 +160,7 @@ class Server:
             self._start_root(network, layout, nranks, iroot, nroots, self._spans)
             for iroot in range(nroots)
         ]
-        ids += [self._start_root(network, layout, size, 0, 1) for size in self._setup.group_roots]
+        ids += [self._start_root(network, layout, *root) for root in self._setup.group_roots]
         return ServerReady(address=b"".join(ids), check_in_bytes=layout.size)
 
     def _start_root(

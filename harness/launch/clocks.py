@@ -15,7 +15,6 @@ from emucoll.harness.control import messages as m
 from emucoll.harness.control.controller import Outcome
 from emucoll.harness.results.schema import RunResult
 
-_Timed = TypeVar("_Timed", m.Gathered, m.GroupsUp)
 _Report = TypeVar("_Report", m.Finished, m.ServerReport)
 
 
@@ -53,14 +52,20 @@ def align(outcome: Outcome, offsets: Mapping[str, Offset]) -> None:
             started_at=report.started_at - offsets[name].time_of_day_s,
             total_s=report.total_s + late[name],
             gathers=[_delay(each, late[name]) for each in report.gathers],
-            groups=[_delay(each, late[name]) for each in report.groups],
+            groups=[_delay_groups(each, late[name]) for each in report.groups],
         )
     for name, served in outcome.servers.items():
         outcome.servers[name] = _shift_recording(served, offsets[name])
 
 
-def _delay(part: _Timed, by_s: float) -> _Timed:
-    """Return an AllGather or a kind of group that begins and ends so much later."""
+def _delay_groups(groups: m.GroupsUp, late_s: float) -> m.GroupsUp:
+    """Return the report of a kind of groups with its times `late_s` later."""
+    stages_s = [(began + late_s, ended + late_s) for began, ended in groups.stages_s]
+    return replace(groups, stages_s=stages_s)
+
+
+def _delay(part: m.Gathered, by_s: float) -> m.Gathered:
+    """Return an AllGather that begins and ends so much later."""
     if part.began_s is None:
         return part
     return replace(part, began_s=part.began_s + by_s, ended_s=part.ended_s + by_s)

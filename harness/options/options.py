@@ -8,8 +8,10 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.options.remarks import remark
-from emucoll.harness.spec.groups import GROUP_INITS, parse_groups
+from emucoll.harness.spec.group_plan import default_init
+from emucoll.harness.spec.groups import GROUP_INITS
 from emucoll.harness.spec.launch import pop_launch
+from emucoll.harness.spec.layouts import Layout, kinds_of, parse_grouping
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.numbers import (
     parse_count,
@@ -22,8 +24,9 @@ from emucoll.harness.spec.numbers import (
     remark_on_number,
     remark_on_numbers,
     remark_on_thousands,
+    split_list,
 )
-from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.spec import NO_ALLGATHER, Spec, check, parse_injection
 from emucoll.harness.spec.units import (
     parse_bandwidth,
@@ -36,6 +39,7 @@ from emucoll.harness.spec.units import (
     parse_times,
 )
 from emucoll.harness.values.clusters import find_cluster
+from emucoll.hosts import shortest_form
 from emucoll.loading import find_plan, look_in_working_folder
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -99,7 +103,67 @@ BANDWIDTH = ParsedType("bandwidth", parse_bandwidth)
 HOP_DELAY = ParsedType("time", parse_hop_delay)
 START_SKEW = ParsedType("skew", parse_start_skew)
 INJECTION = ParsedType("what", parse_injection)
-GROUPS = ParsedType("groups", parse_groups)
+GROUPS = ParsedType("groups", parse_grouping)
+HOST_SIZES = ParsedType(
+    "numbers", lambda text: shortest_form((*map(parse_count, split_list(text)),)), remark_on_numbers
+)
+NAMES_OR_NONE = ParsedType("names", lambda text: () if text == "none" else parse_names(text))
+
+HOST_OPTIONS = [
+    click.option(
+        "--ranks-per-host",
+        type=HOST_SIZES,
+        metavar="H[,H…]",
+        help="Ranks on each emulated host; they are near each other and share a plan's barrier. "
+        "Further hosts repeat a list such as 7,8,8 [8, or the GPUs per host of --cluster].",
+    ),
+    click.option(
+        "--nvls/--no-nvls",
+        default=None,
+        help="Whether hosts have NVLink multicast, which costs NCCL 2.31 and later a fourth "
+        "AllGather [yes, or as --cluster says].",
+    ),
+]
+"""The options about emulated hosts, which `run` and `project` share."""
+
+GROUP_OPTIONS = [
+    click.option(
+        "--groups",
+        type=GROUPS,
+        default=DEFAULTS.groups,
+        metavar="[LAYOUT:]NAME=SIZE,…|FILE",
+        help="Process groups to make after the communicator of all ranks: a grid as in "
+        "tp=8,pp=16,dp=*, or those of megatron:tp=8,cp=2,ep=8,pp=16 or torchtitan:… [none].",
+    ),
+    click.option(
+        "--group-init",
+        type=click.Choice(GROUP_INITS, case_sensitive=False),
+        metavar="HOW",
+        help="A whole initialization in the call of new_group, at first_use, or by split_group; or "
+        "only ring and AllGathers, with a root each (new), by a split, or through a TCPStore "
+        "(ncclx) [as the PyTorch of --plan does].",
+    ),
+    click.option(
+        "--group-callers",
+        type=click.Choice(["all", "members"], case_sensitive=False),
+        default=DEFAULTS.group_callers,
+        help="Who calls new_group for a group; members is use_local_synchronization [all].",
+    ),
+    click.option(
+        "--group-barrier",
+        type=click.Choice(["off", "on", "polling"], case_sensitive=False),
+        default=DEFAULTS.group_barrier,
+        help="The callers' store barrier: on as with TORCH_DIST_INIT_BARRIER=1, polling as until "
+        "PyTorch 2.0 [off].",
+    ),
+    click.option(
+        "--used-groups",
+        type=NAMES_OR_NONE,
+        metavar="NAME,…|none",
+        help="With first_use, the kinds of groups that are ever used [all].",
+    ),
+]
+"""The options about process groups, which `run` and `project` share."""
 
 
 LAUNCH_OPTIONS = [
@@ -198,13 +262,7 @@ SPEC_OPTIONS = [
         metavar="P",
         help="Number of worker processes [as many as the limits demand].",
     ),
-    click.option(
-        "--ranks-per-host",
-        type=COUNT,
-        metavar="H",
-        help="Ranks on each emulated host; they are near each other and share a plan's barrier [8, "
-        "or the GPUs per host of --cluster].",
-    ),
+    *HOST_OPTIONS,
     click.option(
         "--start-window",
         type=COUNT,
@@ -217,19 +275,7 @@ SPEC_OPTIONS = [
         metavar="S",
         help="Run only the first S steps of the AllGather [all].",
     ),
-    click.option(
-        "--groups",
-        type=GROUPS,
-        default=DEFAULTS.groups,
-        metavar="NAME=SIZE,…|FILE",
-        help="Process groups to form after the ring of all ranks, as in tp=8,pp=16,dp=32 [none].",
-    ),
-    click.option(
-        "--group-init",
-        type=click.Choice(GROUP_INITS),
-        help="How --groups form: with a root each (new), by splitting all ranks (split), or as a "
-        "TCPStore ring each (ncclx).",
-    ),
+    *GROUP_OPTIONS,
     click.option(
         "--restarts",
         type=COUNT,
@@ -378,6 +424,13 @@ def spec_options(command: Command) -> Command:
     return command
 
 
+def group_and_host_options(command: Command) -> Command:
+    """Give a command that takes no spec the options about process groups and emulated hosts."""
+    for option in reversed([*GROUP_OPTIONS, *HOST_OPTIONS]):
+        command = option(command)
+    return command
+
+
 def launch_options(command: Command) -> Command:
     """Give a command that takes no spec the options about several hosts."""
     for option in reversed(LAUNCH_OPTIONS):
@@ -398,6 +451,11 @@ def make_spec(options: dict[str, Any]) -> Spec:
     look_in_working_folder()
     _choose_what_runs(values)
     _choose_hosts(values)
+    if isinstance(values["groups"], Layout):
+        values["group_layout"] = str(values["groups"])
+    if values["groups"]:
+        values["groups"] = kinds_of(values["groups"], values["nranks"])
+        values["group_init"] = values["group_init"] or default_init(values["plan"])
     spec = Spec(**values)
     check(spec)
     resolve(spec)  # refuses what cannot be loaded
@@ -405,24 +463,16 @@ def make_spec(options: dict[str, Any]) -> Spec:
 
 
 def _choose_hosts(values: dict[str, Any]) -> None:
-    """Set the number of ranks per host. Raises UsageError for a cluster that does not fit."""
-    cluster, asked = values["cluster"], values["ranks_per_host"]
-    if cluster is None:
-        values["ranks_per_host"] = DEFAULTS.ranks_per_host if asked is None else asked
-        return
-    if values["world"] != "virtual":
-        raise UsageError(f"--cluster {cluster}: it needs --world virtual, too")
-    nranks = values["nranks"]
-    found = find_cluster(cluster, nranks)
-    most = found.gpus_per_host
-    if asked is not None and asked > most:
-        raise UsageError(f"--ranks-per-host is {asked}: expected at most {most} on {cluster}")
-    if asked is not None and 0 < asked * found.hosts < nranks:
-        raise UsageError(
-            f"--ranks-per-host {asked}: {nranks} ranks need {-(-nranks // asked)} hosts, and "
-            f"{cluster} has {found.hosts}"
-        )
-    values["ranks_per_host"] = most if asked is None else asked
+    """Set what hosts are like. Raises UsageError for a cluster that does not fit."""
+    name, usual = values["cluster"], {"ranks_per_host": DEFAULTS.ranks_per_host, "nvls": True}
+    if name is not None:
+        if values["world"] != "virtual":
+            raise UsageError(f"--cluster {name}: it needs --world virtual, too")
+        cluster = find_cluster(name, values["nranks"])
+        usual = {"ranks_per_host": cluster.gpus_per_host, "nvls": cluster.has_nvls}
+        cluster.check_room(values["nranks"], values["ranks_per_host"] or cluster.gpus_per_host)
+    values |= {key: value for key, value in usual.items() if values[key] is None}
+    values["nvls"] = has_nvls(values["plan"], values["nvls"])
 
 
 def _choose_what_runs(values: dict[str, Any]) -> None:

@@ -123,11 +123,20 @@ def _groups_table(result: RunResult) -> Table:
             each.kind,
             *map(format_count, (each.count, each.size)),
             format_seconds(each.seconds),
-            *map(format_count, (each.connections, each.requests, each.wrong)),
+            *map(format_count, (each.connections, each.requests, each.descriptors, each.wrong)),
         )
         for each in result.groups
     ]
-    head = ("groups", "count", "ranks of each", "time", "connections", "requests", "wrong")
+    head = (
+        "groups",
+        "count",
+        "ranks of each",
+        "time",
+        "connections",
+        "requests",
+        "descriptors",
+        "wrong",
+    )
     return Table(head, rows)
 
 

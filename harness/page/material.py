@@ -12,6 +12,7 @@ import numpy as np
 from emucoll.errors import UsageError
 from emucoll.harness.ett.document import EttResult
 from emucoll.harness.ft.document import FtResult
+from emucoll.harness.gallery.document import GalleryResult
 from emucoll.harness.history.store import ENTRY_FILE
 from emucoll.harness.page.document import Missing
 from emucoll.harness.profile.document import PathSegment, ProfileResult
@@ -32,12 +33,20 @@ from emucoll.harness.sweep.document import SweepResult
 from emucoll.harness.text.failure import printable
 
 Result: TypeAlias = RunResult | ProfileResult
-MultiSizeResult: TypeAlias = ProjectResult | SweepResult | EttResult
+MultiSizeResult: TypeAlias = ProjectResult | SweepResult | EttResult | GalleryResult
 """Results over many sizes, which a report shows as a chart over n."""
 AnyResult: TypeAlias = Result | FtResult | MultiSizeResult
 _REPORTABLE: dict[str, type[AnyResult]] = {
     each.schema: each
-    for each in (RunResult, ProfileResult, FtResult, ProjectResult, SweepResult, EttResult)
+    for each in (
+        RunResult,
+        ProfileResult,
+        FtResult,
+        ProjectResult,
+        SweepResult,
+        EttResult,
+        GalleryResult,
+    )
 }
 """The types of results that a report can be about, by schema."""
 _MADE_BY = "emucoll run … --out {0} writes one, and so do emucoll profile and emucoll ft run"

@@ -165,3 +165,19 @@ def hover_template(unit: str) -> str:
 def format_count(value: float | None) -> str:
     """Format a whole number with commas between thousands; None becomes "-"."""
     return "-" if value is None else f"{value:,.0f}"
+
+
+def error_bars(
+    values: Sequence[float], lows: Sequence[float | None], highs: Sequence[float | None]
+) -> Json:
+    """Return error bars from `lows` to `highs`; a point whose bounds are None gets none."""
+    return {
+        "type": "data",
+        "symmetric": False,
+        "array": [
+            0.0 if high is None else high - value for high, value in zip(highs, values, strict=True)
+        ],
+        "arrayminus": [
+            0.0 if low is None else value - low for low, value in zip(lows, values, strict=True)
+        ],
+    }

@@ -87,12 +87,12 @@ def build_trace(result: RunResult, recording: Recording, ranks: dict[int, str]) 
     tracks = [_track(_RUN, f"run ({result.kind})")]
     events = [*_run_slices(result, recording)]
     spans_of = {}
-    host = None
+    host, hosts = -1, result.spec.host_map
     for rank, spans in _spans_by_rank(recording, ranks):
         spans_of[rank] = len(spans.named)
-        if rank // result.spec.ranks_per_host != host:
-            host = rank // result.spec.ranks_per_host
-            pid = _RANK_TID + host * result.spec.ranks_per_host
+        if hosts.host_of(rank) != host:
+            host = hosts.host_of(rank)
+            pid = _RANK_TID + hosts.ranks_of(host).start
             process = message(3, number(1, pid), text(6, f"host {host}"))
             tracks.append(_descriptor(_HOST | host, process))
         thread = message(4, number(1, pid), number(2, _RANK_TID + rank), text(5, ranks[rank]))

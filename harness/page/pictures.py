@@ -10,7 +10,9 @@ from collections.abc import Sequence
 from emucoll.errors import UsageError
 from emucoll.harness.ett.document import Curve, EttResult
 from emucoll.harness.ett.text import render_ett
+from emucoll.harness.gallery.document import GalleryResult
 from emucoll.harness.page import environment
+from emucoll.harness.page.gallery import story_sections
 from emucoll.harness.page.material import MultiSizeResult
 from emucoll.harness.page.parts import (
     OTHER,
@@ -22,6 +24,7 @@ from emucoll.harness.page.parts import (
     Legend,
     Section,
     Text,
+    error_bars,
     escape_label,
     layout,
 )
@@ -48,6 +51,8 @@ def title_of(result: MultiSizeResult) -> str:
             return "Effective training time (projected)"
         case SweepResult():
             return f"A sweep of {len(result.points)} runs"
+        case GalleryResult():
+            return "Published stories, replayed"
 
 
 def sections(result: MultiSizeResult) -> list[Section]:
@@ -62,6 +67,8 @@ def sections(result: MultiSizeResult) -> list[Section]:
             blocks, text, inputs = _training_time_blocks(result), render_ett(result), result.inputs
         case SweepResult():
             blocks, text, inputs = _sweep_blocks(result), render_sweep(result), []
+        case GalleryResult():
+            return story_sections(result)
     if blocks:
         found.append(Section("picture", "Over the sizes", blocks))
     found.append(Section("numbers", "In numbers", [Text(text, "lines")]))
@@ -132,7 +139,7 @@ def _plan_figure(
         "name": "total",
         "x": sizes,
         "y": [plan.total_s for plan in plans],
-        "error_y": _error_bars(
+        "error_y": error_bars(
             [plan.total_s for plan in plans],
             [plan.low_s for plan in plans],
             [plan.high_s for plan in plans],
@@ -186,22 +193,6 @@ def _phase_colours(plans: Sequence[ProjectedPlan]) -> dict[str, str]:
     return dict(zip(shown, PALETTE, strict=False)) | {_ALL_ELSE: OTHER}
 
 
-def _error_bars(
-    values: Sequence[float], lows: Sequence[float | None], highs: Sequence[float | None]
-) -> Json:
-    """Return error bars from `lows` to `highs`; a point whose bounds are None gets none."""
-    return {
-        "type": "data",
-        "symmetric": False,
-        "array": [
-            0.0 if high is None else high - value for high, value in zip(highs, values, strict=True)
-        ],
-        "arrayminus": [
-            0.0 if low is None else value - low for low, value in zip(lows, values, strict=True)
-        ],
-    }
-
-
 def _training_time_blocks(result: EttResult) -> list[Block]:
     """Return lines of effective training time over the number of GPUs, and the points asked for.
     The lines with and without isolation of failures have the same colour.
@@ -229,7 +220,7 @@ def _training_time_blocks(result: EttResult) -> list[Block]:
         "name": "as asked for, with 90 % of jobs",
         "x": [point.n for point in points],
         "y": [point.ett for point in points],
-        "error_y": _error_bars(
+        "error_y": error_bars(
             [point.ett for point in points],
             [point.low for point in points],
             [point.high for point in points],

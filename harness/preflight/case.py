@@ -70,6 +70,8 @@ class Demand:
     threads_per_root: int = 0
     """The threads that each root takes in addition to those of its process."""
     store_descriptors_per_unformed_rank: int = 0
+    store_descriptors_per_rank: int = 0
+    """The connections to the store that all ranks have at once for their process groups."""
     windowable: bool
     """True if ranks may be admitted one window at a time. That is impossible where no rank gets an
     answer before all ranks have checked in.

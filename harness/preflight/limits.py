@@ -184,6 +184,10 @@ def _check_store_descriptors(case: Case) -> Iterator[Limit]:
     remedy = _nofile_advice(need)
     if demand.windowable and (demand.window is not None or demand.workers is not None):
         remedy = f"fewer --workers or a smaller --start-window, or {remedy}"
+    if (with_groups := case.nranks * demand.store_descriptors_per_rank + reserve) >= need:
+        need, each = with_groups, demand.store_descriptors_per_rank
+        who = f"{pluralize(case.nranks, 'rank')} that stay connected for new_group"
+        remedy = f"emucoll project takes these --groups at any size; or {_nofile_advice(need)}"
     external = demand.uses_store == "external"
     yield _make_limit(
         "store_descriptors",

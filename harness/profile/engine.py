@@ -60,6 +60,7 @@ from emucoll.harness.results.keeping import lock_directory, try_save
 from emucoll.harness.results.schema import RunError, RunFailed, RunWarning, error_from_exception
 from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, prepare_directory, save_file
 from emucoll.harness.run.layout import lay_out_or_refuse
+from emucoll.harness.run.warnings import plan_warnings
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.usage import peak_rss_bytes
 from emucoll.harness.values.clusters import Cluster, find_cluster
@@ -537,7 +538,7 @@ def _warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarning]:
     )
     if spec.real_servers:
         text += f", but for the real {' and '.join(sorted(spec.real_servers))}"
-    warnings = [RunWarning(code="projected", text=text)]
+    warnings = [RunWarning(code="projected", text=text), *plan_warnings(spec.plan)]
     if not is_simulated:
         text = (
             f"{spec.target} ranks were not played in virtual time: their code computes for too "

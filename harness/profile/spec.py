@@ -9,7 +9,7 @@ from emucoll.harness.analysis.growth import MIN_SIZES
 from emucoll.harness.run.refuse import refuse_impossible
 from emucoll.harness.spec.launch import Launch, refuse_attach
 from emucoll.harness.spec.names import refuse_unknown
-from emucoll.harness.spec.resolved import extent_of, resolve
+from emucoll.harness.spec.resolved import extent_of, has_nvls, resolve
 from emucoll.harness.spec.spec import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
 from emucoll.harness.values.clusters import find_cluster
 from emucoll.loading import find_plan
@@ -88,6 +88,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         """Return the spec of a run of `n` ranks on this machine. Long AllGathers are cut to
         `steps`.
         """
+        cluster = find_cluster(self.cluster, self.target)
         spec = Spec(
             nranks=n,
             **self._run_fields(),
@@ -95,7 +96,8 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             roots=self.roots,
             root=self.root,
             store=self.store,
-            ranks_per_host=find_cluster(self.cluster, self.target).gpus_per_host,
+            ranks_per_host=cluster.gpus_per_host,
+            nvls=has_nvls(self.plan, cluster.has_nvls),
             seed=self.seed,
             deadline_s=self.deadline_s,
             launch=self.launch,

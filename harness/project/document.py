@@ -34,6 +34,21 @@ class ProjectedPhase(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the phase that contains this one."""
 
 
+class ProjectedGroups(msgspec.Struct, frozen=True, kw_only=True):
+    """One kind of process groups. Counts are those of all ranks together."""
+
+    kind: str
+    count: int
+    size: int
+    seconds: float
+    """The mean over all ranks, as of the phase `groups.KIND`."""
+    connections: int
+    requests: int
+    descriptors: int
+    laws: dict[str, str]
+    """The law of each of these four figures, by its name, as data parallelism grows."""
+
+
 class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The prediction for one plan at one size."""
 
@@ -55,6 +70,10 @@ class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
     largest_phase: str
     """The longest of the phases that contain no others."""
     phases: list[ProjectedPhase]
+    groups: list[ProjectedGroups] = []
+    group_init: str | None = None
+    dominant_kind: str | None = None
+    """The kind of groups that takes longest."""
 
 
 class SpeedUp(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,6 +19,7 @@ from emucoll.harness.analysis.laws import law_of
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.project.document import (
     Evidence,
+    ProjectedGroups,
     ProjectedPhase,
     ProjectedPlan,
     ProjectResult,
@@ -26,12 +27,19 @@ from emucoll.harness.project.document import (
     SpeedUp,
 )
 from emucoll.harness.project.ground import find_evidence, parts_of
+from emucoll.harness.project.groups import KindFigures
 from emucoll.harness.project.published import published_points, published_ratio
 from emucoll.harness.project.simulate import Simulators, Task, Times, simulate
 from emucoll.harness.project.spec import ProjectSpec, check, hosts_of
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.run.refuse import check_group_options
+from emucoll.harness.run.warnings import group_warnings, plan_warnings
+from emucoll.harness.spec.group_plan import default_init
+from emucoll.harness.spec.layouts import Grouping, kinds_of, with_any_size
+from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.spec import Spec
+from emucoll.harness.spec.spec import check as check_run
 from emucoll.harness.values.clusters import Cluster, Hosts, Setting, find_cluster, sequential_hosts
 from emucoll.harness.values.file import Value
 from emucoll.harness.values.inputs import Input, Origin
@@ -62,7 +70,10 @@ Array = npt.NDArray[np.float64]
 
 
 def spec_of(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
-    """Return the run whose simulation shows how long `plan` takes with `n` ranks."""
+    """Return the run whose simulation shows how long `plan` takes with `n` ranks. Raises UsageError
+    if the groups do not fit.
+    """
+    grouping = spec.groups if n in spec.n else with_any_size(spec.groups) or ()
     return Spec(
         nranks=n,
         plan=plan,
@@ -70,7 +81,15 @@ def spec_of(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
         allgather=None,
         record_bytes=None,
         channels=spec.channels,
-        ranks_per_host=cluster.gpus_per_host,
+        ranks_per_host=cluster.gpus_per_host
+        if spec.ranks_per_host is None
+        else spec.ranks_per_host,
+        nvls=has_nvls(plan, cluster.has_nvls if spec.nvls is None else spec.nvls),
+        groups=kinds_of(grouping, n),
+        group_init=spec.group_init or (default_init(plan) if grouping else None),
+        group_callers=spec.group_callers,
+        group_barrier=spec.group_barrier,
+        used_groups=spec.used_groups,
         seed=spec.seed,
         deadline_s=DEADLINE_S,
         handshake_s=DEADLINE_S,
@@ -117,24 +136,35 @@ class DrawFactors:
 
 
 def project(
-    spec: ProjectSpec, progress: Callable[[str, float], None] = lambda *_: None
+    spec: ProjectSpec,
+    progress: Callable[[str, float], None] = lambda *_: None,
+    *,
+    explains: bool = True,
 ) -> ProjectResult:
     """Project all plans to all sizes. `progress` is told what is done and which share of it, from 0
-    to 1. Raises UsageError, Undecided.
+    to 1. Unless it `explains`, nothing is simulated for laws and sensitivities. Raises UsageError,
+    Undecided.
     """
     check(spec)
     cluster = find_cluster(spec.cluster, max(spec.n))
     grounds = find_evidence(spec)
-    # The hosts are needed later: here an invalid rank order fails before the long simulations.
-    hosts_of(spec.rank_order, max(spec.n), cluster, spec.seed)
-    sizes = _sizes(spec)
+    _check_runs(spec, cluster)
+    sizes = _sizes(spec) if explains else sorted(spec.n)
     with Simulators() as simulators:
         simulated = _Simulations(spec, cluster, simulators, progress)
         centres = simulated.simulate_sizes(sizes)
         drawn = simulated.simulate_draws() if spec.draws else {}
-        sensitivities = simulated.sensitivities(centres) if spec.draws else []
+        sensitivities = simulated.sensitivities(centres) if spec.draws and explains else []
     plans = [
-        _project_plan(spec, plan, n, sizes, centres, drawn.get((plan, ranks_for_draws(n))), grounds)
+        _project_plan(
+            spec,
+            plan,
+            n,
+            sizes,
+            centres,
+            drawn.get((plan, ranks_for_draws(n, spec.groups))),
+            grounds,
+        )
         for plan in spec.plan
         for n in spec.n
     ]
@@ -155,16 +185,34 @@ def project(
     )
 
 
-def ranks_for_draws(n: int) -> int:
+def _check_runs(spec: ProjectSpec, cluster: Cluster) -> None:
+    """Raise UsageError for hosts and groups that do not fit, before the long simulations."""
+    for plan in spec.plan:
+        for n in spec.n:
+            check_run(run := spec_of(plan, n, spec, cluster))
+            cluster.check_room(n, run.ranks_per_host)
+            check_group_options(resolve(run))
+    hosts_of(spec.rank_order, max(spec.n), cluster, spec.seed, spec.ranks_per_host)
+
+
+def ranks_for_draws(n: int, groups: Grouping = ()) -> int:
     """Return the number of ranks with which drawn values are simulated for a projection to `n`
-    ranks.
+    ranks. A layout keeps two replicas, and a file's groups have no other size.
     """
-    return min(MAX_DRAWN_RANKS, n)
+    if not groups:
+        return min(MAX_DRAWN_RANKS, n)
+    layout = with_any_size(groups)
+    return n if layout is None else min(n, max(2, MAX_DRAWN_RANKS // layout.unit) * layout.unit)
 
 
 def _sizes(spec: ProjectSpec) -> list[int]:
     """Return the requested sizes, and as many smaller ones as a law of growth needs."""
     largest = max(spec.n)
+    if (layout := with_any_size(spec.groups)) is not None:
+        replicas = (largest // layout.unit >> halvings for halvings in range(MIN_SIZES))
+        return sorted({*spec.n, *(count * layout.unit for count in replicas if count > 1)})
+    if spec.groups:
+        return sorted(spec.n)
     sizes = {*spec.n, *(n for n in LAW_SIZES if n < largest)}
     part = largest // 2
     while len(sizes) < MIN_SIZES and part > 1:
@@ -199,7 +247,9 @@ class _Simulations:
         influence by plan and size.
         """
         clusters = sample_clusters(self.cluster, self.spec.draws, self.spec.seed)
-        return self._simulate_variants("draws", {ranks_for_draws(n) for n in self.spec.n}, clusters)
+        return self._simulate_variants(
+            "draws", {ranks_for_draws(n, self.spec.groups) for n in self.spec.n}, clusters
+        )
 
     def sensitivities(self, centres: dict[tuple[str, int], Times]) -> list[Sensitivity]:
         """Return the influence of each uncertain value on each plan's total at the largest size. It
@@ -213,7 +263,7 @@ class _Simulations:
             nudged.append(with_values(self.cluster, {**values, key: value}))
         found = []
         for (plan, _), changed in self._simulate_variants(
-            "sensitivities", {ranks_for_draws(largest)}, nudged
+            "sensitivities", {ranks_for_draws(largest, self.spec.groups)}, nudged
         ).items():
             centre = centres[plan, largest]
             totals = total_time_per_draw(centre, changed)
@@ -244,7 +294,9 @@ class _Simulations:
 
     def _task(self, plan: str, n: int, cluster: Cluster) -> Task:
         """Return the simulation of `plan` with `n` ranks on `cluster`."""
-        hosts = hosts_of(self.spec.rank_order, n, self.cluster, self.spec.seed)
+        hosts = hosts_of(
+            self.spec.rank_order, n, self.cluster, self.spec.seed, self.spec.ranks_per_host
+        )
         return Task(spec_of(plan, n, self.spec, cluster), setting_of(cluster, hosts))
 
 
@@ -255,6 +307,7 @@ def _is_uncertain(key: str, value: Value) -> bool:
         "cpu",
         "network",
         "loops",
+        "pytorch",
     )
 
 
@@ -357,7 +410,13 @@ def _project_plan(
         )
     low, high = _interval(total_time_per_draw(times, drawn))
     held_out = [each.error for each in grounds if each.part in parts_of(plan)]
+    groups = [
+        _project_kind(kind, {size: centres[plan, size] for size in known}) for kind in times.groups
+    ]
     return ProjectedPlan(
+        groups=groups,
+        group_init=(spec.group_init or default_init(plan)) if groups else None,
+        dominant_kind=max(groups, key=lambda each: each.seconds).kind if groups else None,
         name=plan,
         n=n,
         total_s=times.total_s,
@@ -366,6 +425,26 @@ def _project_plan(
         held_out_error=max(held_out) if held_out else None,
         largest_phase=max(_leaf_phases(times), key=lambda name: times.phases[name]),
         phases=phases,
+    )
+
+
+def _project_kind(kind: KindFigures, by_size: dict[int, Times]) -> ProjectedGroups:
+    """Return one kind of groups, with the laws of its figures over the sizes."""
+    same = {
+        n: each for n, times in by_size.items() for each in times.groups if each.kind == kind.kind
+    }
+    return ProjectedGroups(
+        kind=kind.kind,
+        count=kind.groups,
+        size=kind.size,
+        seconds=kind.seconds,
+        connections=kind.connections,
+        requests=kind.requests,
+        descriptors=kind.descriptors,
+        laws={
+            name: law_of(list(same), [getattr(each, name) for each in same.values()]).text
+            for name in ("seconds", "connections", "requests", "descriptors")
+        },
     )
 
 
@@ -428,7 +507,7 @@ def _speed_ups(
                 continue
             low = high = None
             if drawn:
-                at = ranks_for_draws(n)
+                at = ranks_for_draws(n, spec.groups)
                 ours, theirs = (
                     total_time_per_draw(centres[each, n], drawn[each, at]) for each in (plan, base)
                 )
@@ -462,12 +541,15 @@ def inputs_of(values: Mapping[str, Value], origin: Origin = "profile") -> list[I
             because=value.why if value.source is not None else f"assumed: {value.why}",
         )
         for key, value in values.items()
+        if key != "nvlink_multicast"  # no number
     ]
 
 
 def _warnings(spec: ProjectSpec, cluster: Cluster, grounds: Sequence[Evidence]) -> list[RunWarning]:
     """Warn of what the evidence for the model does not cover."""
-    warnings = []
+    warnings = [warning for plan in spec.plan for warning in plan_warnings(plan)]
+    if spec.groups:
+        warnings += group_warnings(spec_of(spec.plan[0], max(spec.n), spec, cluster))
     largest = max((each.largest_n for each in grounds), default=0)
     if max(spec.n) > largest:
         text = (

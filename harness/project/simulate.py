@@ -12,8 +12,10 @@ import numpy as np
 from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.control.crowd import ask_all
 from emucoll.harness.control.helper import Helper
+from emucoll.harness.project.groups import GroupProjection, KindFigures
 from emucoll.harness.run.assemble import OUTSIDE
 from emucoll.harness.run.simulated import run_on_cluster
+from emucoll.harness.run.virtual import pause_gc
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.spec import Spec
 from emucoll.harness.values.clusters import Setting
@@ -46,6 +48,7 @@ class Times(NamedTuple):
     """The mean time of each phase over the ranks, including phases within others."""
     within: dict[str, str | None]
     """The phase that contains each phase, or None."""
+    groups: tuple[KindFigures, ...] = ()
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
@@ -163,7 +166,27 @@ def _times_of(answer: Answer) -> Times:
 
 def simulate(task: Task) -> Times:
     """Simulate one run. Raises HarnessError if it fails."""
-    result = run_on_cluster(resolve(task.spec), task.setting)
+    times = _simulate_all_ranks(task)
+    if not task.spec.groups:
+        return times
+    with pause_gc():
+        groups_s, kinds = GroupProjection(resolve(task.spec), task.setting).run()
+    phases = {"groups": 0.0}
+    for kind in kinds:
+        name = f"groups.{kind.kind}"
+        phases[name] = kind.seconds
+        phases["groups"] += phases[name]
+        phases |= {f"{name}.{part}": seconds for part, seconds in kind.parts_s.items()}
+    within = {name: name.rpartition(".")[0] or None for name in phases}
+    return Times(
+        times.total_s + groups_s, times.phases | phases, times.within | within, tuple(kinds)
+    )
+
+
+def _simulate_all_ranks(task: Task) -> Times:
+    """Simulate the communicator of all ranks."""
+    spec = msgspec.structs.replace(task.spec, groups=(), group_init=None)
+    result = run_on_cluster(resolve(spec), task.setting)
     if not result.ok or result.total_s is None:
         why = "no word why" if result.error is None else result.error.what
         raise HarnessError(

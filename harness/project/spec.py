@@ -7,10 +7,13 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import UsageError
+from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
+from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.spec import INT_MAX, MAX_CHANNELS
 from emucoll.harness.values.clusters import Cluster, Hosts, sequential_hosts
 from emucoll.harness.values.rank_order import read_rank_order
+from emucoll.hosts import RanksPerHost
 from emucoll.loading import find_plan
 
 ORDERS = ("host", "rack", "random")
@@ -40,6 +43,15 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 1
     out: str | None = None
     """The folder in which the result is saved. None: it is not saved."""
+    ranks_per_host: RanksPerHost | None = None
+    """This and the next are as in a run's spec. None: as the cluster has it."""
+    nvls: bool | None = None
+    groups: Grouping = ()
+    group_init: GroupInit | None = None
+    """None: as each plan's PyTorch does."""
+    group_callers: Callers = "all"
+    group_barrier: StoreBarrier = "off"
+    used_groups: tuple[str, ...] | None = None
 
 
 def check(spec: ProjectSpec) -> None:
@@ -48,17 +60,8 @@ def check(spec: ProjectSpec) -> None:
         raise UsageError("--plan is missing: expected plans, as in --plan ncclx,nccl-2.30.7")
     if not spec.n:
         raise UsageError("-np is missing: expected numbers of ranks, as in -np 8192,98304")
-    if len(spec.n) > MAX_SIZES:
-        raise UsageError(f"-np names {len(spec.n)} sizes: expected at most {MAX_SIZES}")
-    counts: list[tuple[str, int | None, int, int]] = [
-        *(("-np", n, 1, INT_MAX) for n in spec.n),
-        ("--channels", spec.channels, 1, MAX_CHANNELS),
-        ("--draws", spec.draws, 0, MAX_DRAWS),
-        ("--seed", spec.seed, 0, 2**63 - 1),
-    ]
-    for name, value, low, high in counts:
-        if value is not None and not low <= value <= high:
-            raise UsageError(f"{name} is {value}: expected {low} to {high}")
+    check_sampling(spec.n, spec.draws, spec.seed)
+    _check_range("--channels", spec.channels, 1, MAX_CHANNELS)
     for plan in spec.plan:
         refuse_unknown("plan", plan)
         find_plan(plan)
@@ -69,7 +72,24 @@ def check(spec: ProjectSpec) -> None:
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
 
 
-def hosts_of(order: str, nranks: int, cluster: Cluster, seed: int) -> Hosts:
+def check_sampling(sizes: tuple[int, ...], draws: int, seed: int, min_ranks: int = 1) -> None:
+    """Raise UsageError for sizes, a number of draws or a seed that are out of range."""
+    if len(sizes) > MAX_SIZES:
+        raise UsageError(f"-np names {len(sizes)} sizes: expected at most {MAX_SIZES}")
+    for n in sizes:
+        _check_range("-np", n, min_ranks, INT_MAX)
+    _check_range("--draws", draws, 0, MAX_DRAWS)
+    _check_range("--seed", seed, 0, 2**63 - 1)
+
+
+def _check_range(name: str, value: int | None, low: int, high: int) -> None:
+    if value is not None and not low <= value <= high:
+        raise UsageError(f"{name} is {value}: expected {low} to {high}")
+
+
+def hosts_of(
+    order: str, nranks: int, cluster: Cluster, seed: int, ranks_per_host: RanksPerHost | None = None
+) -> Hosts:
     """Return the host of each rank.
 
     `host` fills one host after another. `rack` deals the ranks of each rack to its hosts in turns.
@@ -77,9 +97,13 @@ def hosts_of(order: str, nranks: int, cluster: Cluster, seed: int) -> Hosts:
     UsageError.
     """
     per_host = cluster.gpus_per_host
-    filled = sequential_hosts(nranks, per_host)
+    filled = sequential_hosts(nranks, ranks_per_host or per_host)
     if order == "host":
         return filled
+    if ranks_per_host not in (None, per_host) and order != "random":
+        raise UsageError(
+            f"--rank-order {order} fills hosts its own way: leave --ranks-per-host out"
+        )
     if order == "rack":
         return _round_robin_hosts(nranks, per_host, cluster.hosts_per_rack)
     if order == "random":

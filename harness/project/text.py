@@ -6,8 +6,10 @@ what the result holds, and nothing is computed here.
 
 from collections.abc import Sequence
 
+from emucoll.harness.analysis.laws import ALL_ZERO, NOT_ENOUGH_SIZES
 from emucoll.harness.project.document import ProjectedPhase, ProjectedPlan, ProjectResult
 from emucoll.harness.results.storage import PROJECTION_FILE, RESULT_FILE
+from emucoll.harness.spec.groups import CALLED_INITS
 from emucoll.harness.text.failure import printable
 from emucoll.harness.text.table import (
     align,
@@ -30,6 +32,7 @@ def render_project(result: ProjectResult) -> str:
         _head(result),
         _plans_table(result.plans),
         *(_phases_table(plan) for plan in result.plans),
+        *(_groups_table(plan) for plan in result.plans),
         _speed_up_lines(result),
         _published_table(result),
         _sensitivity_table(result),
@@ -54,6 +57,9 @@ def _head(result: ProjectResult) -> list[str]:
     if result.spec is not None:
         lines += wrap_comment(f"cluster {printable(result.spec.cluster)}: {result.cluster}")
         lines += wrap_comment(f"rank order: {printable(result.spec.rank_order)}")
+        if any(plan.group_init in CALLED_INITS for plan in result.plans):
+            callers, barrier = result.spec.group_callers, result.spec.group_barrier
+            lines.append(f"# group-callers {callers} group-barrier {barrier}")
     return lines
 
 
@@ -93,6 +99,42 @@ def _phases_table(plan: ProjectedPlan) -> list[str]:
     flush = [(row[0].ljust(names), *row[1:5], row[5].ljust(laws)) for row in rows]
     title = f"{printable(plan.name)}, {plan.n} ranks, by phase"
     return [f"# {title}", *(line.rstrip() for line in align(flush))]
+
+
+def _groups_table(plan: ProjectedPlan) -> list[str]:
+    """Return the table of a plan's kinds of groups, each figure with its law."""
+    if not plan.groups:
+        return []
+    rows = [["kind", "mostly", "count", "size", *plan.groups[0].laws]]
+    for each in plan.groups:
+        parts = [phase for phase in plan.phases if phase.within == f"groups.{each.kind}"]
+        mostly = max(parts, key=lambda phase: phase.seconds).name.rpartition(".")[2]
+        figures = (_seconds(each.seconds), each.connections, each.requests, each.descriptors)
+        with_laws = (
+            f"{figure}" if law in (ALL_ZERO, NOT_ENOUGH_SIZES) else f"{figure} ({law})"
+            for figure, law in zip(figures, each.laws.values(), strict=True)
+        )
+        rows.append(
+            [
+                each.kind,
+                mostly if each.seconds else _NONE,
+                str(each.count),
+                str(each.size),
+                *with_laws,
+            ]
+        )
+    seconds = [each.seconds for each in plan.groups]
+    at_store_s = sum(
+        phase.seconds
+        for phase in plan.phases
+        if phase.name.count(".") > 1 and phase.name.endswith((".store", ".store_barrier"))
+    )
+    title = (
+        f"{plan.name}, {plan.n} ranks, {sum(each.count for each in plan.groups)} groups by "
+        f"{plan.group_init}: {sum(seconds):.4g} s, {at_store_s:.4g} of them at the store. Kind "
+        f"{plan.dominant_kind} takes longest, {max(seconds):.4g} s"
+    )
+    return wrap_comment(title) + align(rows, left=2)
 
 
 def _in_tree_order(phases: Sequence[ProjectedPhase]) -> list[ProjectedPhase]:

@@ -210,6 +210,8 @@ class Group(msgspec.Struct, frozen=True, kw_only=True):
     connections: int | None = None
     requests: int | None = None
     wrong: int | None = None
+    descriptors: int | None = None
+    """Those that all members together keep for these groups."""
 
 
 class BringUp(msgspec.Struct, frozen=True, kw_only=True):

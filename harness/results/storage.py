@@ -39,6 +39,7 @@ PIDS_FILE = "pids.json"
 RENDEZVOUS_FILE = "rendezvous.json"
 PICTURE_FILE = "ett.html"
 PROJECTION_FILE = "projection.html"
+GALLERY_FILE = "gallery.html"
 SWEEP_PICTURE_FILE = "sweep.html"
 REPORT_FILE = "report.html"
 PAIR_FILE = "beside.html"
@@ -53,6 +54,7 @@ four bytes, and a name at most 255.
 _PICTURES = (
     PICTURE_FILE,
     PROJECTION_FILE,
+    GALLERY_FILE,
     SWEEP_PICTURE_FILE,
     REPORT_FILE,
     PAIR_FILE,

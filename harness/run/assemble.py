@@ -287,16 +287,19 @@ def _groups(spec: Spec, finished: list[m.Finished]) -> list[schema.Group]:
     groups = []
     for index, kind in enumerate(spec.groups):
         here = [worker.groups[index] for worker in finished]
-        began = [each.began_s for each in here if each.began_s is not None]
+        stages = np.array([each.stages_s for each in here if each.stages_s])
+        began, ended = stages[..., 0].min(axis=0), stages[..., 1].max(axis=0)
+        wrong = sum(each.wrong for each in here)
         groups.append(
             schema.Group(
                 kind=kind.name,
                 count=kind.count,
                 size=kind.size,
-                seconds=max(each.ended_s for each in here) - min(began, default=0.0),
+                seconds=float((ended - began).sum()),
                 connections=sum(each.connections for each in here),
                 requests=sum(each.requests for each in here),
-                wrong=sum(each.wrong for each in here),
+                wrong=None if not wrong and any(each.is_played for each in here) else wrong,
+                descriptors=sum(each.descriptors for each in here),
             )
         )
     return groups

@@ -313,7 +313,7 @@ def _find_cut_off_rank(spec: Spec, outcome: Outcome, waits: list[Wait]) -> Wait 
     for wait in waits:
         if wait.peer >= 0 and _is_cut_off(spec, outcome, wait.rank, wait.peer):
             of_peer = next((each for each in waits if each.rank == wait.peer), wait)
-            return of_peer if of_peer.rank // spec.ranks_per_host in dead else wait
+            return of_peer if spec.host_map.host_of(of_peer.rank) in dead else wait
     return None
 
 
@@ -327,10 +327,10 @@ def _is_cut_off(spec: Spec, outcome: Outcome, rank: int, peer: int | None = None
     """Return whether an injected fault cuts the rank's host off from the host of `peer`, or from
     any host if `peer` is None.
     """
-    now_s, each = _ended_s(spec, outcome), spec.ranks_per_host
-    other = None if peer is None else peer // each
+    now_s, host_of = _ended_s(spec, outcome), spec.host_map.host_of
+    other = None if peer is None else host_of(peer)
     return any(
-        isinstance(fault, HostFault | LinkFault) and severs(fault, rank // each, other, now_s)
+        isinstance(fault, HostFault | LinkFault) and severs(fault, host_of(rank), other, now_s)
         for fault in spec.inject
     )
 

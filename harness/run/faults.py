@@ -42,8 +42,8 @@ def _blocks_traffic(fault: Injection, spec: Spec, rank: int, peer: int, now_s: f
         return False
     if isinstance(fault, LinkFault) and peer in (NO_PEER, PEER_ALL):
         return False
-    other = STORE if peer == PEER_STORE else peer // spec.ranks_per_host if peer >= 0 else None
-    return severs(fault, rank // spec.ranks_per_host, other, now_s)
+    other = STORE if peer == PEER_STORE else spec.host_map.host_of(peer) if peer >= 0 else None
+    return severs(fault, spec.host_map.host_of(rank), other, now_s)
 
 
 def _is_slowdown(fault: Injection) -> bool:
@@ -56,7 +56,7 @@ def _is_slowdown(fault: Injection) -> bool:
 def affects_rank(fault: Injection, rank: int, spec: Spec) -> bool:
     """Return whether the fault is that of this rank or its host."""
     if isinstance(fault, HostFault):
-        return fault.host == rank // spec.ranks_per_host
+        return fault.host == spec.host_map.host_of(rank)
     return isinstance(fault, RankFault) and fault.rank == rank
 
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from emucoll.collectives.driver import PEER_CHUNK_BYTES
 from emucoll.errors import PreflightRefused
 from emucoll.formation.split import SPLIT_INFO_BYTES
+from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.control.controller import Placement
 from emucoll.harness.control.loops import raise_descriptor_limit
 from emucoll.harness.external.endpoints import external_servers
@@ -30,7 +31,7 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     store, root = (name in resolved.servers for name in ("store", "root"))
     elsewhere = external_servers(spec)
     # Each kind of group has a ring and listeners of its own.
-    kinds, listeners = len(spec.groups), len(plan.listeners)
+    kinds, listeners = len(resolved.groups.initialized), len(plan.listeners)
     formed = formation.formed_descriptors + listeners
     keeps_store = can_keep_store_open(resolved, machine)
     peers = max((len(each.schedule.peers(n)) for each in plan.gathers), default=0)
@@ -39,6 +40,8 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     stagger_s = formation.stagger_s(
         owned - 1, owned, spec.uid_stagger_threshold, spec.uid_stagger_rate
     )
+    groups = resolved.groups
+    forms_beside_pytorch = groups.is_called and isinstance(groups.formation, TcpStoreRing)
     least_s, expected_s = last_start_s(spec.start_skew)
     return Demand(
         nranks=spec.nranks,
@@ -52,14 +55,16 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
         + max(peers and 1 + peers, 2 * (barrier_rounds > 0)),
         unformed_descriptors=formation.unformed_descriptors + (plan.front is not None),
         listeners_per_rank=(formation.listeners + listeners) * (1 + kinds),
-        p2p_connections_per_rank=barrier_rounds + 2 * kinds,
-        group_roots=len(resolved.group_roots),
+        p2p_connections_per_rank=barrier_rounds * (1 + kinds * resolved.groups.is_whole)
+        + 2 * kinds,
+        group_roots=len(resolved.groups.roots),
         uses_store=_server_kind(store, "store" in elsewhere),
         uses_root=_server_kind(root, "root" in elsewhere),
         nroots=spec.roots if formation.ranks_per_root else resolved.nroots,
         ranks_per_root=formation.ranks_per_root,
         threads_per_root=int(spec.root.startswith("libnccl")),
         store_descriptors_per_unformed_rank=1 if store else 0,
+        store_descriptors_per_rank=groups.is_called + forms_beside_pytorch,
         windowable=formation.windowable,
         local_s=estimate_s(resolved, machine.cores_allowed or machine.cores_online or 1),
         bring_ups=spec.restarts + 1,
@@ -96,8 +101,8 @@ def _gather_demand(gather: Gather, n: int, steps: int | None) -> GatherDemand:
 def _group_gather_demands(resolved: Resolved) -> Iterator[GatherDemand]:
     """Return what the AllGathers of process groups need. All groups of a kind run at once."""
     spec, plan = resolved.spec, resolved.plan
-    for kind in spec.groups:
-        if spec.group_init == "split":
+    for kind in resolved.groups.initialized:
+        if resolved.groups.formation is None:
             colors = Gather("", plan.gathers[0].schedule, SPLIT_INFO_BYTES)
             yield _gather_demand(colors, spec.nranks, None)
         for gather in plan.gathers:
@@ -112,7 +117,7 @@ def _barrier_rounds(resolved: Resolved) -> int:
     """
     if not resolved.asks_for_barrier:
         return 0
-    return (min(resolved.spec.ranks_per_host, resolved.spec.nranks) - 1).bit_length()
+    return (resolved.spec.host_map.most - 1).bit_length()
 
 
 FORMATION_HOPS = 3
@@ -135,8 +140,8 @@ def _latency_s(resolved: Resolved) -> float:
         hops = gather.hops(n, spec.steps)
         # From neighbour to neighbour a record leaves its host once in ranks_per_host hops. How
         # often it does in other AllGathers is not known: this lower bound takes all hops as near.
-        along_the_ring = n > spec.ranks_per_host and not gather.schedule.peers(n)
-        far = hops // spec.ranks_per_host if along_the_ring else 0
+        along_the_ring = spec.host_map.count > 1 and not gather.schedule.peers(n)
+        far = hops // spec.host_map.most if along_the_ring else 0
         seconds += far * far_s + (hops - far) * near_s
     return seconds
 
@@ -178,10 +183,10 @@ def lay_out_or_refuse(resolved: Resolved, machine: Machine | None = None) -> Lay
 
 
 def can_keep_store_open(resolved: Resolved, machine: Machine) -> bool:
-    """Return whether all ranks can keep the connection to the store that the plan's front opens.
+    """Return whether all ranks can keep the connection to the store that PyTorch opens.
     The store needs a descriptor for each of them.
     """
-    if resolved.plan.front is None:
+    if resolved.plan.front is None and not resolved.groups.is_called:
         return False
     free = machine.nofile_hard
     return free is None or resolved.spec.nranks + Costs().reserve_descriptors <= free

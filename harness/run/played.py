@@ -13,7 +13,7 @@ send to a server in front are calculated as well, and so is the formation (see
 know how a run begins or what is done with its result.
 """
 
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Coroutine, Sequence
 from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -35,7 +35,7 @@ from emucoll.plans.steps import REST, Barrier, Gather, Local, Step, host_of
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.naps import Nap, until
-from emucoll.sim.rounds import Stretch, Times, play, stretches_of
+from emucoll.sim.rounds import Stretch, Times, play, stretches_of, wires
 from emucoll.spans import NO_PEER
 from emucoll.trace import Trace
 from emucoll.wire.address import pack_address
@@ -58,9 +58,9 @@ class PlayedInitialization(Initialization):
         self.played_messages = self.played_bytes = 0
         self._parked: dict[str, _ParkedRanks] = {}
         """The ranks that wait at the start of each phase."""
-        self._stretches: dict[tuple[int, int], list[Stretch]] = {}
-        """What schedules have answered, by the schedule's `id` and the number of rounds. A user's
-        schedule need not be hashable.
+        self._stretches: dict[tuple[int, int, int], list[Stretch]] = {}
+        """What schedules have answered, by the schedule's `id` and the numbers of ranks and rounds.
+        A user's schedule need not be hashable.
         """
         setup = m.Setup(
             spec=run.spec,
@@ -86,6 +86,8 @@ class PlayedInitialization(Initialization):
         """True for each phase whose AllGather is played."""
         self.start(job, run.group_ids)
         self._make_tables()
+        if run.resolved.groups.is_whole and not (run.setting.sharing or run.spec.inject):
+            self._groups.play = self._park_in_group
         self._barriers: PlayedBarriers | None = None
         world = run.world
         if any(self._plays.values()) and not (world.jitter or world.links or run.spec.inject):
@@ -106,7 +108,7 @@ class PlayedInitialization(Initialization):
         """The time at which each rank has finished the front, in seconds; None if that is not
         calculated beforehand.
         """
-        self._formed_s = self._play_formation(job) if in_numbers else None
+        self.formed_s = self._play_formation(job) if in_numbers else None
         """The time at which each rank has formed, in seconds; None if that is not calculated
         beforehand.
         """
@@ -127,18 +129,17 @@ class PlayedInitialization(Initialization):
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
         """Return the coroutine of one rank; see Initialization.run."""
-        if self._formed_s is not None:
-            return self._run_formed(rank, float(self._formed_s[rank.slot]))
         return self._run_parking_once(rank) if self._at_once else super().run(rank)
 
-    async def _run_formed(self, rank: Rank, formed_s: float) -> None:
-        """Run a rank whose front and formation were calculated beforehand."""
-        phase = rank.phase
-        began = 0.0 if self._front_ends_s is None else float(self._front_ends_s[rank.slot])
-        await until(self._run.loop, formed_s)
-        await self._run.note_formed(rank)
-        await self._park_after_formation(rank, began)
-        rank.phase, rank.peer = phase, None
+    def play_after(self, formed_s: Times) -> Times:
+        """Play the steps of ranks whose formation was calculated, and return when each has
+        finished. No rank runs.
+        """
+        parked = _ParkedRanks(len(formed_s))
+        parked.starts = formed_s
+        if self._front_ends_s is not None:
+            parked.began = self._front_ends_s
+        return self._play_all(parked)
 
     async def _run_parking_once(self, rank: Rank) -> None:
         """Run a rank that parks only once, for all steps after its formation."""
@@ -259,38 +260,59 @@ class PlayedInitialization(Initialization):
             self._play(call.gather, parked)
         return wait_readable(nap)
 
-    def _parked_at(self, phase: str) -> "_ParkedRanks":
-        """Return the ranks that are parked at the start of this phase."""
+    def _park_in_group(
+        self, rank: Rank, gather: Gather, members: Sequence[int]
+    ) -> Awaitable[None] | None:
+        """Park a member at an AllGather of its process group, if that is played (implements
+        `PlayGather`).
+        """
+        rounds = gather.rounds(len(members), self._spec.steps)
+        if self._spec.nranks * rounds <= self._run.setting.played_above:
+            return None
+        key = f"{rank.phase} {members[0]}"
+        parked = self._parked_at(key, members)
+        nap = parked.reach(rank.rank, self._run.loop.time())
+        if parked.is_complete():
+            del self._parked[key]
+            self._play(gather, parked, members)
+        return wait_readable(nap)
+
+    def _parked_at(self, phase: str, members: Sequence[int] = ()) -> "_ParkedRanks":
+        """Return the ranks that are parked at the start of this phase, of `members` or of all."""
         parked = self._parked.get(phase)
         if parked is None:
-            parked = self._parked[phase] = _ParkedRanks(self._spec.nranks)
+            parked = self._parked[phase] = _ParkedRanks(len(members) or self._spec.nranks)
         return parked
 
-    def _play(self, gather: Gather, parked: "_ParkedRanks") -> None:
+    def _play(self, gather: Gather, parked: "_ParkedRanks", members: Sequence[int] = ()) -> None:
         """Play an AllGather for all parked ranks, and let each go on when it has finished."""
         run = self._run
-        finish, cpu_s = self._play_rounds(gather, parked.starts)
+        networks = [run.networks[member] for member in members] or run.networks
+        finish, cpu_s = self._play_rounds(gather, parked.starts, members)
         now = run.loop.time()
         path = run.world.path
         last, last_piece = int(parked.starts.argmax()), None
         if path is not None:
-            network = run.networks[last]
+            network = networks[last]
             last_piece = path.close(network.number, now, network.cpu.done_s(now))
         for slot, nap in parked.waiting.items():
-            cpu, ends = run.networks[slot].cpu, float(finish[slot])
+            cpu, ends = networks[slot].cpu, float(finish[slot])
             cpu.free_at, cpu.busy_s = ends, cpu.busy_s + cpu_s
             if path is not None:
-                did = path.goes_on(last_piece, run.networks[last].number, ((ends, "steps"),))
-                path.woken(run.networks[slot].number, did, cpu.busy_s)
+                did = path.goes_on(last_piece, networks[last].number, ((ends, "steps"),))
+                path.woken(networks[slot].number, did, cpu.busy_s)
             run.loop.at(ends, Nap.end, nap)
 
-    def _play_rounds(self, gather: Gather, starts: Times) -> tuple[Times, float]:
+    def _play_rounds(
+        self, gather: Gather, starts: Times, members: Sequence[int] = ()
+    ) -> tuple[Times, float]:
         """Return when each rank has finished the AllGather, and how many seconds it keeps each CPU
-        busy.
+        busy. Without `members` it is one of all ranks.
         """
-        run, n, costs = self._run, self._spec.nranks, self._run.world.costs
+        run, n, costs = self._run, len(starts), self._run.world.costs
+        networks = [run.networks[member] for member in members] or run.networks
         rounds = gather.rounds(n, self._spec.steps)
-        key = id(gather.schedule), rounds
+        key = id(gather.schedule), n, rounds
         if key not in self._stretches:
             self._stretches[key] = stretches_of(gather.schedule, n, rounds)
         played = play(
@@ -299,9 +321,9 @@ class PlayedInitialization(Initialization):
             gather.record_bytes,
             starts,
             costs,
-            run.wiring,
+            wires(run.setting.hosts[list(members)], costs) if members else run.wiring,
             run.noise,
-            {slot: each.cpu.slow for slot, each in enumerate(run.networks) if each.cpu.slow != 1},
+            {slot: each.cpu.slow for slot, each in enumerate(networks) if each.cpu.slow != 1},
             run.on_rounds,
             self._stretches[key],
         )

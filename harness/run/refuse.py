@@ -20,6 +20,10 @@ from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.spec import ServerKill, Spec, WorkerKill
 from emucoll.loading import told
 from emucoll.plans.nccl import MULTIROOT
+from emucoll.plans.new_group import BARRIER_REQUESTS
+
+MAX_BARRIER_REQUESTS = 20_000_000
+"""So many requests take about ten minutes, over sockets as in virtual time."""
 
 
 def refuse_impossible(resolved: Resolved) -> None:
@@ -29,7 +33,8 @@ def refuse_impossible(resolved: Resolved) -> None:
     _check_user_algorithms(resolved)
     RankFaults(resolved.spec, resolved.plan)
     _check_root_count(resolved)
-    _check_group_options(resolved)
+    check_group_options(resolved)
+    _check_store_barriers(resolved.spec)
     _check_server_options(resolved)
     _check_external_servers(resolved)
     _check_external_ranks(resolved)
@@ -94,7 +99,7 @@ def _check_external_servers(resolved: Resolved) -> None:
     spec = resolved.spec
     external_store(spec)
     if external_root(spec) is not None:
-        nroots = resolved.nroots + len(resolved.group_roots)
+        nroots = resolved.nroots + len(resolved.groups.roots)
         if nroots > 1 or spec.restarts:
             raise UsageError(
                 f"--root {spec.root}: it is one root for one formation, and this run needs "
@@ -126,7 +131,20 @@ def _check_external_ranks(resolved: Resolved) -> None:
             )
 
 
-def _check_group_options(resolved: Resolved) -> None:
+def _check_store_barriers(spec: Spec) -> None:
+    """Raise UsageError if the barriers of all ranks are too many to go through one by one."""
+    if spec.group_barrier == "off" or spec.group_callers == "members":
+        return
+    groups = sum(kind.count for kind in spec.groups)
+    if (requests := BARRIER_REQUESTS * spec.nranks * groups) > MAX_BARRIER_REQUESTS:
+        raise UsageError(
+            f"--group-barrier: {spec.nranks:,} ranks in the barriers of {groups:,} groups make "
+            f"{requests:,} store requests, and a run takes {MAX_BARRIER_REQUESTS:,}: emucoll "
+            "project takes the same options, or give --group-callers members"
+        )
+
+
+def check_group_options(resolved: Resolved) -> None:
     """Raise UsageError if the process groups cannot be created as the options say."""
     spec, plan = resolved.spec, resolved.plan
     if not spec.groups:
@@ -138,19 +156,20 @@ def _check_group_options(resolved: Resolved) -> None:
             f"--groups: every group runs the AllGathers of all ranks, and {name} is "
             f"no ring: {'choose another --allgather' if spec.plan is None else 'take another plan'}"
         )
-    if spec.group_init == "split":
+    if resolved.groups.formation is None:
         book = plan.address_book(plan.p2p)
         if book is None:
             raise UsageError(
-                "--group-init split: ranks find each other by the addresses that an AllGather has "
+                f"--group-init {spec.group_init}: ranks find each other by the addresses that "
+                "an AllGather has "
                 f"brought, and records of {spec.record_bytes} bytes hold none: use --record-bytes "
                 "28, or a --plan"
             )
         gather = plan.gathers[book[0]]
         if gather.rounds(spec.nranks, spec.steps) < gather.schedule.rounds(spec.nranks):
             raise UsageError(
-                f"--group-init split: after {spec.steps} steps ranks do not know each other's "
-                "addresses: leave --steps out, or use --group-init new or ncclx"
+                f"--group-init {spec.group_init}: after {spec.steps} steps ranks do not know "
+                "each other's addresses: leave --steps out, or use --group-init new or ncclx"
             )
 
 

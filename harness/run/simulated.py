@@ -171,7 +171,9 @@ def _mark_as_simulated(result: RunResult, virtual: VirtualRun, simulation: Simul
         for gather in result.allgathers
     ]
     of_this_machine = ("saturated-both-ways", "not-latency-bound")
-    if not result.groups and all(gather.wrong is None for gather in result.allgathers):
+    if not any(group.wrong is not None for group in result.groups) and all(
+        gather.wrong is None for gather in result.allgathers
+    ):
         result.wrong = None
     warnings = [each for each in result.warnings if each.code not in of_this_machine]
     result.warnings = [*warnings, *_warn_of_late_faults(spec, result.total_s)]

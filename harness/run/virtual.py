@@ -50,6 +50,7 @@ from emucoll.harness.run.deadlock import join_stacks
 from emucoll.harness.run.inquiry import offer_stacks
 from emucoll.harness.run.played import PlayedInitialization
 from emucoll.harness.run.queues import fullest_queues
+from emucoll.harness.spec.group_plan import phase_of
 from emucoll.harness.spec.late import skew_s
 from emucoll.harness.spec.network_faults import HostFault, LinkFault, rule_of
 from emucoll.harness.spec.resolved import Resolved
@@ -65,9 +66,10 @@ from emucoll.servers.root_state import state_of_root
 from emucoll.servers.store import StoreServer
 from emucoll.sim.faults import Links
 from emucoll.sim.loop import VirtualLoop
+from emucoll.sim.naps import until
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
 from emucoll.sim.path import Path
-from emucoll.sim.rounds import Noise, wires
+from emucoll.sim.rounds import Noise, Times, wires
 from emucoll.spans import PER_CLIENT, SpanLog
 from emucoll.trace import IDLE, Timed, Unmetered
 from emucoll.wire.nccl import UniqueId, root_ranks
@@ -192,13 +194,12 @@ class VirtualRun:
         job = self._job = self._start_servers(draws)
         initialization = PlayedInitialization(self, job)
         self._troubled = self.loop.create_future()
-        for rank in self.ranks_in_start_order():
-            if not self._never_starts(rank):
-                task = DirectTask(self._run_rank(rank, initialization))
-                self._tasks.append((rank, task))
-                self._schedule_crash(rank, task)
-        tasks = [task for _, task in self._tasks]
-        everybody: asyncio.Future[Any] = asyncio.gather(*tasks, return_exceptions=True)
+        if initialization.formed_s is None:
+            everybody = self._start_ranks(initialization)
+        else:
+            everybody = asyncio.create_task(
+                self._play_ranks(initialization, initialization.formed_s)
+            )
         ends: set[asyncio.Future[Any]] = {everybody, self._troubled}
         self.loop.end_at(spec.deadline_s, self._miss_deadline)
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -207,13 +208,36 @@ class VirtualRun:
         if not self._troubled.done():
             self.outcome.finished["worker 0"] = self._finished_message(initialization)
 
+    def _start_ranks(self, initialization: PlayedInitialization) -> asyncio.Future[Any]:
+        """Start a task for each rank, and return a future that is done when all are."""
+        for rank in self.ranks_in_start_order():
+            if not self._never_starts(rank):
+                task = DirectTask(self._run_rank(rank, initialization))
+                self._tasks.append((rank, task))
+                self._schedule_crash(rank, task)
+        return asyncio.gather(*(task for _, task in self._tasks), return_exceptions=True)
+
+    async def _play_ranks(self, initialization: PlayedInitialization, formed_s: Times) -> None:
+        """Let the time of ranks pass whose whole initialization is calculated."""
+        await until(self.loop, float(formed_s.max()))
+        self.formed, self.outcome.stage = self.spec.nranks, Stage.GATHERING
+        self.outcome.formation_s = self.loop.time()
+        try:
+            ends_s = initialization.play_after(formed_s)
+        except Exception as error:  # the schedule may be the user's own code
+            self.rank_failed(self.ranks[int(formed_s.argmax())], error)
+            return
+        await until(self.loop, float(ends_s.max()))
+        np.frombuffer(self.totals)[:] = ends_s
+        self.done, self.last_done = self.spec.nranks, int(ends_s.argmax())
+
     def ranks_in_start_order(self) -> list[Rank]:
         """Return the ranks in the order in which a worker starts them: those first that all others
         wait for.
         """
         if self.plan.front is None:
             return self.ranks
-        nroots = max(1, len(self.roots) - len(self.resolved.group_roots))
+        nroots = max(1, self.resolved.nroots)
         leaders = set(self.plan.front.leaders(self.spec.nranks, nroots))
         return sorted(self.ranks, key=lambda rank: rank.rank not in leaders)
 
@@ -242,11 +266,9 @@ class VirtualRun:
             for iroot in range(nroots)
         ]
         self.group_ids = tuple(
-            self._start_root(draws, len(members), 0, 1, members[0])
-            for members in self.resolved.groups_with_roots
+            self._start_root(draws, *root) for root in self.resolved.groups.roots
         )
-        needs_store = "store" in self.plan.servers or spec.group_init == "ncclx"
-        store = self._start_store() if needs_store else None
+        store = self._start_store() if "store" in self.resolved.servers else None
         return self.resolved.job(
             magic=ids[0].magic if ids else draws.getrandbits(64),
             comm=f"{draws.getrandbits(32):08x}",
@@ -536,10 +558,15 @@ def _noise(seed: int, jitter: Jitter) -> Noise:
 
 
 def charges_of(resolved: Resolved, setting: Setting) -> dict[str, float]:
-    """Return the seconds of a rank's local work by phase."""
+    """Return the seconds of a rank's local work, and of one call of `new_group`, by phase."""
     extent = resolved.extent
-    return {
-        local.phase: local.work.iterations(extent)
+    calls = {
+        phase_of(kind, "calls"): setting.new_group_s(sum(kind.sizes) / kind.count)
+        for kind in resolved.spec.groups
+        if resolved.groups.is_called
+    }
+    return calls | {
+        local.phase: local.work.iterations(local.extent or extent)
         * local.work.calls(extent)
         * setting.loops_s.get(local.work.name, setting.iteration_s)
         for local in resolved.local_work

@@ -8,7 +8,10 @@ from emucoll.harness.control.controller import Outcome, Placement
 from emucoll.harness.results.schema import (
     RunWarning,
 )
+from emucoll.harness.spec.groups import PYTORCH_INITS, Mesh
 from emucoll.harness.spec.resolved import Resolved
+from emucoll.harness.spec.spec import Spec
+from emucoll.plans.releases import substitution_text
 from emucoll.wire.nccl import layout_of_size
 
 MAX_BUSY_SHARE = 0.5
@@ -46,7 +49,11 @@ def warnings_of_regime(resolved: Resolved, saturated: bool, busy: float) -> list
 def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> list[RunWarning]:
     """Return the warnings about how the run went."""
     spec, plan = resolved.spec, resolved.plan
-    warnings = _warnings_of_driver(resolved, outcome)
+    warnings = [
+        *plan_warnings(spec.plan),
+        *group_warnings(spec),
+        *_warnings_of_driver(resolved, outcome),
+    ]
     if not plan.gathers and outcome.trouble is None:
         text = "no AllGather ran, so nothing has checked that each rank has the right neighbours"
         warnings.append(RunWarning(code="not-verified", text=text))
@@ -104,6 +111,30 @@ def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> l
         )
         warnings.append(RunWarning(code="no-barrier", text=text))
     return warnings
+
+
+def plan_warnings(plan: str | None) -> list[RunWarning]:
+    """Return a warning if another release's plan stands for this one."""
+    text = substitution_text(plan or "")
+    return [] if text is None else [RunWarning(code="nearest-plan", text=text)]
+
+
+def group_warnings(spec: Spec) -> list[RunWarning]:
+    """Return a warning if any process group has a single rank."""
+    kinds = [kind for kind in spec.groups if 1 in kind.sizes]
+    if not kinds:
+        return []
+    what = "get no communicator" if spec.group_init in PYTORCH_INITS else "connect to themselves"
+    advice = (
+        "Megatron makes them all the same, so their calls count"
+        if isinstance(kinds[0], Mesh)
+        else "leave them out, unless your job makes them too"
+    )
+    text = (
+        f"{', '.join(kind.name for kind in kinds)}: groups of one rank have nobody to reach, and "
+        f"here they {what}; {advice}"
+    )
+    return [RunWarning(code="group-of-one", text=text)]
 
 
 def _warnings_of_driver(resolved: Resolved, outcome: Outcome) -> list[RunWarning]:

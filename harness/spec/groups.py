@@ -1,14 +1,15 @@
 """Process groups beside the communicator of all ranks: tensor parallel, pipeline parallel, data
 parallel and so on.
 
-This is the value of `--groups` as data: a grid, whose first dimension varies fastest, or lists of
-ranks from a file. The members of a group are calculated; nothing here runs.
+This is the value of `--groups` as data: a grid, whose first dimension varies fastest, the meshes of
+a framework, or lists of ranks from a file. The members of a group are calculated; nothing here
+runs.
 """
 
 import math
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -18,8 +19,14 @@ from emucoll.harness.spec.files import parse_json, read_text
 from emucoll.harness.spec.numbers import first_repeated, parse_count, strip_thousands_commas
 from emucoll.harness.spec.typed import quoted
 
-GroupInit: TypeAlias = Literal["new", "split", "ncclx"]
-GROUP_INITS: tuple[GroupInit, ...] = ("new", "split", "ncclx")
+Callers: TypeAlias = Literal["all", "members"]
+StoreBarrier: TypeAlias = Literal["off", "on", "polling"]
+"""See `emucoll.plans.new_group`, which the servers that decode specs must not import."""
+GroupInit: TypeAlias = Literal["new", "split", "ncclx", "new_group", "first_use", "split_group"]
+CALLED_INITS: tuple[GroupInit, ...] = ("new_group", "first_use")
+"""The ways in which ranks call `new_group`."""
+PYTORCH_INITS: tuple[GroupInit, ...] = (*CALLED_INITS, "split_group")
+GROUP_INITS: tuple[GroupInit, ...] = (*PYTORCH_INITS, "new", "split", "ncclx")
 
 
 class Membership(NamedTuple):
@@ -45,6 +52,16 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="gri
     """The difference between successive ranks of a group."""
     count: int
     """The number of groups."""
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of ranks of each group."""
+        return [self.size] * self.count
+
+    @property
+    def largest(self) -> Sequence[int]:
+        """The ranks of a group of `size`."""
+        return self.members(0)
 
     def members(self, index: int) -> Sequence[int]:
         """Return the ranks of one group."""
@@ -80,21 +97,86 @@ class Listed(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="l
         """Return the number of groups."""
         return len(self.groups)
 
+    @property
+    def sizes(self) -> list[int]:
+        """The number of ranks of each group."""
+        return list(map(len, self.groups))
+
+    @property
+    def largest(self) -> Sequence[int]:
+        """The ranks of a group of `size`."""
+        return max(self.groups, key=len)
+
     def members(self, index: int) -> Sequence[int]:
         """Return the ranks of one group."""
         return self.groups[index]
 
     def places(self, ranks: range) -> dict[int, Membership]:
         """Return the places of these ranks, without those that are in no group."""
-        return {
-            rank: Membership(index, position, members)
-            for index, members in enumerate(self.groups)
-            for position, rank in enumerate(members)
-            if rank in ranks
-        }
+        return _places(self.groups, ranks)
 
 
-GroupKind: TypeAlias = Grid | Listed
+class Axis(NamedTuple):
+    """One dimension of a grid of ranks."""
+
+    size: int
+    stride: int
+
+
+class Mesh(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="mesh"):
+    """Groups along any number of a grid's dimensions. Of several axes the first varies fastest."""
+
+    name: str
+    within: tuple[Axis, ...]
+    """The axes along which a group's ranks lie."""
+    across: tuple[Axis, ...]
+    """The axes along which the groups' first ranks lie."""
+
+    @property
+    def size(self) -> int:
+        """The number of ranks in each group."""
+        return math.prod(axis.size for axis in self.within)
+
+    @property
+    def count(self) -> int:
+        """The number of groups."""
+        return math.prod(axis.size for axis in self.across)
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of ranks of each group."""
+        return [self.size] * self.count
+
+    @property
+    def largest(self) -> Sequence[int]:
+        """The ranks of a group of `size`."""
+        return self.members(0)
+
+    def members(self, index: int) -> Sequence[int]:
+        """Return the ranks of one group."""
+        ranks = [0]
+        for size, stride in self.across:
+            index, coordinate = divmod(index, size)
+            ranks[0] += coordinate * stride
+        for size, stride in self.within:
+            ranks = [rank + step * stride for step in range(size) for rank in ranks]
+        return ranks
+
+    def places(self, ranks: range) -> dict[int, Membership]:
+        """Return the places of these ranks, without those that are in no group."""
+        return _places(map(self.members, range(self.count)), ranks)
+
+
+def _places(groups: Iterable[Sequence[int]], ranks: range) -> dict[int, Membership]:
+    return {
+        rank: Membership(index, position, members)
+        for index, members in enumerate(groups)
+        for position, rank in enumerate(members)
+        if rank in ranks
+    }
+
+
+GroupKind: TypeAlias = Grid | Listed | Mesh
 
 _MAX_RANKS = 2**31 - 1
 _MAX_PATH_LENGTH = 4096
@@ -122,14 +204,21 @@ def parse_groups(text: str) -> tuple[GroupKind, ...]:
 def _parse_grid(dimensions: list[tuple[str, int]], text: str) -> tuple[GroupKind, ...]:
     """Return the groups along each dimension of a grid. Raises UsageError, which quotes `text`."""
     if (twice := first_repeated(name for name, _ in dimensions)) is not None:
-        raise UsageError(f"--groups {quoted(text)}: {twice} is named twice")
+        raise UsageError(
+            f"--groups {quoted(text)}: {twice} is named twice: name each dimension once"
+        )
     if any(size < 1 for _, size in dimensions):
         raise UsageError(f"--groups {quoted(text)}: sizes are 1 and more")
     total = math.prod(size for _, size in dimensions)
     if total > _MAX_RANKS:
         raise UsageError(f"--groups {quoted(text)}: sizes multiply to more than {_MAX_RANKS}")
-    kinds, stride = [], 1
-    for name, size in dimensions:
+    return grid_of(dict(dimensions))
+
+
+def grid_of(sizes: dict[str, int]) -> tuple[Grid, ...]:
+    """Return the groups along each dimension. The first one varies fastest."""
+    kinds, stride, total = [], 1, math.prod(sizes.values())
+    for name, size in sizes.items():
         kinds.append(Grid(name=name, size=size, stride=stride, count=total // size))
         stride *= size
     return tuple(kinds)
@@ -184,7 +273,7 @@ def check_groups(kinds: tuple[GroupKind, ...], nranks: int) -> None:
             sizes = " × ".join(f"{kind.name} {kind.size}" for kind in grid)
             raise UsageError(
                 f"--groups: {sizes} = {product}, but there are {nranks} ranks: expected sizes "
-                "whose product is the number of ranks"
+                "whose product is the number of ranks; one may be *, and takes the rest"
             )
     for kind in kinds:
         if isinstance(kind, Listed):
@@ -214,6 +303,8 @@ def _check_listed(kind: Listed, nranks: int) -> None:
 def format_groups(kinds: tuple[GroupKind, ...]) -> str:
     """Return the groups as results show them."""
     return ",".join(
-        f"{kind.name}={kind.size}" if isinstance(kind, Grid) else f"{kind.name}:{kind.count} groups"
+        f"{kind.name}:{kind.count} groups"
+        if isinstance(kind, Listed)
+        else f"{kind.name}={kind.size}"
         for kind in kinds
     )

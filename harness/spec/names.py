@@ -9,6 +9,7 @@ from emucoll.harness.spec.suggest import unknown_name_error
 from emucoll.loading import is_path
 from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT
+from emucoll.plans.releases import registered_name
 
 _CUSTOM_NAME_HINT = "module:name is your own"
 
@@ -20,7 +21,7 @@ def refuse_unknown(what: Literal["plan", "formation", "AllGather"], name: str) -
     if is_path(name):
         return
     if what == "plan":
-        if name.removesuffix(MULTIROOT) not in PLANS:
+        if registered_name(name.removesuffix(MULTIROOT)) is None:
             raise UsageError(
                 f"{unknown_name_error(what, name, PLANS, MULTIROOT)}; {_CUSTOM_NAME_HINT}"
             )

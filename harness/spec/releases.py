@@ -39,6 +39,7 @@ def nearest_release(wanted: Release, names: Iterable[str]) -> str | None:
         major, minor, patch = (*releases[name], 0, 0)[:3]
         to_major, to_minor, to_patch = (*wanted, 0, 0, 0)[:3]
         is_earlier = (major, minor) < (to_major, to_minor)
-        return abs(major - to_major), abs(minor - to_minor), is_earlier, abs(patch - to_patch)
+        patches = -patch if is_earlier else abs(patch - to_patch)
+        return abs(major - to_major), abs(minor - to_minor), is_earlier, patches
 
     return min((name for name in releases if releases[name]), key=distance, default=None)

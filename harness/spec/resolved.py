@@ -2,22 +2,20 @@
 controller starts their servers, preflight counts them, and the result lists them.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.formation import FORMATIONS
-from emucoll.formation.base import Formation, count_roots
-from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
+from emucoll.formation.base import count_roots
+from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.spec import NO_ALLGATHER, Spec
 from emucoll.loading import find_formation, find_plan, find_schedule
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
-from emucoll.plans.steps import Barrier, Local, Plan, one_allgather
+from emucoll.plans.steps import Barrier, Local, Plan, one_allgather, without_nvls
 from emucoll.rank import Job
 from emucoll.wire.nccl import CheckInLayout, UniqueId
 
@@ -38,59 +36,44 @@ class Resolved:
     """The numbers that determine the length of local loops."""
     nroots: int
     """The number of roots of the communicator of all ranks."""
-    group_formation: Formation | None
-    """The formation of the process groups' rings; None for a split, which uses the connections of
-    its parent.
-    """
+
+    @cached_property
+    def groups(self) -> GroupPlan:
+        """Return what the process groups run."""
+        return GroupPlan(self.spec, self.plan, self.extent)
 
     @cached_property
     def servers(self) -> tuple[str, ...]:
         """Return the kinds of servers, "root" and "store", that the plan and the process groups
         need.
         """
-        groups = self.group_formation if self.spec.groups else None
-        more = () if groups is None else (groups.server,)
-        return tuple(dict.fromkeys((*self.plan.servers, *more)))
-
-    @cached_property
-    def groups_with_roots(self) -> tuple[Sequence[int], ...]:
-        """Return the ranks of every process group that has a root of its own, kind by kind."""
-        if self.spec.group_init != "new":
-            return ()
-        return tuple(kind.members(i) for kind in self.spec.groups for i in range(kind.count))
-
-    @cached_property
-    def group_roots(self) -> tuple[int, ...]:
-        """Return the number of ranks that each process group's root serves, kind by kind; empty
-        without such roots.
-        """
-        return tuple(map(len, self.groups_with_roots))
+        return tuple(dict.fromkeys((*self.plan.servers, *self.groups.servers)))
 
     @cached_property
     def split_sorts(self) -> tuple[Local, ...]:
         """Return the local work of the splits, one for each kind of group: each rank sorts the
         colors and keys of all ranks to find its group.
         """
-        if self.spec.group_init != "split":
+        if self.groups.formation is not None:
             return ()
         return tuple(
             Local(
                 f"groups.{kind.name}.sort",
                 split_sort(split_colors(kind, self.spec.nranks), kind.size),
             )
-            for kind in self.spec.groups
+            for kind in self.groups.initialized
         )
 
     @property
     def local_work(self) -> tuple[Local, ...]:
         """Return all loops that every rank runs by itself."""
-        return (*self.plan.locals, *self.split_sorts)
+        return (*self.plan.locals, *self.split_sorts, *self.groups.loops.values())
 
     @cached_property
     def iterations(self) -> int:
         """Return the total number of iterations of one rank's loops."""
         return sum(
-            each.work.iterations(self.extent) * each.work.calls(self.extent)
+            each.work.iterations(each.extent or self.extent) * each.work.calls(self.extent)
             for each in self.local_work
         )
 
@@ -135,7 +118,6 @@ def resolve(spec: Spec) -> Resolved:
         formation_name=spec.formation if spec.plan is None else plan.formation.name,
         extent=extent_of(spec),
         nroots=count_roots(plan.formation, spec.nranks, spec.roots),
-        group_formation=_group_formation(spec, plan),
     )
 
 
@@ -146,7 +128,8 @@ def extent_of(spec: Spec) -> Extent:
 
 def _plan_of(spec: Spec) -> Plan:
     if spec.plan is not None:
-        return find_plan(spec.plan)
+        plan = find_plan(spec.plan)
+        return plan if spec.nvls and spec.host_map.most > 1 else without_nvls(plan)
     assert spec.allgather is not None and spec.record_bytes is not None, "without a plan"
     if spec.allgather == NO_ALLGATHER:
         return Plan(spec.label, spec.label, find_formation(spec.formation), ())
@@ -154,16 +137,9 @@ def _plan_of(spec: Spec) -> Plan:
     return one_allgather(find_formation(spec.formation), schedule, spec.record_bytes, spec.nranks)
 
 
-def _group_formation(spec: Spec, plan: Plan) -> Formation | None:
-    """Return the formation of the process groups' rings, or None for a split."""
-    if spec.group_init == "ncclx":
-        return FORMATIONS["tcpstore"]
-    if spec.group_init == "split":
-        return None
-    formation = plan.formation
-    if isinstance(formation, NcclMultiRoot):
-        return NcclRoot(formation.check_in, formation.tries)
-    return formation if isinstance(formation, NcclRoot) else NcclRoot()
+def has_nvls(plan: str | None, hosts_have_it: bool) -> bool:
+    """Return `Spec.nvls`. Specs that run the same steps must be equal: sweeps resume by them."""
+    return hosts_have_it or plan is None or without_nvls(find_plan(plan)) is find_plan(plan)
 
 
 def split_colors(kind: GroupKind, nranks: int) -> npt.NDArray[np.int32]:

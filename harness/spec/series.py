@@ -9,7 +9,8 @@ def series_key(spec: Spec) -> Spec:
     """Return a spec that is the same for all runs of a series: without the number of ranks, and
     without the values that depend on it.
     """
-    return msgspec.structs.replace(spec, nranks=0, handshake_s=0.0, out=None)
+    groups = () if spec.group_layout else spec.groups
+    return msgspec.structs.replace(spec, groups=groups, nranks=0, handshake_s=0.0, out=None)
 
 
 def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:

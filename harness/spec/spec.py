@@ -15,7 +15,14 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.groups import GroupInit, GroupKind, check_groups
+from emucoll.harness.spec.groups import (
+    CALLED_INITS,
+    Callers,
+    GroupInit,
+    GroupKind,
+    StoreBarrier,
+    check_groups,
+)
 from emucoll.harness.spec.launch import Launch
 from emucoll.harness.spec.network_faults import (
     EXAMPLES,
@@ -28,8 +35,10 @@ from emucoll.harness.spec.network_faults import (
 )
 from emucoll.harness.spec.numbers import parse_number, strip_thousands_commas
 from emucoll.harness.spec.skew import LateRanks, StartSkew
+from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.typed import quoted
 from emucoll.harness.spec.units import parse_time
+from emucoll.hosts import HostMap, RanksPerHost, host_sizes
 
 MIN_START_WINDOW = 3
 """The smallest start window, in ranks per worker. Rank r waits for rank r + 1 while it forms, so a
@@ -120,7 +129,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """The number of roots, for formations that can have several; None: the formation's default."""
     workers: int | None = None
     """The number of worker processes."""
-    ranks_per_host: int = 8
+    ranks_per_host: RanksPerHost = 8
     start_window: int | None = None
     """The number of ranks per worker that may form at the same time."""
     steps: int | None = None
@@ -170,6 +179,19 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a rank in lockstep takes one message when its worker visits it, or all that have
     come.
     """
+    nvls: bool = True
+    """Whether hosts have NVLink multicast. It is False only with a plan to which that matters."""
+    group_callers: Callers = "all"
+    group_barrier: StoreBarrier = "off"
+    used_groups: tuple[str, ...] | None = None
+    """The kinds of groups that are ever used; None: all."""
+    group_layout: str | None = None
+    """The layout from which `groups` follow for this number of ranks, if there is one."""
+
+    @property
+    def host_map(self) -> HostMap:
+        """Return which ranks share an emulated host."""
+        return HostMap(self.nranks, self.ranks_per_host)
 
     @property
     def label(self) -> str:
@@ -245,6 +267,7 @@ def check(spec: Spec) -> None:
     _check_launch(spec)
     if bool(spec.groups) != (spec.group_init is not None):
         raise UsageError("--groups and --group-init belong together: give both, or leave both out")
+    _check_group_calls(spec)
     if spec.groups and spec.allgather == NO_ALLGATHER:
         raise UsageError("--groups: every group runs an AllGather; leave --allgather none out")
     if spec.channels is not None and spec.plan is None:
@@ -254,6 +277,23 @@ def check(spec: Spec) -> None:
     for injection in spec.inject:
         _check_injection(injection, spec)
     _check_faults_agree(spec)
+
+
+def _check_group_calls(spec: Spec) -> None:
+    """Raise UsageError for options about calls of `new_group` that the run does not make."""
+    for flag, is_given, inits in (
+        ("--group-callers", spec.group_callers != "all", CALLED_INITS),
+        ("--group-barrier", spec.group_barrier != "off", CALLED_INITS),
+        ("--used-groups", spec.used_groups is not None, ("first_use",)),
+    ):
+        if is_given and spec.group_init not in inits:
+            raise UsageError(f"{flag} needs --groups with --group-init {' or '.join(inits)}")
+    names = [kind.name for kind in spec.groups]
+    for name in spec.used_groups or ():
+        if name not in names:
+            raise UsageError(
+                f"--used-groups: no kind is {quoted(name)}: {suggest_name(name, names)}"
+            )
 
 
 def _check_external(spec: Spec) -> None:
@@ -347,7 +387,7 @@ def _check_counts(spec: Spec) -> None:
         ("--roots", spec.roots, 1, spec.nranks),
         ("--channels", spec.channels, 1, MAX_CHANNELS),
         ("--workers", spec.workers, 1, spec.nranks),
-        ("--ranks-per-host", spec.ranks_per_host, 1, INT_MAX),
+        *(("--ranks-per-host", size, 1, INT_MAX) for size in host_sizes(spec.ranks_per_host)),
         ("--start-window", spec.start_window, MIN_START_WINDOW, INT_MAX),
         ("--steps", spec.steps, 1, INT_MAX),
         ("--restarts", spec.restarts, 0, MAX_RESTARTS),
@@ -377,7 +417,7 @@ def _check_injection(injection: Injection, spec: Spec) -> None:
             f"--inject {text}: there is no rank {injection.rank}, expected 0 to {spec.nranks - 1}"
         )
     if isinstance(injection, HostFault | LinkFault):
-        check_network_fault(injection, -(-spec.nranks // spec.ranks_per_host))
+        check_network_fault(injection, spec.host_map.count)
     is_virtual_only = isinstance(injection, HostFault | LinkFault) or (
         isinstance(injection, RankFault) and injection.what == "crash"
     )

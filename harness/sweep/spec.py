@@ -67,7 +67,16 @@ def _digest(spec: Spec) -> str:
     """Return a short hash of everything in the spec except the folder of its result."""
     data = msgspec.json.encode(msgspec.structs.replace(spec, out=None))
     # Stored sweeps are resumed by these hashes, and their specs may lack these keys.
-    for default in (b',"launch":null', b',"driver":"compiled"', b',"serve":"message-a-visit"'):
+    for default in (
+        *(
+            b',"launch":null',
+            b',"driver":"compiled"',
+            b',"serve":"message-a-visit"',
+            b',"nvls":true',
+        ),
+        *(b',"group_callers":"all"', b',"group_barrier":"off"', b',"used_groups":null'),
+        b',"group_layout":null',
+    ):
         data = data.replace(default, b"")
     return hashlib.blake2b(data, digest_size=4).hexdigest()
 

@@ -14,12 +14,13 @@ from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.keeping import is_saved
 from emucoll.harness.results.schema import AllGather, Document, Phase, RunResult
 from emucoll.harness.results.storage import RANKS_FILE, RESULT_FILE
-from emucoll.harness.spec.groups import format_groups
+from emucoll.harness.spec.groups import CALLED_INITS, format_groups
 from emucoll.harness.spec.skew import format_skew
 from emucoll.harness.spec.spec import Spec, format_injection
 from emucoll.harness.spec.units import format_size
 from emucoll.harness.text.failure import failure_lines, printable
 from emucoll.harness.work import Work
+from emucoll.hosts import host_sizes
 
 _WIDTH = 100
 """The columns of a line."""
@@ -93,7 +94,8 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     window = result.start_window
     lines = [
         f"nranks {spec.nranks} workers {_count(result.workers)} "
-        f"ranks-per-host {spec.ranks_per_host} " + _describe_start_window(spec, window),
+        f"ranks-per-host {','.join(map(str, host_sizes(spec.ranks_per_host)))} "
+        + _describe_start_window(spec, window),
         f"{_describe_algorithms(spec)} {_describe_servers(spec, result)}".rstrip(),
         f"world {'hosts' if spec.launch else spec.world} IPv{spec.ip} seed {spec.seed} "
         f"deadline {spec.deadline_s:g} s",
@@ -108,7 +110,10 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     if spec.start_skew is not None:
         lines.append(f"start-skew {format_skew(spec.start_skew)}")
     if spec.groups:
-        lines.append(f"groups {printable(format_groups(spec.groups))} by {spec.group_init}")
+        groups = spec.group_layout or format_groups(spec.groups)
+        lines.append(f"groups {printable(groups)} by {spec.group_init}")
+    if spec.group_init in CALLED_INITS:
+        lines.append(f"group-callers {spec.group_callers} group-barrier {spec.group_barrier}")
     if spec.external_ranks:
         lines.append(f"external ranks {' '.join(map(str, spec.external_ranks[:32]))}")
     if spec.inject:
@@ -452,12 +457,17 @@ def _groups_table(result: RunResult) -> list[str]:
     if not result.groups:
         return []
     rows: list[tuple[str, ...]] = [
-        ("group", "count", "size", "time", "conns", "requests", "#wrong"),
-        ("", "", "(ranks)", "(s)", "", "", ""),
+        ("group", "count", "size", "time", "conns", "requests", "#wrong", "descriptors"),
+        ("", "", "(ranks)", "(s)", "", "", "", ""),
     ]
     for group in result.groups:
         shape = (printable(group.kind), str(group.count), str(group.size), _seconds(group.seconds))
-        rows.append((*shape, *map(_count, (group.connections, group.requests, group.wrong))))
+        rows.append(
+            (
+                *shape,
+                *map(_count, (group.connections, group.requests, group.wrong, group.descriptors)),
+            )
+        )
     return align(rows)
 
 

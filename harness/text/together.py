@@ -4,13 +4,15 @@ module is pure.
 
 from collections.abc import Collection, Iterable, Sequence
 
+from emucoll.hosts import HostMap, RanksPerHost
+
 _MAX_SEQUENCES_NAMED = 6
 """The largest number of sequences of consecutive ranks or hosts that are named; the rest is
 counted.
 """
 
 
-def name_ranks(ranks: Collection[int], nranks: int, ranks_per_host: int) -> str:
+def name_ranks(ranks: Collection[int], nranks: int, ranks_per_host: RanksPerHost) -> str:
     """Return a text that names these ranks of a run with `nranks` ranks. If they are all the ranks
     of their hosts, the hosts are named as well.
     """
@@ -18,9 +20,10 @@ def name_ranks(ranks: Collection[int], nranks: int, ranks_per_host: int) -> str:
     if len(among) == nranks > 1:
         return f"all {nranks} ranks"
     words = name_numbers("rank", among)
-    hosts = sorted({rank // ranks_per_host for rank in among})
-    theirs = sum(min(ranks_per_host, nranks - host * ranks_per_host) for host in hosts)
-    if ranks_per_host > 1 and theirs == len(among) > 1:
+    host_map = HostMap(nranks, ranks_per_host)
+    hosts = sorted({host_map.host_of(rank) for rank in among})
+    theirs = sum(len(host_map.ranks_of(host)) for host in hosts)
+    if ranks_per_host != 1 and theirs == len(among) > 1:
         return f"{name_numbers('host', hosts)} ({words})"
     return words
 

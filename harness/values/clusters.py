@@ -11,6 +11,7 @@ import numpy.typing as npt
 from emucoll.errors import UsageError
 from emucoll.harness.values.file import Kind, Profile, read
 from emucoll.harness.values.jitter import SHAPES, Jitter
+from emucoll.hosts import HostMap, RanksPerHost, host_sizes
 from emucoll.sim.cost import (
     OLD_SYN_GIVE_UP_S,
     OLD_SYN_RETRIES_S,
@@ -45,6 +46,9 @@ _LAYOUT: dict[str, Kind] = {
     "network.bandwidth": "size",
     "kernel.somaxconn": "count",
     "kernel.release": "text",
+    "nvlink_multicast": "text",
+    "pytorch.new_group": "time",
+    "pytorch.new_group_rank": "time",
 }
 """The keys of a cluster's file, and the kind of each value."""
 LOOPS_PREFIX = "loops."
@@ -54,6 +58,9 @@ KNOWN_LOOPS = ("ring_check", "same_process", "duplicate_gpu", "node_numbering", 
 and to no others.
 """
 _LAYOUT |= dict.fromkeys((f"{LOOPS_PREFIX}{name}" for name in KNOWN_LOOPS), "time")
+NEW_GROUP_S = {"pytorch.new_group": 10e-6, "pytorch.new_group_rank": 160e-9}
+"""The time of a call of `new_group`, and for each rank that it lists, unless a file has others."""
+_ANSWERS = {"yes": True, "true": True, "no": False, "false": False}
 _OPTIONAL_KEYS = {
     "latency.jitter",
     "latency.jitter_distribution",
@@ -62,6 +69,8 @@ _OPTIONAL_KEYS = {
     "cpu.contention",
     "cpu.store_read",
     "kernel.release",
+    "nvlink_multicast",
+    *NEW_GROUP_S,
 }
 """The keys that may be missing."""
 _OPTIONAL_KEYS |= {key for key in _LAYOUT if key.startswith(LOOPS_PREFIX)}
@@ -82,7 +91,7 @@ class Setting:
     iteration_s: float
     """Seconds per innermost iteration of local work."""
     loops_s: Mapping[str, float] = field(default_factory=dict)
-    """Overrides of `iteration_s`, by loop name."""
+    """Overrides of `iteration_s`, by loop name, and of NEW_GROUP_S."""
     jitter: Jitter = field(default_factory=Jitter)
     """The extra delay that every message has by chance."""
     sharing: tuple[range, ...] = ()
@@ -93,6 +102,11 @@ class Setting:
     """
     times_alone: bool = False
     """True if only times are wanted, and neither the traffic nor the use of CPUs."""
+
+    def new_group_s(self, size: float) -> float:
+        """Return the seconds of one call of `new_group` for a group of `size` ranks."""
+        call_s, rank_s = (self.loops_s.get(key, usual) for key, usual in NEW_GROUP_S.items())
+        return call_s + size * rank_s
 
 
 @dataclass(frozen=True)
@@ -144,6 +158,28 @@ class Cluster:
             raise UsageError(f"{release.words!r}: expected a Linux release, such as 5.15")
         return (int(numbers[1]), int(numbers[2])) < LINEAR_SYN_RETRIES_SINCE
 
+    @property
+    def has_nvls(self) -> bool:
+        """Return whether the file says that hosts have NVLink multicast. Raises UsageError."""
+        given = self.profile.values.get("nvlink_multicast")
+        word = "no" if given is None else given.words.strip().lower()
+        if word not in _ANSWERS:
+            raise UsageError(
+                f"{self.profile.name}: nvlink_multicast is {word!r}: expected yes or no"
+            )
+        return _ANSWERS[word]
+
+    def check_room(self, nranks: int, ranks_per_host: RanksPerHost) -> None:
+        """Raise UsageError if the hosts are too small or too few for so many ranks on each."""
+        name, most, sizes = self.profile.name, self.gpus_per_host, host_sizes(ranks_per_host)
+        if max(sizes) > most:
+            raise UsageError(f"--ranks-per-host is {max(sizes)}: expected at most {most} on {name}")
+        if min(sizes) > 0 and (needed := HostMap(nranks, ranks_per_host).count) > self.hosts:
+            raise UsageError(
+                f"--ranks-per-host {','.join(map(str, sizes))}: {nranks} ranks need {needed} "
+                f"hosts, and {name} has {self.hosts}"
+            )
+
     def setting(self, hosts: Hosts) -> Setting:
         """Return the setting of ranks that are on these hosts."""
         return Setting(
@@ -153,7 +189,7 @@ class Cluster:
             loops_s={
                 key.removeprefix(LOOPS_PREFIX): each.value
                 for key, each in self.profile.values.items()
-                if key.startswith(LOOPS_PREFIX)
+                if key.startswith(LOOPS_PREFIX) or key in NEW_GROUP_S
             },
             jitter=self.jitter,
         )
@@ -207,6 +243,7 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
     return cluster
 
 
-def sequential_hosts(nranks: int, ranks_per_host: int) -> Hosts:
+def sequential_hosts(nranks: int, ranks_per_host: RanksPerHost) -> Hosts:
     """Return the hosts of ranks that fill one host after another."""
-    return np.arange(nranks, dtype=np.int64) // ranks_per_host
+    sizes = HostMap(nranks, ranks_per_host).sizes
+    return np.repeat(np.arange(len(sizes), dtype=np.int64), sizes)

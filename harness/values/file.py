@@ -176,6 +176,7 @@ def _parse_value(key: str, entry: object, kind: Kind) -> Value:
 
 def _parse_text_entry(key: str, entry: Mapping[str, Any]) -> str:
     words = entry.get("value")
+    words = str(words).lower() if isinstance(words, bool) else words
     if not isinstance(words, str) or not words.strip() or entry.keys() & {"low", "high"}:
         raise UsageError(f"{key}: expected value, {_EXPECTED['text']}")
     return words

@@ -27,7 +27,7 @@ from emucoll.sim.cost import Costs
 from emucoll.trace import IDLE
 
 CLUSTER = "h100-roce-98k"
-PLAYED = ["ncclx", "nccl-2.22.3", "nccl-2.30.7", "nccl-2.23.4+multiroot", "pytorch"]
+PLAYED = ["ncclx", "nccl-2.22.3", "nccl-2.30.7", "nccl-2.23.4+multiroot", "pytorch", "pytorch-2.16"]
 ONE_PER_SERVER = ["ncclx", "nccl-2.30.7"]
 
 
@@ -104,7 +104,7 @@ def draw_costs(draws: random.Random, coincide: bool) -> Costs:
 def test_times_are_equal_for_drawn_costs_and_sizes(plan: str, seed: int) -> None:
     draws = random.Random(f"{plan} {seed}")
     n = draws.choice([draws.randint(2, 20), draws.randint(21, 300), draws.randint(129, 300)])
-    has_several_roots = plan == "pytorch" or plan.endswith("+multiroot")
+    has_several_roots = plan.startswith("pytorch") or plan.endswith("+multiroot")
     spec, setting = case_of(
         plan,
         n,

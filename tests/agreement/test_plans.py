@@ -29,17 +29,26 @@ def barrier(plan: Plan, n: int) -> Sent:
     return Sent((2 + tags) * sends, (opening + LENGTH_BYTES + 4) * sends, sends)
 
 
-def front(n: int, nroots: int) -> tuple[Sent, int, Sent]:
+def front(n: int, nroots: int, is_nccl2: bool) -> tuple[Sent, int, Sent]:
     """What PyTorch's start adds: messages and bytes of the ranks, requests, what the store sends.
 
     Each rank sends VALIDATE, PING, ADD of init/ (opcode, u64, 5 bytes, i64). With one root, rank 0
     SETs its id (128 bytes) and the others WAIT for it and GET it; with several, each owner SETs
     its id, and all ranks WAIT for all keys (opcode, u64 count, strings) and MULTI_GET them.
+    With nccl2 they do that for one root too, and WAIT twice.
     """
     greeting, counting = 5 + 5, 1 + 8 + 5 + 8
     sent, messages, requests = n * (greeting + counting), 3 * n, 3 * n
     back = Sent(2 * n, n * (4 + 8), 0)
-    if nroots == 1:
+    if is_nccl2:
+        ends = [f"_{iroot}" for iroot in range(nroots)] if nroots > 1 else [""]
+        keys = [
+            8 + len(f"//worker/attempt_0/default_pg/0//cuda//0/nccl_storekey_0{e}") for e in ends
+        ]
+        sent += sum(1 + key + 8 + 128 for key in keys) + 3 * n * (1 + 8 + sum(keys))
+        came = Sent(3 * n, n * (2 + nroots * (8 + 128)), 0)
+        more = nroots + 3 * n
+    elif nroots == 1:
         key = 8 + len(id_key(0))
         sent += (1 + key + 8 + 128) + (n - 1) * ((1 + 8 + key) + (1 + key))
         came = Sent(2 * (n - 1), (n - 1) * (1 + 8 + 128), 0)
@@ -55,7 +64,7 @@ def front(n: int, nroots: int) -> tuple[Sent, int, Sent]:
 
 def check_front(result: RunResult, n: int, nroots: int) -> Sent:
     """The store's part of a run of plan `pytorch`; what the ranks sent in it."""
-    ranks, requests, store = front(n, nroots)
+    ranks, requests, store = front(n, nroots, result.spec.plan in ("pytorch-2.15", "pytorch-2.16"))
     served = result.work.store
     assert served is not None and result.work.ranks is not None
     assert (served.requests, served.connections) == (requests, n)

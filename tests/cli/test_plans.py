@@ -30,7 +30,7 @@ def test_the_plan_of_the_docs_as_shown(emucoll: Commands, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        ("--plan nccl-2.27.6", "did you mean 'nccl-2.27.7'"),
+        ("--plan nccl-2.27.8", "no such release, the last of 2.27 is 2.27.7"),
         ("--plan ncclX", "did you mean 'ncclx'"),
         ("--plan nccl-2.22.3+multiroot", "knows one root alone; leave +multiroot out"),
         ("--plan ncclx+multiroot", "has no root; leave +multiroot out"),
@@ -54,7 +54,7 @@ def test_what_is_refused(flags: str, why: str) -> None:
     assert why in refusal("-np", 8, *flags.split())
 
 
-@pytest.mark.parametrize("flags", ["--plan nccl-2.27.6", "--plan nccl-2.22.3 --start-window 5"])
+@pytest.mark.parametrize("flags", ["--plan nccl-2.27.8", "--plan nccl-2.22.3 --start-window 5"])
 def test_what_is_refused_ends_the_command(emucoll: Commands, flags: str) -> None:
     ended = emucoll("run", "-np", 8, *flags.split(), "--json")
     assert ended.exit_code == 2

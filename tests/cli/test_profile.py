@@ -173,7 +173,7 @@ def test_what_was_measured_is_told_when_it_is_interrupted(
         ((*SIZES, "--target", 99_999_999), "--target 99999999: h100-roce-98k has 12288 hosts"),
         ((*SIZES, "--target", 512, "--repeat", 0), "--repeat is 0: expected 1 to 100"),
         ((*SIZES, "--target", 512, "--steps", 0), "--steps is 0: expected 1"),
-        ((*SIZES, "--target", 512, "--plan", "nccl-2.22"), "nccl-2.22.3"),
+        ((*SIZES, "--target", 512, "--plan", "nccl-2.21"), "nccl-2.22.3"),
         ((*SIZES, "--target", 512, "--formation", "tcpstor"), "tcpstore"),
         ((*SIZES, "--target", 512, "--plan", "ncclx", "--allgather", "ring"), "of its own"),
         ((*SIZES, "--target", 512, "--cluster", "moon"), "moon"),

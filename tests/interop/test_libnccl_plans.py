@@ -10,19 +10,22 @@ from tests.interop.fetch import FetchError, fetch_nccl
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 
+NEWEST = ("2.29.7", "2.31.2", "2.32.7")
 NRANKS = 1024
 FEW_STEPS = 16
 LONGEST_S = 800
 """Whole AllGathers take half a minute on two cores of their own, and more beside others."""
 
 
-@pytest.mark.parametrize("version", ["2.22.3", "2.23.4", "2.27.7", "2.28.9", "2.30.7"])
+@pytest.mark.parametrize("version", ["2.22.3", "2.23.4", "2.27.7", "2.28.9", "2.30.7", *NEWEST])
 @pytest.mark.parametrize("roots", ["", "+multiroot"])
 def test_a_release_with_its_own_root(
     tmp_path_factory: pytest.TempPathFactory, bounded_scale: bool, version: str, roots: str
 ) -> None:
     if roots and (version == "2.22.3" or bounded_scale):
         pytest.skip("it knows one root alone" if version == "2.22.3" else "one root in CI")
+    if bounded_scale and version in NEWEST:
+        pytest.skip("CI does not download another gigabyte")
     try:
         library = fetch_nccl(version)
     except FetchError as error:

@@ -193,7 +193,7 @@ def test_the_first_steps_of_a_plan(plan: str, plan_ranks: int, bounded_scale: bo
     skip_in_bounded_run(plan, bounded_scale)
     steps = min(STEPS, plan_ranks // 4)
     result = run("-np", plan_ranks, "--plan", plan, "--steps", steps)
-    both_ways = {gather.name for gather in result.allgathers} == {"ring-bidir"}
+    both_ways = all(gather.name.startswith("ring-bidir") for gather in result.allgathers)
     for gather in result.allgathers:
         assert (gather.steps, gather.flow) == (steps, "lockstep")
         assert gather.transfers == plan_ranks * steps * (1 + both_ways)
@@ -201,7 +201,9 @@ def test_the_first_steps_of_a_plan(plan: str, plan_ranks: int, bounded_scale: bo
     assert bool(charged) is (plan_ranks == PLAN_RANKS)
 
 
-@pytest.mark.parametrize("plan", ["nccl-2.27.7", "ncclx"])
+@pytest.mark.parametrize(
+    "plan", ["nccl-2.27.7", "ncclx", pytest.param("nccl-2.32.7", marks=pytest.mark.broad)]
+)
 def test_a_plan_of_all_ranks(plan: str, nranks: int, bounded_scale: bool) -> None:
     """At most 6 GiB in all, the kernel's sockets included."""
     nranks = 1024 if bounded_scale else nranks
@@ -284,7 +286,9 @@ def test_groups_of_4096(init: str, bounded_scale: bool) -> None:
     result = run("-np", nranks, "--groups", groups, "--group-init", init)
     for group in result.groups:
         assert group.connections == 2 * nranks
-        assert group.requests == (5 * nranks if init == "ncclx" else 0)
+        for_ids = 2 * nranks - group.count  # WAIT and GET, or SET
+        requests = {"ncclx": 5 * nranks, "new_group": for_ids, "first_use": for_ids}
+        assert group.requests == requests.get(init, 0)
         assert group.wrong == 0
 
 

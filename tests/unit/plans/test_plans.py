@@ -14,18 +14,30 @@ RECORDS = {
     "nccl-2.23.4": [64, 104, 1260],
     "nccl-2.27.7": [120, 120, 2288],
     "nccl-2.28.9": [120, 120, 2292],
+    "nccl-2.29.7": [120, 128, 2300],
     "nccl-2.30.7": [120, 144, 2320],
+    "nccl-2.31.2": [120, 152, 2324, 4],
+    "nccl-2.32.3": [120, 168, 2324, 4],
+    "nccl-2.32.7": [120, 184, 2328, 4],
     "ncclx": [120, 144, 2320, 264, 36, 128],
     "ncclx-2025": [120, 248, 2288, 264, 36, 128],
     "ncclx-2026": [120, 320, 2320, 264, 36, 128, 128],
     "pytorch": [120, 120, 2292],
+    "pytorch-2.13": [120, 128, 2300],
+    "pytorch-2.14": [120, 144, 2320],
+    "pytorch-2.15": [120, 144, 2320],
+    "pytorch-2.16": [120, 168, 2324, 4],
 }
+SINCE_2_30 = (
+    *("nccl-2.30.7", "nccl-2.31.2", "nccl-2.32.3", "nccl-2.32.7"),
+    *("pytorch-2.14", "pytorch-2.15", "pytorch-2.16"),
+)
 CHECK_INS = {
     "nccl-2.22.3": 64,
     "nccl-2.23.4": 172,
     "nccl-2.27.7": 172,
     "nccl-2.28.9": 172,
-    "nccl-2.30.7": 176,
+    **dict.fromkeys(("nccl-2.29.7", "pytorch-2.13", *SINCE_2_30), 176),
     "pytorch": 172,
 }
 SCHEDULES = {
@@ -51,7 +63,7 @@ def test_each_release_has_its_own_sizes_and_flow(plan: Plan) -> None:
         assert plan.formation.server == "store"
     loops = [local.work.code.__name__ for local in plan.locals]
     assert ("_ring_check_bitmap" in loops) == (schedule != "ring")
-    assert ("_duplicate_gpu" in loops) == (plan.name in ("nccl-2.30.7", "ncclx"))
+    assert ("_duplicate_gpu" in loops) == (plan.name in (*SINCE_2_30, "ncclx"))
     assert ("_same_process" in loops) == (plan.name not in NO_LOOP_OVER_PAIRS)
     assert sum(isinstance(step, Barrier) for step in plan.steps) == 1
 
@@ -94,10 +106,7 @@ def test_where_there_cannot_be_several_roots(name: str, why: str) -> None:
 
 def test_releases_try_connections_as_they_do() -> None:
     tries = {name: len(PLANS[name].formation.backoff()) for name in CHECK_INS}  # type: ignore[attr-defined]
-    assert tries == {
-        "nccl-2.22.3": 2, "nccl-2.23.4": 2, "nccl-2.27.7": 5, "nccl-2.28.9": 5, "nccl-2.30.7": 5,
-        "pytorch": 5,
-    }  # fmt: skip
+    assert tries == dict.fromkeys(CHECK_INS, 5) | {"nccl-2.22.3": 2, "nccl-2.23.4": 2}
 
 
 def test_the_ranks_of_a_host() -> None:

@@ -107,7 +107,7 @@ def strategy_for(kind: Any) -> st.SearchStrategy[Any]:
 def of_info(info: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
     inspect = msgspec.inspect
     match info:
-        case inspect.StructType():
+        case inspect.StructType() | inspect.NamedTupleType():
             fields = {
                 msgspec_field.name: of_info(msgspec_field.type) for msgspec_field in info.fields
             }

@@ -1,0 +1,53 @@
+"""Which ranks share an emulated host. Hosts are filled one after another. This module is pure."""
+
+from bisect import bisect_right
+from itertools import accumulate
+from typing import TypeAlias
+
+RanksPerHost: TypeAlias = int | tuple[int, ...]
+"""One number for all hosts, or those of the first hosts, which further hosts repeat."""
+
+
+class HostMap:
+    """The hosts of `nranks` ranks. The last one has the ranks that are left."""
+
+    def __init__(self, nranks: int, ranks_per_host: RanksPerHost) -> None:
+        """Every number of `ranks_per_host` must be 1 or more."""
+        self._nranks, self._sizes = nranks, host_sizes(ranks_per_host)
+        self._firsts = [0, *accumulate(self._sizes)]
+        self.count = self.host_of(nranks - 1) + 1
+
+    def host_of(self, rank: int) -> int:
+        """Return the number of a rank's host."""
+        repeats, rest = divmod(rank, self._firsts[-1])
+        return repeats * len(self._sizes) + bisect_right(self._firsts, rest) - 1
+
+    def ranks_of(self, host: int) -> range:
+        """Return the ranks of a host; none if it is beyond the last."""
+        repeats, index = divmod(host, len(self._sizes))
+        first = repeats * self._firsts[-1] + self._firsts[index]
+        return range(first, min(first + self._sizes[index], self._nranks))
+
+    def beside(self, rank: int) -> range:
+        """Return the ranks of the host on which `rank` is."""
+        return self.ranks_of(self.host_of(rank))
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of ranks of each host."""
+        return [len(self.ranks_of(host)) for host in range(self.count)]
+
+    @property
+    def most(self) -> int:
+        """The number of ranks of the fullest host."""
+        return max(len(self.ranks_of(host)) for host in range(len(self._sizes)))
+
+
+def host_sizes(ranks_per_host: RanksPerHost) -> tuple[int, ...]:
+    """Return the numbers that hosts repeat."""
+    return (ranks_per_host,) if isinstance(ranks_per_host, int) else ranks_per_host
+
+
+def shortest_form(sizes: tuple[int, ...]) -> RanksPerHost:
+    """Return the one number of equal hosts, else `sizes`."""
+    return sizes[0] if len(set(sizes)) == 1 else sizes

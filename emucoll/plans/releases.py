@@ -1,0 +1,62 @@
+"""Finds the plan that stands for a release without one of its own: the nearest one below."""
+
+import re
+
+from emucoll.errors import UsageError
+from emucoll.plans import PLANS
+from emucoll.plans.nccl import MULTIROOT
+
+_LAST_PATCHES = {
+    "nccl": {22: 3, 23: 4, 24: 3, 25: 1, 26: 6, 27: 7, 28: 9, 29: 7, 30: 7, 31: 2, 32: 7},
+    "pytorch": {13: 0, 14: 1, 15: 0, 16: 0},
+}
+"""The last patch of each release 2.x. Any patch up to it is taken to exist: containers have some
+that were never published by themselves.
+"""
+_NAME = re.compile(r"(nccl|pytorch)-(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4}))?", re.ASCII)
+
+
+def registered_name(name: str) -> str | None:
+    """Return the key in PLANS for `name`; None if it is neither a plan nor a release. `nccl-2.27`
+    means the last patch. Raises UsageError for a release for which no plan can stand.
+    """
+    if name in PLANS:
+        return name
+    if (match := _NAME.fullmatch(name)) is None:
+        return None
+    library, major, minor = match[1], int(match[2]), int(match[3])
+    last_patch = _LAST_PATCHES[library].get(minor, 0)
+    wanted = major, minor, int(match[4] or last_patch)
+    plans = {
+        tuple(int(number or 0) for number in each.groups()[1:]): each[0]
+        for each in map(_NAME.fullmatch, PLANS)
+        if each and each[1] == library
+    }
+    if wanted < min(plans):
+        raise UsageError(
+            f"plan {name}: the release is older than all plans, and its protocol may differ: "
+            f"take {plans[min(plans)]}, or describe it in a plan of your own"
+        )
+    below = plans[max(release for release in plans if release <= wanted)]
+    if wanted > (2, *max(_LAST_PATCHES[library].items())):
+        raise UsageError(
+            f"plan {name}: the release is newer than all that emucoll knows, and even patches "
+            f"change records: take {below}, or describe it in a plan of your own"
+        )
+    if wanted[2] > last_patch:
+        raise UsageError(
+            f"plan {name}: there is no such release, the last of {major}.{minor} is "
+            f"{major}.{minor}.{last_patch}: take {below}"
+        )
+    return below
+
+
+def substitution_text(name: str) -> str | None:
+    """Return a sentence that says which plan stands for the release `name`; None if it has one."""
+    asked = name.removesuffix(MULTIROOT)
+    taken = registered_name(asked)
+    if taken is None or f"{asked}.".startswith(f"{taken}."):
+        return None
+    return (
+        f"{asked} has no plan of its own: it has the steps and sizes of {taken}, the nearest below"
+    )

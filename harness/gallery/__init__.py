@@ -1,0 +1,1 @@
+"""`emucoll gallery`: published stories of slow initializations, replayed with emucoll's parts."""

@@ -1,0 +1,112 @@
+"""Process groups as PyTorch makes them: sockets, virtual time and projection beside each other."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from emucoll.harness.gallery.replays import three_pairings
+from emucoll.harness.options.grids import specs_of
+from emucoll.harness.project.engine import setting_of
+from emucoll.harness.project.simulate import Task, simulate
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.run.simulated import run, run_on_cluster
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.values.clusters import find_cluster, sequential_hosts
+from tests.agreement.commands import emucoll_run
+
+CLUSTER = "h100-roce-16k"
+VIRTUAL = {"world": "virtual", "cluster": CLUSTER}
+PUBLISHED_RATIO = 2.87 / 0.04
+WAYS = [
+    {"plan": "pytorch-2.16", "groups": "megatron:tp=2,ep=2,pp=2", "ranks_per_host": "7,8,8"},
+    {"plan": "pytorch-2.15", "group_barrier": "on"},
+    {
+        "plan": "pytorch-2.13",
+        "group_barrier": "on",
+        "group_callers": "members",
+        "used_groups": "dp",
+    },
+    {"plan": "pytorch-2.14", "group_init": "split_group", "groups": "torchtitan:tp=4,pp=2"},
+    {"plan": "ncclx-2026", "group_init": "new_group"},
+    pytest.param({"plan": "nccl-2.22.3", "group_init": "first_use"}, marks=pytest.mark.broad),
+    *(
+        pytest.param({"plan": "nccl-2.27.7", "group_init": init}, marks=pytest.mark.broad)
+        for init in ("new", "split", "ncclx")
+    ),
+    pytest.param(
+        {"plan": "pytorch-2.15", "np": 260, "groups": "tp=2,dp=*"}, marks=pytest.mark.broad
+    ),
+]
+
+
+def over_sockets(options: dict) -> RunResult:
+    flags = (f"--{key.replace('_', '-')}={value}" for key, value in options.items() if key != "np")
+    result = emucoll_run("-np", options["np"], *flags)
+    assert (result.ok, result.wrong) == (True, 0), result.error
+    return result
+
+
+def counts(kinds: list) -> list[tuple[str, int, int, int]]:
+    return [(each.kind, each.connections, each.requests, each.descriptors) for each in kinds]
+
+
+def groups_s(result: RunResult) -> float:
+    return next(phase.mean_s for phase in result.phases if phase.name == "groups")
+
+
+@pytest.mark.parametrize("way", WAYS, ids=lambda way: " ".join(map(str, way.values())))
+def test_three_worlds_agree(way: dict) -> None:
+    options = {"np": 24, "groups": "tp=4,dp=*"} | way
+    (spec,) = specs_of(options | VIRTUAL)
+    virtual, hosts = run(spec), sequential_hosts(spec.nranks, spec.ranks_per_host)
+    projected = simulate(Task(spec, setting_of(find_cluster(CLUSTER, 1), hosts)))
+    assert (
+        counts(over_sockets(options).groups) == counts(virtual.groups) == counts(projected.groups)
+    )
+    assert projected.phases["groups"] == pytest.approx(groups_s(virtual), rel=0.15)
+
+
+def test_counts_by_formula() -> None:
+    """A member asks WAIT, WAIT, MULTI_GET, and one sets the id. All ranks ask ADD, ADD, WAIT for
+    every group, and one sets a key. Four ranks of a host pass their barrier in two rounds.
+    """
+    options = {"np": 8, "plan": "pytorch-2.15", "groups": "tp=4,cp=1,dp=2", "group_barrier": "on"}
+    result = run(*specs_of(options | VIRTUAL))
+    barrier = 3 * 8 + 1
+    assert counts(result.groups)[:2] == [
+        ("tp", 8 * 4, 2 * (13 + barrier), 8 * 5),
+        ("cp", 0, 8 * barrier, 0),
+    ]
+    assert [each.code for each in result.warnings] == ["group-of-one"]
+
+
+def test_played_allgathers_of_groups_take_as_long_and_say_that_nothing_was_verified() -> None:
+    (spec,) = specs_of({"np": 24, "plan": "pytorch-2.15", "groups": "tp=2,dp=*"} | VIRTUAL)
+    setting = find_cluster(CLUSTER, 24).setting(sequential_hosts(24, 8))
+    played = run_on_cluster(resolve(spec), replace(setting, played_above=0))
+    assert groups_s(played) == pytest.approx(groups_s(run(spec)), rel=0.02)
+    assert [each.wrong for each in played.groups] == [None, None]
+
+
+@pytest.mark.parametrize("n", [4, pytest.param(128, marks=pytest.mark.scale)])
+def test_both_barriers_of_the_published_benchmark(n: int, tmp_path: Path) -> None:
+    file = tmp_path / "pairs.json"
+    file.write_text(json.dumps({kind.name: kind.groups for kind in three_pairings(n)}))
+    options = {
+        "np": n,
+        "plan": "pytorch-2.13",
+        "groups": file,
+        "group_barrier": "on",
+        "used_groups": "none",
+    }
+    seconds = {}
+    for callers, count in (("all", n), ("members", 2)):
+        virtual = run(*specs_of(options | VIRTUAL | {"group_callers": callers}))
+        real = over_sockets(options | {"group_callers": callers})
+        assert [each.requests for each in real.groups] == [n // 2 * (3 * count + 1)] * 3
+        assert real.work.store.requests == virtual.work.store.requests
+        seconds[callers] = groups_s(virtual)
+    published = {4: 0.12 / 0.05, 128: PUBLISHED_RATIO}[n]
+    assert published / 1.5 <= seconds["all"] / seconds["members"] <= published * 1.5

@@ -1,0 +1,79 @@
+"""The gallery, and projections of process groups."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from emucoll.errors import PreflightRefused
+from emucoll.harness.gallery.document import GallerySpec, Point
+from emucoll.harness.gallery.engine import gallery, own_point, refuse_if_too_large
+from emucoll.harness.gallery.replays import Figure
+from emucoll.harness.gallery.stories import STORIES
+from emucoll.harness.preflight.machine import Machine
+from tests.cli.command import Commands
+
+
+def test_the_list(emucoll: Commands) -> None:
+    stories = emucoll("gallery", "--json").document["stories"]
+    assert sum(bool(each["published"]) for each in stories) >= 8
+    assert all(each["mechanism"].count(". ") == 1 and not each["own"] for each in stories)
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_each_change_helps(name: str) -> None:
+    n = 1024 if name == "megatron" else 192
+    (point,) = gallery(GallerySpec(name=name, n=(n,), draws=0)).stories[0].own
+    assert point.before_s > 1.05 * point.after_s > 0
+
+
+@pytest.mark.scale
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", STORIES)
+def test_each_story_whole_and_varied(name: str, emucoll: Commands) -> None:
+    for words in (["gallery", name], shlex.split(STORIES[name].told.command)[1:]):
+        with emucoll.start(*words, "--json") as running:
+            assert running.end(within_s=400).document["ok"]
+
+
+def test_a_story_with_its_picture(emucoll: Commands, tmp_path: Path) -> None:
+    ended = emucoll("gallery", "Open_MPI", "--out", tmp_path / "story")
+    rows = [line.split() for line in ended.out.decode().splitlines() if not line.startswith("#")]
+    published, own, low, high = map(float, rows[0][3:7])
+    assert (published, low < own < high) == (0.18, True)
+    assert (rows[2][1], rows[2][-1]) == ("ratio", "MISS")
+    assert "before, published" in (tmp_path / "story" / "gallery.html").read_text()
+
+
+def test_misses() -> None:
+    assert own_point(8, Figure(14), Figure(1.4), Point(8, 10, 1)).misses == []
+    assert own_point(8, Figure(16), Figure(1.6), Point(8, 10, 1)).misses == ["before", "after"]
+    assert own_point(8, Figure(14), Figure(0.7), Point(8, 10, 1)).misses == ["ratio"]
+
+
+def test_a_story_too_large_for_the_machine() -> None:
+    with pytest.raises(PreflightRefused, match=r"memory.*-np with at most 1024"):
+        refuse_if_too_large(STORIES["libuv"], 98304, Machine(memory_available_bytes=2 << 20))
+
+
+@pytest.mark.parametrize(
+    ("words", "why"),
+    [
+        ("gallery glo", "did you mean 'gloo'"),
+        ("gallery new-group -np 7", "an even number"),
+        ("gallery gloo -np 1M", "a larger cluster"),
+        ("run -np 98304 --plan pytorch --groups tp=8,dp=* --group-barrier on", "emucoll project"),
+    ],
+)
+def test_refusals(words: str, why: str, emucoll: Commands) -> None:
+    ended = emucoll(*words.split(), "--json")
+    assert ended.exit_code == 2
+    assert why in ended.error["what"]
+
+
+def test_a_projection_names_the_dominant_kind_and_the_laws(emucoll: Commands) -> None:
+    words = "--plan pytorch-2.15 -np 256 --groups tp=2,dp=128 --group-barrier on --draws 0 --json"
+    (plan,) = emucoll("project", "--cluster", "h100-roce-16k", *words.split()).document["plans"]
+    many, few = (each["laws"] for each in plan["groups"])
+    assert (plan["dominant_kind"], plan["group_init"]) == ("tp", "new_group")
+    assert (many["requests"], few["requests"], many["descriptors"]) == ("n²", "n", "n")

@@ -1,0 +1,71 @@
+"""The groups of Megatron and torchtitan, and hosts of unequal size."""
+
+import pytest
+
+from emucoll.errors import UsageError
+from emucoll.harness.options.grids import specs_of
+from emucoll.harness.spec.layouts import kinds_of, parse_grouping
+from emucoll.harness.text.together import name_ranks
+from emucoll.hosts import HostMap
+from emucoll.plans.local import NODE_NUMBERING, Extent
+
+
+def groups_of(text: str, nranks: int) -> dict[str, list[list[int]]]:
+    kinds = kinds_of(parse_grouping(text), nranks)
+    return {kind.name: [list(kind.members(i)) for i in range(kind.count)] for kind in kinds}
+
+
+def test_megatrons_documented_example() -> None:
+    groups = groups_of("Megatron: TP=2, pp=4", 16)
+    assert groups["dp"][:4] == [[0, 2], [1, 3], [4, 6], [5, 7]]
+    assert groups["tp"][:2] == [[0, 1], [2, 3]]
+    assert groups["pp"] == [[0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]]
+    assert groups["embedding"] == [[0, 12], [1, 13], [2, 14], [3, 15]]
+    assert groups["tp-pp"][1] == [2, 3, 6, 7, 10, 11, 14, 15]
+
+
+def test_experts_share_the_ranks_of_context_and_data_parallelism() -> None:
+    groups = groups_of("megatron:tp=2,cp=2,ep=4,dp=4,pp=2", 32)
+    first = [groups[name][0] for name in ("cp", "dp", "ep", "edp")]
+    assert first == [[0, 2], [0, 4, 8, 12], [0, 2, 4, 6], [0, 8]]
+
+
+def test_torchtitan_has_no_groups_of_one_and_its_experts_take_tensor_ranks() -> None:
+    groups = groups_of("torchtitan:tp=2,ep=4,dp_shard=-1,dp_replicate=2", 16)
+    first = [groups[name][0] for name in ("fsdp", "dp_replicate", "ep", "efsdp")]
+    assert first == [[0, 2, 4, 6], [0, 8], [0, 1, 2, 3], [0, 4]]
+    assert not {"pp", "cp", "etp"} & groups.keys()
+
+
+def test_a_star_takes_the_rest() -> None:
+    assert groups_of("a=2,b=*,c=3", 24) == groups_of("a=2,b=4,c=3", 24)
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        ({"groups": "megatron:tp=5"}, "multiple of 5, as in -np 20"),
+        ({"groups": "megatron:tp=2,ep=5"}, "of its experts 10"),
+        ({"groups": "megatron:tp=2,ep=2,dp=6"}, "ep is no factor.*give dp=12"),
+        ({"groups": "megatron:tp=2,TP=2"}, "tp is named twice"),
+        ({"groups": "megatorn:tp=2"}, "did you mean 'megatron'"),
+        ({"groups": "megatron:vp=2"}, "has no vp"),
+        ({"groups": "a=*,b=*"}, "only one size"),
+        ({"groups": "torchtitan:dp=24"}, "makes no group"),
+        ({"group_barrier": "on"}, "needs --groups"),
+        ({"groups": "tp=2,dp=*", "used_groups": "pp"}, "no kind is 'pp'"),
+        ({"ranks_per_host": "8,0"}, "at least 1"),
+    ],
+)
+def test_refusals(options: dict, why: str) -> None:
+    with pytest.raises(UsageError, match=why):
+        specs_of({"np": 24, "plan": "pytorch-2.14", **options})
+
+
+def test_further_hosts_repeat_the_sizes() -> None:
+    hosts = HostMap(33, (7, 8, 8))
+    assert (hosts.sizes, hosts.most, hosts.beside(23)) == ([7, 8, 8, 7, 3], 8, range(23, 30))
+    assert name_ranks(range(7, 15), 33, (7, 8, 8)) == "host 1 (ranks 7 to 14)"
+    assert NODE_NUMBERING.iterations(Extent(33, (8, 8), 1)) == NODE_NUMBERING.iterations(
+        Extent(33, 8, 1)
+    )
