@@ -25,7 +25,7 @@ _MODULES = {
         for name in (
             *("run", "doctor", "compare", "calibrate", "validate", "project", "profile"),
             *("report", "ett", "ft", "export", "sweep", "runs", "check", "stacks", "attach"),
-            "gallery",
+            *("gallery", "diagnose", "lab"),
         )
     },
     **dict.fromkeys(("show", "history"), "runs"),
@@ -76,6 +76,8 @@ _DOCUMENTS = {
     "report": "page.document.ReportResult",
     "ett": "ett.document.EttResult",
     "gallery": "gallery.document.GalleryResult",
+    "diagnose": "diagnose.document.DiagnoseResult",
+    "lab": "lab.document.LabResult",
     "ft": "ft.document.FtResult",
     "ft fuzz": "ft.document.FuzzResult",
     "ft torchft": "ft.coordination.document.CoordinationResult",

@@ -33,6 +33,7 @@ from emucoll.harness.options.options import (
     TIMES,
     ParsedType,
     defaults_of,
+    leave_option,
 )
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import Document, RunResult
@@ -58,7 +59,7 @@ _RUN_GROUPS: Groups = {
         "deadline",
     ),
     "Virtual time": ("world", "cluster", "gpus", "failures_per_1000_node_days"),
-    OUTPUT: ("out", "live", "live_port", "verbose", "json", "quiet", "help"),
+    OUTPUT: ("out", "leave", "live", "live_port", "verbose", "json", "quiet", "help"),
 }
 
 
@@ -219,12 +220,14 @@ _RUN_GROUPS: Groups = {
     is_flag=True,
     help="Print one JSON document to stdout (schema emucoll.ft/1).",
 )
+@leave_option
 @live_options
 @verbose_option
 def run(
     as_json: bool,
     verbose: bool,
     quiet: bool,
+    leave: str | None,
     gpus: int | None,
     failures_per_1000_node_days: float | None,
     **options: Any,
@@ -234,9 +237,11 @@ def run(
     With --world virtual, replicas, spares and timeouts may be lists; then every combination is
     simulated and compared.
     """
-    from emucoll.harness.ft.choices import specs_of  # slow to import, as the next two
+    from emucoll.harness.ft.choices import specs_of  # slow to import, as the next ones
     from emucoll.harness.ft.engine import run_job
+    from emucoll.harness.ft.remains import leave_job
     from emucoll.harness.ft.text import render_ft, render_grid, render_short_ft
+    from emucoll.harness.remains.folder import make_empty_folder
 
     look_in_working_folder()  # for a policy of the user's own
     progress = Progress(enabled=not quiet)
@@ -244,6 +249,10 @@ def run(
     result: Document
     with exit_on_error(as_json, _failed_result, progress):
         specs = specs_of(options)
+        if leave is not None:
+            if len(specs) > 1:
+                raise UsageError("--leave writes the files of one job: give no lists")
+            make_empty_folder(leave, "--leave")
         if len(specs) == 1:
             for_several = {
                 "--gpus": gpus,
@@ -258,6 +267,8 @@ def run(
             with watched(progress, live_port, specs[0].out, has_stacks=False) as out:
                 job, exit_code = run_job(replace(specs[0], out=out), progress)
             restore_out(job, specs[0].out)
+            if leave is not None and (job.ok or job.failures):
+                leave_job(leave, specs[0], job)
             result, text = job, (render_short_ft if wants_short_answer(verbose) else render_ft)(job)
         else:
             from emucoll.harness.ft.grid import (

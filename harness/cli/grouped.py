@@ -35,7 +35,7 @@ RUN_GROUPS: Groups = {
         *("hop_delay", "start_skew", "inject", "deadline", "handshake_timeout"),
     ),
     **HOSTS_GROUP,
-    OUTPUT: ("out", "record", "live", "live_port", "verbose", "json", "quiet", "help"),
+    OUTPUT: ("out", "leave", "record", "live", "live_port", "verbose", "json", "quiet", "help"),
 }
 """The groups of the options that say what to run, which `run`, `doctor` and `sweep` share."""
 

@@ -19,7 +19,7 @@ from emucoll.harness.cli.watching import (
     wants_short_answer,
     watched,
 )
-from emucoll.harness.options.options import COUNT, make_spec, spec_options
+from emucoll.harness.options.options import COUNT, leave_option, make_spec, spec_options
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.spec import Spec
@@ -38,6 +38,7 @@ from emucoll.harness.text.failure import render_failure, render_stacks
     metavar="W",
     help="Before that, run W times without counting [0].",
 )
+@leave_option
 @live_options
 @verbose_option
 @click.option(
@@ -58,6 +59,7 @@ def run(
     if options["world"] == "loopback":
         start_fork_server()
     from emucoll.harness.history.keeper import Keeper
+    from emucoll.harness.remains.folder import make_empty_folder
     from emucoll.harness.run.repeated import check_repeats, run_repeatedly
     from emucoll.harness.text.short import render_short_run
     from emucoll.harness.text.table import render
@@ -75,6 +77,8 @@ def run(
     with exit_on_error(as_json, failed, progress):
         spec = make_spec(options)
         check_repeats(spec, repeat, warmup)
+        if spec.leave is not None:
+            make_empty_folder(spec.leave, "--leave")
         keeper = Keeper(spec, progress.note)
         with watched(progress, live_port, spec.out) as out:
             result = run_repeatedly(replace(spec, out=out), repeat, warmup, progress)

@@ -104,6 +104,8 @@ class Process:
     host: str
     pid: int
     version: str | None = None
+    source: int = 0
+    """The number of the log that has its lines."""
     by_address: dict[str, Member] = field(default_factory=dict)
     """The process's ranks by the address of their communicator. An address may be used again for a
     later communicator.

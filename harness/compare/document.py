@@ -54,6 +54,18 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     """The probability of a difference at least this large by chance alone (p-value)."""
 
 
+class RankRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One rank of two real jobs: the seconds of all its initializations."""
+
+    rank: int
+    base_s: float | None
+    candidate_s: float | None
+    phase: str | None
+    """The phase that differs most."""
+    note: str | None
+    """Why a time is missing."""
+
+
 class LogFile(msgspec.Struct, frozen=True, kw_only=True):
     """The numbers of lines that one log file held, by kind."""
 
@@ -210,6 +222,8 @@ class CompareResult(Document, kw_only=True, tag="emucoll.compare/1"):
     troubles: list[Trouble] = msgspec.field(default_factory=list)
     """The problems that the logs show, the worst first."""
     rows: list[Row] = msgspec.field(default_factory=list)
+    ranks: list[RankRow] = msgspec.field(default_factory=list)
+    """Each rank, if the logs of two jobs are compared. The first is then the base of `rows`."""
     saturated: bool | None = None
     """True if the emulation's own CPU time limited the run."""
     files: list[LogFile] = msgspec.field(default_factory=list)

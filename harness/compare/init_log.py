@@ -279,7 +279,7 @@ class InitLog:
         """Return the process of a thread, which is created at its first line."""
         name = (source, origin.tag, origin.host, origin.pid)
         if (process := self._processes.get(name)) is None:
-            process = self._processes[name] = Process(origin.host, origin.pid)
+            process = self._processes[name] = Process(origin.host, origin.pid, source=source)
         return process
 
     def _orphan_pending_timings(self, origin: Origin, thread: _Thread) -> None:

@@ -11,10 +11,12 @@ import codecs
 import gzip
 import io
 import lzma
+import os
 import tarfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, TypeAlias, cast
 
@@ -32,13 +34,13 @@ _UTF16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 """The byte order marks of UTF-16."""
 _CHUNK_BYTES = 2**18
 """The number of bytes that are read at once."""
+_FIRST_BYTES = 4096
+"""The number of bytes by which the kind of a content is told."""
 _MAX_LAYERS = 3
 """How many layers of compression and archives are unpacked: enough for a compressed file in a
 compressed archive.
 """
 
-Log: TypeAlias = tuple[str, Iterator[str]]
-"""The name of a log, and its lines."""
 _Stream: TypeAlias = "io.BufferedReader[Any]"
 
 _UNPACKERS: dict[bytes, Callable[[IO[bytes]], io.BufferedIOBase]] = {
@@ -65,18 +67,87 @@ _DAMAGE_ERRORS = (
 """The exceptions that a damaged file causes."""
 
 
-def logs_in(path: Path) -> Iterator[Log]:
-    """Yield each log in a file. Each has to be read before the next one. Raises UsageError."""
+class Content:
+    """An unpacked file, or a member of an archive. It can be read once."""
+
+    def __init__(self, name: str, stream: _Stream) -> None:
+        """Look at the first bytes."""
+        self.name, self._stream = name, stream
+        self.begin = stream.peek(_FIRST_BYTES)[:_FIRST_BYTES]
+        self._encoding = _detect_encoding(self.begin[:512])
+        self.ends_within_line = False
+        """Known once all lines were read."""
+
+    @property
+    def first_text(self) -> str:
+        """The first bytes as text."""
+        return self.begin.decode(self._encoding, errors="replace")
+
+    def read(self, limit: int) -> bytes:
+        """Return all bytes. Raises UsageError, also if there are more than `limit`."""
+        data = bytearray()
+        with _reading(self.name):
+            while chunk := self._stream.read1(_CHUNK_BYTES):
+                data += chunk
+                if len(data) > limit:
+                    raise UsageError(f"it has more than {limit >> 20} MiB")
+        return bytes(data)
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines without their ends. A carriage return ends a line, too, since progress
+        bars use it. Raises UsageError.
+        """
+        decoder = codecs.getincrementaldecoder(self._encoding)(errors="replace")
+        rest = ""
+        with _reading(self.name):
+            while chunk := self._stream.read1(_CHUNK_BYTES):
+                text = rest + decoder.decode(chunk)
+                if "\r" in text:
+                    held = text.endswith("\r")  # the \n of a \r\n may come next
+                    text = text[: len(text) - held].replace("\r\n", "\n").replace("\r", "\n")
+                    text += "\r" * held
+                *lines, rest = text.split("\n")
+                yield from lines
+                if len(rest) > MAX_LINE_CHARACTERS:
+                    yield rest
+                    rest = ""
+        if rest:
+            self.ends_within_line = not rest.endswith("\r")
+            yield rest.removesuffix("\r")
+
+
+def files_in(path: Path) -> list[Path]:
+    """Return the file itself, or all files below a directory but hidden ones. Raises UsageError."""
+    if not path.is_dir():
+        return [path]
+    found = []
+    for folder, folders, names in os.walk(path):
+        folders[:] = (name for name in folders if not name.startswith("."))
+        found += [os.path.join(folder, name) for name in names if not name.startswith(".")]
+    found = sorted(filter(os.path.isfile, found), key=lambda name: name.split(os.sep))
+    if not found:
+        raise UsageError(f"the directory {str(path)!r} holds no file")
+    return list(map(Path, found))
+
+
+def contents_of(path: Path) -> Iterator[Content]:
+    """Yield what a file holds. Each has to be read before the next one. Raises UsageError."""
+    with _reading(str(path)), path.open("rb", _FIRST_BYTES) as file:
+        yield from _logs_in_stream(str(path), cast(_Stream, file), _MAX_LAYERS)
+
+
+@contextmanager
+def _reading(name: str) -> Iterator[None]:
+    """Turn the errors of a file that is damaged or cannot be read into UsageError."""
     try:
-        with path.open("rb", _CHUNK_BYTES) as file:
-            yield from _logs_in_stream(str(path), cast(_Stream, file), _MAX_LAYERS)
+        yield
     except _DAMAGE_ERRORS as error:
-        raise UsageError(f"{str(path)!r} is packed, and broken: {error}") from error
+        raise UsageError(f"{name!r} is packed, and broken: {error}") from error
     except OSError as error:
-        raise UsageError(f"cannot read {str(path)!r}: {error.strerror or error}") from error
+        raise UsageError(f"cannot read {name!r}: {error.strerror or error}") from error
 
 
-def _logs_in_stream(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
+def _logs_in_stream(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
     """Yield each log in a stream. At most `layers` further layers of compression and archives are
     unpacked.
     """
@@ -96,10 +167,10 @@ def _logs_in_stream(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
         if begin[257:262] == b"ustar":
             yield from _logs_in_tar(name, stream, layers - 1)
             return
-    yield name, _read_lines(stream, begin)
+    yield Content(name, stream)
 
 
-def _logs_in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
+def _logs_in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
     """Yield each log in a zip archive. Raises UsageError if it cannot be read."""
     if not stream.seekable():
         raise UsageError(f"{name!r} is a zip archive, which cannot be read from a pipe: unzip it")
@@ -121,7 +192,7 @@ def _logs_in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
                 yield from _logs_in_stream(where, inside, layers)
 
 
-def _logs_in_tar(name: str, stream: _Stream, layers: int) -> Iterator[Log]:
+def _logs_in_tar(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
     """Yield each log in a tar archive."""
     with tarfile.open(fileobj=stream, mode="r|") as archive:
         for member in archive:
@@ -161,26 +232,6 @@ class _SizeLimitedStream(io.RawIOBase):
             )
         cast(memoryview, buffer)[: len(data)] = data
         return len(data)
-
-
-def _read_lines(stream: _Stream, begin: bytes) -> Iterator[str]:
-    """Yield the lines without their ends. A carriage return ends a line, too, since progress bars
-    use it.
-    """
-    decoder = codecs.getincrementaldecoder(_detect_encoding(begin))(errors="replace")
-    rest = ""
-    while chunk := stream.read1(_CHUNK_BYTES):
-        text = rest + decoder.decode(chunk)
-        if "\r" in text:
-            held = text.endswith("\r")  # the \n of a \r\n may come next
-            text = text[: len(text) - held].replace("\r\n", "\n").replace("\r", "\n") + "\r" * held
-        *lines, rest = text.split("\n")
-        yield from lines
-        if len(rest) > MAX_LINE_CHARACTERS:
-            yield rest
-            rest = ""
-    if rest:
-        yield rest.removesuffix("\r")
 
 
 def _detect_encoding(begin: bytes) -> str:

@@ -5,12 +5,15 @@ that cannot be read is a UsageError.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+
+import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.compare.absent import ProcessIndex
 from emucoll.harness.compare.beside import emulated_communicators, rows_of
+from emucoll.harness.compare.communicators import Communicator, Process
 from emucoll.harness.compare.complaints import format_warnings
 from emucoll.harness.compare.document import (
     CompareResult,
@@ -22,10 +25,11 @@ from emucoll.harness.compare.document import (
 )
 from emucoll.harness.compare.init_log import InitLog
 from emucoll.harness.compare.init_phases import describe
-from emucoll.harness.compare.log_files import logs_in
+from emucoll.harness.compare.log_files import contents_of
 from emucoll.harness.compare.nccl_log import LogReader
 from emucoll.harness.compare.operands import LogOperands
 from emucoll.harness.compare.troubles import summary_of, troubles_of
+from emucoll.harness.compare.two_jobs import compare_jobs
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
 from emucoll.harness.spec.releases import nearest_release, release_of
 from emucoll.harness.spec.skew import format_skew
@@ -57,6 +61,51 @@ class Logs:
     """The number of thread names that threads of several processes have."""
     left_out: list[str] = field(default_factory=list)
     """Files of directories that could not be read, with the reason."""
+    joined: list[Communicator] = field(default_factory=list)
+    """The communicators with all their ranks, in the order of `communicators`."""
+    processes: list[Process] = field(default_factory=list)
+    first_sources: dict[Path, int] = field(default_factory=dict)
+    """The index in `files` at which each path begins. An archive has many."""
+
+
+class LogCollector:
+    """Reads a job's logs one after another, for `compare` and `diagnose`."""
+
+    def __init__(self) -> None:
+        """Begin without a log."""
+        self.files: list[LogFile] = []
+        self._log = InitLog()
+
+    def add(self, name: str, lines: Iterable[str]) -> LogFile:
+        """Read one log, and return how many lines of each kind it has."""
+        reader = LogReader()
+        for line in lines:
+            reader.feed(line)
+        for record in reader.records():
+            self._log.add(len(self.files), record)
+        self.files.append(LogFile(name=name, **msgspec.to_builtins(reader.counts)))
+        return self.files[-1]
+
+    def finish(self) -> Logs:
+        """Return what the logs tell together."""
+        log = self._log
+        joined = log.finish()
+        process_index = ProcessIndex(log.processes)
+        folded = any(file.folded for file in self.files)
+        communicators = describe(joined, process_index, folded)
+        findings = format_warnings(log.complaints)
+        if (more := log.complaint_count - sum(each.times for each in log.complaints)) > 0:
+            findings.append(f"{more} more WARN lines")
+        return Logs(
+            files=self.files,
+            communicators=communicators,
+            versions=log.versions(),
+            troubles=troubles_of(joined, communicators, log.complaints, process_index, folded),
+            findings=findings,
+            shared_threads=log.shared_threads,
+            joined=joined,
+            processes=log.processes,
+        )
 
 
 def compare(given: LogOperands) -> CompareResult:
@@ -81,7 +130,7 @@ def compare(given: LogOperands) -> CompareResult:
         text = f"no timings line that is whole, so where the time went isn't known; {error.next}"
         warnings.append(RunWarning(code="no-timings", text=text))
         error = None
-    return CompareResult(
+    result = CompareResult(
         kind=None if run is None else run.kind,
         spec=None if run is None else run.spec,
         environment=None if run is None else run.environment,
@@ -102,6 +151,9 @@ def compare(given: LogOperands) -> CompareResult:
         communicators=logs.communicators,
         findings=logs.findings,
     )
+    if given.second is not None:
+        result.rows, result.ranks = compare_jobs(logs.joined, logs.first_sources[given.second])
+    return result
 
 
 def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
@@ -109,13 +161,13 @@ def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
     cannot be read. Unreadable files that were `found` in a directory, and not named by the user,
     are left out instead.
     """
-    log = InitLog()
-    files: list[LogFile] = []
-    left_out = []
+    collector = LogCollector()
+    files, left_out, first_sources = collector.files, [], {}
     for path in paths:
+        first_sources[path] = len(files)
         try:
-            for name, text in logs_in(path):
-                files.append(_read(log, len(files), name, text))
+            for content in contents_of(path):
+                collector.add(content.name, content.lines())
         except UsageError as error:
             if path not in found:
                 raise
@@ -131,33 +183,7 @@ def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
             f"a real job writes them with {_LOG_VARIABLES} in its environment "
             "(docs/commands/compare.md)"
         )
-    joined = log.finish()
-    process_index = ProcessIndex(log.processes)
-    folded = any(file.folded for file in files)
-    communicators = describe(joined, process_index, folded)
-    troubles = troubles_of(joined, communicators, log.complaints, process_index, folded)
-    findings = format_warnings(log.complaints)
-    if (more := log.complaint_count - sum(each.times for each in log.complaints)) > 0:
-        findings.append(f"{more} more WARN lines")
-    return Logs(
-        files=files,
-        communicators=communicators,
-        versions=log.versions(),
-        troubles=troubles,
-        findings=findings,
-        shared_threads=log.shared_threads,
-        left_out=left_out,
-    )
-
-
-def _read(log: InitLog, source: int, name: str, text: Iterable[str]) -> LogFile:
-    """Read one log, add its records to `log`, and return how many lines of each kind it has."""
-    reader = LogReader()
-    for line in text:
-        reader.feed(line)
-    for record in reader.records():
-        log.add(source, record)
-    return LogFile(name=name, **asdict(reader.counts))
+    return replace(collector.finish(), left_out=left_out, first_sources=first_sources)
 
 
 def _operands(given: LogOperands, logs: Logs) -> list[Operand]:

@@ -1,11 +1,13 @@
 """Renders a comparison with logs as text: lines that begin with `#`, in the same layout as the
 table of `emucoll run`, with one block for each communicator.
 
-This module shows what the result holds and calculates nothing.
+This module shows what the result holds.
 """
 
 import textwrap
+from collections import Counter
 from collections.abc import Sequence
+from statistics import median
 
 from emucoll.harness.compare.document import CompareResult, LogCommunicator, LogPhase, Row
 from emucoll.harness.text.failure import failure_lines, printable
@@ -15,13 +17,15 @@ MAX_COMMUNICATORS = 8
 """The highest number of communicators in the text. The JSON document lists all of them."""
 MAX_TROUBLES = 5
 """The highest number of troubles in the text."""
+MAX_RANKS = 16
+"""The highest number of ranks of two jobs in the text."""
 _WIDTH = 100
 _NONE = "-"
 
 
 def render_compare(result: CompareResult) -> str:
     """Return the whole comparison as text for stdout, ending with a newline."""
-    blocks = [*_trouble_blocks(result), _operand_lines(result)]
+    blocks = [*_trouble_blocks(result), _operand_lines(result), *_two_jobs_blocks(result)]
     for communicator in _communicators_to_show(result):
         blocks.append(_head(communicator))
         blocks.append(_phases_table(communicator.phases))
@@ -61,6 +65,41 @@ def _trouble_blocks(result: CompareResult) -> list[list[str]]:
     if (more := len(result.troubles) - MAX_TROUBLES) > 0:
         blocks.append([f"# and {more} more troubles (--json lists them all)"])
     return blocks
+
+
+def _two_jobs_blocks(result: CompareResult) -> list[list[str]]:
+    """Return the phases of two jobs, and the ranks whose change is least like the others'. A late
+    rank is among them: it takes no longer, while all others do.
+    """
+    if not result.ranks:
+        return []
+
+    def cells(*values: float | None) -> list[str]:
+        return [_NONE if value is None else f"{value:.4g}" for value in values]
+
+    phases = [["phase", "base (s)", "candidate (s)", "ratio", "verdict"]]
+    for row in result.rows:
+        phases.append(
+            [row.metric, *cells(row.base, row.candidate, row.ratio), row.verdict or _NONE]
+        )
+    changes = {each: (each.candidate_s or 0.0) - (each.base_s or 0.0) for each in result.ranks}
+    usual_s, notes = median(changes.values()), Counter(each.note for each in result.ranks)
+    shown = sorted(changes, key=lambda each: (notes[each.note], -abs(changes[each] - usual_s)))
+    ranks = [["rank", "base (s)", "candidate (s)", "differs most in"]]
+    for each in shown[:MAX_RANKS]:
+        ranks.append(
+            [
+                str(each.rank),
+                *cells(each.base_s, each.candidate_s),
+                each.note or each.phase or _NONE,
+            ]
+        )
+    base, candidate = result.operands[0].names
+    title = f"two jobs, base {base} and candidate {candidate}: a rank's mean time to initialize"
+    order = (
+        f"ranks took {usual_s:+.3g} s in the median; those least like that first (--json has all)"
+    )
+    return [wrap_comment(title) + align(phases), wrap_comment(order) + align(ranks)]
 
 
 def _indented(text: str) -> list[str]:

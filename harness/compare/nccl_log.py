@@ -77,6 +77,8 @@ class LogReader:
     """The writers of lines by their beginning up to `NCCL INFO`, if nothing stands in front of the
     host.
     """
+    _last_prefixed: tuple[str, Writer] | None = None
+    """The last beginning with text in front of the host. Time stamps make too many to keep all."""
     _torn: TornLines = field(default_factory=TornLines)
     _unwrapping: LineUnwrapper = field(default_factory=LineUnwrapper)
     _unsure: dict[int, int] = field(default_factory=dict)
@@ -123,7 +125,7 @@ class LogReader:
         """Read a line that is no longer wrapped. It may have several headers, or none."""
         self._line += 1
         at = line.find(_INFO)
-        if at > 0 and (known := self._writer_by_beginning.get(line[:at])) is not None:
+        if at > 0 and (known := self._known_writer(line, line[:at])) is not None:
             text = line[at + len(_INFO) :]
             if "NCCL " not in text and "\x1b" not in text and text.isascii():
                 self._read_known_beginning(known, text)
@@ -146,8 +148,21 @@ class LogReader:
         self._join_tail(before)
         for header in headers:
             self._read_with_header(header)
-        if not before and at > 0 and len(headers) == 1:
-            self._writer_by_beginning[line[:at]] = self._writers[headers[0].spelling]
+        if at > 0 and len(headers) == 1:
+            writer = self._writers[headers[0].spelling]
+            if not before:
+                self._writer_by_beginning[line[:at]] = writer
+            elif headers[0].level == "INFO":
+                self._last_prefixed = line[:at], writer
+
+    def _known_writer(self, line: str, beginning: str) -> Writer | None:
+        """Return the writer of a line that begins like an earlier one. Text in front of the host
+        may be a torn line's tail, or show that Ray has added a note.
+        """
+        if self._last_prefixed is None or self._last_prefixed[0] != beginning:
+            return self._writer_by_beginning.get(beginning)
+        is_plain = not (self._torn.heads or self._torn.doubted or "[repeated " in line)
+        return self._last_prefixed[1] if is_plain else None
 
     def _read_known_beginning(self, writer: Writer, text: str) -> None:
         """Read a line that begins like an earlier one. Most lines do, and need no search for a

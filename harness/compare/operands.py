@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from emucoll.errors import UsageError
+from emucoll.harness.compare.log_files import files_in
 from emucoll.harness.results.codec import decode, from_json, schema_of
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import RESULT_FILE
@@ -40,6 +41,8 @@ class LogOperands:
     """The log files that were found in a directory instead of being named by the user. If one of
     them cannot be read, it is left out.
     """
+    second: Path | None = None
+    """The first file of the second argument, if there are exactly two with logs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +81,7 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
     run_name = None
     logs: dict[str, Path] = {}
     found: set[Path] = set()
-    log_names = []
+    log_names, starts = [], []
     for number, name in enumerate(names):
         path = Path(name)
         result = _result_in(path)
@@ -86,7 +89,8 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
             raise UsageError(f"{name!r} is a sweep: it can be compared with another one or a run")
         if result is None:
             log_names.append(name)
-            for file in _files(path):
+            starts.append(len(logs))
+            for file in files_in(path):
                 logs.setdefault(os.path.realpath(file), file)
                 found |= {file} - {path}
         elif number == 0:
@@ -98,7 +102,9 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
             f"{run_name!r} is a run, but there is nothing to compare it with\nexpected emucoll "
             "compare RESULT LOG…, the logs being NCCL's with NCCL_DEBUG=INFO"
         )
-    return LogOperands(run, run_name, list(logs.values()), log_names, frozenset(found))
+    files = list(logs.values())
+    second = files[starts[1]] if len(names) == len(starts) == 2 and starts[1] < len(files) else None
+    return LogOperands(run, run_name, files, log_names, frozenset(found), second)
 
 
 def runs_in(name: str) -> Runs | None:
@@ -169,22 +175,3 @@ def _two_results_error(name: str, run_name: str | None) -> UsageError:
         f"{run_name!r} and {name!r} are both runs, but there are more arguments\n"
         "expected two runs, or one run and logs"
     )
-
-
-def _files(path: Path) -> list[Path]:
-    """Return the log files of an argument: the file itself, or all files in a directory except
-    hidden ones.
-    """
-    if not path.is_dir():
-        return [path]
-    try:
-        found = sorted(
-            file
-            for file in path.rglob("*")
-            if file.is_file() and not any(p.startswith(".") for p in file.relative_to(path).parts)
-        )
-    except OSError as error:
-        raise UsageError(f"cannot read {str(path)!r}: {error.strerror}") from error
-    if not found:
-        raise UsageError(f"the directory {str(path)!r} holds no file")
-    return found

@@ -109,6 +109,8 @@ class LineUnwrapper:
 
 def _detect_wrap_style(pieces: Sequence[str]) -> _WrapStyle | None:
     """Return how these lines were wrapped, or None if they were not."""
+    if sum(" NCCL INFO " not in piece for piece in pieces) < 2:  # too few can be continuations
+        return None
     width = max((len(piece) for piece in pieces), default=0)
     whole, cut = _count_complete_and_cut(pieces)
     if not cut or width > MAX_COLUMNS:

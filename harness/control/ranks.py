@@ -33,6 +33,8 @@ ADMISSION = "admission"
 """The phase in which a rank waits for its place in the start window."""
 START_SKEW = "start-skew"
 """The phase in which a rank is made to start late on purpose."""
+CRASHED = "crashed"
+"""The phase of a rank that an injected fault has ended."""
 DONE = "done"
 """The phase of a rank that has finished."""
 BEFORE_CHECK_IN = (

@@ -401,6 +401,14 @@ SPEC_OPTIONS = [
 """The options of `run` that make a spec, in the order in which help shows them."""
 
 
+leave_option = click.option(
+    "--leave",
+    metavar="DIR",
+    help="Write what a real job would leave behind (NCCL's logs, flight-recorder dumps, RAS "
+    "status) and the answer to this new directory [not written].",
+)
+
+
 def defaults_of(kind: type[msgspec.Struct]) -> Callable[[Command], Command]:
     """Return a decorator for commands. An option that has the name of a field of `kind` gets the
     field's default.

@@ -5,13 +5,15 @@ that.
 from collections.abc import Callable
 
 from emucoll.harness.control.controller import Outcome, Placement
-from emucoll.harness.exits import USAGE
+from emucoll.harness.exits import INTERRUPTED, USAGE
+from emucoll.harness.remains.folder import leave
 from emucoll.harness.results.keeping import try_save
 from emucoll.harness.results.recording import Recording, pack_recording
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import save
 from emucoll.harness.run import assemble
 from emucoll.harness.run.diagnose import diagnose, explain_wrong_data
+from emucoll.harness.run.remains import answer_of, scene_of
 from emucoll.harness.run.warnings import warnings_of
 from emucoll.harness.spec.resolved import Resolved
 
@@ -34,6 +36,13 @@ def finish_run(
     else:
         result, times = _failed_result(resolved, placement, outcome, measured), {}
         adapt(result)
+    if (folder := resolved.spec.leave) is not None and result.exit_code not in (USAGE, INTERRUPTED):
+        scene, answer = (
+            scene_of(resolved, outcome, times),
+            answer_of(resolved.spec, outcome, result),
+        )
+        if not try_save(result, lambda: leave(folder, scene, answer)):
+            result.exit_code = result.exit_code or USAGE
     if resolved.spec.out is not None:
         recording = assemble.build_recording(placement, outcome)
         _save_result(result, times, recording, resolved.spec.out)

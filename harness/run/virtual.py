@@ -37,6 +37,7 @@ from emucoll.harness.control.lifecycle import (
 )
 from emucoll.harness.control.rank_report import report_ranks
 from emucoll.harness.control.ranks import (
+    CRASHED,
     NEVER_STARTED,
     START_SKEW,
     rank_failure_report,
@@ -74,8 +75,6 @@ from emucoll.spans import PER_CLIENT, SpanLog
 from emucoll.trace import IDLE, Timed, Unmetered
 from emucoll.wire.nccl import UniqueId, root_ranks
 
-CRASHED = "crashed"
-"""The phase of a rank that an injected fault has ended."""
 MAX_STUCK_KEYS = 8
 """The largest number of the store's unset keys that a failed run reports."""
 NOISE_DRAWS = 1 << 20
@@ -372,6 +371,10 @@ class VirtualRun:
     def rank_failed(self, rank: Rank, error: Exception) -> None:
         """End the run with the exception that a rank's code raised."""
         if self.outcome.trouble is None:
+            if self.spec.leave is not None:
+                self.outcome.waiting["worker 0"] = waiting_ranks(
+                    self.ranks, self.trace, self.totals
+                )
             self._fail(RankFailure("worker 0", rank_failure_report(rank, error), self.loop.time()))
 
     def _schedule_crash(self, rank: Rank, task: DirectTask) -> None:

@@ -10,7 +10,9 @@ def series_key(spec: Spec) -> Spec:
     without the values that depend on it.
     """
     groups = () if spec.group_layout else spec.groups
-    return msgspec.structs.replace(spec, groups=groups, nranks=0, handshake_s=0.0, out=None)
+    return msgspec.structs.replace(
+        spec, groups=groups, nranks=0, handshake_s=0.0, out=None, leave=None
+    )
 
 
 def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:

@@ -187,6 +187,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """The kinds of groups that are ever used; None: all."""
     group_layout: str | None = None
     """The layout from which `groups` follow for this number of ranks, if there is one."""
+    leave: str | None = None
+    """The folder for what a real job would leave behind."""
 
     @property
     def host_map(self) -> HostMap:
@@ -256,7 +258,12 @@ def check(spec: Spec) -> None:
         )
     if spec.unique_id is not None and not is_endpoint(spec.root):
         raise UsageError("--unique-id belongs to a root that already runs; give --root HOST:PORT")
-    paths = (("--root", spec.root), ("--out", spec.out), ("--unique-id", spec.unique_id))
+    paths = (
+        ("--root", spec.root),
+        ("--out", spec.out),
+        ("--leave", spec.leave),
+        ("--unique-id", spec.unique_id),
+    )
     for flag, path in ((flag, path or "") for flag, path in paths):
         if "\0" in path or not is_utf8(path):
             raise UsageError(f"{flag} {path!r}: expected a path in UTF-8, the encoding of results")

@@ -75,7 +75,7 @@ def _digest(spec: Spec) -> str:
             b',"nvls":true',
         ),
         *(b',"group_callers":"all"', b',"group_barrier":"off"', b',"used_groups":null'),
-        b',"group_layout":null',
+        *(b',"group_layout":null', b',"leave":null'),
     ):
         data = data.replace(default, b"")
     return hashlib.blake2b(data, digest_size=4).hexdigest()

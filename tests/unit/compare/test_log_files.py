@@ -12,7 +12,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.compare import log_files
-from emucoll.harness.compare.log_files import logs_in
+from emucoll.harness.compare.log_files import contents_of
 from emucoll.harness.compare.logs import read_logs
 from emucoll.harness.compare.operands import LogOperands, classify_operands
 from tests.unit.compare.logs import complete
@@ -42,7 +42,9 @@ def in_tar(name: str, data: bytes, mode: str = "w:gz") -> bytes:
 
 def read(path: Path) -> dict[str, list[str]]:
     """The lines of each log, by its name within the folder."""
-    return {name.removeprefix(f"{path.parent}/"): list(lines) for name, lines in logs_in(path)}
+    return {
+        each.name.removeprefix(f"{path.parent}/"): list(each.lines()) for each in contents_of(path)
+    }
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,228 @@
+"""Weighs what logs, dumps, RAS and timeouts say, and gives one verdict."""
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
+
+from emucoll.harness.compare.naming import format_ranks
+from emucoll.harness.diagnose.collectives import Collectives
+from emucoll.harness.diagnose.document import Culprit, DiagnoseResult
+from emucoll.harness.diagnose.dumps import MAX_RANKS
+from emucoll.harness.diagnose.findings import COLLECT, Finding, Kind
+from emucoll.harness.diagnose.initializations import Initializations
+from emucoll.harness.diagnose.sources import Sources
+from emucoll.harness.diagnose.together import by_groups, by_hosts
+from emucoll.harness.results.schema import RunError, RunWarning
+from emucoll.harness.run.virtual import pause_gc
+
+MAX_EVIDENCE = 3
+"""The most sentences for one culprit, and the most files that a warning names."""
+_ORDER = {kind: number for number, kind in enumerate(Kind)}
+
+
+def diagnose(
+    names: Sequence[str], progress: Callable[[float], None] = lambda _: None
+) -> DiagnoseResult:
+    """Diagnose the job that left these files. Raises UsageError for one that does not exist."""
+    with pause_gc():
+        return _Diagnosis(Sources(names, progress)).result()
+
+
+class _Diagnosis:
+    """The diagnosis of one job."""
+
+    def __init__(self, sources: Sources) -> None:
+        self._sources, self._dumps, self._logs = sources, sources.dumps, sources.logs.finish()
+        self._inits = Initializations(self._logs, sources.cut, sources.began)
+        listed = (max(group.members, default=-1) for group in self._dumps.groups.values())
+        in_dumps = 1 + max((*listed, *self._dumps.by_rank), default=-1)
+        sizes = in_dumps, self._inits.nranks, sources.ras.nranks, sources.timeouts.nranks
+        self._nranks = min(MAX_RANKS, max(sizes))
+        self._host_of = {rank: gpu[0] for gpu, rank in sources.ras.rank_of.items()}
+        self._host_of |= {rank: each.host for rank, each in self._inits.processes.items()}
+        self._seen = self._inits.processes.keys() | self._dumps.by_rank.keys()
+        self._unseen = frozenset(range(self._nranks)) - self._seen
+
+    def result(self) -> DiagnoseResult:
+        """Return the document."""
+        read = self._sources.read
+        result = DiagnoseResult(
+            ok=True,
+            nranks=self._nranks or None,
+            read=read,
+            warnings=list(self._warnings()),
+            next=COLLECT,
+        )
+        if all(each.kind == "other" or each.why for each in read):
+            names = "; ".join(
+                f"{each.file}{f': {each.why}' * bool(each.why)}" for each in read[:MAX_EVIDENCE]
+            )
+            what = "no NCCL log, flight-recorder dump, RAS status or PyTorch timeout could be read"
+            result.ok, result.error = False, RunError(what=what, evidence=names, next=COLLECT)
+        elif (mixed := self._sign_of_mixed_jobs()) is not None:
+            result.summary = f"I can't tell: these are files of several jobs: {mixed}"
+            result.next = "give the files of one job, and of one attempt of it"
+        elif findings := self._findings():
+            self._blame(result, findings)
+        else:
+            self._acquit(result)
+        return result
+
+    def _sign_of_mixed_jobs(self) -> str | None:
+        worlds = (each for each in self._dumps.groups.values() if each.description == "default_pg")
+        sizes = sorted({len(each.members) for each in worlds} - {0})
+        if len(sizes) > 1:
+            return f"dumps have {' and '.join(map(str, sizes[:MAX_EVIDENCE]))} ranks"
+        return self._dumps.clash
+
+    def _findings(self) -> list[Finding]:
+        """Return what all sources say: causes before symptoms, and then the oldest first."""
+        sources = self._sources
+        initializing = self._inits.waiting()
+        collectives = Collectives(self._dumps, self._nranks, initializing)
+        of_logs, of_dumps = self._inits.findings(collectives.stuck_in), collectives.findings()
+        if initializing and not self._inits.is_whole:  # who never came may be initializing, too
+            of_dumps = [each._replace(certain=False) for each in of_dumps]
+        if self._inits.nranks < self._nranks:  # their largest communicator is only a group
+            of_logs = (each._replace(ranks=frozenset(), certain=False) for each in of_logs)
+        findings = [*of_logs, *of_dumps, *sources.ras.findings(), *sources.timeouts.findings()]
+        kinds = {each.kind for each in findings}
+        if kinds == {Kind.TIMED_OUT} and 0 < len(self._unseen) <= len(self._seen):
+            findings.append(findings[0]._replace(kind=Kind.NO_TRACE, ranks=self._unseen))
+        missing_counts = sources.timeouts.missing_counts
+        for index, each in enumerate(findings):
+            is_symptom = each.kind is Kind.NOBODY_RETURNED and kinds & {Kind.DIED, Kind.FAILED}
+            if is_symptom or self._dumps.unknown_versions or self._inits.has_other_jobs:
+                findings[index] = each._replace(certain=False)
+            elif each.kind is Kind.NO_TRACE and len(each.ranks) in missing_counts:
+                findings[index] = each._replace(kind=Kind.NEVER_CAME, certain=True)
+        return sorted(findings, key=lambda each: (_ORDER[each.kind], each.since or "~"))
+
+    def _blame(self, result: DiagnoseResult, findings: list[Finding]) -> None:
+        """Name those who certainly hold the job up; if there are none, the likeliest."""
+        relevant = [each for each in findings if each.kind is not Kind.LATE] or findings
+        blamed = [each for each in relevant if each.certain]
+        blamed = blamed or [each for each in relevant if each.kind is relevant[0].kind]
+        named: set[int] = set()
+        for kind, alike in groupby(blamed, key=lambda each: each.kind):
+            # A group in which nobody returns is a symptom if one of its ranks is named already.
+            own = [each for each in alike if named.isdisjoint(each.ranks)]
+            if own:
+                ranks = frozenset().union(*(each.ranks for each in own))
+                others = [
+                    each
+                    for each in relevant
+                    if each.kind is not kind and (each.ranks <= ranks or each.ranks > ranks)
+                ]
+                timed = next(
+                    (each for each in (*own, *others) if each.since and each.ranks), own[0]
+                )
+                result.culprits.append(
+                    self._culprit(
+                        own[0]._replace(ranks=ranks, phase=timed.phase, since=timed.since)
+                    )
+                )
+                result.evidence += _evidence(own) + _evidence(others)[:1]
+                named |= ranks
+        first, worst = result.culprits[0], blamed[0].kind
+        result.verdict = "late" if worst is Kind.LATE else "hang"
+        result.summary, result.next = first.what, blamed[0].advice or worst.advice
+        if worst in (Kind.NO_TRACE, Kind.NO_DUMP) and 2 * len(self._seen) < self._nranks:
+            result.verdict, result.culprits = "unknown", []
+            result.summary, result.next = f"I can't tell: {self._coverage()}", COLLECT
+        elif worst in (Kind.BEHIND, Kind.NO_DUMP):
+            result.verdict = "unknown"
+            result.summary = f"I can't tell whether it hangs; {first.what}"
+        elif not first.ranks or (
+            worst is Kind.NO_TRACE and len(first.ranks) > 1 and not first.group
+        ):
+            result.summary = f"I can't tell which rank it is; {first.what}"
+        elif not first.certain and (
+            self._unseen - named or any(each.unread for each in result.read)
+        ):
+            result.summary = f"I can't tell, as files are missing or torn; perhaps {first.what}"
+            result.next = f"give the whole files; next time {COLLECT}"
+        of_ras = {rank for each in findings if each.kind is Kind.BEHIND for rank in each.ranks}
+        if first.certain and of_ras - named:
+            result.evidence.append(
+                f"RAS counts fewer collectives for {format_ranks(of_ras - named)}, as it does "
+                "for ranks that only wait"
+            )
+
+    def _culprit(self, found: Finding) -> Culprit:
+        ranks, group = found.ranks, None
+        if len(ranks) == self._nranks:
+            group = "the whole job"
+        elif len(ranks) > 1:
+            names = (
+                by_hosts(ranks, self._host_of, self._nranks),
+                by_groups(ranks, self._dumps.groups.values())
+                or next((name for name, members in self._inits.groups() if members == ranks), None),
+            )
+            group = "; ".join(filter(None, names)) or None
+        process = self._inits.processes.get(min(ranks)) if len(ranks) == 1 else None
+        where = group or (process and f"process {process.host}:{process.pid}")
+        who = f"{format_ranks(ranks)}{f' ({where})' * bool(where)}: " if ranks else ""
+        return Culprit(
+            ranks=sorted(ranks),
+            group=group,
+            phase=found.phase,
+            kind=found.kind.code,
+            what=who + found.kind.text if ranks else found.evidence,
+            certain=found.certain,
+            since=found.since,
+        )
+
+    def _acquit(self, result: DiagnoseResult) -> None:
+        """Give the verdict where nobody is blamed: healthy only if the files would show a hang."""
+        has_calls = any(dump.calls for dump in self._dumps.by_rank.values())
+        is_up = any(
+            each.nranks and each.seen > each.incomplete for each in self._logs.communicators
+        )
+        result.evidence = [
+            f"NCCL's logs: {each.what}" for each in self._logs.troubles if each.kind == "warning"
+        ][:MAX_EVIDENCE]
+        if self._sources.ras.is_read and not self._seen:
+            result.summary = "I can't tell: RAS names no rank, but it also says OK while all wait"
+        elif result.evidence or self._dumps.unknown_versions:
+            result.summary = "I can't tell: no rank is seen waiting, but see the warnings"
+        elif not (has_calls or is_up) or any(file.folded for file in self._logs.files):
+            result.summary = "I can't tell: the files show no whole initialization or collective"
+        elif 2 * len(self._seen) <= self._nranks:
+            result.summary = f"I can't tell: {self._coverage()}"
+        else:
+            what = " and ".join(["initialization"] * is_up + ["collective"] * has_calls)
+            result.verdict, result.summary = "healthy", f"every {what} in these files has ended"
+            result.next = None if has_calls else f"to see a hang in a later collective, {COLLECT}"
+
+    def _coverage(self) -> str:
+        return f"logs and dumps show {len(self._seen):,} of {self._nranks:,} ranks"
+
+    def _warnings(self) -> Iterator[RunWarning]:
+        """Yield what is missing, and what could not be read."""
+        unread = [each for each in self._sources.read if each.why]
+        unread.sort(key=lambda each: "torn" in (each.why or ""))  # refusals are named first
+        for each in unread[:MAX_EVIDENCE]:
+            yield RunWarning(code="unread", text=f"{each.file}: {each.why}")
+        if (more := len(unread) - MAX_EVIDENCE) > 0:
+            yield RunWarning(code="unread", text=f"{more:,} more files; --json names them")
+        for what, seen in (("dump", self._dumps.by_rank), ("Init line", self._inits.processes)):
+            if seen and (missing := set(range(self._nranks)) - seen.keys()):
+                yield RunWarning(code="missing", text=f"no {what} of {format_ranks(missing)}")
+        if versions := sorted(self._dumps.unknown_versions):
+            text = (
+                f"dumps of the unknown format {', '.join(versions[:MAX_EVIDENCE])} were read as if "
+                "their keys meant the same, so nothing is certain: try a newer emucoll"
+            )
+            yield RunWarning(code="unknown-release", text=text)
+        if self._inits.has_other_jobs:
+            text = (
+                "some communicators share no process, as those of several jobs: ranks are numbered "
+                "within theirs, and nothing is certain; give the files of one job"
+            )
+            yield RunWarning(code="mixed-jobs", text=text)
+
+
+def _evidence(findings: list[Finding]) -> list[str]:
+    sentences = list(dict.fromkeys(each.evidence for each in findings))
+    more = len(sentences) - MAX_EVIDENCE
+    return sentences[:MAX_EVIDENCE] + [f"and {more:,} more like these"] * (more > 0)

@@ -1,0 +1,1 @@
+"""`emucoll lab`: hangs whose answer is known, and the scores of detectors on them."""

@@ -1,0 +1,49 @@
+"""The lab's scores, and the time and memory in which the logs of all ranks are read."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from emucoll.harness.lab.document import LabSpec
+from emucoll.harness.lab.engine import run_lab
+from tests.agreement.commands import emucoll_run
+
+pytestmark = [pytest.mark.scale, pytest.mark.timeout(3000)]
+
+
+def test_the_scores(bounded_scale: bool) -> None:
+    spec = LabSpec(seeds=13, n=(64,)) if bounded_scale else LabSpec(seeds=200)
+    whole, damaged, healthy = (each.outcomes for each in run_lab(spec).scores)
+    assert whole["right"] >= 0.95 * spec.seeds
+    assert damaged["wrong"] <= 0.02 * spec.seeds
+    assert healthy["right"] == spec.seeds
+
+
+def cpu_s_to_diagnose(path: Path) -> float:
+    command = [sys.executable, "-m", "emucoll", "diagnose", str(path), "--json", "--quiet"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        (culprit,) = json.load(process.stdout)["culprits"]
+        _, _, usage = os.wait4(process.pid, 0)
+    assert (culprit["kind"], culprit["ranks"]) == ("late", [777])
+    assert usage.ru_maxrss << 10 < 2 << 30
+    cpu_s = usage.ru_utime + usage.ru_stime
+    print(f"{path.parent.name} {path.name}: {cpu_s:.1f} s, {usage.ru_maxrss >> 10} MiB")
+    return cpu_s
+
+
+@pytest.mark.broad
+def test_ten_times_the_ranks_take_ten_times_as_long(tmp_path: Path) -> None:
+    flags = "--plan nccl-2.32.7+multiroot --world virtual --cluster h100-roce-98k"
+    flags += " --start-skew ranks:777=60s"
+    seconds = []
+    for n in (9830, 98304):
+        job = tmp_path / str(n)
+        assert emucoll_run("-np", n, *flags.split(), "--leave", job, timeout_s=1500).ok
+        with (job / "one.log").open("wb") as joined:
+            joined.writelines(each.read_bytes() for each in (job / "logs").iterdir())
+        seconds.append([cpu_s_to_diagnose(job / name) for name in ("logs", "one.log")])
+    assert all(many < 13 * few for few, many in zip(*seconds, strict=True))
