@@ -20,7 +20,7 @@ from emucoll.harness.progress import Progress
     "n",
     type=COUNTS,
     metavar="N,…",
-    help="Numbers of ranks; each comes half as often as the one before [64..4096].",
+    help="Ranks, in multiples of 64; each number comes half as often as the last [64..4096].",
 )
 @click.option(
     "--sets",

@@ -104,6 +104,11 @@ _CAUSES = (
         "see in nvidia-smi on that host who holds it",
     ),
     (
+        "Got completion",
+        "a transfer over InfiniBand or RoCE failed",
+        "see whether the peer that it names is alive, then the error counters of both NICs",
+    ),
+    (
         "driver version is insufficient",
         "the GPU driver is older than the CUDA that the job brings",
         "update the driver of that host, or take it out of the job",

@@ -22,7 +22,7 @@ MAX_LISTED = 1000
 """The highest number of ranges of ranks, and of processes, that a trouble lists."""
 _PRINTS_BOOTSTRAP_SINCE = (2, 23)
 """The first NCCL release that prints Bootstrap timings."""
-_TRUNCATED_LOG_HINT = "; or its log is cut"
+TRUNCATED_LOG_HINT = "; or its log is cut"
 
 
 def explain_hang(communicator: Communicator, stuck: StuckRanks) -> Trouble:
@@ -137,8 +137,8 @@ def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
     advice = _advice(communicator, stuck.at, processes)
     if lost and stuck.at is not InitProgress.BEGUN:
         advice = f"the log lacks lines that came before: give the whole one; else {advice}"
-    elif not advice.endswith(_TRUNCATED_LOG_HINT):
-        advice += _TRUNCATED_LOG_HINT
+    elif not advice.endswith(TRUNCATED_LOG_HINT):
+        advice += TRUNCATED_LOG_HINT
     return make_trouble("hang", ranks, processes, what, advice)
 
 
@@ -168,7 +168,7 @@ def _stack_advice(process: Process | None = None) -> str:
     if process is None:
         return "see where these processes are: py-spy dump --pid PID"
     place = f" on {process.host}" if process.host else ""
-    return f"see where it is: `py-spy dump --pid {process.pid}`{place}{_TRUNCATED_LOG_HINT}"
+    return f"see where it is: `py-spy dump --pid {process.pid}`{place}{TRUNCATED_LOG_HINT}"
 
 
 def _wait_text(ranks: Collection[int]) -> str:

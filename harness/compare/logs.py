@@ -181,7 +181,7 @@ def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
             f"{_format_count(lines, 'line')}: "
             f"{_format_first_names(file.name for file in files)}\n"
             f"a real job writes them with {_LOG_VARIABLES} in its environment "
-            "(docs/commands/compare.md)"
+            "(docs/commands/compare.md); emucoll diagnose reads dumps and RAS"
         )
     return replace(collector.finish(), left_out=left_out, first_sources=first_sources)
 

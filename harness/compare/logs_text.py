@@ -25,7 +25,7 @@ _NONE = "-"
 
 def render_compare(result: CompareResult) -> str:
     """Return the whole comparison as text for stdout, ending with a newline."""
-    blocks = [*_trouble_blocks(result), _operand_lines(result), *_two_jobs_blocks(result)]
+    blocks = [*_trouble_blocks(result), *(_two_jobs_blocks(result) or [_operand_lines(result)])]
     for communicator in _communicators_to_show(result):
         blocks.append(_head(communicator))
         blocks.append(_phases_table(communicator.phases))
@@ -96,9 +96,7 @@ def _two_jobs_blocks(result: CompareResult) -> list[list[str]]:
         )
     base, candidate = result.operands[0].names
     title = f"two jobs, base {base} and candidate {candidate}: a rank's mean time to initialize"
-    order = (
-        f"ranks took {usual_s:+.3g} s in the median; those least like that first (--json has all)"
-    )
+    order = "ranks, those first whose change is least like the others' (--json has all)"
     return [wrap_comment(title) + align(phases), wrap_comment(order) + align(ranks)]
 
 

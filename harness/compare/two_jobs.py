@@ -86,7 +86,7 @@ def _rank_row(rank: int, base: _Job, candidate: _Job) -> RankRow:
         if name in after and name != "total" and "." not in name
     }
     notes = [
-        f"{'did not finish' if rank in job else 'no line'} in the {role}"
+        f"{'did not finish' if rank in job else 'no Init line'} in the {role}"
         for role, job in (("base", base), ("candidate", candidate))
         if job.get(rank) is None
     ]

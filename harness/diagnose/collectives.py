@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from statistics import median_low
 
 from emucoll.harness.compare.naming import format_ranks
-from emucoll.harness.diagnose.dumps import Call, Dumps, Group
+from emucoll.harness.diagnose.dumps import Call, Dump, Dumps, Group
 from emucoll.harness.diagnose.findings import Finding, Kind
 
 MIN_LATE_S = 1.0
@@ -25,6 +25,14 @@ _EQUAL_INPUTS = (
     "all_gather_into",
 )
 """How the names of collectives begin to which all ranks bring the same size."""
+_NEEDING_ALL = (
+    "all_reduce",
+    "allreduce",
+    "all_gather",
+    "_all_gather",
+    "_reduce_scatter",
+    "barrier",
+)
 
 
 def format_moment(seconds: float) -> str:
@@ -51,11 +59,19 @@ class Collectives:
     def __init__(self, dumps: Dumps, nranks: int, initializing: frozenset[int]) -> None:
         """`nranks` is the size of the job. Ranks that are `initializing` wait, unseen by dumps."""
         self._initializing = initializing
-        self._dumps, self._nranks = dumps.by_rank, nranks
-        self._calls: defaultdict[Group, dict[int, dict[int, Call]]] = defaultdict(dict)
-        """Collectives by group, number and rank."""
+        self._nranks = nranks
         self._last: defaultdict[Group, dict[int, int]] = defaultdict(dict)
         """The number of each rank's last collective."""
+        for rank, dump in dumps.by_rank.items():
+            for call in dump.calls:
+                if not call.is_p2p:
+                    self._last[call.group][rank] = call.number
+        self.stale = self._stale_ranks(dumps.by_rank)
+        self._dumps = self._with_failed_calls_open(
+            {rank: dump for rank, dump in dumps.by_rank.items() if rank not in self.stale}
+        )
+        self._calls: defaultdict[Group, dict[int, dict[int, Call]]] = defaultdict(dict)
+        """Collectives by group, number and rank."""
         self._usage = Counter[object](
             call.signature for each in self._dumps.values() for call in each.calls
         )
@@ -67,7 +83,39 @@ class Collectives:
                     self.stuck_in.setdefault(rank, call)
                 if not call.is_p2p:
                     self._calls[call.group].setdefault(call.number, {}).setdefault(rank, call)
-                    self._last[call.group][rank] = call.number
+
+    def _stale_ranks(self, dumps: dict[int, Dump]) -> set[int]:
+        """Return the ranks whose dump is older than the others': it lacks a collective that has
+        succeeded, and cannot without them. With gloo that shows in the calls that followed.
+        """
+        succeeded: dict[Group, int] = {}
+        for rank, dump in dumps.items():
+            for call in dump.calls:
+                went_on = not call.is_open and call.number + 1 < self._last[call.group].get(rank, 0)
+                if (call.is_complete or went_on) and call.operation.startswith(_NEEDING_ALL):
+                    succeeded[call.group] = max(call.number, succeeded.get(call.group, 0))
+        return {
+            rank
+            for group, number in succeeded.items()
+            for rank, last in self._last[group].items()
+            if last < number
+        }
+
+    def _with_failed_calls_open(self, dumps: dict[int, Dump]) -> dict[int, Dump]:
+        """Count a rank's last call as open if a member never came to it: gloo ends a call that has
+        timed out like any other.
+        """
+        by_all = {
+            group: min((last.get(r, 0) for r in self._members(group) if r in dumps), default=0)
+            for group, last in self._last.items()
+        }
+        for rank, dump in dumps.items():
+            for call in dump.calls[-1:]:
+                if not (call.is_complete or call.is_p2p) and call.number > by_all[call.group]:
+                    dumps[rank] = dump._replace(
+                        calls=[*dump.calls[:-1], call._replace(is_open=True)]
+                    )
+        return dumps
 
     def findings(self) -> list[Finding]:
         """Return who holds the job up; if nobody does, who was late."""
@@ -107,11 +155,17 @@ class Collectives:
         entered = f"{len(calls)} of {len(members)} ranks entered"
         entered += f", {len(unknown)} left no dump" * bool(unknown)
         if (mismatch := _mismatch(calls, len(members), self._usage)) is not None:
-            yield mismatch
+            yield mismatch._replace(certain=mismatch.certain and bool(waiting))
         elif free := {rank for rank in absent - self._initializing if rank not in self.stuck_in}:
             # A collective that has ended anywhere may just be newer than the others' dumps.
             evidence = f"{entered}; {format_ranks(free)} did not, with no other call open"
             certain = bool(waiting) and not has_completed
+            if (
+                any(self._dumps[rank].is_gloo_alone for rank in calls)
+                and len(self._dumps) - len(self.stuck_in) > 1
+            ):
+                evidence += "; gloo records no send or receive, in which one may wait for another"
+                certain = False
             yield _finding(Kind.NEVER_CAME, free, calls.values(), evidence, certain)
         elif absent or any(self.stuck_in[rank] is not calls[rank] for rank in waiting):
             return
@@ -151,7 +205,8 @@ class Collectives:
             for group, ranks in waiting.items()
         }
         ranks = waiting[min(shares, key=shares.__getitem__)]
-        evidence = "every rank that is awaited waits itself"
+        places = [f"{format_ranks(each)} in {group}" for group, each in list(waiting.items())[:4]]
+        evidence = f"every rank that is awaited waits itself: {'; '.join(places)}"
         kind = Kind.OTHER_ORDER if len(waiting) > 1 else Kind.NOBODY_RETURNED
         return _finding(kind, ranks, map(self.stuck_in.__getitem__, ranks), evidence)
 

@@ -23,6 +23,7 @@ MAX_RANKS = 1 << 22
 KEPT_CALLS = 16
 """How many of a rank's last finished calls in each group are kept."""
 _RANK_IN_NAME = re.compile(r"rank[-_]?(\d{1,7})(?!\d)[^/]*$|(?<!\d)(\d{1,7})(?:\.[a-z]\w*)*$", re.I)
+_RANK_IN_FOLDER = re.compile(r"rank[-_]?(\d{1,7})/[^/]*$", re.I)
 _PEER = re.compile(r"(?:send|recv) \d+(?:->|<-)(\d{1,7})")
 _Whole = Annotated[int, msgspec.Meta(ge=-1, le=2**63 - 1)]
 
@@ -113,6 +114,7 @@ class Dump(NamedTuple):
     """When its first and its last entry were made."""
     has_unnamed_group: bool
     """Whether the rank is in a group of gloo besides that of all. gloo names and lists none."""
+    is_gloo_alone: bool
 
 
 class Dumps:
@@ -129,14 +131,17 @@ class Dumps:
     def add(self, name: str, data: bytes) -> int:
         """Read a dump, and return the number of its entries. Raises UsageError."""
         file = _decode(data)
-        match = _RANK_IN_NAME.search(name)
+        match = _RANK_IN_NAME.search(name) or _RANK_IN_FOLDER.search(name)
         if match is None or (rank := int(match[1] or match[2])) >= MAX_RANKS:
             raise UsageError("a dump does not hold its rank: let its name end in it, as trace_7")
         if not KNOWN_VERSIONS[0] <= release_of(file.version) <= KNOWN_VERSIONS[1]:
             self.unknown_versions.add(file.version)
         times_s = [entry.time_created_ns / 1e9 for entry in file.entries] or [0.0]
         has_unnamed_group = (file.pg_config or {}).get("") == _Config()
-        dump = Dump(name, self._calls(file), (min(times_s), max(times_s)), has_unnamed_group)
+        is_gloo = all(entry.profiling_name.startswith("gloo:") for entry in file.entries)
+        dump = Dump(
+            name, self._calls(file), (min(times_s), max(times_s)), has_unnamed_group, is_gloo
+        )
         earlier, later = sorted((self.by_rank.get(rank, dump), dump), key=lambda each: each.span_s)
         if 0 < earlier.span_s[1] < later.span_s[0]:
             self.clash = (

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 
+from emucoll.harness.compare.hangs import TRUNCATED_LOG_HINT
 from emucoll.harness.compare.naming import format_ranks
 from emucoll.harness.diagnose.collectives import Collectives
 from emucoll.harness.diagnose.document import Culprit, DiagnoseResult
@@ -41,6 +42,8 @@ class _Diagnosis:
         self._host_of |= {rank: each.host for rank, each in self._inits.processes.items()}
         self._seen = self._inits.processes.keys() | self._dumps.by_rank.keys()
         self._unseen = frozenset(range(self._nranks)) - self._seen
+        self._initializing = self._inits.waiting()
+        self._collectives = Collectives(self._dumps, self._nranks, self._initializing)
 
     def result(self) -> DiagnoseResult:
         """Return the document."""
@@ -57,6 +60,7 @@ class _Diagnosis:
                 f"{each.file}{f': {each.why}' * bool(each.why)}" for each in read[:MAX_EVIDENCE]
             )
             what = "no NCCL log, flight-recorder dump, RAS status or PyTorch timeout could be read"
+            what += f"; {len(self._sources.empty)} files are empty" * bool(self._sources.empty)
             result.ok, result.error = False, RunError(what=what, evidence=names, next=COLLECT)
         elif (mixed := self._sign_of_mixed_jobs()) is not None:
             result.summary = f"I can't tell: these are files of several jobs: {mixed}"
@@ -77,22 +81,27 @@ class _Diagnosis:
     def _findings(self) -> list[Finding]:
         """Return what all sources say: causes before symptoms, and then the oldest first."""
         sources = self._sources
-        initializing = self._inits.waiting()
-        collectives = Collectives(self._dumps, self._nranks, initializing)
+        initializing, collectives = self._initializing, self._collectives
         of_logs, of_dumps = self._inits.findings(collectives.stuck_in), collectives.findings()
         if initializing and not self._inits.is_whole:  # who never came may be initializing, too
             of_dumps = [each._replace(certain=False) for each in of_dumps]
         if self._inits.nranks < self._nranks:  # their largest communicator is only a group
             of_logs = (each._replace(ranks=frozenset(), certain=False) for each in of_logs)
-        findings = [*of_logs, *of_dumps, *sources.ras.findings(), *sources.timeouts.findings()]
+        findings = [
+            *of_logs,
+            *of_dumps,
+            *sources.ras.findings(),
+            *sources.timeouts.findings(self._nranks),
+        ]
         kinds = {each.kind for each in findings}
-        if kinds == {Kind.TIMED_OUT} and 0 < len(self._unseen) <= len(self._seen):
-            findings.append(findings[0]._replace(kind=Kind.NO_TRACE, ranks=self._unseen))
+        has_timed_out = Kind.TIMED_OUT in kinds
         missing_counts = sources.timeouts.missing_counts
         for index, each in enumerate(findings):
             is_symptom = each.kind is Kind.NOBODY_RETURNED and kinds & {Kind.DIED, Kind.FAILED}
             if is_symptom or self._dumps.unknown_versions or self._inits.has_other_jobs:
                 findings[index] = each._replace(certain=False)
+            elif each.kind is Kind.NO_DUMP and has_timed_out:
+                findings[index] = each._replace(kind=Kind.NO_TRACE)
             elif each.kind is Kind.NO_TRACE and len(each.ranks) in missing_counts:
                 findings[index] = each._replace(kind=Kind.NEVER_CAME, certain=True)
         return sorted(findings, key=lambda each: (_ORDER[each.kind], each.since or "~"))
@@ -123,13 +132,26 @@ class _Diagnosis:
                 )
                 result.evidence += _evidence(own) + _evidence(others)[:1]
                 named |= ranks
-        first, worst = result.culprits[0], blamed[0].kind
+        self._conclude(result, blamed[0], named)
+        of_ras = {rank for each in findings if each.kind is Kind.BEHIND for rank in each.ranks}
+        if blamed[0].certain and of_ras - named:
+            result.evidence.append(
+                f"RAS counts fewer collectives for {format_ranks(of_ras - named)}, as it does "
+                "for ranks that only wait"
+            )
+
+    def _conclude(self, result: DiagnoseResult, found: Finding, named: set[int]) -> None:
+        """Give the verdict, and say so if the files do not determine the ranks."""
+        first, worst = result.culprits[0], found.kind
         result.verdict = "late" if worst is Kind.LATE else "hang"
-        result.summary, result.next = first.what, blamed[0].advice or worst.advice
+        result.summary, result.next = (
+            first.what,
+            (found.advice or worst.advice).removesuffix(TRUNCATED_LOG_HINT * found.certain),
+        )
         if worst in (Kind.NO_TRACE, Kind.NO_DUMP) and 2 * len(self._seen) < self._nranks:
             result.verdict, result.culprits = "unknown", []
             result.summary, result.next = f"I can't tell: {self._coverage()}", COLLECT
-        elif worst in (Kind.BEHIND, Kind.NO_DUMP):
+        elif worst in (Kind.BEHIND, Kind.NO_DUMP) and not any(self._sources.timeouts.findings(0)):
             result.verdict = "unknown"
             result.summary = f"I can't tell whether it hangs; {first.what}"
         elif not first.ranks or (
@@ -141,12 +163,6 @@ class _Diagnosis:
         ):
             result.summary = f"I can't tell, as files are missing or torn; perhaps {first.what}"
             result.next = f"give the whole files; next time {COLLECT}"
-        of_ras = {rank for each in findings if each.kind is Kind.BEHIND for rank in each.ranks}
-        if first.certain and of_ras - named:
-            result.evidence.append(
-                f"RAS counts fewer collectives for {format_ranks(of_ras - named)}, as it does "
-                "for ranks that only wait"
-            )
 
     def _culprit(self, found: Finding) -> Culprit:
         ranks, group = found.ranks, None
@@ -178,14 +194,18 @@ class _Diagnosis:
         is_up = any(
             each.nranks and each.seen > each.incomplete for each in self._logs.communicators
         )
-        result.evidence = [
-            f"NCCL's logs: {each.what}" for each in self._logs.troubles if each.kind == "warning"
-        ][:MAX_EVIDENCE]
+        complaints = [each for each in self._logs.troubles if each.communicator is None]
+        result.evidence = [f"NCCL's logs: {each.what}" for each in complaints[:MAX_EVIDENCE]]
         if self._sources.ras.is_read and not self._seen:
             result.summary = "I can't tell: RAS names no rank, but it also says OK while all wait"
-        elif result.evidence or self._dumps.unknown_versions:
-            result.summary = "I can't tell: no rank is seen waiting, but see the warnings"
-        elif not (has_calls or is_up) or any(file.folded for file in self._logs.files):
+        elif any(file.folded for file in self._logs.files):
+            result.summary = "I can't tell: Ray has left out lines that resemble others"
+            result.next = "set RAY_DEDUP_LOGS=0 in the driver's environment"
+        elif fatal := next((each for each in complaints if each.kind == "warning"), None):
+            result.summary, result.next = f"I can't tell whether it hangs; {fatal.what}", fatal.next
+        elif self._dumps.unknown_versions:
+            result.summary = "I can't tell: nobody is seen waiting, in dumps of an unknown format"
+        elif not (has_calls or is_up):
             result.summary = "I can't tell: the files show no whole initialization or collective"
         elif 2 * len(self._seen) <= self._nranks:
             result.summary = f"I can't tell: {self._coverage()}"
@@ -208,6 +228,11 @@ class _Diagnosis:
         for what, seen in (("dump", self._dumps.by_rank), ("Init line", self._inits.processes)):
             if seen and (missing := set(range(self._nranks)) - seen.keys()):
                 yield RunWarning(code="missing", text=f"no {what} of {format_ranks(missing)}")
+        if stale := self._collectives.stale:
+            text = f"left out, as older than the others' or of another job: {format_ranks(stale)}"
+            yield RunWarning(code="stale", text=f"dumps {text}")
+        if empty := self._sources.empty:
+            yield RunWarning(code="empty", text=f"empty files: {len(empty):,}, such as {empty[0]}")
         if versions := sorted(self._dumps.unknown_versions):
             text = (
                 f"dumps of the unknown format {', '.join(versions[:MAX_EVIDENCE])} were read as if "

@@ -37,6 +37,7 @@ class Kind(Enum):
         "see in the launcher's log whether it ended before the others",
     )
     BEHIND = "launched fewer collectives", f"ask RAS again; if the counts stand still, {_STACKS}"
+    SILENT = "reported no timeout, while others did", f"{_STACKS}; next time {COLLECT}"
     TIMED_OUT = "a wait timed out", f"next time {COLLECT}"
     LATE = "came late", "see what it did before: loading data, compiling, collecting garbage"
 

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.compare.naming import format_ranks
 from emucoll.harness.diagnose.findings import Finding, Kind
 from emucoll.harness.spec.files import to_utf8
 
@@ -78,6 +79,7 @@ class RasStatus:
         self.nranks = 0
         self.rank_of: dict[Gpu, int] = {}
         self._remarks: list[_Remark] = []
+        self._unlisted: list[Finding] = []
         self._dead: set[tuple[str, int]] = set()
         self._waiting: set[Gpu | None] = set()
         """Those that are ahead of others somewhere."""
@@ -165,7 +167,14 @@ class RasStatus:
 
     def _end_block(self) -> None:
         if len(self._launched) > 1:
-            self._remarks += self._launched.pop(min(self._launched))
+            behind = self._launched.pop(min(self._launched))
+            self._remarks += behind
+            if not behind:  # RAS lists only minorities
+                listed = [each.rank for side in self._launched.values() for each in side]
+                who = f"all but {format_ranks(listed)}" if listed else "many ranks"
+                where = f"communicator {self._communicator}"
+                evidence = f"RAS: in {where}, {who} {Kind.BEHIND.text}"
+                self._unlisted.append(Finding(Kind.BEHIND, frozenset(), where, evidence))
             self._waiting.update(each.gpu for ahead in self._launched.values() for each in ahead)
         self._launched = {}
 
@@ -186,3 +195,4 @@ class RasStatus:
                 f"RAS: rank {rank} of communicator {communicator}{where} {kind.text}",
                 kind is Kind.DIED and gpu is not None and gpu[:2] in self._dead,
             )
+        yield from self._unlisted

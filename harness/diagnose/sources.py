@@ -31,6 +31,7 @@ class Sources:
         self.logs, self.dumps = LogCollector(), Dumps()
         self.ras, self.timeouts = RasStatus(), Timeouts()
         self.read: list[FileRead] = []
+        self.empty: list[str] = []
         self.cut: set[int] = set()
         """The numbers of NCCL's logs that end within a line."""
         self.began: dict[str, str] = {}
@@ -52,6 +53,8 @@ class Sources:
     def _read(self, content: Content) -> FileRead:
         name, begin, self._kind = content.name, content.first_text, "other"
         is_dump = content.begin.startswith(PICKLE_BEGINNINGS) or _DUMP.match(begin)
+        if not content.begin:
+            self.empty.append(name)
         if _OURS.match(begin):  # such as the lab's answer
             return FileRead(file=name, kind="other")
         if not (is_dump or _RAS.match(begin)):

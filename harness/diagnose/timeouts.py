@@ -5,9 +5,13 @@ some which. torchrun's report of a failed process is read, too. This module is p
 import re
 from collections.abc import Iterator
 
+from emucoll.harness.compare.naming import format_ranks
 from emucoll.harness.diagnose.findings import Finding, Kind
 
-MARKS = re.compile(r"imed out|timeout|monitoredBarrier|ncclUniqueId|Root Cause|local_rank|exitcode")
+MARKS = re.compile(
+    r"imed out|timeout|monitoredBarrier|ncclUniqueId|got stuck|by peer"
+    r"|Root Cause|local_rank|exitcode"
+)
 """What a line has if it may be such a message."""
 _CLIENTS = re.compile(r"waiting for clients\. (?P<came>\d{1,7})/(?P<of>\d{1,7}) clients joined")
 _BARRIER = re.compile(
@@ -28,7 +32,13 @@ _NAMED_RANK = re.compile(r"(?:^|, |Rank )(\d{1,7})\b")
 _OTHERS = {
     "a wait for keys of the store": re.compile(r"wait timeout after \d+ms, keys: .{0,200}"),
     "a collective": re.compile(r"Watchdog caught collective operation timeout.{0,200}"),
+    "NCCL's watchdog": re.compile(r"watchdog got stuck for \d+ seconds"),
+    "an operation of gloo": re.compile(
+        r"Timed out waiting \d+ms for \w+ operation|Connection closed by peer \S{0,60}"
+    ),
 }
+_WRITER = re.compile(r"\[rank(\d{1,7})\]")
+_WORK = re.compile(r"SeqNum=(\d+), OpType=(\w+)(?:, NumelIn=(\d+))?")
 
 
 class Timeouts:
@@ -39,6 +49,8 @@ class Timeouts:
         self._counts: dict[str, tuple[int, int, set[int]]] = {}
         """By phase: how many ranks came, of how many, and which have said so."""
         self._found: dict[tuple[str, frozenset[int]], Finding] = {}
+        self._waited: dict[int, str] = {}
+        """What each rank waited in that has reported a timeout of an operation."""
         self._root_cause: list[int] | None = None
         """The rank in the block "Root Cause" of torchrun that is being read."""
         self._ended: list[Finding] = []
@@ -67,6 +79,9 @@ class Timeouts:
                 named = frozenset(map(int, _NAMED_RANK.findall("".join(match.groups()))))
                 kind = Kind.NEVER_CAME if named else Kind.TIMED_OUT
                 found = Finding(kind, named, phase, f"PyTorch: {match[0][:300]}")
+                if phase in _OTHERS and (writer := _WRITER.search(line)):
+                    work = _WORK.search(line)
+                    self._waited.setdefault(int(writer[1]), work[0] if work else phase)
                 self._found.setdefault((phase, named), found)
                 return True
         return self._read_root_cause(line)
@@ -88,8 +103,22 @@ class Timeouts:
             self._root_cause = None
         return True
 
-    def findings(self) -> Iterator[Finding]:
-        """Yield what the messages hold against ranks."""
+    def _of_operations(self, nranks: int) -> Finding:
+        """Say which ranks have timed out in what. Name the others, if they are the fewer."""
+        by_work: dict[str, list[int]] = {}
+        for rank, work in self._waited.items():
+            by_work.setdefault(work, []).append(rank)
+        rarest = sorted(by_work, key=lambda work: len(by_work[work]))
+        places = "; ".join(f"{format_ranks(by_work[work])} in {work}" for work in rarest[:4])
+        silent = frozenset(range(max(nranks, *self._waited))).difference(self._waited)
+        named = silent if len(silent) < len(self._waited) else frozenset()
+        kind = Kind.SILENT if named else Kind.TIMED_OUT
+        return Finding(kind, named, rarest[-1], f"PyTorch's timeouts and errors: {places}")
+
+    def findings(self, nranks: int) -> Iterator[Finding]:
+        """Yield what the messages hold against ranks. `nranks` is 0 if it is not known."""
+        if self._waited:
+            yield self._of_operations(nranks)
         yield from self._found.values()
         if not (self._found or self._counts):  # after a timeout any waiting rank may end first
             yield from self._ended

@@ -23,7 +23,8 @@ def files_of(scene: Scene) -> Iterator[tuple[str, bytes]]:
         if process.state == "alive":
             yield f"{DUMPS}/{DUMP_PREFIX}{process.rank}", dump_of(process, scene)
     errors = (f"[rank{each.rank}]: {each.error}\n" for each in scene.processes if each.error)
-    yield "stderr.log", "".join(errors).encode()
+    if text := "".join(errors):
+        yield "stderr.log", text.encode()
     yield "ras.txt", ras.as_text().encode()
     yield "ras.json", ras.as_json()
 

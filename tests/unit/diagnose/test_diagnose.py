@@ -133,6 +133,22 @@ def test_sends_batches_and_the_order_of_groups(tmp_path: Path) -> None:
     assert blamed(dumps(tmp_path, [{}], [{}], [other])) == [("other-order", [2], False)]
 
 
+def test_gloo_after_a_timeout_and_a_stale_dump(tmp_path: Path) -> None:
+    gather, barrier = (
+        {"profiling_name": f"gloo:{name}", "retired": True} for name in ("gather", "barrier")
+    )
+    ahead = [gather, barrier | {"collective_seq_id": 2, "retired": False}]
+    assert blamed(dumps(tmp_path, [gather], ahead, [])) == [("never-came", [2], True)]
+    assert blamed(dumps(tmp_path, [], ahead, [])) == [("never-came", [0, 2], False)]
+    old, new = ({"state": "completed", "collective_seq_id": number} for number in (3, 130))
+    dumps(tmp_path, [new, {"collective_seq_id": 131}], [old], [new])
+    assert blamed(tmp_path) == [("never-came", [2], True)]
+
+
+def test_the_rank_that_reports_no_timeout(tmp_path: Path) -> None:
+    assert blamed(job(tmp_path, "never-came", 3, [9]) / "stderr.log") == [("silent", [9], False)]
+
+
 def test_an_unknown_release(tmp_path: Path) -> None:
     assert blamed(dumps(tmp_path, [{}], [], version="3.0")) == [("never-came", [1], False)]
     result = told(dumps(tmp_path, [{"state": 7}], [{"state": 7}], version="3.0"))
