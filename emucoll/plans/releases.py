@@ -13,7 +13,7 @@ _LAST_PATCHES = {
 """The last patch of each release 2.x. Any patch up to it is taken to exist: containers have some
 that were never published by themselves.
 """
-_NAME = re.compile(r"(nccl|pytorch)-(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4}))?", re.ASCII)
+_NAME = re.compile(r"(nccl|pytorch)-(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4})(?:-1)?)?", re.ASCII)
 
 
 def registered_name(name: str) -> str | None:

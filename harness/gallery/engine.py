@@ -44,6 +44,10 @@ def gallery(
         if name in (ALL, story.told.name)
     ]
     for story, sized in chosen:
+        if any(n % story.unit for n in sized.n):
+            raise UsageError(
+                f"-np: the groups of story {story.told.name} need a multiple of {story.unit} ranks"
+            )
         find_cluster(spec.cluster, max(sized.n))
         refuse_if_too_large(story, max(sized.n), read_machine())
     told = [_replay(story, sized, progress) for story, sized in chosen]

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from emucoll.errors import UsageError
 from emucoll.harness.gallery.document import GallerySpec
 from emucoll.harness.project.engine import HIGH_QUANTILE, LOW_QUANTILE, project, sample_clusters
 from emucoll.harness.project.spec import ProjectSpec
@@ -63,9 +62,7 @@ def projected(plan: str, phase: str | None = None, **options: Any) -> Replay:
 
 
 def three_pairings(n: int) -> Grouping:
-    """Return three groups of two for each rank. Raises UsageError for an odd number of ranks."""
-    if n % 2:
-        raise UsageError(f"-np {n}: this story pairs ranks: expected an even number")
+    """Return three groups of two for each of an even number of ranks."""
     return tuple(
         Listed(name=name, groups=tuple((rank, (rank + apart) % n) for rank in range(0, n, 2)))
         for name, apart in (("a", 1), ("b", 3), ("c", 5))

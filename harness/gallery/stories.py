@@ -21,10 +21,12 @@ class Story(NamedTuple):
     """About the memory that its replay takes."""
     sizes: tuple[int, ...] = ()
     """Those of a story without published figures."""
+    unit: int = 1
+    """Its sizes are multiples of this."""
 
 
 _QUEUE_BYTES, _PLAN_BYTES, _GROUPS_BYTES = 2 << 10, 6 << 10, 16 << 10
-_DENSE = "megatron:tp=8,pp=8"
+_DENSE = "tp=8,dp=*,pp=8"
 _EXPERTS = "megatron:tp=8,cp=2,ep=8,pp=16"
 _PROJECT = "emucoll project --cluster h100-roce-98k --plan"
 _TOTALS = published_values()
@@ -57,8 +59,7 @@ _NEW_GROUP = Story(
         "barriers in a row. With use_local_synchronization a rank meets only for its own three.",
         replay="Three groups of two for each rank, with the barrier of that time, which polled "
         "every 10 ms. Measured was gloo on one host; here it is NCCL on the cluster.",
-        command=f"{_PROJECT} pytorch-2.13 -np 128 --groups a=2,b=2,c=2,dp=16 --group-init "
-        "new_group --group-barrier polling --group-callers members",
+        command="emucoll gallery new-group -np 256,1024",
         published=[
             *(Point(4, 0.12, 0.05), Point(8, 0.25, 0.04), Point(16, 0.51, 0.03)),
             *(Point(32, 0.87, 0.03), Point(64, 1.50, 0.04), Point(128, 2.87, 0.04)),
@@ -67,9 +68,10 @@ _NEW_GROUP = Story(
     in_pairs("all"),
     in_pairs("members"),
     _GROUPS_BYTES,
+    unit=2,
 )
 _polling = partial(
-    projected, "pytorch-2.13", groups=parse_grouping("tp=8,dp=*,pp=8"), group_barrier="polling"
+    projected, "pytorch-2.13", groups=parse_grouping(_DENSE), group_barrier="polling"
 )
 _MEGASCALE = Story(
     ToldStory(
@@ -81,12 +83,13 @@ _MEGASCALE = Story(
         replay="The second of two changes: another store had brought 1,047 s to 361 s. After it "
         "stands an upper bound. The groups of that job are not known: three kinds are assumed, "
         "and each further one adds its barriers.",
-        command=f"{_PROJECT} pytorch-2.13 -np 2048 --groups {_DENSE} --group-barrier polling",
+        command=f"{_PROJECT} pytorch-2.13 -np 2048 --groups '{_DENSE}' --group-barrier polling",
         published=[Point(2048, 361, 5)],
     ),
     _polling(),
     _polling(group_callers="members"),
     _GROUPS_BYTES,
+    unit=64,
 )
 _ELASTIC = Story(
     ToldStory(
@@ -188,6 +191,7 @@ _MEGATRON = Story(
     _calls(group_callers="members"),
     _GROUPS_BYTES,
     (1024, 16384, 98304),
+    unit=1024,
 )
 STORIES = {
     story.told.name: story

@@ -143,7 +143,9 @@ def refusal_message(layout: Layout) -> str:
     lines = [f"{layout.nranks:,} ranks don't fit this machine."]
     for limit in layout.refusals:
         lines += [f"  {limit.name}: {limit.because}", f"    remedy: {limit.remedy}"]
-    if largest := layout.largest_that_fits:
+    if layout.base.demand.has_groups:
+        lines.append("Take fewer ranks or groups; emucoll project takes --groups at any size.")
+    elif largest := layout.largest_that_fits:
         lines.append(f"With the same flags -np {largest} is the most that fits.")
     else:
         lines.append("With these flags not even one rank fits.")

@@ -65,6 +65,8 @@ class Demand:
     nroots: int | None = 1
     """The number of roots; None for one per `ranks_per_root` ranks."""
     ranks_per_root: int | None = None
+    has_groups: bool = False
+    """True if process groups tie the run to its number of ranks."""
     group_roots: int = 0
     """The number of process groups' roots, which run in the same process."""
     threads_per_root: int = 0

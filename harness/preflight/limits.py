@@ -187,7 +187,7 @@ def _check_store_descriptors(case: Case) -> Iterator[Limit]:
     if (with_groups := case.nranks * demand.store_descriptors_per_rank + reserve) >= need:
         need, each = with_groups, demand.store_descriptors_per_rank
         who = f"{pluralize(case.nranks, 'rank')} that stay connected for new_group"
-        remedy = f"emucoll project takes these --groups at any size; or {_nofile_advice(need)}"
+        remedy = _nofile_advice(need)
     external = demand.uses_store == "external"
     yield _make_limit(
         "store_descriptors",
@@ -205,12 +205,13 @@ def _check_roots(case: Case) -> Iterator[Limit]:
     if roots < 2:
         return
     need = case.root_descriptors + reserve
+    fewer = "fewer groups, as each has a root" if case.demand.group_roots else "fewer --roots"
     yield _make_limit(
         "root_descriptors",
         case.machine.nofile_hard,
         need,
         f"{roots:,} roots × (a listener + a connection) + {reserve} of their process's own",
-        f"fewer --roots, or {_nofile_advice(need)}",
+        f"{fewer}, or {_nofile_advice(need)}",
         source="hard limit of open files of the roots' process",
     )
     yield _make_limit(
@@ -218,7 +219,7 @@ def _check_roots(case: Case) -> Iterator[Limit]:
         case.half_port_range,
         roots,
         f"{roots:,} roots × a listener, all on one address",
-        "fewer --roots" + _port_range_advice(roots),
+        fewer + _port_range_advice(roots),
         source="the half of the ports that the kernel gives to listeners first",
     )
 

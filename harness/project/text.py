@@ -10,6 +10,7 @@ from emucoll.harness.analysis.laws import ALL_ZERO, NOT_ENOUGH_SIZES
 from emucoll.harness.project.document import ProjectedPhase, ProjectedPlan, ProjectResult
 from emucoll.harness.results.storage import PROJECTION_FILE, RESULT_FILE
 from emucoll.harness.spec.groups import CALLED_INITS
+from emucoll.harness.spec.layouts import Layout
 from emucoll.harness.text.failure import printable
 from emucoll.harness.text.table import (
     align,
@@ -57,6 +58,10 @@ def _head(result: ProjectResult) -> list[str]:
     if result.spec is not None:
         lines += wrap_comment(f"cluster {printable(result.spec.cluster)}: {result.cluster}")
         lines += wrap_comment(f"rank order: {printable(result.spec.rank_order)}")
+        if isinstance(result.spec.groups, Layout):
+            lines += wrap_comment(f"groups {result.spec.groups}")
+        if result.spec.ranks_per_host is not None:
+            lines += wrap_comment(f"ranks per host: {result.spec.ranks_per_host}")
         if any(plan.group_init in CALLED_INITS for plan in result.plans):
             callers, barrier = result.spec.group_callers, result.spec.group_barrier
             lines.append(f"# group-callers {callers} group-barrier {barrier}")
@@ -132,7 +137,8 @@ def _groups_table(plan: ProjectedPlan) -> list[str]:
     title = (
         f"{plan.name}, {plan.n} ranks, {sum(each.count for each in plan.groups)} groups by "
         f"{plan.group_init}: {sum(seconds):.4g} s, {at_store_s:.4g} of them at the store. Kind "
-        f"{plan.dominant_kind} takes longest, {max(seconds):.4g} s"
+        f"{plan.dominant_kind} takes longest, {max(seconds):.4g} s. Seconds are means over all "
+        "ranks, members or not"
     )
     return wrap_comment(title) + align(rows, left=2)
 

@@ -57,6 +57,7 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
         listeners_per_rank=(formation.listeners + listeners) * (1 + kinds),
         p2p_connections_per_rank=barrier_rounds * (1 + kinds * resolved.groups.is_whole)
         + 2 * kinds,
+        has_groups=bool(spec.groups),
         group_roots=len(resolved.groups.roots),
         uses_store=_server_kind(store, "store" in elsewhere),
         uses_root=_server_kind(root, "root" in elsewhere),

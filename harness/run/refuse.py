@@ -169,7 +169,7 @@ def check_group_options(resolved: Resolved) -> None:
         if gather.rounds(spec.nranks, spec.steps) < gather.schedule.rounds(spec.nranks):
             raise UsageError(
                 f"--group-init {spec.group_init}: after {spec.steps} steps ranks do not know "
-                "each other's addresses: leave --steps out, or use --group-init new or ncclx"
+                "each other's addresses: leave --steps out, or use --group-init new_group"
             )
 
 

@@ -225,11 +225,11 @@ def grid_of(sizes: dict[str, int]) -> tuple[Grid, ...]:
 
 
 def _with_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return an object of a JSON text as a dict. Raises ValueError for a kind of groups that is
+    """Return an object of a JSON text as a dict. Raises UsageError for a kind of groups that is
     there twice.
     """
     if (twice := first_repeated(name for name, _ in pairs)) is not None:
-        raise ValueError(f"{quoted(twice)} is there twice")
+        raise UsageError(f"the kind {quoted(twice)} is there twice: name each once")
     return dict(pairs)
 
 

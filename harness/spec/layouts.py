@@ -82,7 +82,9 @@ def parse_grouping(text: str) -> Grouping:
     known = _DIMENSIONS[framework]
     for name in sizes:
         if name not in known:
-            raise UsageError(f"{where}: {framework} has no {name}: {suggest_name(name, known)}")
+            raise UsageError(
+                f"{where}: {framework} has no {name} that makes groups: expected {', '.join(known)}"
+            )
     if _OPEN_SIZE.findall(dimensions) not in ([], ["dp"]):
         raise UsageError(f"{where}: only dp can follow from the number of ranks")
     if framework == "megatron":

@@ -273,7 +273,10 @@ def check(spec: Spec) -> None:
     _check_external(spec)
     _check_launch(spec)
     if bool(spec.groups) != (spec.group_init is not None):
-        raise UsageError("--groups and --group-init belong together: give both, or leave both out")
+        raise UsageError(
+            "--groups and --group-init belong together: give both, as in --group-init new_group "
+            "(only PyTorch's plans have a default), or leave both out"
+        )
     _check_group_calls(spec)
     if spec.groups and spec.allgather == NO_ALLGATHER:
         raise UsageError("--groups: every group runs an AllGather; leave --allgather none out")
@@ -299,7 +302,7 @@ def _check_group_calls(spec: Spec) -> None:
     for name in spec.used_groups or ():
         if name not in names:
             raise UsageError(
-                f"--used-groups: no kind is {quoted(name)}: {suggest_name(name, names)}"
+                f"--used-groups: no kind is {quoted(name)} {suggest_name(name, names)}"
             )
 
 

@@ -43,7 +43,10 @@ def render_doctor(result: DoctorResult, layout: Layout) -> str:
         f"# projected, not measured: {estimate.because}",
         f"# {estimate.transfers:,} blocks delivered, {estimate.bytes:,} bytes moved, "
         f"{(estimate.memory_bytes or 0) / 2**30:.1f} GiB of memory",
-        f"# It fits; with the same flags -np {layout.largest_that_fits} is the most that would.",
+        "# It fits."
+        if layout.base.demand.has_groups
+        else f"# It fits; with the same flags -np {layout.largest_that_fits} is the most that "
+        "would.",
     ]
     for warning in result.warnings:
         lines += wrap_comment(f"WARNING {warning.code}: {warning.text}")

@@ -60,7 +60,7 @@ def test_a_story_too_large_for_the_machine() -> None:
     ("words", "why"),
     [
         ("gallery glo", "did you mean 'gloo'"),
-        ("gallery new-group -np 7", "an even number"),
+        ("gallery new-group -np 7", "a multiple of 2"),
         ("gallery gloo -np 1M", "a larger cluster"),
         ("run -np 98304 --plan pytorch --groups tp=8,dp=* --group-barrier on", "emucoll project"),
     ],
