@@ -32,8 +32,8 @@ bytes, but another program's text without a line end may stand in front of them.
 """
 _UTF16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 """The byte order marks of UTF-16."""
-_CHUNK_BYTES = 2**18
-"""The number of bytes that are read at once."""
+_CHUNK_BYTES = 2**16
+"""The number of bytes that are read at once. For more, malloc maps new pages at every read."""
 _FIRST_BYTES = 4096
 """The number of bytes by which the kind of a content is told."""
 _MAX_LAYERS = 3

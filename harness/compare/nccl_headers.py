@@ -8,9 +8,10 @@ means can be told only from all lines of a source (`log_writers`).
 """
 
 import re
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal, TypeAlias
+
+import msgspec
 
 Level: TypeAlias = Literal["INFO", "WARN", "ATTN", "DIAG", "FATAL", "OTHER"]
 """The kind of a line. FATAL stands for all errors, OTHER for levels that are not read."""
@@ -62,8 +63,7 @@ _TAG = re.compile(
 _TAG_BEFORE = re.compile(rf"(?:{_TAG.pattern})[: ]*$")
 
 
-@dataclass(frozen=True, slots=True)
-class Spelling:
+class Spelling(msgspec.Struct, frozen=True, gc=False):
     """The thread that wrote a line, as this line names it."""
 
     tag: str
@@ -75,8 +75,7 @@ class Spelling:
     tid: int
 
 
-@dataclass(frozen=True, slots=True)
-class Header:
+class Header(msgspec.Struct, frozen=True, gc=False):
     """One `HOST:PID:TID … NCCL LEVEL` in a line, and the text after it."""
 
     spelling: Spelling

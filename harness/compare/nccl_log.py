@@ -10,8 +10,10 @@ the records.
 """
 
 import re
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Literal
+
+from msgspec.structs import replace
 
 from emucoll.harness.compare.log_writers import Writer, new_writer
 from emucoll.harness.compare.nccl_forms import (

@@ -8,6 +8,8 @@ only one origin, even if its host's name was torn or joined to other text in som
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
+import msgspec
+
 INIT_RESOLUTION_S = 0.005
 """The rounding error of `Init timings` in seconds, since they have two decimals."""
 BOOTSTRAP_RESOLUTION_S = 0.0000005
@@ -19,8 +21,7 @@ BOOTSTRAP_PARTS = ("create", "send", "recv", "ring", "delay")
 """The parts of `Bootstrap timings`."""
 
 
-@dataclass(frozen=True, slots=True)
-class Origin:
+class Origin(msgspec.Struct, frozen=True, gc=False):
     """The thread that wrote a line."""
 
     tag: str
@@ -32,8 +33,7 @@ class Origin:
     """The thread id; 0 where a line names no thread."""
 
 
-@dataclass(frozen=True, slots=True)
-class Version:
+class Version(msgspec.Struct, frozen=True, gc=False):
     """The library's version as a process prints it. `origin` is None for the line without a prefix
     that NCCL up to 2.22 writes.
     """
@@ -43,8 +43,7 @@ class Version:
     version: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InitLine:
+class InitLine(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     """A line Init START or Init COMPLETE."""
 
     origin: Origin
@@ -70,8 +69,7 @@ class InitLine:
     """The communicator's name, which only NCCLX prints."""
 
 
-@dataclass(frozen=True, slots=True)
-class Topology:
+class Topology(msgspec.Struct, frozen=True, gc=False):
     """The number of nodes that NCCL counts, which may differ from the number of host names."""
 
     origin: Origin
@@ -81,8 +79,7 @@ class Topology:
     nodes: int
 
 
-@dataclass(frozen=True, slots=True)
-class InitTimings:
+class InitTimings(msgspec.Struct, frozen=True, gc=False):
     """The durations of an initialization's parts, in seconds."""
 
     origin: Origin
@@ -97,8 +94,7 @@ class InitTimings:
     """False if the line was torn."""
 
 
-@dataclass(frozen=True, slots=True)
-class BootstrapTimings:
+class BootstrapTimings(msgspec.Struct, frozen=True, gc=False):
     """The durations of a bootstrap's parts, in seconds. The line names no rank, so only its thread
     shows which rank it belongs to.
     """
@@ -112,8 +108,7 @@ class BootstrapTimings:
     """False if the line was torn."""
 
 
-@dataclass(frozen=True, slots=True)
-class Warn:
+class Warn(msgspec.Struct, frozen=True, gc=False):
     """A warning or an error that NCCL prints.
 
     ATTN (since 2.32) deserves a look but is no error. DIAG (since 2.31) is a result of
@@ -130,8 +125,7 @@ class Warn:
     """The number of further warnings of the same source that were only counted."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessSeen:
+class ProcessSeen(msgspec.Struct, frozen=True, gc=False):
     """Stands for the first line of a process, whatever it says: it shows that the process
     exists.
     """
@@ -139,8 +133,7 @@ class ProcessSeen:
     origin: Origin
 
 
-@dataclass(frozen=True, slots=True)
-class StepReached:
+class StepReached(msgspec.Struct, frozen=True, gc=False):
     """A step that an initialization reached after its topology was known: its thread is connecting,
     or has connected.
     """

@@ -6,8 +6,10 @@ left out if nothing says which thread they belong to.
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TypeAlias
+
+from msgspec.structs import replace
 
 from emucoll.harness.compare.log_writers import ThreadResolver, Writer
 from emucoll.harness.compare.nccl_records import (
@@ -49,6 +51,8 @@ def resolve_records(
     """Return the completed records of a source. `mangled` says that lines of this source were torn,
     or written into one another.
     """
+    if not mangled and _are_threads_of_one_process(writers):
+        return ResolvedRecords(_of_one_process(records), 0)
     owners = ThreadResolver(writers, mangled)
     found = list(_assign_threads(records, owners, mangled))
     if mangled:
@@ -64,6 +68,24 @@ def resolve_records(
         ordered.reverse()
     kept = list(_drop_stray_records(ordered)) if mangled else ordered
     return ResolvedRecords(kept, sum(map(_is_timed, ordered)) - sum(map(_is_timed, kept)))
+
+
+def _are_threads_of_one_process(writers: Sequence[Writer]) -> bool:
+    """Return whether no two writers can mean the same thread, as in a file of NCCL_DEBUG_FILE."""
+    spellings = [each.spelling for each in writers]
+    processes = {(each.tag, each.rest, each.host, each.pid) for each in spellings}
+    return len(processes) == 1
+
+
+def _of_one_process(records: Sequence[Record | None]) -> list[Record]:
+    """Return the records of such a source, the oldest first. There is nothing to resolve."""
+    first_seen = next(each for each in records if isinstance(each, ProcessSeen))
+    ordered = [
+        each
+        for each in filter(None, records)
+        if each is first_seen or not isinstance(each, ProcessSeen)
+    ]
+    return ordered[::-1] if _is_newest_first(ordered) else ordered
 
 
 def _is_timed(record: Record) -> bool:

@@ -22,6 +22,8 @@ from emucoll.harness.spec.typed import quoted
 
 OURS, TORCH = "emucoll", "torch"
 _FOLDER = "{folder}"
+_BLAMED_BY_TORCH = re.compile(r"(?:missing ranks: \{|Culprit rank )(\d+(?:, \d+)*)")
+_DOUBTED_BY_TORCH = re.compile(r"missed FR dumps from ranks \(\{([\d, ]+)")
 _RANKS = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?(\?)?", re.ASCII)
 
 
@@ -66,25 +68,33 @@ def _ask_torch(folder: Path) -> Opinion:
     """Take the ranks that `fr_trace --allow-incomplete-ranks` calls missing or culprits. It runs
     what a pickle names, so it gets no dump but those that the lab has just written.
     """
-    logging.disable()
+    told: list[logging.LogRecord] = []
+    logger = logging.getLogger("Flight Recorder")
+
+    def keep(record: logging.LogRecord) -> bool:
+        told.append(record)
+        return False
+
+    logger.addFilter(keep)
     try:
         with pause_gc():  # the analyzer turns it off for good
             analyzer = importlib.import_module("torch.distributed.flight_recorder.fr_trace")
             words = [str(folder / DUMPS), "--prefix", DUMP_PREFIX, "--allow-incomplete-ranks"]
             arguments = analyzer.JobConfig().parse_args(words)
             details, version = analyzer.read_dir(arguments)
-            collectives = analyzer.build_db(details, arguments, version).collectives
+            analyzer.build_db(details, arguments, version)
     except Exception as error:  # it has no errors of its own
         raise HarnessError(f"{type(error).__name__}: {error}") from None
     finally:
-        logging.disable(logging.NOTSET)
-    failed = [each for each in collectives if not each.pass_check]
-    named = {
-        rank
-        for each in failed
-        for rank in (*(each.missing_ranks or ()), *(each.mismatch_collectives or ()))
-    }
-    return Opinion(bool(failed), named, named)
+        logger.removeFilter(keep)
+    certain = _ranks_in(told, _BLAMED_BY_TORCH)
+    named = certain | _ranks_in(told, _DOUBTED_BY_TORCH)
+    return Opinion(bool(named), named, certain)
+
+
+def _ranks_in(records: list[logging.LogRecord], pattern: re.Pattern[str]) -> set[int]:
+    found = (text for each in records for text in pattern.findall(each.getMessage()))
+    return {int(rank) for text in found for rank in text.split(",")}
 
 
 def _ask_command(command: str, folder: Path, timeout_s: float) -> Opinion:

@@ -38,4 +38,6 @@ def test_the_analyzer_reads_the_labs_dumps(torch_path: dict[str, str], tmp_path:
     document = Commands(tmp_path)(*words.split(), env=torch_path).document
     whole, healthy = document["scores"]
     assert (whole["outcomes"]["failed"], healthy["outcomes"]["right"]) == (0, 3)
-    assert whole["includes"] > 0
+    assert [each["includes"] for each in document["trials"] if each["kind"] == "never-came"] == [
+        True
+    ]
