@@ -22,7 +22,7 @@ def refusal(*flags: object) -> str:
     """What `emucoll ft run` says to flags that it refuses; fails if it takes them."""
     try:
         options = run.make_context("run", [*map(str, flags)]).params
-        others = NOT_IN_A_SPEC | {"gpus", "failures_per_1000_node_days"}
+        others = NOT_IN_A_SPEC | {"leave", "gpus", "failures_per_1000_node_days"}
         specs_of({name: options[name] for name in options.keys() - others})
     except click.ClickException as error:
         return error.format_message()
