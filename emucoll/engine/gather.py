@@ -4,13 +4,14 @@ gives them back when they have finished or need the Python driver.
 A rank is in at most one collective at a time, but the ranks of a process may be in different ones.
 """
 
+import math
 import os
 import types
 from collections.abc import Awaitable, Callable, Generator
 
 import numpy as np
 
-from emucoll.collectives.driver import CHUNK_BYTES, Collective, Place
+from emucoll.collectives.driver import Collective, Place
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import NEXT, PREV, Line
 from emucoll.engine import gather_loop as loop
@@ -41,7 +42,7 @@ def allocate(count: int) -> Memory:
         transfers=np.zeros(0, loop.TRANSFER),
         spent_ns=np.zeros(0, np.int64),
         events=np.zeros(2 * loop.EVENTS_PER_POLL, EVENT),
-        buffer=np.zeros(CHUNK_BYTES, np.uint8),
+        buffer=np.zeros(loop.PIECE_BYTES + 1, np.uint8),
         scratch=np.zeros(2, np.int64),
     )
 
@@ -73,12 +74,20 @@ class Engine:
     """
 
     def __init__(
-        self, compiled: CompiledLoop, network: TcpNetwork, trace: Trace, in_ring_order: bool
+        self,
+        compiled: CompiledLoop,
+        network: TcpNetwork,
+        trace: Trace,
+        in_ring_order: bool,
+        fewest_pieces: int | None = None,
     ) -> None:
-        """Serve the ranks of `trace`. `in_ring_order` lets each take all its messages at
-        a visit.
+        """Serve the ranks of `trace`. `in_ring_order` lets each take all its messages at a visit.
+
+        The blocks of a pipelined ring go round in one piece for each process. If fewer keep all
+        cores busy, `fewest_pieces` says how many, and they are merged.
         """
         self.can_go_on = False
+        self._fewest_pieces = fewest_pieces
         self._compiled, self._network, self._trace = compiled, network, trace
         self._memory = allocate(trace.count)
         self._memory.control["epoll"] = network.epoll.fileno()
@@ -109,6 +118,8 @@ class Engine:
         number = self._numbers[collective]
         if number is None or not (to_next.is_idle() and to_prev.is_idle()):
             return None
+        if self._piece_ranks(collective) > 1:
+            to_prev.delay_acknowledgements()
         if not self.can_go_on or not self._guests:
             self.can_go_on = True
             self._network.dispatcher.lend(self)
@@ -151,9 +162,24 @@ class Engine:
             table.first,
             collective.rounds * table.record_bytes if is_stream else 0,
             len(programs),
+            self._piece_ranks(collective),
         )
         self._with_room("programs", number + 1)[number, : len(programs)] = programs
         return number
+
+    def _piece_ranks(self, collective: Collective) -> int:
+        """Return how many ranks' blocks start as one piece; 1 leaves that to the order of visits.
+
+        A socket's state has left the processor's caches before the next piece comes, so few large
+        pieces cost less than many small ones.
+        """
+        n, size = collective.n, collective.table.record_bytes
+        is_whole_stream = collective.schedule.flow == "cut-through" and collective.rounds == n - 1
+        if self._fewest_pieces is None or not is_whole_stream:
+            return 1
+        pieces = max(self._fewest_pieces, math.ceil(n * size / loop.PIECE_BYTES))
+        piece_ranks = math.ceil(n / pieces)
+        return piece_ranks if piece_ranks > self._trace.count else 1
 
     def _programs_of(self, collective: Collective) -> list[tuple[int, int]] | None:
         """Return each lane's first transfer in the memory and their number, or None."""

@@ -64,6 +64,7 @@ COLLECTIVE = integers(
     "first_block",  # the rank whose record is at that address
     "stream_bytes",  # what a rank sends in a cut-through ring; 0 in lockstep
     "lanes",
+    "piece_ranks",  # every so many ranks start a piece of a stream; the others join one that comes
 )
 PROGRAM = integers("first", "count")
 """The transfers of one lane of a collective."""
@@ -247,6 +248,8 @@ def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
         lane.received_bytes += count
         end.is_readable |= count >= WINDOW_BYTES
     memory.is_marked[slot] = lane.received_bytes < total and _has_input(end)
+    if not lane.received_bytes and rank.number % collective.piece_ranks:
+        return False
     has = min(total, size + lane.received_bytes)
     while lane.sent_bytes < has and rank.state == RUNNING:
         at = (own_at + lane.sent_bytes) % collective.table_bytes

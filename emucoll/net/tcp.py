@@ -307,6 +307,11 @@ class TcpChannel(Pollable):
             self._network.epoll.register(self._fd, _IN)
             self._registered = True
 
+    def delay_acknowledgements(self) -> None:
+        """Let the kernel acknowledge a read, not each segment as it does after a pause."""
+        self._network.counters.other += 1
+        self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+
     def own_address(self) -> Address:
         """Return the address of this end. Raises OSError if the connection is closed."""
         return Address(*self._sock.getsockname())

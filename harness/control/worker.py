@@ -9,6 +9,7 @@ or the reports.
 import asyncio
 import gc
 import math
+import os
 import random
 import signal
 import sys
@@ -86,6 +87,8 @@ MAX_REPORTS_PER_S = 1000
 """The most progress messages that all workers together send in a second."""
 MAX_ADMITTED_PER_TURN = 64
 """How many ranks are admitted in one turn of the event loop."""
+PIECES_PER_CORE = 2
+"""The pieces of a pipelined ring that keep a core busy, although two may be in the same worker."""
 
 
 class Worker:
@@ -168,7 +171,9 @@ class Worker:
         if {gather.schedule.flow for gather in self._plan.gathers} == {"cut-through"}:
             # A new connection's window is 64 KiB, and the sender cuts its segments to half of it.
             self._network.receive_buffer_bytes = PIECE_BYTES
-        return Engine(compiled, self._network, self._trace, self._in_ring_order)
+        is_one_host = self._spec.launch is None
+        pieces = PIECES_PER_CORE * len(os.sched_getaffinity(0)) if is_one_host else None
+        return Engine(compiled, self._network, self._trace, self._in_ring_order, pieces)
 
     # -- the controller's messages, in the order in which they come
 

@@ -184,6 +184,46 @@ def test_cpu_goes_to_the_phase_that_has_used_it() -> None:
     assert cpu_s["gather0"] > 3 * cpu_s["gather1"] > 0
 
 
+async def in_processes_of_one(
+    n: int, pieces: int | None, flip_at: int | None
+) -> tuple[int, object]:
+    """Run a pipelined ring with a network and an engine for each rank. Return its writes, and what
+    must not depend on them. Rank 1 flips the byte `flip_at`.
+    """
+    networks = [TcpNetwork("127.0.0.1") for _ in range(n)]
+    collective = collective_of("ring-pipelined", n, 28)
+    try:
+        listeners = [network.listen() for network in networks]
+        to_next = [await networks[r].connect(listeners[(r + 1) % n].address, 10) for r in range(n)]
+        if flip_at is not None:
+            to_next[1] = _CorruptingChannel(to_next[1], {flip_at}, _SentCount())
+
+        async def gather(number: int) -> None:
+            network, trace = networks[number], Trace(1)
+            lines = {NEXT: to_next[number], PREV: await listeners[number].accept()}
+            engine = Engine(compiled_loop("worker"), network, trace, False, pieces)
+            rank = Rank(number, 0, network, TcpClock(), trace, random.Random(1))
+            await run(rank, lines, collective, engine=engine)
+
+        runs = [gather(number) for number in reversed(range(n))]  # so that nothing merges by chance
+        await asyncio.wait_for(asyncio.gather(*runs), 60)
+    finally:
+        for network in networks:
+            network.close()
+    sent = [(each.counters.messages, each.counters.bytes_sent) for each in networks]
+    found = sorted(map(repr, collective.wrong.named))
+    return sum(each.counters.writes for each in networks), (sent, found)
+
+
+@pytest.mark.parametrize("flip_at", [None, 0, 100])
+def test_merged_pieces_change_nothing_but_the_writes(flip_at: int | None) -> None:
+    (many, expected), (few, found) = (
+        asyncio.run(in_processes_of_one(16, pieces, flip_at)) for pieces in (None, 2)
+    )
+    assert found == expected
+    assert few < many / 2
+
+
 def test_schedules_that_are_left_to_python() -> None:
     class TwoLanesOneWay:
         lanes = 2
