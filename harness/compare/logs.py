@@ -29,7 +29,7 @@ from emucoll.harness.compare.log_files import contents_of
 from emucoll.harness.compare.nccl_log import LogReader
 from emucoll.harness.compare.operands import LogOperands
 from emucoll.harness.compare.troubles import summary_of, troubles_of
-from emucoll.harness.compare.two_jobs import compare_jobs
+from emucoll.harness.compare.two_jobs import by_job, compare_jobs
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
 from emucoll.harness.spec.releases import nearest_release, release_of
 from emucoll.harness.spec.skew import format_skew
@@ -152,7 +152,10 @@ def compare(given: LogOperands) -> CompareResult:
         findings=logs.findings,
     )
     if given.second is not None:
-        result.rows, result.ranks = compare_jobs(logs.joined, logs.first_sources[given.second])
+        first_of_second = logs.first_sources[given.second]
+        result.rows, result.ranks = compare_jobs(logs.joined, first_of_second)
+        if result.ranks:
+            result.troubles = by_job(logs.troubles, logs.joined, first_of_second)
     return result
 
 

@@ -96,6 +96,7 @@ def _two_jobs_blocks(result: CompareResult) -> list[list[str]]:
         )
     base, candidate = result.operands[0].names
     title = f"two jobs, base {base} and candidate {candidate}: a rank's mean time to initialize"
+    title += " (for a hang in a later collective, see emucoll diagnose)"
     order = "ranks, those first whose change is least like the others' (--json has all)"
     return [wrap_comment(title) + align(phases), wrap_comment(order) + align(ranks)]
 

@@ -7,9 +7,11 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean
 from typing import Literal
 
+import msgspec
+
 from emucoll.harness.compare.beside import TOLERANCE
 from emucoll.harness.compare.communicators import Communicator, Member
-from emucoll.harness.compare.document import RankRow, Row
+from emucoll.harness.compare.document import RankRow, Row, Trouble
 from emucoll.harness.compare.nccl_records import INIT_RESOLUTION_S
 
 _Job = dict[int, dict[str, float] | None]
@@ -24,7 +26,7 @@ def compare_jobs(
     """
     sides: tuple[list[Communicator], list[Communicator]] = [], []
     for each in communicators:
-        of = {m.process.source >= first_of_second for m in each.members.values() if m.process}
+        of = _operands_of(each, first_of_second)
         if each.nranks and len(of) > 1:
             return [], []
         if each.nranks and of:
@@ -37,6 +39,27 @@ def compare_jobs(
     )
     ranks = [_rank_row(rank, base, candidate) for rank in sorted(base.keys() | candidate.keys())]
     return [_phase_row(name, base, candidate) for name in phases], ranks
+
+
+def by_job(
+    troubles: Iterable[Trouble], communicators: Sequence[Communicator], first_of_second: int
+) -> list[Trouble]:
+    """Return the troubles of two jobs, each with the name of its job, the candidate's first."""
+    named: dict[str, list[Trouble]] = {"candidate": [], "": [], "base": []}
+    for each in troubles:
+        if each.communicator is None:
+            named[""].append(each)
+            continue
+        is_candidate = any(_operands_of(communicators[each.communicator], first_of_second))
+        job = "candidate" if is_candidate else "base"
+        named[job].append(msgspec.structs.replace(each, what=f"in the {job}, {each.what}"))
+    return [each for own in named.values() for each in own]
+
+
+def _operands_of(communicator: Communicator, first_of_second: int) -> set[bool]:
+    """Return the operands in which a communicator has ranks: True stands for the second."""
+    members = communicator.members.values()
+    return {each.process.source >= first_of_second for each in members if each.process}
 
 
 def _job_of(communicators: list[Communicator]) -> _Job:

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from statistics import median_low
 
 from emucoll.harness.compare.naming import format_ranks
-from emucoll.harness.diagnose.dumps import Call, Dump, Dumps, Group
+from emucoll.harness.diagnose.dumps import DEFAULT_GROUP, Call, Dump, Dumps, Group
 from emucoll.harness.diagnose.findings import Finding, Kind
 
 MIN_LATE_S = 1.0
@@ -60,6 +60,8 @@ class Collectives:
         """`nranks` is the size of the job. Ranks that are `initializing` wait, unseen by dumps."""
         self._initializing = initializing
         self._nranks = nranks
+        self._groups = dumps.groups.values()
+        self._used = {call.group for dump in dumps.by_rank.values() for call in dump.calls}
         self._last: defaultdict[Group, dict[int, int]] = defaultdict(dict)
         """The number of each rank's last collective."""
         for rank, dump in dumps.by_rank.items():
@@ -127,7 +129,7 @@ class Collectives:
 
     def _members(self, group: Group) -> set[int]:
         """Return a group's ranks. If they are not listed, those that have ever called it."""
-        if group.description == "default_pg" and not group.members:
+        if group.description == DEFAULT_GROUP and not group.members:
             return set(range(self._nranks))
         return set(group.members or self._last[group])
 
@@ -177,8 +179,7 @@ class Collectives:
             evidence = f"{format_ranks(waiting)} entered, and gloo does not list the other members"
             yield _finding(Kind.NEVER_CAME, idle, calls.values(), evidence)
         elif waiting == members:
-            evidence, is_listed = f"{entered}, all alike", bool(group.members)
-            yield _finding(Kind.NOBODY_RETURNED, members, calls.values(), evidence, is_listed)
+            yield _of_all_waiting(calls, entered, is_listed=bool(group.members))
         elif waiting:
             evidence = f"{entered}; it has ended on all others"
             certain = has_completed and not unknown
@@ -191,9 +192,35 @@ class Collectives:
         for rank, dump in self._dumps.items():
             for call in dump.calls:
                 peer = call.peer if call.is_open and call.is_p2p else None
-                if peer is not None and peer not in self.stuck_in:
+                if peer is None:
+                    continue
+                if peer not in self.stuck_in:
                     kind = Kind.NEVER_CAME if peer in self._dumps else Kind.NO_TRACE
                     yield _finding(kind, [peer], [call], f"rank {rank} waits for rank {peer}")
+                elif rank < peer:
+                    yield from self._of_pair(rank, call, peer)
+
+    def _of_pair(self, rank: int, call: Call, peer: int) -> Iterator[Finding]:
+        """Name two ranks that wait for each other in calls that do not fit together."""
+        theirs = [
+            each
+            for each in self._dumps[peer].calls
+            if each.is_open and each.group is call.group and each.peer == rank
+        ]
+        is_send = call.operation.startswith("send")
+        opposite = [each for each in theirs if each.operation.startswith("send") != is_send]
+        if theirs and not any(each.elements == call.elements for each in opposite):
+            other = (opposite or theirs)[0]
+            evidence = f"rank {rank}: {_describe(call)}; rank {peer}: {_describe(other)}"
+            kind = Kind.OTHER_SIZE if opposite else Kind.OTHER_COLLECTIVE
+            yield _finding(kind, [rank, peer], [call, other], evidence)
+
+    def unused_group_among(self, ranks: frozenset[int]) -> Group | None:
+        """Return a group without any call that has several of these ranks. They may be making its
+        communicator, and waiting there for one of them.
+        """
+        unused = (each for each in self._groups if each not in self._used)
+        return next((each for each in unused if len(ranks.intersection(each.members)) > 1), None)
 
     def _of_cycle(self) -> Finding:
         """Name the ranks that are most alone in their call, where all wait for others that do."""
@@ -229,6 +256,28 @@ class Collectives:
                     yield _finding(Kind.LATE, [rank], [awaited], evidence)
 
 
+def _describe(call: Call) -> str:
+    place = f" at {call.place}" * bool(call.place)
+    return f"{call.operation} of {call.elements:,} × {call.dtypes}{place}"
+
+
+def _of_all_waiting(calls: dict[int, Call], entered: str, is_listed: bool) -> Finding:
+    """Judge a collective that is open on all its ranks, and in which no mismatch is proven."""
+    enqueued = [rank for rank, call in calls.items() if not call.has_started]
+    if 0 < len(enqueued) < len(calls):
+        evidence = f"{entered}, but no GPU of {format_ranks(enqueued)} has begun it"
+        found = _finding(Kind.NEVER_CAME, enqueued, calls.values(), evidence)
+        return found._replace(advice="see what that GPU still runs, and look for an Xid in dmesg")
+    sizes = {call.elements for call in calls.values()}
+    if len(sizes) > 1:
+        evidence = f"{entered} with {min(sizes):,} to {max(sizes):,} elements, which may be meant"
+        found = _finding(Kind.NOBODY_RETURNED, calls, calls.values(), evidence)
+        advice = f"see whether each expects what the others send; if so, {found.kind.advice}"
+        return found._replace(advice=advice)
+    evidence = f"{entered}, all alike"
+    return _finding(Kind.NOBODY_RETURNED, calls, calls.values(), evidence, is_listed)
+
+
 def _mismatch(calls: dict[int, Call], size: int, usage: Counter[object]) -> Finding | None:
     """Name the ranks whose call differs from that of most. In a tie those whose call is rarer in
     the job, and if that is a tie too, all.
@@ -251,10 +300,7 @@ def _mismatch(calls: dict[int, Call], size: int, usage: Counter[object]) -> Find
             most, second, *_ = ordered = sorted(sides.values(), key=weight, reverse=True)
             odd = calls.keys() - set(most) if weight(most) > weight(second) else calls.keys()
             evidence = "; ".join(
-                f"{format_ranks(side)}: {call.operation} of {call.elements:,} × {call.dtypes}"
-                + f" at {call.place}" * bool(call.place)
-                for side in ordered[:4]
-                for call in [calls[side[0]]]
+                f"{format_ranks(side)}: {_describe(calls[side[0]])}" for side in ordered[:4]
             )
             return _finding(kind, odd, map(calls.__getitem__, most), evidence, 2 * len(most) > size)
     return None

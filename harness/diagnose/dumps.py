@@ -20,6 +20,8 @@ from emucoll.harness.spec.typed import quoted
 KNOWN_VERSIONS = (2, 1), (2, 10)
 """The first and the last version of the format whose meaning is known."""
 MAX_RANKS = 1 << 22
+DEFAULT_GROUP = "default_pg"
+"""The description of the group of all ranks."""
 KEPT_CALLS = 16
 """How many of a rank's last finished calls in each group are kept."""
 _RANK_IN_NAME = re.compile(r"rank[-_]?(\d{1,7})(?!\d)[^/]*$|(?<!\d)(\d{1,7})(?:\.[a-z]\w*)*$", re.I)
@@ -88,6 +90,8 @@ class Call(NamedTuple):
     is_open: bool
     is_complete: bool
     """Whether it is known to have succeeded. gloo only says that a call has ended."""
+    has_started: bool
+    """Whether its GPU is known to have begun it. Only TORCH_NCCL_ENABLE_TIMING tells that."""
     is_p2p: bool
     place: str
     """The caller's file and line; empty if the dump has no stacks."""
@@ -127,6 +131,8 @@ class Dumps:
         self.unknown_versions: set[str] = set()
         self.clash: str | None = None
         """A sentence about two dumps that cannot be of one job."""
+        self.misnamed: str | None = None
+        """A sentence about a dump whose name ends in a number that cannot be its rank."""
 
     def add(self, name: str, data: bytes) -> int:
         """Read a dump, and return the number of its entries. Raises UsageError."""
@@ -142,6 +148,10 @@ class Dumps:
         dump = Dump(
             name, self._calls(file), (min(times_s), max(times_s)), has_unnamed_group, is_gloo
         )
+        for group, config in (file.pg_config or {}).items():
+            size = len(self._group(group, config).members) if config.desc == DEFAULT_GROUP else 0
+            if 0 < size <= rank:
+                self.misnamed = f"{name} would be of rank {rank}, in a job of {size:,} ranks"
         earlier, later = sorted((self.by_rank.get(rank, dump), dump), key=lambda each: each.span_s)
         if 0 < earlier.span_s[1] < later.span_s[0]:
             self.clash = (
@@ -192,6 +202,7 @@ class Dumps:
                     (last.time_discovered_completed_ns or 0) / 1e9,
                     is_open,
                     is_complete,
+                    last.state == "started",
                     entry.is_p2p,
                     sys.intern(next((f"{each.filename}:{each.line}" for each in own), "")),
                 )

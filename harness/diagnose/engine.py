@@ -3,11 +3,10 @@
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 
-from emucoll.harness.compare.hangs import TRUNCATED_LOG_HINT
 from emucoll.harness.compare.naming import format_ranks
 from emucoll.harness.diagnose.collectives import Collectives
 from emucoll.harness.diagnose.document import Culprit, DiagnoseResult
-from emucoll.harness.diagnose.dumps import MAX_RANKS
+from emucoll.harness.diagnose.dumps import DEFAULT_GROUP, MAX_RANKS
 from emucoll.harness.diagnose.findings import COLLECT, Finding, Kind
 from emucoll.harness.diagnose.initializations import Initializations
 from emucoll.harness.diagnose.sources import Sources
@@ -62,6 +61,9 @@ class _Diagnosis:
             what = "no NCCL log, flight-recorder dump, RAS status or PyTorch timeout could be read"
             what += f"; {len(self._sources.empty)} files are empty" * bool(self._sources.empty)
             result.ok, result.error = False, RunError(what=what, evidence=names, next=COLLECT)
+        elif self._dumps.misnamed is not None:
+            result.summary = f"I can't tell whose the dumps are: {self._dumps.misnamed}"
+            result.next = "let the name of each dump end in its rank in the job, counted from 0"
         elif (mixed := self._sign_of_mixed_jobs()) is not None:
             result.summary = f"I can't tell: these are files of several jobs: {mixed}"
             result.next = "give the files of one job, and of one attempt of it"
@@ -72,10 +74,13 @@ class _Diagnosis:
         return result
 
     def _sign_of_mixed_jobs(self) -> str | None:
-        worlds = (each for each in self._dumps.groups.values() if each.description == "default_pg")
+        worlds = (each for each in self._dumps.groups.values() if each.description == DEFAULT_GROUP)
         sizes = sorted({len(each.members) for each in worlds} - {0})
         if len(sizes) > 1:
             return f"dumps have {' and '.join(map(str, sizes[:MAX_EVIDENCE]))} ranks"
+        for source, nranks in (("logs", self._inits.nranks), ("RAS", self._sources.ras.nranks)):
+            if sizes and nranks > sizes[0]:
+                return f"dumps have {sizes[0]} ranks, {source} {nranks}"
         return self._dumps.clash
 
     def _findings(self) -> list[Finding]:
@@ -87,24 +92,40 @@ class _Diagnosis:
             of_dumps = [each._replace(certain=False) for each in of_dumps]
         if self._inits.nranks < self._nranks:  # their largest communicator is only a group
             of_logs = (each._replace(ranks=frozenset(), certain=False) for each in of_logs)
-        findings = [
-            *of_logs,
-            *of_dumps,
-            *sources.ras.findings(),
-            *sources.timeouts.findings(self._nranks),
-        ]
+            of_dumps = self._doubt_who_may_be_initializing(of_dumps)
+        of_ras = sources.ras.findings()
+        if sources.ras.nranks < self._nranks:  # it has seen a part of the job, or another one
+            of_ras = (each._replace(certain=False) for each in of_ras)
+        findings = [*of_logs, *of_dumps, *of_ras, *sources.timeouts.findings(self._nranks)]
         kinds = {each.kind for each in findings}
         has_timed_out = Kind.TIMED_OUT in kinds
         missing_counts = sources.timeouts.missing_counts
         for index, each in enumerate(findings):
             is_symptom = each.kind is Kind.NOBODY_RETURNED and kinds & {Kind.DIED, Kind.FAILED}
-            if is_symptom or self._dumps.unknown_versions or self._inits.has_other_jobs:
+            if is_symptom or self._dumps.unknown_versions or self._may_be_mixed():
                 findings[index] = each._replace(certain=False)
             elif each.kind is Kind.NO_DUMP and has_timed_out:
                 findings[index] = each._replace(kind=Kind.NO_TRACE)
             elif each.kind is Kind.NO_TRACE and len(each.ranks) in missing_counts:
                 findings[index] = each._replace(kind=Kind.NEVER_CAME, certain=True)
         return sorted(findings, key=lambda each: (_ORDER[each.kind], each.since or "~"))
+
+    def _doubt_who_may_be_initializing(self, findings: list[Finding]) -> list[Finding]:
+        """Return the findings of dumps where no log tells who waits in an initialization."""
+        absent = (each.ranks for each in findings if each.kind is Kind.NEVER_CAME)
+        if (group := self._collectives.unused_group_among(frozenset().union(*absent))) is None:
+            return findings
+        advice = (
+            f"some of them may only wait for the others to initialize {group}, which no dump "
+            f"shows: give NCCL's logs too, or {Kind.NEVER_CAME.advice}"
+        )
+        return [
+            each._replace(certain=False, advice=advice) if each.kind is Kind.NEVER_CAME else each
+            for each in findings
+        ]
+
+    def _may_be_mixed(self) -> bool:
+        return self._inits.has_other_jobs or len(self._logs.versions) > 1
 
     def _blame(self, result: DiagnoseResult, findings: list[Finding]) -> None:
         """Name those who certainly hold the job up; if there are none, the likeliest."""
@@ -144,10 +165,7 @@ class _Diagnosis:
         """Give the verdict, and say so if the files do not determine the ranks."""
         first, worst = result.culprits[0], found.kind
         result.verdict = "late" if worst is Kind.LATE else "hang"
-        result.summary, result.next = (
-            first.what,
-            (found.advice or worst.advice).removesuffix(TRUNCATED_LOG_HINT * found.certain),
-        )
+        result.summary, result.next = first.what, found.advice or worst.advice
         if worst in (Kind.NO_TRACE, Kind.NO_DUMP) and 2 * len(self._seen) < self._nranks:
             result.verdict, result.culprits = "unknown", []
             result.summary, result.next = f"I can't tell: {self._coverage()}", COLLECT
@@ -196,7 +214,12 @@ class _Diagnosis:
         )
         complaints = [each for each in self._logs.troubles if each.communicator is None]
         result.evidence = [f"NCCL's logs: {each.what}" for each in complaints[:MAX_EVIDENCE]]
-        if self._sources.ras.is_read and not self._seen:
+        if errors := self._sources.ras.unexplained:
+            result.summary = (
+                f"I can't tell: RAS says {errors}, and the lines with ranks are missing"
+            )
+            result.next = "give the whole output of ncclras -v"
+        elif self._sources.ras.is_read and not self._seen:
             result.summary = "I can't tell: RAS names no rank, but it also says OK while all wait"
         elif any(file.folded for file in self._logs.files):
             result.summary = "I can't tell: Ray has left out lines that resemble others"
@@ -243,6 +266,13 @@ class _Diagnosis:
             text = (
                 "some communicators share no process, as those of several jobs: ranks are numbered "
                 "within theirs, and nothing is certain; give the files of one job"
+            )
+            yield RunWarning(code="mixed-jobs", text=text)
+        elif self._may_be_mixed():
+            releases = ", ".join(list(self._logs.versions)[:MAX_EVIDENCE])
+            text = (
+                f"the logs are of the releases {releases}, so nothing is certain: give the files "
+                "of one job; if they are, let all ranks load the same library"
             )
             yield RunWarning(code="mixed-jobs", text=text)
 

@@ -21,7 +21,7 @@ _READY_OR_IN_PROGRESS = 0, 7
 _LOST_COMMA = re.compile(rb'([\d"e}])(\s*\n\s*")')
 """NCCL 2.28.9 leaves one out between the keys of a missing rank."""
 _TOTALS = re.compile(r"(?:\d+ +){2}(?:\d+ +\d+ +)?(\d{1,7})")
-_GROUP_ROW = re.compile(r"(\d+) +\d+ +\d+ +[\d-]+ +(\d{1,7}) +\d+ +[A-Z,]+ +[A-Z,]+")
+_GROUP_ROW = re.compile(r"(\d+) +\d+ +\d+ +[\d-]+ +(\d{1,7}) +\d+ +[A-Z,]+ +([A-Z,]+)")
 _HEAD = re.compile(r"#(\d+)-\d+ \(([0-9a-f]+)\) ([A-Z]+)")
 _PROCESS = re.compile(r"Process (\d{1,9}) on node (\S+) managing")
 _RANK = re.compile(r"(?:Rank|The missing rank:) (\d{1,7})\b")
@@ -78,6 +78,8 @@ class RasStatus:
         self.is_read = False
         self.nranks = 0
         self.rank_of: dict[Gpu, int] = {}
+        self.unexplained: str | None = None
+        """An error in the text's table, if the text ends before it says more."""
         self._remarks: list[_Remark] = []
         self._unlisted: list[Finding] = []
         self._dead: set[tuple[str, int]] = set()
@@ -136,8 +138,10 @@ class RasStatus:
             self.nranks = max(self.nranks, int(match[1]))
         elif match := _GROUP_ROW.fullmatch(line):
             self._sizes[match[1]] = int(match[2])
+            self.unexplained = self.unexplained if match[3] == "OK" else match[3]
         elif match := _HEAD.fullmatch(line):
             self._end_block()
+            self.unexplained = None
             self._communicator, self._section = hex(int(match[2], 16)), match[3]
             self._size = self._sizes.get(match[1], 0)
         elif self._section == "DEAD" and (match := _PROCESS.match(line)):

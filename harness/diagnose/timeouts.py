@@ -18,10 +18,13 @@ _BARRIER = re.compile(
     r"store based barrier on rank:? (?P<rank>\d{1,7}), for key: (?P<key>\S{1,200}) "
     r"\(world_size=(?P<of>\d{1,7}), (?:num_workers_joined|worker_count)=(?P<came>\d{1,7}),"
 )
+_UNIQUE_ID, _CONNECTING = "the wait for a unique id", "connecting to the TCPStore"
+_ASKER = re.compile(r"\[(\d{1,7})\] is setting up NCCL communicator")
+_PAIR = re.compile(r"by key '(\d{1,7}):(\d{1,7})'")
 _NAMING = {
     "monitored_barrier": re.compile(r"Ranks? ([\d, ]+) failed to pass monitoredBarrier"),
     "the elastic agents' barrier": re.compile(r"missing_ranks=\[([^\]]{1,9999})\]"),
-    "the wait for a unique id": re.compile(r"ncclUniqueId from \[(\d{1,7})\]"),
+    _UNIQUE_ID: re.compile(r"ncclUniqueId from \[(\d{1,7})\]"),
 }
 """Messages that name ranks, by phase. They may be numbered within a group, or be agents."""
 _ENDED_RANK = re.compile(r"\brank +: (\d{1,7}) \(local_rank")
@@ -30,6 +33,7 @@ _ENDED_BY_OTHERS = "-6", "-15"
 """The signals of NCCL's watchdog and of the launcher."""
 _NAMED_RANK = re.compile(r"(?:^|, |Rank )(\d{1,7})\b")
 _OTHERS = {
+    _CONNECTING: re.compile(r"client socket has timed out after .{1,40} to connect to .{0,200}"),
     "a wait for keys of the store": re.compile(r"wait timeout after \d+ms, keys: .{0,200}"),
     "a collective": re.compile(r"Watchdog caught collective operation timeout.{0,200}"),
     "NCCL's watchdog": re.compile(r"watchdog got stuck for \d+ seconds"),
@@ -39,6 +43,30 @@ _OTHERS = {
 }
 _WRITER = re.compile(r"\[rank(\d{1,7})\]")
 _WORK = re.compile(r"SeqNum=(\d+), OpType=(\w+)(?:, NumelIn=(\d+))?")
+_WAITED_SINCE = re.compile(
+    r"\[[EW](\d\d)(\d\d) (\d\d:\d\d:\d\d).{0,400} ran for (\d{1,12}) milliseconds"
+)
+_STORE_ADVICE = "see whether the store's process has started there, and that host can be reached"
+
+
+def _job_ranks(line: str, in_group: frozenset[int]) -> frozenset[int]:
+    """Return the job's rank whose unique id is awaited; none if only its number in a group is
+    known. The line's writer has both numbers, which shows whether they are the same.
+    """
+    writer, asker, pair = (each.search(line) for each in (_WRITER, _ASKER, _PAIR))
+    if writer and pair:  # a send or receive has a communicator of two
+        return frozenset([int(pair[1])] * (writer[1] == pair[2]))
+    return frozenset() if writer and asker and writer[1] != asker[1] else in_group
+
+
+def _odd_work(by_work: dict[str, list[int]]) -> tuple[Kind, list[int]] | None:
+    """Return the few ranks whose call differs from the one with the same number of all others."""
+    works = [_WORK.fullmatch(each) for each in sorted(by_work, key=lambda work: len(by_work[work]))]
+    if len(works) != 2 or (odd := works[0]) is None or (usual := works[1]) is None:
+        return None
+    if odd[1] != usual[1] or 2 * len(by_work[odd[0]]) >= len(by_work[usual[0]]):
+        return None
+    return Kind.OTHER_SIZE if odd[2] == usual[2] else Kind.OTHER_COLLECTIVE, by_work[odd[0]]
 
 
 class Timeouts:
@@ -51,6 +79,8 @@ class Timeouts:
         self._found: dict[tuple[str, frozenset[int]], Finding] = {}
         self._waited: dict[int, str] = {}
         """What each rank waited in that has reported a timeout of an operation."""
+        self._since: str | None = None
+        """When the first wait began that a watchdog has reported."""
         self._root_cause: list[int] | None = None
         """The rank in the block "Root Cause" of torchrun that is being read."""
         self._ended: list[Finding] = []
@@ -69,7 +99,7 @@ class Timeouts:
         """Read a line, and return whether it was such a message."""
         if match := _BARRIER.search(line) or _CLIENTS.search(line):
             is_barrier = match.re is _BARRIER
-            phase = f"store barrier {match['key']}" if is_barrier else "connecting to the TCPStore"
+            phase = f"store barrier {match['key']}" if is_barrier else _CONNECTING
             came, _, ranks = self._counts.get(phase, (0, 0, set()))
             ranks.update([int(match["rank"])] if is_barrier else [])
             self._counts[phase] = max(came, int(match["came"])), int(match["of"]), ranks
@@ -77,8 +107,14 @@ class Timeouts:
         for phase, pattern in (_NAMING | _OTHERS).items():
             if match := pattern.search(line):
                 named = frozenset(map(int, _NAMED_RANK.findall("".join(match.groups()))))
+                evidence = f"PyTorch: {match[0][:300]}"
+                if phase == _UNIQUE_ID and not (named := _job_ranks(line, named)):
+                    evidence += ", which is a rank's number in its process group"
                 kind = Kind.NEVER_CAME if named else Kind.TIMED_OUT
-                found = Finding(kind, named, phase, f"PyTorch: {match[0][:300]}")
+                advice = _STORE_ADVICE if phase == _CONNECTING else None
+                found = Finding(kind, named, phase, evidence, advice=advice)
+                if self._since is None and (at := _WAITED_SINCE.search(line)):
+                    self._since = f"{int(at[4]) / 1e3:.0f} s before {at[1]}-{at[2]} {at[3]}"
                 if phase in _OTHERS and (writer := _WRITER.search(line)):
                     work = _WORK.search(line)
                     self._waited.setdefault(int(writer[1]), work[0] if work else phase)
@@ -113,7 +149,11 @@ class Timeouts:
         silent = frozenset(range(max(nranks, *self._waited))).difference(self._waited)
         named = silent if len(silent) < len(self._waited) else frozenset()
         kind = Kind.SILENT if named else Kind.TIMED_OUT
-        return Finding(kind, named, rarest[-1], f"PyTorch's timeouts and errors: {places}")
+        if not silent and (odd := _odd_work(by_work)):
+            kind, named = odd[0], frozenset(odd[1])
+        evidence = f"PyTorch's timeouts and errors: {places}"
+        advice = _STORE_ADVICE if rarest[-1] == _CONNECTING else None
+        return Finding(kind, named, rarest[-1], evidence, since=self._since, advice=advice)
 
     def findings(self, nranks: int) -> Iterator[Finding]:
         """Yield what the messages hold against ranks. `nranks` is 0 if it is not known."""
@@ -127,5 +167,8 @@ class Timeouts:
             if 0 < len(ranks) == came < expected and max(ranks) < expected:
                 silent = frozenset(range(expected)) - ranks
                 yield Finding(Kind.NEVER_CAME, silent, phase, f"{evidence}, and each says so", True)
+            elif came > expected:
+                evidence += ": the job was started twice, or the store is an earlier attempt's"
+                yield Finding(Kind.RANK_TWICE, frozenset(), phase, evidence)
             else:
                 yield Finding(Kind.TIMED_OUT, frozenset(), phase, evidence)

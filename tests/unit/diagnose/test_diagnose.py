@@ -12,6 +12,7 @@ import pytest
 from emucoll.harness.diagnose.document import DiagnoseResult
 from emucoll.harness.diagnose.engine import diagnose
 from emucoll.harness.lab.cases import HANGS, draw_job
+from emucoll.harness.remains.dumps import DUMP_PREFIX
 from emucoll.harness.remains.folder import files_of, write_files
 from emucoll.harness.remains.scene import Scene
 from emucoll.harness.remains.script import INIT, Fault, Player, Step
@@ -147,6 +148,97 @@ def test_gloo_after_a_timeout_and_a_stale_dump(tmp_path: Path) -> None:
 
 def test_the_rank_that_reports_no_timeout(tmp_path: Path) -> None:
     assert blamed(job(tmp_path, "never-came", 3, [9]) / "stderr.log") == [("silent", [9], False)]
+
+
+def test_dumps_alone_do_not_show_who_waits_in_an_initialization(tmp_path: Path) -> None:
+    scene, answer = draw_job("whole", 3, 64)
+    write_files(tmp_path, files_of(scene))
+    ((_, ranks, certain),) = blamed(tmp_path / "dumps")
+    assert set(ranks) > set(answer.ranks) and not certain
+    assert "NCCL's logs" in told(tmp_path / "dumps").next
+
+
+def test_sources_of_different_jobs(tmp_path: Path) -> None:
+    small = job(tmp_path / "small", "died", 3, [9])
+    write_files(tmp_path / "large", files_of(draw_job("healthy", 0, 64)[0]))
+    assert "dumps have 32 ranks, logs 64" in told(small / "dumps", tmp_path / "large/logs").summary
+    assert blamed(small / "ras.json", tmp_path / "large/dumps") == [("died", [9], False)]
+    log = min((small / "logs").iterdir())
+    log.write_text(log.read_text().replace("version 2.30.7", "version 2.27.7"))
+    assert blamed(small) == [("died", [9], False)]
+    assert "mixed-jobs" in {each.code for each in told(small).warnings}
+
+
+def test_dumps_that_are_counted_from_one(tmp_path: Path) -> None:
+    folder = job(tmp_path, "never-came", 3, [9]) / "dumps"
+    for rank in reversed(range(32)):
+        (folder / f"{DUMP_PREFIX}{rank}").rename(folder / f"{DUMP_PREFIX}{rank + 1}")
+    result = told(folder)
+    assert (result.verdict, result.culprits) == ("unknown", [])
+    assert "rank 32, in a job of 32 ranks" in result.summary
+
+
+def test_all_have_entered_and_are_not_alike(tmp_path: Path) -> None:
+    started = {"state": "started"}
+    assert blamed(dumps(tmp_path, [started], [{}], [started])) == [("never-came", [1], False)]
+    ragged = ([{"profiling_name": "nccl:all_to_all", "input_sizes": [[n]]}] for n in (8, 8, 5))
+    assert blamed(dumps(tmp_path, *ragged)) == [("nobody-returned", [0, 1, 2], False)]
+
+
+@pytest.mark.parametrize(
+    ("theirs", "kind"),
+    [
+        ([("send 1->0", 8)], "other-collective"),
+        ([("recv 1<-0", 9)], "other-size"),
+        ([("send 1->0", 8), ("recv 1<-0", 8)], "nobody-returned"),
+    ],
+)
+def test_a_send_that_the_peer_does_not_fit(theirs: list, kind: str, tmp_path: Path) -> None:
+    ranks = (
+        [
+            {"profiling_name": f"nccl:{name}", "is_p2p": True, "input_sizes": [[n]]}
+            for name, n in own
+        ]
+        for own in ([("send 0->1", 8)], theirs)
+    )
+    assert blamed(dumps(tmp_path, *ranks)) == [(kind, [0, 1], False)]
+
+
+@pytest.mark.parametrize("kind", ["other-collective", "other-size"])
+def test_watchdogs_that_name_different_calls(kind: str, tmp_path: Path) -> None:
+    log = job(tmp_path, kind, 5, [9]) / "stderr.log"
+    log.write_text(log.read_text().replace("]: ", "]:[E1225 10:10:00.1 ProcessGroupNCCL.cpp:6] "))
+    assert blamed(log) == [(kind, [9], False)]
+    assert told(log).culprits[0].since == "600 s before 12-25 10:10:00"
+
+
+AWAITS_ID = "is setting up NCCL communicator and retrieving ncclUniqueId from [0] via store by key"
+
+
+@pytest.mark.parametrize(
+    ("line", "ranks", "says"),
+    [
+        (f"[rank5]: [5] {AWAITS_ID} '0'", [0], "never came"),
+        (f"[rank5]: [1] {AWAITS_ID} '0'", [], "number in its process group"),
+        (f"[rank3]: [1] {AWAITS_ID} '2:3'", [2], "never came"),
+        (
+            "The client socket has timed out after 9ms while trying to connect to (a, 1).",
+            [],
+            "(a, 1)",
+        ),
+        ("Timed out after 9 seconds waiting for clients. 8/4 clients joined.", [], "started twice"),
+    ],
+)
+def test_messages_of_the_store(line: str, ranks: list[int], says: str, tmp_path: Path) -> None:
+    (tmp_path / "err").write_text(line + "\n")
+    result = told(tmp_path)
+    assert (result.culprits[0].ranks, says in result.summary) == (ranks, True)
+
+
+def test_a_status_that_ends_after_its_table(tmp_path: Path) -> None:
+    status = job(tmp_path, "died", 3, [9]) / "ras.txt"
+    status.write_text(status.read_text().partition("Errors\n======")[0])
+    assert "INCOMPLETE" in told(status).summary
 
 
 def test_an_unknown_release(tmp_path: Path) -> None:
