@@ -13,6 +13,11 @@ _LAST_PATCHES = {
 """The last patch of each release 2.x. Any patch up to it is taken to exist: containers have some
 that were never published by themselves.
 """
+_KNOWN_DIFFERENCES = dict.fromkeys(
+    ("nccl-2.28.7", "nccl-2.28.8"),
+    "; but it already gathers both ways round and checks rings by a bitmap, as nccl-2.28.9 does",
+)
+_PACKAGE_SUFFIX = "-1"
 _NAME = re.compile(r"(nccl|pytorch)-(\d{1,4})\.(\d{1,4})(?:\.(\d{1,4})(?:-1)?)?", re.ASCII)
 
 
@@ -53,10 +58,11 @@ def registered_name(name: str) -> str | None:
 
 def substitution_text(name: str) -> str | None:
     """Return a sentence that says which plan stands for the release `name`; None if it has one."""
-    asked = name.removesuffix(MULTIROOT)
+    asked = name.removesuffix(MULTIROOT).removesuffix(_PACKAGE_SUFFIX)
     taken = registered_name(asked)
     if taken is None or f"{asked}.".startswith(f"{taken}."):
         return None
-    return (
-        f"{asked} has no plan of its own: it has the steps and sizes of {taken}, the nearest below"
-    )
+    if taken.startswith(f"{asked}."):
+        return f"{asked} is taken as its last patch, {taken}"
+    text = f"{asked} has no plan of its own: it has the steps and sizes of {taken}"
+    return f"{text}, the nearest below{_KNOWN_DIFFERENCES.get(asked, '')}"

@@ -43,12 +43,13 @@ def gallery(
         for story in STORIES.values()
         if name in (ALL, story.told.name)
     ]
-    for story, sized in chosen:
+    for story, sized in sorted(chosen, key=lambda each: -each[0].unit):
         if any(n % story.unit for n in sized.n):
             raise UsageError(
                 f"-np: the groups of story {story.told.name} need a multiple of {story.unit} ranks"
             )
-        find_cluster(spec.cluster, max(sized.n))
+        if story.told.kind != "measured":
+            find_cluster(spec.cluster, max(sized.n))
         refuse_if_too_large(story, max(sized.n), read_machine())
     told = [_replay(story, sized, progress) for story, sized in chosen]
     return GalleryResult(

@@ -184,7 +184,7 @@ _MEGATRON = Story(
         replay=f"The calls alone, for {_EXPERTS} without a bound device or a store barrier. The "
         "communicators cost the same either way. The proposals have no figures to compare with.",
         command=f"{_PROJECT} pytorch-2.15 -np 16384 --groups {_EXPERTS} --draws 0 "
-        "--group-barrier on",
+        "--group-callers members",
         published=[],
     ),
     _calls(),

@@ -213,10 +213,12 @@ def _sizes(spec: ProjectSpec) -> list[int]:
         return sorted({*spec.n, *(count * layout.unit for count in replicas if count > 1)})
     if spec.groups:
         return sorted(spec.n)
-    sizes = {*spec.n, *(n for n in LAW_SIZES if n < largest)}
+    # A rank alone on the last host slows a whole ring, so unequal hosts come in whole turns.
+    turn = sum(spec.ranks_per_host) if isinstance(spec.ranks_per_host, tuple) else 1
+    sizes = {*spec.n, *(n - n % turn for n in LAW_SIZES if turn <= n < largest)}
     part = largest // 2
     while len(sizes) < MIN_SIZES and part > 1:
-        sizes.add(part)
+        sizes.add(part - part % turn or part)
         part //= 2
     return sorted(sizes)
 

@@ -20,6 +20,7 @@ from emucoll.harness.text.table import (
     wrap_comment,
 )
 from emucoll.harness.values.inputs import Input
+from emucoll.hosts import host_sizes
 
 _NONE = "-"
 """The text of a missing value."""
@@ -61,7 +62,10 @@ def _head(result: ProjectResult) -> list[str]:
         if isinstance(result.spec.groups, Layout):
             lines += wrap_comment(f"groups {result.spec.groups}")
         if result.spec.ranks_per_host is not None:
-            lines += wrap_comment(f"ranks per host: {result.spec.ranks_per_host}")
+            sizes = ",".join(map(str, host_sizes(result.spec.ranks_per_host)))
+            lines += wrap_comment(f"ranks per host: {sizes}")
+        if result.spec.nvls is not None:
+            lines.append("# nvls" if result.spec.nvls else "# no-nvls")
         if any(plan.group_init in CALLED_INITS for plan in result.plans):
             callers, barrier = result.spec.group_callers, result.spec.group_barrier
             lines.append(f"# group-callers {callers} group-barrier {barrier}")

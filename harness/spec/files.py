@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 MAX_FILE_BYTES = 1 << 28
 """The most bytes that one file may have: enough for the hosts of a hundred million ranks."""
+_USUAL_BYTES = 1 << 20
 
 
 def read_text(file: "str | Traversable", called: str) -> str:
@@ -27,7 +28,9 @@ def read_text(file: "str | Traversable", called: str) -> str:
     path = Path(file) if isinstance(file, str) else file
     try:
         with path.open("rb") as opened:
-            data = opened.read(MAX_FILE_BYTES + 1)
+            data = opened.read(_USUAL_BYTES)  # a read reserves all the memory that it may need
+            if len(data) == _USUAL_BYTES:
+                data += opened.read(MAX_FILE_BYTES + 1 - len(data))
     except (OSError, ValueError) as error:  # ValueError: the name has a NUL
         raise UsageError(f"{called}: {getattr(error, 'strerror', None) or error}") from None
     if len(data) > MAX_FILE_BYTES:

@@ -184,9 +184,9 @@ _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,31}", re.ASCII)
 _DIMENSION = re.compile(rf"(?P<name>{_NAME.pattern})\s*=\s*(?P<size>\d[^=]*)", re.ASCII)
 
 
-def parse_groups(text: str) -> tuple[GroupKind, ...]:
+def parse_groups(text: str, typed: str | None = None) -> tuple[GroupKind, ...]:
     """Parse `tp=8,pp=16,dp=32`, or the name of a JSON file with {"tp": [[0, 1], [2, 3]], …}. Raises
-    UsageError.
+    UsageError, which quotes `typed` if `text` was made from that.
     """
     if not text.strip():
         raise UsageError(
@@ -194,10 +194,11 @@ def parse_groups(text: str) -> tuple[GroupKind, ...]:
         )
     parts = [part.strip() for part in strip_thousands_commas(text).split(",")]
     found = [match for match in map(_DIMENSION.fullmatch, parts) if match is not None]
+    typed = typed or text
     if len(found) == len(parts):
-        return _parse_grid([(match["name"], parse_count(match["size"])) for match in found], text)
+        return _parse_grid([(match["name"], parse_count(match["size"])) for match in found], typed)
     if ("=" in text or len(text) > _MAX_PATH_LENGTH) and not os.path.exists(text):
-        raise UsageError(f"--groups {quoted(text)}: expected NAME=SIZE,…, as in tp=8,pp=16,dp=32")
+        raise UsageError(f"--groups {quoted(typed)}: expected NAME=SIZE,…, as in tp=8,pp=16,dp=32")
     return _parse_listed(text)
 
 

@@ -67,13 +67,16 @@ Grouping: TypeAlias = Layout | tuple[GroupKind, ...]
 def parse_grouping(text: str) -> Grouping:
     """Parse `megatron:tp=8,pp=16`, `tp=8,dp=*`, or what `parse_groups` does. Raises UsageError."""
     named, left_open = _FRAMEWORK.fullmatch(text), _OPEN_SIZE.findall(text)
+    if (bare := text.strip(" :").lower()) in _DIMENSIONS and not os.path.exists(text):
+        raise UsageError(f"--groups {bare} needs the degrees of parallelism: {bare}:tp=8,pp=16")
     if os.path.exists(text) or not (named or left_open):
         return parse_groups(text)
     where = f"--groups {quoted(text)}"
     if len(left_open) > 1:
         raise UsageError(f"{where}: only one size can follow from the number of ranks")
     dimensions = named[2].lower().replace("dp_shard", "dp") if named else text
-    sizes = {each.name: each.size for each in parse_groups(_OPEN_SIZE.sub(r"\1=1", dimensions))}
+    kinds = parse_groups(_OPEN_SIZE.sub(r"\1=1", dimensions), typed=text)
+    sizes = {each.name: each.size for each in kinds}
     if not named:
         return Layout(framework=GRID, sizes=sizes, growing=left_open[0])
     framework = named[1].lower()

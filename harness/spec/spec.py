@@ -302,7 +302,7 @@ def _check_group_calls(spec: Spec) -> None:
     for name in spec.used_groups or ():
         if name not in names:
             raise UsageError(
-                f"--used-groups: no kind is {quoted(name)} {suggest_name(name, names)}"
+                f"--used-groups: no kind is {quoted(name)}: {suggest_name(name, names)}"
             )
 
 

@@ -103,6 +103,8 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     if drivers := {each.driver for each in result.allgathers if each.driver}:
         driver = "compiled and python" if len(drivers) > 1 or "both" in drivers else drivers.pop()
         lines.append(f"driver {driver}" + " in ring order" * (spec.serve == "in-ring-order"))
+    if not spec.nvls:
+        lines.append("no-nvls")
     if spec.hop_delay_s:
         within = spec.intra_host_delay_s
         near = "" if within is None else f", {within:g} s within a host"

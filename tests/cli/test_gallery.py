@@ -61,6 +61,7 @@ def test_a_story_too_large_for_the_machine() -> None:
     [
         ("gallery glo", "did you mean 'gloo'"),
         ("gallery new-group -np 7", "a multiple of 2"),
+        ("gallery all -np 16", "a multiple of 1024"),
         ("gallery gloo -np 1M", "a larger cluster"),
         ("run -np 98304 --plan pytorch --groups tp=8,dp=* --group-barrier on", "emucoll project"),
     ],
@@ -77,3 +78,9 @@ def test_a_projection_names_the_dominant_kind_and_the_laws(emucoll: Commands) ->
     many, few = (each["laws"] for each in plan["groups"])
     assert (plan["dominant_kind"], plan["group_init"]) == ("tp", "new_group")
     assert (many["requests"], few["requests"], many["descriptors"]) == ("n²", "n", "n")
+
+
+def test_unequal_hosts_keep_the_laws(emucoll: Commands) -> None:
+    words = "--plan nccl-2.31.2 -np 4096 --ranks-per-host 7,8,8 --draws 0 --json"
+    (plan,) = emucoll("project", "--cluster", "h100-roce-16k", *words.split()).document["plans"]
+    assert {each["name"]: each["law"] for each in plan["phases"]}["bootstrap.ring"] == "n"

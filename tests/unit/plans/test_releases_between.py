@@ -36,12 +36,18 @@ def test_the_fourth_allgather(plan: str, options: dict, records: list[int]) -> N
         ("nccl-2.32.6+multiroot", "nccl-2.32.3+multiroot", True),
         ("nccl-2.32", "nccl-2.32.7", True),
         ("nccl-2.31.2", "nccl-2.31.2", False),
+        ("nccl-2.29.7-1", "nccl-2.29.7", False),
         ("pytorch-2.14.1", "pytorch-2.14", False),
     ],
 )
 def test_the_nearest_plan_below(asked: str, taken: str, is_told: bool) -> None:
     assert find_plan(asked).name == taken
     assert (substitution_text(asked) is not None) is is_told
+
+
+def test_what_is_said_of_a_substitution() -> None:
+    assert substitution_text("nccl-2.32") == "nccl-2.32 is taken as its last patch, nccl-2.32.7"
+    assert "both ways round" in substitution_text("nccl-2.28.7")
 
 
 @pytest.mark.parametrize(

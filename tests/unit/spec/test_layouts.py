@@ -51,6 +51,8 @@ def test_a_star_takes_the_rest() -> None:
         ({"groups": "megatorn:tp=2"}, "did you mean 'megatron'"),
         ({"groups": "megatron:vp=2"}, "has no vp"),
         ({"groups": "a=*,b=*"}, "only one size"),
+        ({"groups": "Megatron"}, "needs the degrees"),
+        ({"groups": "tp=0,dp=*"}, r"dp=\*.: sizes are 1 and more"),
         ({"groups": "torchtitan:dp=24"}, "makes no group"),
         ({"group_barrier": "on"}, "needs --groups"),
         ({"groups": "tp=2,dp=*", "used_groups": "pp"}, "no kind is 'pp'"),
