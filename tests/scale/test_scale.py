@@ -280,15 +280,19 @@ def test_pytorch_fetches_every_id_from_one_store(bounded_scale: bool) -> None:
     assert result.descriptors.held_per_rank == 6
 
 
-@pytest.mark.parametrize("init", GROUP_INITS)
-def test_groups_of_4096(init: str, bounded_scale: bool) -> None:
+@pytest.mark.parametrize(
+    ("init", "formation"),
+    [*((each, "tcpstore") for each in GROUP_INITS), ("new_group", "nccl-root")],
+)
+def test_groups_of_4096(init: str, formation: str, bounded_scale: bool) -> None:
     nranks, groups = (512, "tp=8,pp=4,dp=16") if bounded_scale else (4096, "tp=8,pp=16,dp=32")
-    result = run("-np", nranks, "--groups", groups, "--group-init", init)
+    result = run("-np", nranks, "--groups", groups, "--group-init", init, "--formation", formation)
     for group in result.groups:
         assert group.connections == 2 * nranks
-        for_ids = 2 * nranks - group.count  # WAIT and GET, or SET
-        requests = {"ncclx": 5 * nranks, "new_group": for_ids, "first_use": for_ids}
-        assert group.requests == requests.get(init, 0)
+        if formation == "nccl-root":  # for the unique id: WAIT and GET, or SET
+            assert group.requests == 2 * nranks - group.count
+        else:
+            assert group.requests == 5 * nranks * (init in ("ncclx", "new_group", "first_use"))
         assert group.wrong == 0
 
 
