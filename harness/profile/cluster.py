@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import TooManyEvents
+from emucoll.harness.exits import INTERRUPTED
 from emucoll.harness.profile.places import span_location
 from emucoll.harness.profile.spec import ProfileSpec
 from emucoll.harness.project.engine import setting_of
@@ -105,9 +106,9 @@ def simulate_blame(
     outcome = run.run()
     if outcome.trouble is not None:
         error, exit_code = diagnose(run.spec, outcome)
-        named_error = msgspec.structs.replace(
-            error, what=f"{n} ranks in virtual time: {error.what}"
-        )
+        where = f"{n} ranks in virtual time"
+        what = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
+        named_error = msgspec.structs.replace(error, what=what)
         raise RunFailed(RunResult(ok=False, spec=run.spec, error=named_error, exit_code=exit_code))
     assert run.last_done is not None
     local = {each.phase for each in run.plan.locals}

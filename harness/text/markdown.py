@@ -7,7 +7,9 @@ from collections.abc import Sequence
 
 from emucoll.harness.text.failure import printable
 
-_MARKUP = re.compile(r"[\\`*~\[\]<>&|$]|(?<![^\W_])_|_(?![^\W_])|^[-+#](?=[-+#]*\s)|(?<=^\d)[.)]")
+_MARKUP = re.compile(
+    r"[\\`*~\[\]<>&|$]|(?<![^\W_])_|_(?![^\W_])|^[-+#](?=[-+#]*\s)|(?<=^\d)[.)](?!\S)"
+)
 """Characters that would act as markup in a table's cell or a list's item. An underscore within a
 word does not.
 """
