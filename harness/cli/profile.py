@@ -20,7 +20,15 @@ from emucoll.harness.cli.watching import (
     wants_short_answer,
     watched,
 )
-from emucoll.harness.options.options import COUNT, COUNTS, SIZE, TIME, defaults_of, launch_options
+from emucoll.harness.options.options import (
+    COUNT,
+    COUNTS,
+    SIZE,
+    TIME,
+    defaults_of,
+    driver_option,
+    launch_options,
+)
 from emucoll.harness.profile.spec import STEPS, ProfileSpec
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
@@ -33,7 +41,7 @@ _GROUPS: Groups = {
         *("formation", "allgather", "record_bytes", "steps", "plan", "channels", "seed"),
     ),
     "Servers": ("root", "roots", "store"),
-    "Measurement": ("repeat", "sample", "deadline"),
+    "Measurement": ("repeat", "sample", "driver", "deadline"),
     **HOSTS_GROUP,
     OUTPUT: ("out", "live", "live_port", "verbose", "json", "quiet", "help"),
 }
@@ -122,6 +130,7 @@ _GROUPS: Groups = {
     help="Print one JSON document to stdout (schema emucoll.profile/1).",
 )
 @click.option("--quiet", is_flag=True, help="Show no progress on stderr.")
+@driver_option
 @launch_options
 @live_options
 @verbose_option

@@ -201,6 +201,13 @@ LAUNCH_OPTIONS = [
 ]
 """The options that spread a run over several hosts; `pop_launch` reads them."""
 
+driver_option = click.option(
+    "--driver",
+    type=click.Choice(["compiled", "python"], case_sensitive=False),
+    default=DEFAULTS.driver,
+    help="What steps ring AllGathers and the store; Python takes over whatever the compiled "
+    "engine cannot do [compiled].",
+)
 SPEC_OPTIONS = [
     click.option(
         "-np", "--nranks", "nranks", type=COUNT, required=True, metavar="N", help="Number of ranks."
@@ -312,13 +319,7 @@ SPEC_OPTIONS = [
         metavar="T[,intra-host=T]",
         help="Delay of every message, as over a network; intra-host is that within a host [0].",
     ),
-    click.option(
-        "--driver",
-        type=click.Choice(["compiled", "python"], case_sensitive=False),
-        default=DEFAULTS.driver,
-        help="What steps ring AllGathers and the store; Python takes over whatever the compiled "
-        "engine cannot do [compiled].",
-    ),
+    driver_option,
     click.option(
         "--serve",
         type=click.Choice(["message-a-visit", "in-ring-order"], case_sensitive=False),

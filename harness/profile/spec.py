@@ -1,6 +1,6 @@
 """The input of `emucoll profile`, and its checks."""
 
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -59,6 +59,8 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     out: str | None = None
     launch: Launch | None = None
     """The hosts over which the measured runs are spread; None for this machine."""
+    driver: Literal["compiled", "python"] = "compiled"
+    """What steps the AllGathers and the store in the runs on this machine."""
 
     @property
     def real_servers(self) -> frozenset[str]:
@@ -101,6 +103,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             seed=self.seed,
             deadline_s=self.deadline_s,
             launch=self.launch,
+            driver=self.driver,
         )
         resolved, ends = resolve(spec), (min(self.n), max(self.n))
         long = [
@@ -138,6 +141,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             cluster=self.cluster,
             root="builtin",
             store="builtin",
+            driver="compiled",
         )
 
     def _run_fields(self) -> dict[str, Any]:

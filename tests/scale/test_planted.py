@@ -60,7 +60,7 @@ CASES = (
          "rank", "bootstrap.hello", "wait", {"constant", "log n", "none fits"}, target=8192,
          known="overflows a backlog"),
     Case("scanning-store", "512,896,1280,1664,2048",
-         ("--formation", "tcpstore", "--allgather", "ring"),
+         ("--formation", "tcpstore", "--allgather", "ring", "--driver", "python"),
          "store", "serve", "cpu", {"n²", "n² log n"}, server="scanning-store",
          known="one store serves"),
     Case("busy-polling", MIDDLE, formation("BusyPolling"),
