@@ -1,5 +1,7 @@
 """Exit codes of all commands. JSON documents repeat them as `exit_code`."""
 
+import signal
+
 from emucoll.errors import EmucollError, Undecided, UsageError
 
 OK = 0
@@ -13,7 +15,9 @@ HARNESS = 3
 UNDECIDED = 4
 """The measurements were not enough for a verdict."""
 INTERRUPTED = 130
-"""The command was ended by Ctrl-C or SIGTERM."""
+"""The command was ended by one of INTERRUPT_SIGNALS."""
+INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+"""The signals after which a command cleans up and ends: Ctrl-C, `kill`, and a closed terminal."""
 
 
 def exit_code_of(error: EmucollError) -> int:

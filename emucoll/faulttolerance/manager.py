@@ -39,6 +39,12 @@ RETRY_S = 0.1
 """Seconds after which a manager tries again to reach a coordinator that has gone."""
 
 
+class QuorumTimeout(EmucollError):
+    """A manager got no view in time. torchft's manager raises then, too, and by default does not
+    ask again, so the replica's processes end.
+    """
+
+
 class Manager:
     """The manager of one replica. `run` ends after the job's last step."""
 
@@ -112,7 +118,7 @@ class Manager:
 
     async def run(self, steps: int) -> bytes:
         """Lead the replica through the job's `steps`, and return the digest of its last state.
-        Raises ConnectionClosed when a rank is lost.
+        Raises ConnectionClosed when a rank is lost, and QuorumTimeout.
         """
         while True:
             readies, began_s = await self._meeting.receive_all(Ready)
@@ -183,9 +189,17 @@ class Manager:
     # -- the coordinator
 
     async def _next_view(self, step: int) -> Issued:
-        """Ask for the next view, and ask again whenever the coordinator goes or falls silent. There
-        is no limit here: the job's deadline ends this.
-        """
+        """Return the next view. Raises QuorumTimeout."""
+        limit_s = self._replica.quorum_timeout_s
+        if limit_s is None:
+            return await self._ask_until_answered(step)
+        try:
+            return await within(limit_s, self._ask_until_answered(step))
+        except TimeoutError:
+            raise QuorumTimeout(f"there was no view within {limit_s:g} s") from None
+
+    async def _ask_until_answered(self, step: int) -> Issued:
+        """Ask for the next view, and ask again whenever the coordinator goes or falls silent."""
         while True:
             self._meeting.raise_if_lost()
             try:

@@ -28,6 +28,8 @@ class Replica:
     """The epoch of the checkpoint from which the replica starts; 0: it has none."""
     contributors: int | None = None
     """The most replicas whose gradients count. Any others are spares. None: all count."""
+    quorum_timeout_s: float | None = None
+    """Seconds for which the manager waits for a view before the replica ends. None: no limit."""
 
     @property
     def key(self) -> tuple[int, int]:

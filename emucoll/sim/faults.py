@@ -33,6 +33,10 @@ class Link:
     """When the cut ends, in seconds; None: never."""
     one_way: bool = False
     """True if the rule applies only to traffic from `hosts` to `others`."""
+    is_pause: bool = False
+    """True if the cut stands for stopped processes whose kernel still works: connections are
+    established and data is acknowledged, and it is read as soon as the cut ends.
+    """
 
     def joins(self, host: int, other: int) -> bool:
         """Return whether the rule applies to traffic from `host` to `other`."""
@@ -54,17 +58,25 @@ class Links:
         """Take the rules, and `draw`, which returns a random number from 0 to 1 for each possible
         loss.
         """
-        self._rules = rules
+        self._rules = list(rules)
         self._draw = draw
         self.has_one_way_rule = any(rule.one_way for rule in rules)
         """True if an answer may be lost on a way that the request could pass."""
         self._by_hosts: dict[tuple[int, int], tuple[Link, ...]] = {}
+
+    def add_pause(self, hosts: range, everyone: range, from_s: float, to_s: float | None) -> None:
+        """Stop the processes of `hosts` between these times: nothing that they write or that is
+        written to them is read meanwhile. `to_s` is None if they never resume.
+        """
+        self._rules.append(Link(hosts, everyone, cut_from_s=from_s, cut_to_s=to_s, is_pause=True))
+        self._by_hosts.clear()
 
     def passes(self, host: int, other: int, at_s: float) -> bool:
         """Return whether one packet sent at `at_s` arrives, regardless of delays."""
         return all(
             not link.is_cut(at_s) and not (link.loss and self._draw() < link.loss)
             for link in self._links_between(host, other)
+            if not link.is_pause
         )
 
     def delay_s(self, host: int, other: int) -> float:
@@ -80,10 +92,21 @@ class Links:
         again_s, waited_s = RTO_S, 0.0
         for _ in range(RETRIES + 1):
             if self.passes(host, other, at_s + waited_s):
-                return waited_s + self.delay_s(host, other)
+                paused_s = self._paused_s(host, other, at_s + waited_s)
+                return None if paused_s is None else waited_s + paused_s + self.delay_s(host, other)
             waited_s += again_s
             again_s = min(2 * again_s, RTO_MAX_S)
         return None
+
+    def _paused_s(self, host: int, other: int, at_s: float) -> float | None:
+        """Return the seconds from `at_s` until neither host is paused; None if that is never."""
+        resumed_s = at_s
+        for link in self._links_between(host, other):  # pauses are added in the order of time
+            if link.is_pause and link.is_cut(resumed_s):
+                if link.cut_to_s is None:
+                    return None
+                resumed_s = link.cut_to_s
+        return resumed_s - at_s
 
     def _links_between(self, host: int, other: int) -> tuple[Link, ...]:
         links = self._by_hosts.get((host, other))

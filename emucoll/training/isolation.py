@@ -40,11 +40,19 @@ class Isolation:
     """The share of all failures that stay within one replica."""
     init_s: float | None = None
     """Seconds that a replica alone takes to initialize; None: as long as the job."""
+    measured_out_s: float | None = None
+    """The seconds for which a failure takes one replica's capacity away, stall included, if a job
+    has measured them; None: as long as detection, restart and initialization take.
+    """
+    spares: int = 0
+    """Further replicas that stand by. They add no capacity, but fail as often as the others."""
 
     def out_s(self, job: Job) -> float:
         """Return the seconds from a replica's failure until it is back, if it does not fail again
         meanwhile.
         """
+        if self.measured_out_s is not None:
+            return self.measured_out_s
         init_s = job.init_s if self.init_s is None else self.init_s
         return job.detection_s + job.restart_s + init_s
 
@@ -58,7 +66,8 @@ class Isolation:
         """Return the mean seconds between two failures that are confined to a replica, of any
         replica.
         """
-        return job.mtbf_s / self.confined_share if self.confined_share else math.inf
+        rate = self.confined_share * (1 + self.spares / self.replicas)
+        return job.mtbf_s / rate if rate else math.inf
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import NoReturn
 
 from emucoll.errors import EmucollError, HarnessError, Undecided, UsageError
-from emucoll.harness.exits import INTERRUPTED, exit_code_of
+from emucoll.harness.exits import INTERRUPT_SIGNALS, INTERRUPTED, exit_code_of
 from emucoll.harness.options.remarks import add_remarks
 from emucoll.harness.progress import Progress, is_ready_to_write
 from emucoll.harness.results.codec import to_json
@@ -101,9 +101,7 @@ def _emit_interruptibly(document: bytes) -> bool:
     After a signal the reader gets READER_GRACE_S more; a second signal ends the wait at once.
     """
     signals = [
-        number
-        for number in (signal.SIGINT, signal.SIGTERM)
-        if signal.getsignal(number) is not signal.SIG_IGN
+        number for number in INTERRUPT_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN
     ]
 
     def give_up(_number: int, _frame: object) -> None:

@@ -56,7 +56,7 @@ _RUN_GROUPS: Groups = {
     "Recovery": ("checkpoint_every", "init", "plan", "state_size", "heal_bandwidth"),
     "Conditions and faults": (
         *("inject", "start_skew", "heartbeat_timeout", "join_timeout", "collective_timeout"),
-        "deadline",
+        *("quorum_timeout", "deadline"),
     ),
     "Virtual time": ("world", "cluster", "gpus", "failures_per_1000_node_days"),
     OUTPUT: ("out", "leave", "live", "live_port", "verbose", "json", "quiet", "help"),
@@ -174,6 +174,14 @@ _RUN_GROUPS: Groups = {
     type=TIMES,
     metavar="T,…",
     help="Time after which waiting for another replica in a collective fails [60s].",
+)
+@click.option(
+    "--quorum-timeout",
+    "quorum_timeout_s",
+    type=TIMES,
+    metavar="T,…",
+    help="Time after which a replica that waits for a view ends, as torchft's manager does "
+    "[60s; no limit with a policy other than torchft].",
 )
 @click.option(
     "--gradient-elements",
@@ -328,7 +336,7 @@ def run(
 )
 def fuzz(as_json: bool, quiet: bool, seeds: int, first_seed: int, **options: Any) -> None:
     """Run small jobs in virtual time with one to three random faults each, and check that no step
-    is lost or done twice, that states are equal, and that the job ends.
+    is lost or done twice, that states are equal, that the time adds up, and that the job ends.
     """
     from emucoll.harness.ft.fuzz import make_fuzz_job
     from emucoll.harness.ft.fuzz_engine import fuzz as play

@@ -13,9 +13,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import NoReturn
 
-from emucoll.harness.exits import INTERRUPTED
+from emucoll.harness.exits import INTERRUPT_SIGNALS, INTERRUPTED
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _RETRY_S, _MAX_RETRIES = 0.01, 500
 """After a Ctrl-C during an import, the seconds between two checks whether the import is over, and
 the most checks.
@@ -50,12 +49,12 @@ def _end_at_once(exit_code: int) -> NoReturn:
 def _main() -> None:
     """Prepare the process, import the commands, and run one of them."""
     _open_standard_streams()
-    for number in _SIGNALS:
+    for number in INTERRUPT_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, _interrupt)
     sys.unraisablehook = _repeat_lost_interrupt
     # Imports take long enough for a Ctrl-C. It has to wait: half an import can't be done again.
-    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPT_SIGNALS)
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # more threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
@@ -66,7 +65,7 @@ def _main() -> None:
     gc.freeze()
     gc.enable()
     try:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)
         control = commands.run_command()
     except KeyboardInterrupt:
         commands.fail("interrupted before there was a result", INTERRUPTED)
@@ -75,10 +74,11 @@ def _main() -> None:
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
     """Handle the first Ctrl-C or SIGTERM outside a run; later ones are ignored."""
-    for each in _SIGNALS:
+    for each in INTERRUPT_SIGNALS:
         if signal.getsignal(each) is _interrupt:
             signal.signal(each, _ignore_signal)
-    _raise_after_import(number if number in _SIGNALS else signal.SIGINT, frame, _MAX_RETRIES)
+    number = number if number in INTERRUPT_SIGNALS else signal.SIGINT
+    _raise_after_import(number, frame, _MAX_RETRIES)
 
 
 def _ignore_signal(_number: int, _frame: FrameType | None) -> None:

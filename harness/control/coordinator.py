@@ -8,7 +8,7 @@ import asyncio
 
 from emucoll.faulttolerance.coordinator import Coordinator
 from emucoll.faulttolerance.rounds import QuorumState
-from emucoll.faulttolerance.views import BEGINNING, Limits
+from emucoll.faulttolerance.views import BEGINNING, Limits, Policy
 from emucoll.harness.control.life import run_process
 from emucoll.harness.control.link import Link
 from emucoll.harness.control.messages import (
@@ -20,9 +20,10 @@ from emucoll.harness.control.messages import (
     Stop,
     ViewIssued,
 )
+from emucoll.harness.control.policy_guard import PolicyError, guarded_policy
 from emucoll.harness.usage import cpu_s, peak_rss_bytes
 from emucoll.harness.work import Work
-from emucoll.loading import find_policy, look_in_working_folder
+from emucoll.loading import look_in_working_folder
 from emucoll.net.base import Listener
 from emucoll.net.clock import TcpClock
 from emucoll.net.tcp import TcpNetwork
@@ -33,6 +34,11 @@ from emucoll.wire.replicas import Issued
 async def _coordinate(link: Link, setup: CoordinatorSetup) -> None:
     """Issue views until the controller stops the process, then report."""
     look_in_working_folder()  # for a policy of the user's own
+    with guarded_policy(setup.policy) as policy:
+        await _issue_views(link, setup, policy)
+
+
+async def _issue_views(link: Link, setup: CoordinatorSetup, policy: Policy) -> None:
     limits = Limits(setup.required, setup.join_timeout_s, setup.heartbeat_timeout_s)
 
     def tell(at_s: float, issued: Issued) -> None:
@@ -45,7 +51,7 @@ async def _coordinate(link: Link, setup: CoordinatorSetup) -> None:
     network = TcpNetwork(setup.source)
     coordinator = Coordinator(
         TcpClock(),
-        QuorumState(find_policy(setup.policy), limits, BEGINNING),
+        QuorumState(policy, limits, BEGINNING),
         setup.magic,
         tell,
         fresh_ids=setup.policy == "torchft",
@@ -74,13 +80,12 @@ async def _coordinate(link: Link, setup: CoordinatorSetup) -> None:
 
 
 async def _serve(link: Link, coordinator: Coordinator, listener: Listener) -> None:
-    """Serve until cancelled. Any exception is reported to the controller, since a user's own policy
-    may raise anything.
-    """
+    """Serve until cancelled. Any exception is reported to the controller, so that the job ends."""
     try:
         await coordinator.serve(listener)
     except Exception as error:
-        link.send(Broken(kind="harness", what=repr(error)))
+        what = str(error) if isinstance(error, PolicyError) else repr(error)
+        link.send(Broken(kind="harness", what=what))
 
 
 def main(controller: str, process: str) -> None:

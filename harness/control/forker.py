@@ -152,6 +152,8 @@ def _drop_inherited_state(control: socket.socket, said: IO[bytes]) -> None:
     """Drop, in the new process, everything that a fresh interpreter would not have."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
     sys.unraisablehook = sys.__unraisablehook__
     os.setpgid(0, 0)
     null = os.open(os.devnull, os.O_RDWR)

@@ -18,8 +18,8 @@ from types import TracebackType
 from typing import IO, Any
 
 from emucoll.errors import HarnessError
+from emucoll.harness.exits import INTERRUPT_SIGNALS
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _LOG_TAIL_BYTES = 4096
 """How much of the end of a log is read for its last lines."""
 EXIT_TIMEOUT_S = 5.0
@@ -32,7 +32,7 @@ def init_helper() -> None:
     through.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)
 
 
 def send_to_parent(value: object) -> None:
@@ -182,7 +182,7 @@ def log_tail(log: IO[bytes], lines: int = 3) -> str:
 @contextlib.contextmanager
 def defer_signals() -> Iterator[None]:
     """Hold Ctrl-C and SIGTERM back until the block is over."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPT_SIGNALS)
     try:
         yield
     finally:

@@ -443,6 +443,8 @@ class ReplicaSetup(msgspec.Struct, frozen=True, kw_only=True, tag="replica-setup
     collective_s: float
     heartbeat_s: float
     """The seconds between two heartbeats."""
+    quorum_timeout_s: float | None
+    """The seconds for which the manager waits for a view; None for no limit."""
     heal_s: float
     """The seconds that a rank waits to emulate the transfer of a state."""
     lighthouse: bool
@@ -465,6 +467,10 @@ class Attempted(msgspec.Struct, frozen=True, kw_only=True, tag="attempted"):
     """The result of one attempt at a step."""
 
     attempt: Attempt
+
+
+class QuorumTimedOut(msgspec.Struct, frozen=True, kw_only=True, tag="quorum-timed-out"):
+    """A replica's manager has given up waiting for a view. The controller ends the replica."""
 
 
 class WrongSum(msgspec.Struct, frozen=True, kw_only=True, tag="wrong-sum"):
@@ -513,6 +519,7 @@ AnyMessage: TypeAlias = (
     | StateIsLost
     | ReplicaSetup
     | Attempted
+    | QuorumTimedOut
     | WrongSum
     | Trained
     | Stop

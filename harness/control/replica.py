@@ -16,7 +16,7 @@ import numpy as np
 from emucoll.errors import EmucollError
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.faulttolerance.checkpoint import Checkpoint, is_due
-from emucoll.faulttolerance.manager import Manager
+from emucoll.faulttolerance.manager import Manager, QuorumTimeout
 from emucoll.faulttolerance.replica import Replica
 from emucoll.faulttolerance.trainer import Trainer, Training
 from emucoll.harness.control.heart import HeartbeatThread
@@ -27,6 +27,7 @@ from emucoll.harness.control.messages import (
     Begin,
     Broken,
     Prepared,
+    QuorumTimedOut,
     ReplicaSetup,
     Stop,
     Trained,
@@ -57,6 +58,7 @@ async def _run_replica(link: Link, setup: ReplicaSetup) -> None:
         lighthouse=setup.lighthouse,
         epoch=0 if checkpoint is None else checkpoint.epoch,
         contributors=setup.contributors,
+        quorum_timeout_s=setup.quorum_timeout_s,
     )
     loop = asyncio.get_running_loop()
     heart = HeartbeatThread(
@@ -145,6 +147,8 @@ async def _train(
         )
         link.send(Trained(digest=digest, work=work))
         await asyncio.get_running_loop().create_future()  # other replicas may still need its state
+    except QuorumTimeout:
+        link.send(QuorumTimedOut())
     except Exception as error:  # bugs included: the job must not wait for this replica
         what = str(error) if isinstance(error, EmucollError) else repr(error)
         link.send(Broken(kind="harness", what=f"{link.process} could not go on: {what}"))

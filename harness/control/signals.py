@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from emucoll.harness.exits import INTERRUPT_SIGNALS
 from emucoll.sim.loop import VirtualLoop
 
 MAX_SIGNAL_DELAY_S = 1.0
@@ -15,8 +16,8 @@ microseconds.
 
 @contextmanager
 def record_signals(callback: Callable[[], object] = lambda: None) -> Iterator[list[int]]:
-    """Record Ctrl-C and SIGTERM within the block instead of acting on them: the list receives the
-    number of each signal, and `callback` is called.
+    """Record Ctrl-C, SIGTERM and SIGHUP within the block instead of acting on them: the list
+    receives the number of each signal, and `callback` is called.
 
     Afterwards signals have their former effect. A signal that was ignored (nohup, or a shell's &)
     stays ignored.
@@ -29,7 +30,7 @@ def record_signals(callback: Callable[[], object] = lambda: None) -> Iterator[li
 
     before = {}
     if threading.current_thread() is threading.main_thread():  # no other may set handlers
-        before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+        before = {number: signal.getsignal(number) for number in INTERRUPT_SIGNALS}
     before = {
         number: handler
         for number, handler in before.items()

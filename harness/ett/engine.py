@@ -239,6 +239,8 @@ def case_of(spec: EttSpec, inputs: Inputs, n: int, plan: str | None, replicas: i
             stall_s=inputs.stall_s,
             confined_share=inputs.confined_share,
             init_s=replica_init,
+            measured_out_s=inputs.out_s,
+            spares=inputs.spares,
         )
     shortest = max(0.0, inputs.shortest_period_s - inputs.write_s)
     return Case(
@@ -422,7 +424,11 @@ def _warnings(
     spec: EttSpec, inputs: Inputs, profile: Profile | None, points: list[EttPoint]
 ) -> list[RunWarning]:
     """Return the warnings about the inputs and about the results' precision."""
-    warnings = []
+    warnings = list(inputs.warnings)
+    if inputs.isolation is not None and any(
+        (entry.name, entry.origin) == ("isolation.stall", "default") for entry in inputs.listed
+    ):
+        warnings.append(_no_stall_warning(spec, inputs, points[0]))
     if inputs.per_1000_node_days == 0:
         text = (
             "no failures: neither --failures-per-1000-node-days nor a profile gives a rate, so "
@@ -458,6 +464,22 @@ def _warnings(
         )
         warnings.append(RunWarning(code="monte-carlo", text=text))
     return warnings
+
+
+def _no_stall_warning(spec: EttSpec, inputs: Inputs, point: EttPoint) -> RunWarning:
+    """Return the warning that isolation was calculated without a stall, since nothing gives one."""
+    text = (
+        "neither --stall nor a profile says how long the other replicas wait after a failure, so a "
+        "stall of zero is assumed"
+    )
+    if inputs.detection_s:
+        waiting = replace(inputs, stall_s=inputs.detection_s)
+        ett = case_of(spec, waiting, point.n, point.plan, inputs.isolation).ett()
+        text += (
+            f". They usually wait at least until the failure is detected: with --stall "
+            f"{inputs.detection_s:g}s, ett at {point.n} GPUs is {ett:.4f} and not {point.ett:.4f}"
+        )
+    return RunWarning(code="no-stall", text=text)
 
 
 def _projection_warnings(spec: EttSpec, cluster: str, sizes: list[int]) -> list[RunWarning]:

@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from emucoll.errors import UsageError
-from emucoll.harness.ett.recovery import read_recovery
+from emucoll.harness.ett.recovery import MeasuredJob, read_recovery
 from emucoll.harness.ett.spec import MAX_RATE, MAX_TIME_S, EttSpec
+from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.spec.units import pluralize
 from emucoll.harness.values.file import Profile, Value
 from emucoll.harness.values.inputs import Input, Origin
 from emucoll.training.rates import DAY_S, nodes_of, per_1000_node_days, per_1000_node_days_of
@@ -63,6 +65,11 @@ class Inputs:
     isolation: int | None = None
     """The number of replicas if isolation was asked for; None if every failure stops the whole job.
     """
+    out_s: float | None = None
+    """The seconds for which a failure takes a replica's capacity away, if a job measured them."""
+    spares: int = 0
+    warnings: list[RunWarning] = field(default_factory=list)
+    """The warnings about a measured job, and about what it has replaced."""
     listed: list[Input] = field(default_factory=list)
     """The numbers that the report shows, with their origins."""
 
@@ -135,7 +142,11 @@ def make_inputs(
     """Return all numbers that the model needs. `pick` chooses a number from each profile value.
     Raises UsageError if the inputs exclude each other or are out of bounds.
     """
-    measured, where = _read_measured(spec)
+    job = None if spec.recovery is None else read_recovery(spec.recovery)
+    measured, where = {}, ""
+    if job is not None:
+        measured = _measured_inputs(job, profile)
+        where = f"mean of {pluralize(job.failures, 'failure')} in {spec.recovery}"
     sources = _InputSources(profile, pick, measured, where)
     sizes = spec.n
     if not sizes:
@@ -177,6 +188,13 @@ def make_inputs(
     )
     if spec.isolation is not None or spec.recovery is not None:
         inputs.isolation = inputs.replicas
+    if job is not None and spec.recovery is not None:
+        inputs.out_s = sources.record(
+            "isolation.out", measured["isolation.out"], "s", "measured", where
+        )
+        if spares := job.recovery.isolation.spares:
+            inputs.spares = int(sources.record("spares", spares, None, "measured", where))
+        inputs.warnings = [*job.warnings, _describe_replacements(inputs, profile, spec.recovery)]
     for each in inputs.listed:
         if each.unit == "s" and each.value > MAX_TIME_S:
             raise UsageError(f"{each.name} is {each.value:g} s: expected at most {MAX_TIME_S:g} s")
@@ -184,21 +202,50 @@ def make_inputs(
     return inputs
 
 
-def _read_measured(spec: EttSpec) -> tuple[dict[str, float], str]:
-    """Return what the job in the folder `spec.recovery` measured, by input name, and a text that
-    names this source. Both are empty if no such job was given.
+def _measured_inputs(job: MeasuredJob, profile: Profile | None) -> dict[str, float]:
+    """Return the inputs that a fault-tolerant job has measured, by name.
+
+    It has measured isolation only. How long the whole job takes to restart is another matter, for
+    which a replica's return stands in if the profile does not know better.
     """
-    if spec.recovery is None:
-        return {}, ""
-    recovery = read_recovery(spec.recovery)
+    isolation = job.recovery.isolation
+    assert isolation.measured_out_s is not None
     values = {
-        "recovery.detection": 0.0,
-        "recovery.restart": recovery.out_s,  # detection and init included
-        "recovery.init": 0.0,
-        "isolation.stall": recovery.stall_s,
-        "replicas": float(recovery.replicas),
+        "isolation.stall": isolation.stall_s,
+        "isolation.out": isolation.measured_out_s,
+        "replicas": float(isolation.replicas),
     }
-    return values, f"mean of {recovery.failures} failures in {spec.recovery}"
+    if profile is None or "recovery.restart" not in profile.values:
+        values["recovery.restart"] = job.recovery.restart_s
+    return values
+
+
+def _describe_replacements(inputs: Inputs, profile: Profile | None, directory: str) -> RunWarning:
+    """Return the warning that says which inputs a measured job has replaced, and which not."""
+    assumed = {} if profile is None else profile.values
+    measured = {entry.name: entry.value for entry in inputs.listed if entry.origin == "measured"}
+    whole_s = inputs.detection_s + inputs.restart_s + inputs.init_s
+    changes = [
+        f"{name} {assumed[name].value:.4g} -> {measured[name]:.4g}{unit}"
+        for name, unit in (("isolation.stall", " s"), ("replicas", ""))
+        if name in measured and name in assumed
+    ]
+    if "recovery.restart" in measured:
+        text = (
+            f"the job in {directory} has measured isolation only. Neither --restart nor a profile "
+            "says how long the whole job takes to restart, so the figures without isolation assume "
+            f"the {inputs.restart_s:.4g} s that one replica took to return"
+        )
+        if changes:
+            text += f". It replaces the profile's {', '.join(changes)}"
+        return RunWarning(code="recovery-replaces", text=text)
+    changes.append(f"the time that a replica is out {whole_s:.4g} -> {inputs.out_s:.4g} s")
+    text = (
+        f"the job in {directory} replaces {', '.join(changes)}. Detection, restart and "
+        "initialization still hold for failures that stop the whole job, and without isolation. A "
+        "job of another size or step time than yours recovers in another time"
+    )
+    return RunWarning(code="recovery-replaces", text=text)
 
 
 def _check_replicas(replicas: int | None, sizes: tuple[int, ...]) -> None:

@@ -3,41 +3,54 @@ for use in place of assumed times.
 """
 
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
 
 import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.codec import schema_of
+from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.storage import RESULT_FILE
+from emucoll.training.recovery import FailureCost, Recovery
 
 SCHEMA = "emucoll.ft/1"
 """The schema of the documents that are read here."""
+_Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]
+_CAVEATS = ("replicas-dropped", "not-recovered", "quorum-timeout", "slow-healing")
+"""The warnings of a job that also hold for what is calculated from it."""
 
 
-class Recovery(NamedTuple):
-    """Mean times over all failures of a job from which a replica came back, in seconds."""
+class MeasuredJob(NamedTuple):
+    """What a fault-tolerant job has measured."""
 
-    replicas: int
-    stall_s: float
-    """The time that the other replicas waited."""
-    out_s: float
-    """The time from a failure until the replica's work counted again."""
+    recovery: Recovery
     failures: int
     """The number of failures that the means are taken over."""
+    warnings: list[RunWarning]
+    """The reasons to doubt the means."""
 
 
 class _Failure(msgspec.Struct):
     """The parts of a failure's record that are needed here."""
 
-    stall_s: float
-    out_s: float | None = None
+    stall_s: _Seconds
+    out_s: _Seconds | None = None
+    degraded_s: _Seconds | None = None
 
 
 class _Spec(msgspec.Struct):
     """The parts of the job's specification that are needed here."""
 
-    replicas: int
+    replicas: Annotated[int, msgspec.Meta(ge=1)]
+    spares: Annotated[int, msgspec.Meta(ge=0)] = 0
+
+
+class _Parts(msgspec.Struct):
+    degraded: float
+
+
+class _Error(msgspec.Struct):
+    what: str
 
 
 class _Job(msgspec.Struct):
@@ -45,9 +58,12 @@ class _Job(msgspec.Struct):
 
     spec: _Spec
     failures: list[_Failure]
+    parts: _Parts
+    warnings: list[RunWarning] = []
+    error: _Error | None = None
 
 
-def read_recovery(directory: str) -> Recovery:
+def read_recovery(directory: str) -> MeasuredJob:
     """Return the mean recovery times of the job whose result is in `directory`. Raises UsageError
     if there is no such result, or if no replica failed and came back in it.
     """
@@ -65,17 +81,38 @@ def read_recovery(directory: str) -> Recovery:
     try:
         job = msgspec.json.decode(data, type=_Job)
     except msgspec.DecodeError as error:
-        raise UsageError(f"--recovery {directory}: that job has not begun ({error})") from None
-    returned = [each for each in job.failures if each.out_s is not None]
-    if not returned:
+        raise UsageError(
+            f"--recovery {directory}: that job has not begun, or its result is damaged ({error})"
+        ) from None
+    if all(failure.out_s is None for failure in job.failures):
         raise UsageError(
             f"--recovery {directory}: no replica was lost there and came back; expected a job with "
             "--inject replica=1:kill@5s,back=3s or the like"
         )
-    count = len(returned)
-    return Recovery(
-        replicas=job.spec.replicas,
-        stall_s=sum(each.stall_s for each in returned) / count,
-        out_s=sum(each.out_s or 0.0 for each in returned) / count,
-        failures=count,
-    )
+    # Results of emucoll 0.2.0 have the lost capacity of the whole job only.
+    mean_degraded_s = max(0.0, job.parts.degraded) / len(job.failures)
+    costs = [
+        FailureCost(
+            failure.stall_s,
+            mean_degraded_s if failure.degraded_s is None else failure.degraded_s,
+            failure.out_s,
+        )
+        for failure in job.failures
+    ]
+    recovery = Recovery.of(costs, job.spec.replicas, job.spec.spares)
+    return MeasuredJob(recovery, len(costs), _warnings(job, directory))
+
+
+def _warnings(job: _Job, directory: str) -> list[RunWarning]:
+    texts = {warning.code: warning.text for warning in job.warnings if warning.code in _CAVEATS}
+    if job.error is not None:
+        texts["job-failed"] = f"the job failed: {job.error.what}"
+    if any(failure.degraded_s is None for failure in job.failures):
+        texts["old-accounting"] = (
+            "emucoll 0.2.0 wrote this result, and counted some stalls as training; run the job "
+            "again"
+        )
+    return [
+        RunWarning(code=code, text=f"--recovery {directory}: {text}")
+        for code, text in texts.items()
+    ]

@@ -117,11 +117,6 @@ def _check_combinations(spec: EttSpec) -> None:
         raise UsageError(
             "--init and --plan: a plan says how long init takes; leave one of them out"
         )
-    if spec.recovery is not None and spec.restart_s is not None:
-        raise UsageError(
-            "--recovery and --restart: the job given by --recovery has measured the restart; leave "
-            "one of them out"
-        )
     if spec.isolation is None and spec.recovery is None:
         for flag, value in (("--stall", spec.stall_s), ("--confined-share", spec.confined_share)):
             if value is not None and spec.profile is None:

@@ -64,7 +64,7 @@ def _inputs_table(inputs: Sequence[Input]) -> list[str]:
     unit, origin = (max(len(row[column]) for row in rows) for column in (4, 5))
     lines = align([(*row[:4], row[4].ljust(unit), row[5].ljust(origin)) for row in rows])
     for each in inputs:
-        if each.origin in ("profile", "calculated"):
+        if each.origin in ("profile", "calculated", "measured"):
             lines += wrap_comment(f"{each.name}: {each.because}")
     return lines
 

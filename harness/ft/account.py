@@ -1,75 +1,29 @@
-"""Account for a job's time: split each interval between two committed steps into its causes.
+"""Account for a job's time: split each interval between two committed steps into work and stall,
+and the stall into its causes. Pure.
 
-An interval ends when the first replica commits the step. What that replica did in the interval
-counts as what the job did, so that the parts add up to the whole exactly. Pure.
+An interval ends when the first replica commits the step. Its work is one computation, and the
+communication that follows once every member of the view is ready. All other time is a stall, so a
+wait that no rule below explains can never count as training. The causes of a stall are those that
+an up-to-date member met. The first replica to commit cannot serve for that: it may have been
+started just before.
 """
 
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import astuple, dataclass
-from itertools import accumulate
-from math import inf
+from dataclasses import dataclass
 
 from emucoll.faulttolerance.attempt import Attempt
-
-
-@dataclass(frozen=True, slots=True)
-class StepAttempt:
-    """One attempt at a step, and the replica that made it."""
-
-    replica: int
-    incarnation: int
-    attempt: Attempt
-
-
-@dataclass(frozen=True, slots=True)
-class Disturbance:
-    """The loss or the return of a replica."""
-
-    replica: int
-    at_s: float
-    is_loss: bool
-    """True for a loss, False for a return."""
-
-
-@dataclass(frozen=True, slots=True)
-class Absence:
-    """The time in which a replica was lost."""
-
-    replica: int
-    from_s: float
-    until_s: float
-    """The time of its return. Infinity: it did not return."""
-
-    def delays_attempt(self, attempt: Attempt) -> bool:
-        """Return whether the other members waited for the absent replica in this attempt's
-        collective. If the attempt was committed, they can only have waited if the replica returned
-        before the vote.
-        """
-        is_over = self.until_s <= attempt.voted_s or not attempt.committed
-        return is_over and self.replica in attempt.replicas
-
-
-def absences(disturbances: Sequence[Disturbance]) -> list[Absence]:
-    """Pair each loss of a replica with its return. The result is in the order of the losses."""
-    lost_s: dict[int, float] = {}
-    found = []
-    for each in disturbances:
-        if each.is_loss:
-            lost_s.setdefault(each.replica, each.at_s)
-        elif each.replica in lost_s:
-            found.append(Absence(each.replica, lost_s.pop(each.replica), each.at_s))
-    found += [Absence(replica, from_s, inf) for replica, from_s in lost_s.items()]
-    return sorted(found, key=lambda absence: absence.from_s)
-
-
-def last_absence(in_order: Sequence[Absence], until_s: float) -> Absence | None:
-    """Return the last absence that began at `until_s` or before, or None. `in_order` is sorted by
-    `from_s`.
-    """
-    begun = bisect_right(in_order, until_s, key=lambda absence: absence.from_s)
-    return in_order[begun - 1] if begun else None
+from emucoll.harness.ft.exchanges import (
+    Computation,
+    Disturbance,
+    Exchange,
+    Process,
+    StepAttempt,
+    absences,
+    computations_by_process,
+    exchanges_by_view,
+    was_absent,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,42 +31,45 @@ class Stall:
     """Seconds in which the job made no progress, by cause."""
 
     detect: float = 0.0
-    """Waiting until a lost replica counted as dead."""
+    """Waiting until a lost replica counted as dead, or answered again."""
     view: float = 0.0
-    """Waiting for the next view after that."""
+    """Waiting for the next view after that, and for its members to be ready."""
     reconfigure: float = 0.0
     """Connecting the rings of a new view."""
     heal: float = 0.0
-    """Waiting for a replica to receive the state from another."""
+    """Waiting for a replica that is behind to be ready and to receive the state."""
     repeat: float = 0.0
     """Work on steps that were not committed, or that were lost with every replica that had the
     state.
     """
     restart: float = 0.0
-    """Waiting while no replica was running."""
+    """Waiting while no replica was running that the job could continue with."""
+
+    @property
+    def parts(self) -> tuple[float, ...]:
+        """The seconds of each cause, in the order of the fields."""
+        return self.detect, self.view, self.reconfigure, self.heal, self.repeat, self.restart
 
     @property
     def total(self) -> float:
         """The sum of all causes."""
-        return sum(astuple(self))
+        return sum(self.parts)
 
     def __add__(self, other: "Stall") -> "Stall":
         """Return the sum of two stalls, cause by cause."""
-        return Stall(*map(sum, zip(astuple(self), astuple(other), strict=True)))
+        return Stall(*map(sum, zip(self.parts, other.parts, strict=True)))
 
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """The time between two committed steps."""
+    """The time between two committed steps, or from the last one to the end of a failed job."""
 
-    step: int
-    """The step that was committed at the end of the interval."""
+    step: int | None
+    """The step that was committed at the end of the interval. None: the job ended without one."""
     begin_s: float
-    """The time at which the step before was committed. For the first interval: when the first
-    attempt began.
-    """
+    """The time at which the step before was committed, or the job began."""
     end_s: float
-    """The time at which the first replica committed the step."""
+    """The time at which the first replica committed the step, or the job ended."""
     contributors: int
     """The number of replicas whose gradients counted."""
     stall: Stall
@@ -121,6 +78,8 @@ class Interval:
     """The index of the disturbance to which the stall is attributed. None: there was no disturbance
     before.
     """
+    members: tuple[Process, ...] = ()
+    """The members of the view in which the step was committed."""
 
     @property
     def work_s(self) -> float:
@@ -128,147 +87,174 @@ class Interval:
         return self.end_s - self.begin_s - self.stall.total
 
 
+def first_begin_s(tried: Sequence[StepAttempt], disturbances: Sequence[Disturbance]) -> float:
+    """Return when the first replica began to compute, or the first one was lost if that was
+    earlier. At least one of the two must have happened.
+    """
+    losses_s = [event.at_s for event in disturbances if event.is_loss]
+    return min([*(report.attempt.began_s for report in tried), *losses_s])
+
+
 def commit_intervals(
     tried: Sequence[StepAttempt],
     disturbances: Sequence[Disturbance],
     heartbeat_timeout_s: float,
     step_time_s: float,
+    failed_at_s: float | None = None,
 ) -> list[Interval]:
     """Return one interval for each committed step, in the order of the steps.
 
-    `tried` has the attempts of all replicas. `disturbances` are in the order of time.
+    `tried` has the attempts of all replicas. `disturbances` are in the order of time. If the job
+    ended at `failed_at_s` with steps left to do, a last interval without work reaches until then.
     """
-    first_commits: dict[int, StepAttempt] = {}
-    """The attempt that committed each step first."""
-    by_view: dict[tuple[int, int], list[Attempt]] = defaultdict(list)
-    """All attempts, by step and epoch."""
-    by_replica: dict[tuple[int, int], list[Attempt]] = defaultdict(list)
-    """All attempts, by replica and incarnation."""
-    in_order: list[Attempt] = []
-    """All attempts, in the order in which they ended."""
-    for each in sorted(tried, key=lambda each: each.attempt.voted_s):
-        in_order.append(each.attempt)
-        attempt = each.attempt
-        by_view[attempt.step, attempt.epoch].append(attempt)
-        by_replica[each.replica, each.incarnation].append(attempt)
-        if attempt.committed:
-            first_commits.setdefault(attempt.step, each)
-    absent = absences(disturbances)
-    earliest_begin_s = list(accumulate((a.began_s for a in reversed(in_order)), min))[::-1]
-    """The earliest start of each attempt and all attempts that ended later."""
-    found = []
-    begin_s = min((each.attempt.began_s for each in tried), default=0.0)
-    last_commit: Attempt | None = None
-    for step in sorted(first_commits):
-        leader = first_commits[step]
-        end_s = leader.attempt.voted_s
-        before = bisect_left(disturbances, end_s, key=lambda each: each.at_s)
-        cause = before - 1 if before else None
-        lost_s = disturbances[cause].at_s if cause is not None else None
-        waits = _Waits(
-            formed_s=min(a.reconfigure_s for a in by_view[step, leader.attempt.epoch]),
-            healed_s=max(a.heal_s for a in by_view[step, leader.attempt.epoch]),
-            expires_s=None if lost_s is None else lost_s + heartbeat_timeout_s,
-            step_time_s=step_time_s,
-            absent=last_absence(absent, end_s),
+    commits: dict[int, Attempt] = {}
+    for report in sorted(tried, key=lambda report: report.attempt.voted_s):
+        if report.attempt.committed:
+            commits.setdefault(report.attempt.step, report.attempt)
+    if not commits:
+        return []
+    ledger = _Ledger(tried, disturbances, heartbeat_timeout_s, step_time_s)
+
+    def cause_at(time_s: float) -> int | None:
+        earlier = bisect_left(disturbances, time_s, key=lambda event: event.at_s)
+        return earlier - 1 if earlier else None
+
+    intervals = []
+    begin_s, previous = first_begin_s(tried, disturbances), None
+    for step, commit in sorted(commits.items()):
+        stall, end_s = ledger.stall_before(commit, begin_s, previous), commit.voted_s
+        cause = cause_at(end_s)
+        intervals.append(
+            Interval(step, begin_s, end_s, commit.contributors, stall, cause, commit.members)
         )
-        later = bisect_right(in_order, begin_s, key=_voted_s)
-        while later < len(in_order) and _shares_step_and_view(in_order[later], last_commit):
-            later += 1  # other members committed the last step a moment after the first
-        begun_s = begin_s  # if no attempt ended later
-        if later < len(earliest_begin_s):
-            begun_s = earliest_begin_s[later]
-        stall = Stall(restart=max(0.0, begun_s - begin_s))
-        attempts = by_replica[leader.replica, leader.incarnation]
-        for attempt in attempts[bisect_right(attempts, begin_s, key=_voted_s) :]:
-            if attempt.voted_s > end_s:
-                break
-            since_s = max(begin_s, attempt.began_s)
-            if attempt is leader.attempt:
-                stall += _stall_of_committed(attempt, since_s, waits)
-            else:
-                stall += _stall_of_uncommitted(attempt, since_s, waits.absent)
-        found.append(
-            Interval(
-                step=step,
-                begin_s=begin_s,
-                end_s=end_s,
-                contributors=leader.attempt.contributors,
-                stall=_cap_stall(stall, end_s - begin_s),
-                cause=cause,
-            )
+        begin_s, previous = end_s, commit
+    if failed_at_s is not None and failed_at_s > begin_s:
+        stall = ledger.stall_until_failure(begin_s, failed_at_s)
+        intervals.append(Interval(None, begin_s, failed_at_s, 0, stall, cause_at(failed_at_s)))
+    return intervals
+
+
+class _Ledger:
+    """A job's computations, exchanges and absences, indexed for the accounting."""
+
+    def __init__(
+        self,
+        tried: Sequence[StepAttempt],
+        disturbances: Sequence[Disturbance],
+        heartbeat_timeout_s: float,
+        step_time_s: float,
+    ) -> None:
+        self._heartbeat_timeout_s = heartbeat_timeout_s
+        self._step_time_s = step_time_s
+        self._absences = absences(disturbances)
+        self._computations = computations_by_process(tried)
+        self._exchanges = exchanges_by_view(self._computations, self._absences, step_time_s)
+
+    def stall_before(self, commit: Attempt, begin_s: float, previous: Attempt | None) -> Stall:
+        """Return the stall between `begin_s` and this commit. `previous` is the commit before."""
+        exchange, end_s = self._exchange_of(commit), commit.voted_s
+        reduce_s = max(0.0, end_s - exchange.reduce_from_s)
+        handover_s = self._handover_s(previous, exchange)
+        stall_s = max(0.0, end_s - begin_s - handover_s - self._step_time_s - reduce_s)
+
+        witness = min(
+            exchange.computations,
+            key=lambda member: (
+                member.last.heals,
+                self._was_absent(member.process, begin_s, end_s),
+                member.first.began_s,
+            ),
         )
-        begin_s, last_commit = end_s, leader.attempt
-    return found
+        known = self._wasted(witness.process, begin_s + handover_s, witness.first.began_s)
+        known += self._view_wait(witness.first.began_s + self._step_time_s, witness.last.viewed_s)
+        known += Stall(reconfigure=exchange.reconfigure_s, heal=exchange.heal_s)
+        # Several ranks measured these parts, which may therefore overlap.
+        rest_s = stall_s - known.total
+        if rest_s < 0:
+            return Stall(*(part * stall_s / known.total for part in known.parts))
+        # The rest is the wait for a member that had its view, and was not ready for the AllReduce.
+        if exchange.is_disturbed:
+            return known + Stall(detect=rest_s)
+        if any(member.last.heals for member in exchange.computations):
+            return known + Stall(heal=rest_s)
+        return known + Stall(view=rest_s)
 
+    def stall_until_failure(self, begin_s: float, end_s: float) -> Stall:
+        """Return the stall between the last commit and the end of a job that did not complete."""
+        last_vote_s, process = max(
+            (own[-1].last.voted_s, process) for process, own in self._computations.items()
+        )
+        # Nobody reports the attempt that was under way at the end.
+        computed_s = min(end_s, max(begin_s, last_vote_s) + self._step_time_s)
+        known = self._wasted(process, begin_s, end_s) + self._view_wait(computed_s, end_s)
+        return known + Stall(repeat=max(0.0, end_s - begin_s - known.total))
 
-def _shares_step_and_view(attempt: Attempt, kept: Attempt | None) -> bool:
-    """Return whether `attempt` is at the same step in the same view as `kept`."""
-    return kept is not None and (attempt.step, attempt.epoch) == (kept.step, kept.epoch)
+    def _exchange_of(self, attempt: Attempt) -> Exchange:
+        return self._exchanges[attempt.step, attempt.epoch]
 
+    def _handover_s(self, previous: Attempt | None, exchange: Exchange) -> float:
+        """Return how long after the first commit of the step before the last rank had its verdict
+        and began to compute. That is ordinary communication, unless a member was absent.
+        """
+        if previous is None or self._exchange_of(previous).is_disturbed:
+            return 0.0
+        delays_s = (
+            member.first.asked_s - previous.voted_s
+            for member in exchange.computations
+            if member.follows == (previous.step, previous.epoch)
+            and not self._was_absent(member.process, previous.voted_s, member.first.asked_s)
+        )
+        return max([0.0, *delays_s])
 
-def _voted_s(attempt: Attempt) -> float:
-    """Return when the attempt ended: its ranks had voted. This is a sort key."""
-    return attempt.voted_s
+    def _was_absent(self, process: Process, from_s: float, until_s: float) -> bool:
+        replica, _ = process
+        return was_absent(self._absences, replica, from_s, until_s)
 
-
-@dataclass(frozen=True, slots=True)
-class _Waits:
-    """The waits that can have delayed a committed step."""
-
-    formed_s: float
-    """How long new rings took. The shortest time that a member reports is the right one: it came
-    last, and the others waited for it.
-    """
-    healed_s: float
-    """How long the slowest healing replica took to receive the state."""
-    expires_s: float | None
-    """The time at which the replica that was lost last counted as dead. None: none was lost."""
-    step_time_s: float
-    """How long a rank computes in a step."""
-    absent: Absence | None
-    """The last absence before the step was committed. A paused member stops the others in the
-    middle of their collective.
-    """
-
-
-def _stall_of_uncommitted(attempt: Attempt, begin_s: float, absent: Absence | None) -> Stall:
-    """Return the stall of an attempt that was not committed, or that had to be repeated. Until a
-    member was lost the time counts as repeated work, and after that as detecting the loss.
-    """
-    if absent is None or absent.replica not in attempt.replicas or absent.until_s <= begin_s:
-        return Stall(repeat=attempt.voted_s - begin_s)
-    waits_from_s = min(max(begin_s, absent.from_s), attempt.voted_s)
-    return Stall(repeat=waits_from_s - begin_s, detect=attempt.voted_s - waits_from_s)
-
-
-def _stall_of_committed(attempt: Attempt, begin_s: float, waits: _Waits) -> Stall:
-    """Return the stall within the attempt that was committed."""
-    ready_s = min(attempt.viewed_s, begin_s + waits.step_time_s)
-    waited_s = attempt.viewed_s - ready_s  # the ranks had computed, and there was no view yet
-    detect_s = 0.0
-    if waits.expires_s is not None:
-        detect_s = min(waited_s, max(0.0, waits.expires_s - ready_s))
-    view_s = waited_s - detect_s
-    if waits.absent is not None and waits.absent.delays_attempt(attempt):
-        reduces_s = max(attempt.viewed_s, begin_s + waits.step_time_s, waits.absent.from_s)
-        detect_s += max(0.0, waits.absent.until_s - reduces_s)
-    return Stall(
-        detect=detect_s,
-        view=view_s,
-        reconfigure=waits.formed_s,
-        heal=min(waits.healed_s, attempt.heal_s + attempt.reduce_s),
-    )
-
-
-def _cap_stall(stall: Stall, seconds: float) -> Stall:
-    """Scale the stall down to at most `seconds`, the length of the interval. Several ranks measured
-    its parts, which may therefore overlap.
-    """
-    if stall.total <= seconds:
+    def _wasted(self, process: Process, from_s: float, until_s: float) -> Stall:
+        """Return the time that a process spent starting, and on computations that ended between
+        these times and so brought no new step.
+        """
+        own = self._computations[process]
+        _, incarnation = process
+        stall = Stall(restart=max(0.0, own[0].first.began_s - from_s) if incarnation else 0.0)
+        first, end = (
+            bisect_right(own, time_s, key=lambda computation: computation.last.voted_s)
+            for time_s in (from_s, until_s)
+        )
+        for computation in own[first:end]:
+            stall += self._wasted_computation(computation, max(from_s, computation.first.began_s))
         return stall
-    share = seconds / stall.total
-    return Stall(*(part * share for part in astuple(stall)))
+
+    def _wasted_computation(self, computation: Computation, from_s: float) -> Stall:
+        """Return the time from `from_s` to the vote on a computation that brought no new step. From
+        the loss of a member on, it counts as detecting that loss.
+        """
+        attempt = computation.last
+        losses_s = (
+            max(from_s, absence.from_s)
+            for absence in self._absences
+            if absence.replica in attempt.replicas
+            and absence.overlaps(attempt.viewed_s, attempt.voted_s)
+        )
+        loss_s = min(losses_s, default=attempt.voted_s)
+        computed_s = max(from_s, computation.first.began_s + self._step_time_s)
+        waits = self._view_wait(computed_s, min(attempt.viewed_s, loss_s))
+        exchanged_s = max(0.0, loss_s - max(computed_s, attempt.viewed_s))
+        waits += Stall(heal=min(self._exchange_of(attempt).heal_s, exchanged_s))
+        return waits + Stall(
+            detect=attempt.voted_s - loss_s, repeat=max(0.0, loss_s - from_s - waits.total)
+        )
+
+    def _view_wait(self, from_s: float, until_s: float) -> Stall:
+        """Split a wait for a view: while a lost replica still counts as alive, it is detection."""
+        if until_s <= from_s:
+            return Stall()
+        detect_s, counted_s = 0.0, from_s
+        for absence in self._absences:
+            expires_s = min(until_s, absence.from_s + self._heartbeat_timeout_s)
+            detect_s += max(0.0, expires_s - max(counted_s, absence.from_s))
+            counted_s = max(counted_s, expires_s)
+        return Stall(detect=detect_s, view=max(0.0, until_s - from_s - detect_s))
 
 
 def sum_stalls(stalls: Iterable[Stall]) -> Stall:

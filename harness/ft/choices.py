@@ -1,6 +1,7 @@
 """Expand options that may be lists into one job for each combination of their values."""
 
 from itertools import product
+from math import prod
 from typing import Any
 
 from emucoll.errors import UsageError
@@ -12,6 +13,7 @@ LISTABLE_OPTIONS = (
     "join_timeout_s",
     "heartbeat_timeout_s",
     "collective_timeout_s",
+    "quorum_timeout_s",
 )
 """The options of which a user may give several values, by their field in `FtSpec`."""
 MAX_CHOICES = 1000
@@ -25,6 +27,9 @@ def specs_of(options: dict[str, Any]) -> list[FtSpec]:
     several are to run over real sockets.
     """
     values = [_as_tuple(options[name]) for name in LISTABLE_OPTIONS]
+    count = prod(map(len, values))
+    if count > MAX_CHOICES:
+        raise UsageError(f"these lists are {count} jobs: expected at most {MAX_CHOICES}")
     specs = [
         FtSpec(**{**options, **dict(zip(LISTABLE_OPTIONS, chosen, strict=True))})
         for chosen in product(*values)
@@ -34,8 +39,6 @@ def specs_of(options: dict[str, Any]) -> list[FtSpec]:
             f"these lists are {len(specs)} jobs: --world virtual simulates them one after another, "
             "but over real sockets one command runs only one job"
         )
-    if len(specs) > MAX_CHOICES:
-        raise UsageError(f"these lists are {len(specs)} jobs: expected at most {MAX_CHOICES}")
     for spec in specs:
         check(spec)
     return specs

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.harness.board import current_board
-from emucoll.harness.ft.account import Disturbance, StepAttempt
+from emucoll.harness.ft.exchanges import Disturbance, StepAttempt
 from emucoll.harness.ft.spec import FtSpec, all_replicas, lighthouse_of, min_view_size
 from emucoll.harness.ft.survival import (
     EndJob,
@@ -61,6 +61,8 @@ class History:
     """True if `failure` is a loss of too many replicas, after which no coordinator could continue
     the job.
     """
+    policy_hung: bool = False
+    """True if `failure` is that a user's policy did not return."""
     interrupted: bool = False
     """True if the user interrupted the job."""
     ended_s: float | None = None
@@ -71,6 +73,8 @@ class History:
     """The views that the coordinator issued, in order."""
     disturbances: list[Disturbance] = field(default_factory=list)
     """Losses and returns of replicas, in order of time."""
+    quorum_timeouts: list[Disturbance] = field(default_factory=list)
+    """The losses that no fault caused: the replica had waited too long for a view."""
     wrong: list[WrongSum] = field(default_factory=list)
     """The reductions that did not yield the sum of the gradients."""
     digests: dict[int, bytes] = field(default_factory=dict)
@@ -79,6 +83,10 @@ class History:
     """The work of the replicas that were present at the end. None: unknown."""
     coordinator: Work | None = None
     """The work of the coordinator. None: unknown."""
+    communication_limit_s: float | None = None
+    """The longest that the messages of one step can take by the cluster's model. None: the job ran
+    over real sockets.
+    """
 
 
 class JobTracker:
@@ -124,7 +132,16 @@ class JobTracker:
 
     def record_return(self, replica: int) -> None:
         """Record that a lost replica has been started again."""
-        self._record_disturbance(replica, is_loss=False)
+        if self.survival.is_present(replica):
+            self._record_disturbance(replica, is_loss=False)
+
+    def record_quorum_timeout(self, replica: int, incarnation: int) -> None:
+        """End a replica whose manager has given up waiting for a view."""
+        survival = self.survival
+        is_current = replica in survival.living and incarnation == survival.incarnations[replica]
+        if is_current and not survival.is_over:
+            self.history.quorum_timeouts.append(Disturbance(replica, self._now(), is_loss=True))
+            self._carry_out(Signal(replica, "kill"))
 
     def record_loss(self, replica: int, incarnation: int) -> None:
         """Record that a replica's process has ended, whether a fault killed it or not."""
@@ -167,7 +184,9 @@ class JobTracker:
     def _set_failure(self, why: str) -> None:
         """Set the reason why the job failed, unless there already is one."""
         if self.history.failure is None:
-            self.history.failure, self.history.has_lost_too_many = why, True
+            self.history.failure = why
+            # Replicas that gave up waiting are the coordinator's doing, not the faults'.
+            self.history.has_lost_too_many = not self.history.quorum_timeouts
 
     def record_completion(self, replica: int, digest: bytes) -> None:
         """Record that a replica has completed training, with the digest of its final state."""

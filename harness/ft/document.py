@@ -17,13 +17,13 @@ class StallParts(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds in which the job made no progress, by cause."""
 
     detect: float = 0.0
-    """Waiting until a lost replica counted as dead."""
+    """Waiting until a lost replica counted as dead, or answered again."""
     view: float = 0.0
-    """Waiting for the coordinator's next view."""
+    """Waiting for the coordinator's next view, and for its members to be ready."""
     reconfigure: float = 0.0
     """Connecting the rings of a new view."""
     heal: float = 0.0
-    """Waiting for a replica to receive the state from another."""
+    """Waiting for a replica that is behind to be ready and to receive the state."""
     repeat: float = 0.0
     """Work on steps that had to be done again."""
     restart: float = 0.0
@@ -44,6 +44,10 @@ class ReplicaFailure(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds without progress that are attributed to this loss."""
     parts: StallParts
     """The seconds in `stall_s`, by cause."""
+    degraded_s: float | None = None
+    """The part of `JobParts.degraded` that is attributed to this loss. None: the result was written
+    by emucoll 0.2.0.
+    """
 
 
 class JobParts(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +69,25 @@ class ViewMembers(msgspec.Struct, frozen=True, kw_only=True):
     """The time at which it was issued, counted from the start of the first step."""
     replicas: list[int]
     """The numbers of its members."""
+    incarnations: list[int] = msgspec.field(default_factory=list)
+    """For each member, the number of times that the replica had been started before. Empty in
+    results of emucoll 0.2.0.
+    """
+
+
+class Evictions(msgspec.Struct, frozen=True, kw_only=True):
+    """How often committed steps left out replicas that were healthy."""
+
+    steps: int
+    """The number of committed steps that left out a healthy replica."""
+    most: int
+    """The most replicas that one step left out."""
+    lasting_from_step: int | None = None
+    """The step from which on every step left some out, until the job ended. None: the job
+    recovered.
+    """
+    lasting_replicas: int | None = None
+    """The median number of replicas that each of those steps left out."""
 
 
 Activity: TypeAlias = Literal[
@@ -162,7 +185,9 @@ class FtResult(Document, kw_only=True, tag="emucoll.ft/1"):
     steps: int | None = None
     """The number of committed steps."""
     wall_s: float | None = None
-    """Seconds from the start of the first step to the end of the last committed one."""
+    """Seconds from the start of the first step to the end of the last one, or to the end of a job
+    that did not complete.
+    """
     ett: float | None = None
     """Effective training time: the productive share of `wall_s`."""
     epochs: int | None = None
@@ -183,6 +208,8 @@ class FtResult(Document, kw_only=True, tag="emucoll.ft/1"):
     failures: list[ReplicaFailure] = msgspec.field(default_factory=list)
     """The losses of replicas, in order of time."""
     views: list[ViewMembers] = msgspec.field(default_factory=list)
+    evictions: Evictions | None = None
+    """None: no committed step left out a healthy replica."""
     timeline: Timeline | None = None
     divergence: Divergence | None = None
     restores: list[Restore] = msgspec.field(default_factory=list)
@@ -226,6 +253,8 @@ class GridRow(msgspec.Struct, frozen=True, kw_only=True):
     join_timeout_s: float
     heartbeat_timeout_s: float
     collective_timeout_s: float
+    quorum_timeout_s: float | None = None
+    """None: replicas wait for a view without a limit."""
     stall_s: float | None = None
     """Seconds without progress per failure. None: no replica failed, or no step was committed."""
     largest: str | None = None
@@ -274,6 +303,6 @@ class GridResult(Document, kw_only=True, tag="emucoll.ft-grid/1"):
     rows: list[GridRow] = msgspec.field(default_factory=list)
     best: int | None = None
     """The index of the row with the fewest GPU-hours among those whose job completed with equal
-    states. None: there is none.
+    states. A job that had not recovered by its end comes after all others. None: there is none.
     """
     musts: list[TimeoutBound] = msgspec.field(default_factory=list)

@@ -8,6 +8,7 @@ from emucoll.harness.control.loops import LOOP
 from emucoll.harness.exits import USAGE
 from emucoll.harness.ft.course import History
 from emucoll.harness.ft.document import FtResult
+from emucoll.harness.ft.explain import advance_warning
 from emucoll.harness.ft.result import build_result
 from emucoll.harness.ft.spec import FtSpec, check, lighthouse_of, min_view_size
 from emucoll.harness.progress import Progress
@@ -35,6 +36,8 @@ def _run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
         prepare_directory(spec.out)
     environment = read_environment(LOOP if spec.world == "loopback" else "virtual")
     spec = with_init_time(spec)
+    if spec.world == "loopback" and (warning := advance_warning(spec)):
+        progress.note(f"warning: {warning}")  # the job would repeat one step until its deadline
     history = _train(spec, progress)
     result, exit_code = build_result(spec, history, environment)
     if spec.out is not None:

@@ -4,13 +4,13 @@ job to the fewest faults that still violate an invariant.
 
 import random
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from emucoll.harness.ft.invariants import find_violations
-from emucoll.harness.ft.spec import Fault, FtSpec, ReplicaFault, min_view_size
-from emucoll.harness.ft.virtual import VirtualJob
+from emucoll.harness.ft.result import intervals_of, violations_of
+from emucoll.harness.ft.spec import Fault, FtSpec, ReplicaFault
+from emucoll.harness.ft.virtual import simulate_whole
 from emucoll.harness.values.clusters import find_cluster
 
 MAX_FAULTS = 3
@@ -65,13 +65,26 @@ def make_fuzz_job(options: dict[str, Any]) -> FtSpec:
     )
 
 
+class Finding(NamedTuple):
+    """The first invariant that a job violates."""
+
+    what: str
+    policy_hung: bool
+    """True if the user's policy did not return. Each further job would wait for it as long."""
+
+
+def first_finding(spec: FtSpec) -> Finding | None:
+    """Simulate the job and return the first invariant that it violates, or None."""
+    ranks = spec.replicas * spec.ranks_per_replica
+    history = simulate_whole(spec, find_cluster(spec.cluster, ranks))
+    found = violations_of(spec, history, intervals_of(spec, history))
+    return Finding(found[0], history.policy_hung) if found else None
+
+
 def first_violation(spec: FtSpec) -> str | None:
     """Simulate the job and return the first violated invariant in words, or None."""
-    cluster = find_cluster(spec.cluster, spec.replicas * spec.ranks_per_replica)
-    found = find_violations(
-        VirtualJob(spec, cluster).run(), min_view_size(spec), spec.checkpoint_every > 0
-    )
-    return found[0] if found else None
+    finding = first_finding(spec)
+    return None if finding is None else finding.what
 
 
 def shrink(spec: FtSpec, fails: Callable[[FtSpec], bool]) -> FtSpec:

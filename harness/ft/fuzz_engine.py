@@ -6,7 +6,7 @@ import os
 import re
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -17,11 +17,12 @@ from emucoll.harness.control.crowd import ask_all
 from emucoll.harness.control.helper import Helper
 from emucoll.harness.ft.command import command_of
 from emucoll.harness.ft.document import FuzzResult, Violation
-from emucoll.harness.ft.fuzz import first_violation, shrink, with_random_faults
-from emucoll.harness.ft.player import FuzzRequest, find_failing_seeds
+from emucoll.harness.ft.fuzz import Finding, first_violation, shrink, with_random_faults
+from emucoll.harness.ft.player import FuzzAnswer, FuzzRequest, find_failing_seeds
 from emucoll.harness.ft.spec import FtSpec, check
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.schema import RunError
 
 MAX_SCHEDULES = 10**7
 """The largest number of jobs in one run."""
@@ -31,6 +32,10 @@ REQUEST_TIMEOUT_S = 3600.0
 """Seconds after which a request to a helper process fails."""
 _NUMBER = re.compile(r"\d+")
 """The numbers in the description of a violation."""
+
+
+class _StopFuzzing(Exception):
+    """Raised when the policy has hung, which would cost every further job seconds."""
 
 
 def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzResult:
@@ -45,18 +50,24 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
         FuzzRequest(job=job, first=seed, count=min(SEEDS_PER_REQUEST, first + schedules - seed))
         for seed in range(first, first + schedules, SEEDS_PER_REQUEST)
     ]
-    found: list[tuple[int, str]] = []
+    found: list[tuple[int, Finding]] = []
+    jobs = 0
 
-    def note(count: int, broken: Any) -> None:
+    def note(count: int, reply: Any) -> None:
         """Add the violations of one request, and report the progress."""
-        found.extend((seed, what) for seed, what in broken)
-        detail = f"{min(count * SEEDS_PER_REQUEST, schedules)} schedules, {len(found)} broken"
+        nonlocal jobs
+        answer = msgspec.convert(reply, FuzzAnswer)
+        jobs += answer.jobs
+        found.extend(answer.findings)
+        detail = f"{jobs} schedules, {len(found)} broken"
         progress.step("fuzzing", count / len(questions), detail, None)
+        if any(finding.policy_hung for _, finding in answer.findings):
+            raise _StopFuzzing
 
-    if len(questions) == 1:
-        note(1, find_failing_seeds(questions[0]))
-    else:
-        with ExitStack() as stack:
+    with suppress(_StopFuzzing), ExitStack() as stack:
+        if len(questions) == 1:
+            note(1, find_failing_seeds(questions[0]))
+        else:
             cores = min(len(os.sched_getaffinity(0)), len(questions))
             player = "emucoll.harness.ft.player"
             helpers = [stack.enter_context(Helper(player, os.getcwd())) for _ in range(cores)]
@@ -70,26 +81,30 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
         environment=read_environment("virtual"),
         seed=first,
         ok=not found,
-        schedules=schedules,
+        error=RunError(what=f"{len(found)} of {jobs} jobs broke an invariant") if found else None,
+        schedules=jobs,
         violations=violations,
         violated=len(found),
         seconds=time.monotonic() - began,
     )
 
 
-def _minimal_examples(job: FtSpec, found: list[tuple[int, str]]) -> list[Violation]:
+def _minimal_examples(job: FtSpec, found: list[tuple[int, Finding]]) -> list[Violation]:
     """Return one example of each kind of violation, reduced to the fewest faults. Violations whose
     descriptions differ only in their numbers are of the same kind.
     """
-    kinds = Counter(_violation_kind(what) for _, what in found)
-    firsts = {_violation_kind(what): seed for seed, what in reversed(found)}
+    kinds = Counter(_violation_kind(finding.what) for _, finding in found)
+    firsts = {_violation_kind(finding.what): (seed, finding) for seed, finding in reversed(found)}
     violations = []
     for kind, _ in kinds.most_common():
-        seed = firsts[kind]
-        smallest = shrink(with_random_faults(job, seed), partial(_has_violation, kind=kind))
+        seed, finding = firsts[kind]
+        smallest, what = with_random_faults(job, seed), finding.what
+        if not finding.policy_hung:
+            smallest = shrink(smallest, partial(_has_violation, kind=kind))
+            what = first_violation(smallest) or what
         violations.append(
             Violation(
-                what=first_violation(smallest) or kind,
+                what=what,
                 seed=seed,
                 faults=len(smallest.inject),
                 command=command_of(smallest),

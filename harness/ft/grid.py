@@ -4,29 +4,29 @@ From what the simulated failures cost follows, by calculation alone, what each c
 a job that runs for weeks.
 """
 
-import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
-from itertools import pairwise
 
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.exits import OK
 from emucoll.harness.ft.account import Stall
 from emucoll.harness.ft.course import History
 from emucoll.harness.ft.document import FtResult, GridResult, GridRow, TimeoutBound
 from emucoll.harness.ft.engine import with_init_time
+from emucoll.harness.ft.evictions import count_evictions
 from emucoll.harness.ft.result import build_result
-from emucoll.harness.ft.spec import FtSpec, heartbeat_s
-from emucoll.harness.ft.virtual import VirtualJob
+from emucoll.harness.ft.spec import FtSpec, heal_s, heartbeat_s, quorum_timeout_s
+from emucoll.harness.ft.virtual import simulate_whole
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.values.clusters import find_cluster
-from emucoll.training.isolation import Isolation, isolated_effective
+from emucoll.training.isolation import isolated_effective
 from emucoll.training.model import Job
 from emucoll.training.rates import mtbf_s, nodes_of
+from emucoll.training.recovery import FailureCost, Recovery
 
 MAX_RATE = 1e9
 """The highest accepted failure rate, in failures per 1,000 node-days."""
@@ -53,17 +53,24 @@ class CostAssumptions:
 def compare(specs: Sequence[FtSpec], costs: CostAssumptions, progress: Progress) -> GridResult:
     """Simulate the job of each choice and return what all of them cost. Raises UsageError."""
     _check(costs)
-    rows, bounds = [], _TimeoutBounds()
+    rows, warnings, bounds = [], [], _TimeoutBounds()
+    unrecovered = set()
     environment = read_environment("virtual")
     init_s = with_init_time(specs[0]).init_s  # the same for all choices
     for index, spec in enumerate(specs):
         progress.step("comparing", index / len(specs), f"{index} of {len(specs)} choices", None)
         ranks = (spec.replicas + spec.spares) * spec.ranks_per_replica
         cluster = find_cluster(spec.cluster, ranks, "--replicas × --ranks-per-replica")
-        history = VirtualJob(replace(spec, init_s=init_s), cluster).run()
-        result, exit_code = build_result(spec, history, environment)
+        history = simulate_whole(replace(spec, init_s=init_s), cluster)
+        result, _ = build_result(spec, history, environment)
         bounds.add_job(spec, history)
-        rows.append(_row(spec, result, exit_code, costs, _count_evictions(history)))
+        rows.append(_row(spec, result, costs, count_evictions(history)))
+        for warning in result.warnings:
+            if warning.text != rows[-1].error:
+                text = f"row {index + 1}: {warning.text}"
+                warnings.append(RunWarning(code=warning.code, text=text))
+            if warning.code == "replicas-dropped":
+                unrecovered.add(index)
     good = [index for index, row in enumerate(rows) if row.gpu_hours is not None and not row.error]
     return GridResult(
         kind="simulated",
@@ -71,11 +78,15 @@ def compare(specs: Sequence[FtSpec], costs: CostAssumptions, progress: Progress)
         environment=environment,
         seed=specs[0].seed,
         ok=bool(good),
+        error=None if good else RunError(what="no choice can be recommended"),
+        warnings=warnings,
         failures_per_1000_node_days=costs.failures_per_1000_node_days,
         gpus_per_node=costs.gpus_per_node,
         job_length_s=costs.job_length_s,
         rows=rows,
-        best=min(good, key=lambda index: rows[index].gpu_hours or math.inf) if good else None,
+        best=min(
+            good, key=lambda index: (index in unrecovered, rows[index].gpu_hours), default=None
+        ),
         musts=bounds.lower_bounds(),
     )
 
@@ -91,78 +102,67 @@ def _check(costs: CostAssumptions) -> None:
         raise UsageError(f"--gpus is {costs.gpus}: expected 1 to {MAX_GPUS}")
 
 
-def _row(
-    spec: FtSpec, result: FtResult, exit_code: int, costs: CostAssumptions, thrown_out: int
-) -> GridRow:
+def _row(spec: FtSpec, result: FtResult, costs: CostAssumptions, thrown_out: int) -> GridRow:
     """Return one choice and its cost. `thrown_out` is the number of healthy replicas that views
     left out.
     """
-    choice = {
-        name: getattr(spec, name)
-        for name in (
-            *("replicas", "spares", "join_timeout_s", "heartbeat_timeout_s"),
-            "collective_timeout_s",
-        )
-    }
-    error = None if result.error is None else result.error.what
-    if not result.failures or result.parts is None or result.wall_s is None:
-        return GridRow(**choice, states_equal=result.states_equal, error=error or "nothing failed")
-    failures = len(result.failures)
-    stall = result.stall
-    ett = _ett(spec, result, failures, costs)
-    return GridRow(
-        **choice,
-        stall_s=result.parts.stall / failures,
-        largest=max(_STALL_PARTS, key=lambda name: getattr(stall, name))
-        if result.parts.stall
-        else None,
+    row = GridRow(
+        replicas=spec.replicas,
+        spares=spec.spares,
+        join_timeout_s=spec.join_timeout_s,
+        heartbeat_timeout_s=spec.heartbeat_timeout_s,
+        collective_timeout_s=spec.collective_timeout_s,
+        quorum_timeout_s=quorum_timeout_s(spec),
         thrown_out=thrown_out,
         states_equal=result.states_equal,
+        error=_error_of(result),
+    )
+    if not result.failures or result.steps != spec.steps:
+        return replace(row, error=row.error or "nothing failed")
+    failures = [
+        FailureCost(failure.stall_s, failure.degraded_s or 0.0, failure.out_s)
+        for failure in result.failures
+    ]
+    recovery = Recovery.of(failures, spec.replicas, spec.spares)
+    stall_s, ett = recovery.isolation.stall_s, _ett(spec, recovery, costs)
+    by_cause = {
+        name: sum(getattr(failure.parts, name) for failure in result.failures)
+        for name in _STALL_PARTS
+    }
+    return replace(
+        row,
+        stall_s=stall_s,
+        largest=max(by_cause, key=by_cause.__getitem__) if stall_s else None,
         ett=ett,
         gpu_hours=_total_gpus(spec, costs) * costs.job_length_s / 3600 / ett if ett else None,
-        error=None if exit_code == OK else error,
     )
 
 
-def _ett(spec: FtSpec, result: FtResult, failures: int, costs: CostAssumptions) -> float:
-    """Return the effective training time of a job that runs for weeks.
+def _error_of(result: FtResult) -> str | None:
+    """Return why a choice cannot be recommended, or None."""
+    if result.error is not None:
+        what, cause = result.error.what, result.error.cause
+        return what if cause is None else f"{what}: {cause}"
+    # Replicas that end by themselves would count as failures, and make each one seem cheap.
+    return next((w.text for w in result.warnings if w.code == "quorum-timeout"), None)
 
-    Each of its failures costs what a failure cost in the simulated job: the stall, and the capacity
-    that was missing until the replica worked again or a spare replaced it.
+
+def _ett(spec: FtSpec, recovery: Recovery, costs: CostAssumptions) -> float:
+    """Return the effective training time of a job that runs for weeks, and in which each failure
+    costs what one cost in the simulated job.
     """
-    assert result.parts is not None
-    nodes = nodes_of(math.ceil(_total_gpus(spec, costs)), costs.gpus_per_node)
-    apart_s = mtbf_s(nodes, costs.failures_per_1000_node_days)
-    stall_s = result.parts.stall / failures
-    degraded_s = result.parts.degraded / failures * spec.replicas
-    job = Job(mtbf_s=apart_s, restart_s=stall_s + degraded_s)
-    kept = isolated_effective(job, Isolation(replicas=max(2, spec.replicas), stall_s=stall_s), 0.0)
-    return kept
+    nodes = nodes_of(_training_gpus(spec, costs), costs.gpus_per_node)
+    job = Job(mtbf_s=mtbf_s(nodes, costs.failures_per_1000_node_days), restart_s=recovery.restart_s)
+    return isolated_effective(job, recovery.isolation, 0.0)
+
+
+def _training_gpus(spec: FtSpec, costs: CostAssumptions) -> int:
+    return costs.gpus or spec.replicas * spec.ranks_per_replica
 
 
 def _total_gpus(spec: FtSpec, costs: CostAssumptions) -> float:
     """Return the number of all GPUs, those of spares included."""
-    training = costs.gpus or spec.replicas * spec.ranks_per_replica
-    return training * (spec.replicas + spec.spares) / spec.replicas
-
-
-def _count_evictions(history: History) -> int:
-    """Count how often a replica that was alive was a member of one view and missing from
-    the next.
-    """
-    lost: dict[int, list[tuple[float, bool]]] = defaultdict(list)
-    for each in history.disturbances:
-        lost[each.replica].append((each.at_s, each.is_loss))
-
-    def lives(replica: int, at_s: float) -> bool:
-        """Return whether the replica was running at that time."""
-        return not next((loss for when, loss in reversed(lost[replica]) if when <= at_s), False)
-
-    count = 0
-    for before, view in pairwise(history.views):
-        gone = set(before.members) - set(view.members)
-        count += sum(lives(replica, view.at_s) for replica, _ in gone)
-    return count
+    return _training_gpus(spec, costs) * (spec.replicas + spec.spares) / spec.replicas
 
 
 class _TimeoutBounds:
@@ -170,18 +170,23 @@ class _TimeoutBounds:
 
     def __init__(self) -> None:
         """Begin with bounds of 0 s."""
-        self._late_s = self._silent_s = self._collective_s = 0.0
+        self._late_s = self._silent_s = self._collective_s = self._view_s = 0.0
 
     def add_job(self, spec: FtSpec, history: History) -> None:
         """Update the bounds with the history of a job."""
         asked: dict[tuple[int, int], list[float]] = defaultdict(list)
         for each in history.tried:
             attempt = each.attempt
+            self._view_s = max(self._view_s, attempt.viewed_s - attempt.asked_s)
             if not attempt.heals:  # a healing replica may come at any time
                 asked[attempt.step, attempt.epoch].append(attempt.asked_s)
             if attempt.committed:
                 took_s = attempt.reconfigure_s + attempt.heal_s + attempt.reduce_s
                 self._collective_s = max(self._collective_s, took_s)
+        if history.quorum_timeouts:
+            self._view_s = max(self._view_s, quorum_timeout_s(spec) or 0.0)
+        if any(report.attempt.heals for report in history.tried):
+            self._collective_s = max(self._collective_s, heal_s(spec))
         spreads = (max(times) - min(times) for times in asked.values())
         self._late_s = max(self._late_s, spec.step_time_s, *spreads)
         pauses = (fault.back_s or 0.0 for fault in spec.inject if fault.what != "kill")
@@ -204,7 +209,12 @@ class _TimeoutBounds:
             TimeoutBound(
                 timeout="--collective-timeout",
                 exceed_s=self._collective_s,
-                because="the longest collective that was kept, healing included: else healthy "
+                because="the longest healthy collective, healing included: else healthy "
                 "replicas give it up",
+            ),
+            TimeoutBound(
+                timeout="--quorum-timeout",
+                exceed_s=self._view_s,
+                because="the longest wait for a view: else the replica that waits ends",
             ),
         ]

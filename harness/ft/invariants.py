@@ -7,8 +7,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from emucoll.harness.ft.account import StepAttempt
+from emucoll.harness.ft.account import Interval
 from emucoll.harness.ft.course import History, IssuedView
+from emucoll.harness.ft.exchanges import StepAttempt
+from emucoll.harness.ft.spec import FtSpec, all_replicas
+from emucoll.sim.cost import Costs
+from emucoll.wire.address import ADDRESS_BYTES
 
 
 def find_violations(history: History, required: int, has_checkpoints: bool = False) -> list[str]:
@@ -147,3 +151,45 @@ def _check_completion(history: History) -> Iterator[str]:
     """Check that the job completed, unless too many replicas were lost."""
     if history.failure is not None and not history.has_lost_too_many:
         yield f"the job did not come to its end: {history.failure}"
+
+
+def communication_limit_s(spec: FtSpec, costs: Costs, mean_jitter_s: float) -> float:
+    """Return an upper bound for the time that the messages of one committed step take on a modelled
+    cluster. It follows from the job's size and the cluster's costs alone, as if no two messages
+    were ever under way together.
+    """
+    replicas, ranks = len(all_replicas(spec)), spec.ranks_per_replica
+    latencies_s = (
+        *(costs.latency_s, costs.intra_host_latency_s),
+        *(costs.intra_rack_latency_s, costs.handshake_latency_s),
+    )
+    cpu_s = costs.send_s + costs.recv_s + 2 * costs.contention_s
+    # The slowest of many rings decides, and one delay in 10^8 is above 200 times the mean.
+    hop_s = max(latency_s or 0.0 for latency_s in latencies_s) + cpu_s + 200 * mean_jitter_s
+    ring_bytes = 2 * 8 * (spec.gradient_elements + replicas)
+    ring_turns = 2 * replicas + 2 * ring_bytes // costs.window_bytes
+    allreduce_s = ring_turns * hop_s + ring_bytes * costs.byte_s
+    # The manager and each rank exchange a plan, a vote, a verdict and the word that it is ready.
+    plan_bytes = 200 + 8 * replicas
+    manager_s = 4 * hop_s + ranks * (4 * cpu_s + plan_bytes * costs.byte_s)
+    # In a new view a manager may ask every other one where its ranks listen.
+    table_s = costs.connect_s + costs.accept_s + 2 * ADDRESS_BYTES * ranks * costs.byte_s
+    return allreduce_s + manager_s + replicas * (5 * hop_s + table_s)
+
+
+def check_work_time(
+    intervals: Sequence[Interval], step_time_s: float, communication_s: float
+) -> list[str]:
+    """Check that the time that counts as productive or degraded is that of the committed steps:
+    `step_time_s` each, and at most `communication_s` for their messages. Return the violation in
+    words, if there is one.
+    """
+    steps = sum(interval.step is not None for interval in intervals)
+    work_s = sum(interval.work_s for interval in intervals)
+    rounding_s = 1e-9 * max((interval.end_s for interval in intervals), default=0.0)
+    if abs(work_s - steps * step_time_s) <= steps * communication_s + rounding_s:
+        return []
+    return [
+        f"the time does not add up: {work_s:.3f} s count as work, but {steps} steps take "
+        f"{steps * step_time_s:.3f} s, and their messages at most {steps * communication_s:.3f} s"
+    ]

@@ -31,6 +31,7 @@ from emucoll.harness.ft.spec import (
     kill_delay_s,
     kill_step,
     min_view_size,
+    quorum_timeout_s,
 )
 from emucoll.harness.ft.survival import EndJob, Instruction, Launch, Signal, Started, Wait
 from emucoll.harness.progress import Progress
@@ -81,6 +82,8 @@ class JobController:
         self._forked = Launcher()
         self._sources = SourceAddresses(random.Random(secrets.randbits(64)))
         self._processes: dict[str, Process] = {}
+        self._early_signals: dict[str, list[signal.Signals]] = {}
+        """The signals that were due before a process existed, by its name."""
         self._setups: dict[str, m.AnyMessage] = {}
         """The first message for each process, by its name."""
         self._names: dict[str, tuple[int, int]] = {}
@@ -160,6 +163,8 @@ class JobController:
         self._processes[name] = process
         self.pids[name] = process.pid
         self._spawn(self._await_exit(process))
+        for number in self._early_signals.pop(name, ()):
+            process.signal(number)
 
     async def _launch_replica(self, replica: int, incarnation: int) -> None:
         """Start the process of one incarnation of a replica."""
@@ -181,6 +186,7 @@ class JobController:
             elements=spec.gradient_elements,
             collective_s=spec.collective_timeout_s,
             heartbeat_s=heartbeat_s(spec),
+            quorum_timeout_s=quorum_timeout_s(spec),
             heal_s=heal_s(spec),
             lighthouse=self._lighthouse is not None,
             contributors=spec.replicas if spec.spares else None,
@@ -280,6 +286,8 @@ class JobController:
                 share = (attempt.step + attempt.committed) / self.spec.steps
                 detail = f"step {attempt.step + 1}, {len(attempt.replicas)} replicas"
                 self._progress.step("training", share, detail, None)
+            case m.QuorumTimedOut():
+                self._course.record_quorum_timeout(replica, incarnation)
             case m.WrongSum():
                 wrong = WrongSum(replica, message.position, message.step)
                 self._course.history.wrong.append(wrong)
@@ -341,7 +349,10 @@ class JobController:
     def _signal(self, replica: int, what: str) -> None:
         """Send a replica's process the signal for `what`: kill, pause or resume."""
         name = _process_name(replica, self._course.survival.incarnations[replica])
-        self._processes[name].signal(_SIGNALS[what])
+        if name in self._processes:
+            self._processes[name].signal(_SIGNALS[what])
+        else:  # the replica has just been restarted, and its process is still being forked
+            self._early_signals.setdefault(name, []).append(_SIGNALS[what])
 
     async def _stop_processes(self) -> None:
         """Stop all processes. Those that do not stop by themselves are killed."""

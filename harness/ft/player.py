@@ -11,7 +11,7 @@ import sys
 import msgspec
 
 from emucoll.harness.control.helper import init_helper, send_to_parent
-from emucoll.harness.ft.fuzz import first_violation, with_random_faults
+from emucoll.harness.ft.fuzz import Finding, first_finding, with_random_faults
 from emucoll.harness.ft.spec import FtSpec
 from emucoll.loading import look_in
 
@@ -26,23 +26,34 @@ class FuzzRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The number of consecutive seeds."""
 
 
-def find_failing_seeds(question: FuzzRequest) -> list[tuple[int, str]]:
-    """Simulate the job with each seed's faults. Return the seeds that break an invariant, each with
-    the first one it breaks, in words.
-    """
-    found = []
+class FuzzAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """What came of a request."""
+
+    jobs: int
+    """The number of jobs that were simulated: all that were asked for, unless the policy hung."""
+    findings: list[tuple[int, Finding]]
+    """The seeds that break an invariant, each with the first one that it breaks."""
+
+
+def find_failing_seeds(question: FuzzRequest) -> FuzzAnswer:
+    """Simulate the job with each seed's faults, until the policy hangs."""
+    findings, jobs = [], 0
     for seed in range(question.first, question.first + question.count):
-        what = first_violation(with_random_faults(question.job, seed))
-        if what is not None:
-            found.append((seed, what))
-    return found
+        finding = first_finding(with_random_faults(question.job, seed))
+        jobs += 1
+        if finding is not None:
+            findings.append((seed, finding))
+            if finding.policy_hung:
+                break
+    return FuzzAnswer(jobs=jobs, findings=findings)
 
 
 def main() -> None:
     """Answer the questions on stdin until it ends."""
     look_in(sys.argv[1])
     for line in sys.stdin:
-        send_to_parent(find_failing_seeds(msgspec.convert(json.loads(line), FuzzRequest)))
+        answer = find_failing_seeds(msgspec.convert(json.loads(line), FuzzRequest))
+        send_to_parent(msgspec.to_builtins(answer))
 
 
 if __name__ == "__main__":

@@ -1,18 +1,11 @@
 """Make the result of a fault-tolerant job from its history. Pure."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
 
 from emucoll.harness.exits import HARNESS, INTERRUPTED, OK, WRONG
-from emucoll.harness.ft.account import (
-    Disturbance,
-    Interval,
-    Stall,
-    StepAttempt,
-    commit_intervals,
-    sum_stalls,
-)
+from emucoll.harness.ft.account import Interval, Stall, commit_intervals, sum_stalls
 from emucoll.harness.ft.course import History
 from emucoll.harness.ft.document import (
     Divergence,
@@ -24,23 +17,54 @@ from emucoll.harness.ft.document import (
     StallParts,
     ViewMembers,
 )
-from emucoll.harness.ft.invariants import find_violations, first_state_mismatch, shares_member
+from emucoll.harness.ft.evictions import evictions_of
+from emucoll.harness.ft.exchanges import Disturbance, StepAttempt
+from emucoll.harness.ft.explain import explain_divergence, explain_failure, warnings_of
+from emucoll.harness.ft.invariants import (
+    check_work_time,
+    find_violations,
+    first_state_mismatch,
+    shares_member,
+)
 from emucoll.harness.ft.spec import FtSpec, min_view_size
-from emucoll.harness.ft.timeline import first_begin_s, timeline_of
+from emucoll.harness.ft.timeline import job_begin_s, timeline_of
 from emucoll.harness.results.environment import Environment
-from emucoll.harness.results.schema import RunError, RunWarning
+from emucoll.harness.results.schema import RunError
+
+
+def intervals_of(spec: FtSpec, history: History) -> list[Interval]:
+    """Return the intervals between a job's commits, and after them that of a failure."""
+    is_complete = any(
+        report.attempt.committed and report.attempt.step == spec.steps - 1
+        for report in reversed(history.tried)
+    )
+    return commit_intervals(
+        history.tried,
+        history.disturbances,
+        spec.heartbeat_timeout_s,
+        spec.step_time_s,
+        failed_at_s=None if is_complete else history.ended_s,
+    )
+
+
+def violations_of(spec: FtSpec, history: History, intervals: Sequence[Interval]) -> list[str]:
+    """Return all invariants that a job violates, in words, the most fundamental first."""
+    violations = find_violations(history, min_view_size(spec), spec.checkpoint_every > 0)
+    if history.communication_limit_s is not None:
+        violations += check_work_time(intervals, spec.step_time_s, history.communication_limit_s)
+    return violations
 
 
 def build_result(spec: FtSpec, history: History, environment: Environment) -> tuple[FtResult, int]:
     """Return the result of the job and the exit code that follows from it."""
-    found = commit_intervals(
-        history.tried, history.disturbances, spec.heartbeat_timeout_s, spec.step_time_s
-    )
-    began_s = first_begin_s(history) or 0.0
+    found = intervals_of(spec, history)
+    began_s = job_begin_s(history) or 0.0
     parts = _time_breakdown(found, spec.replicas)
     views = _view_changes(history, began_s)
     divergence = _divergence(history)
-    violations = find_violations(history, min_view_size(spec), spec.checkpoint_every > 0)
+    violations = violations_of(spec, history, found)
+    failures = _failures(found, history, began_s, spec.replicas)
+    evictions = evictions_of(found, history)
     wall_s = found[-1].end_s - began_s if found else None
     error, exit_code = _verdict(spec, history, divergence, violations)
     result = FtResult(
@@ -50,7 +74,7 @@ def build_result(spec: FtSpec, history: History, environment: Environment) -> tu
         seed=spec.seed,
         ok=exit_code == OK,
         error=error,
-        steps=len(found),
+        steps=sum(interval.step is not None for interval in found),
         wall_s=wall_s,
         ett=parts.productive / wall_s if wall_s else None,
         epochs=len({view.epoch for view in history.views}),
@@ -59,12 +83,13 @@ def build_result(spec: FtSpec, history: History, environment: Environment) -> tu
         broken=violations,
         parts=parts,
         stall=_stall_parts(sum_stalls(each.stall for each in found)),
-        failures=_failures(found, history, began_s),
+        failures=failures,
         views=views,
+        evictions=evictions,
         timeline=timeline_of(spec, history),
         divergence=divergence,
         restores=_restores(spec, history, began_s),
-        warnings=_warnings(spec, history),
+        warnings=warnings_of(spec, history, failures, evictions),
         work=JobWork(ranks=history.ranks, coordinator=history.coordinator),
     )
     return result, exit_code
@@ -84,60 +109,21 @@ def _verdict(
         )
         return RunError(what=what), WRONG
     if history.failure is not None:
-        return RunError(what=history.failure), HARNESS
+        return explain_failure(spec, history, history.failure), HARNESS
     if divergence is not None:
-        return _explain_divergence(divergence), WRONG
+        return explain_divergence(divergence), WRONG
     if violations:
         return RunError(what=violations[0]), WRONG
     return None, OK
 
 
-def _warnings(spec: FtSpec, history: History) -> list[RunWarning]:
-    """Warn of injected faults that did not happen, because the job was over before."""
-    lost = Counter(each.replica for each in history.disturbances if each.is_loss)
-    asked = Counter(fault.replica for fault in spec.inject)
-    missed = [str(replica) for replica, count in sorted(asked.items()) if lost[replica] < count]
-    if not missed:
-        return []
-    text = (
-        f"the job was over before all faults of --inject had happened: replica "
-        f"{', '.join(missed)}; use more --steps, or earlier faults"
-    )
-    return [RunWarning(code="fault-missed", text=text)]
-
-
-def _explain_divergence(divergence: Divergence) -> RunError:
-    """Explain how replicas came to train together from different states, and how to prevent it."""
-    groups = " and ".join(", ".join(map(str, group)) for group in divergence.replicas)
-    what = (
-        f"replicas {groups} trained together from different states: view {divergence.epoch}, after "
-        f"{divergence.step} steps, and nobody was told"
-    )
-    if divergence.disjoint_epoch is None:
-        return RunError(
-            what=what,
-            cause="a replica committed a step that the others had to repeat without it. After that "
-            "all had committed equally many, and so no replica took the state of another",
-            next="use --policy strict: replicas that were not in the last view then take its state",
-        )
-    return RunError(
-        what=what,
-        evidence=f"view {divergence.disjoint_epoch} shares no member with the one before",
-        cause="replicas that were only late were left out, and trained on by themselves",
-        next="a --join-timeout longer than a step, more --min-replicas than half of them, or "
-        "--policy strict",
-    )
-
-
 def _time_breakdown(found: Sequence[Interval], replicas: int) -> JobParts:
-    """Divide the time between the first and the last committed step into productive, degraded and
-    stalled time.
-    """
+    """Divide the time of these intervals into productive, degraded and stalled time."""
     productive = sum(each.work_s * each.contributors / replicas for each in found)
     work = sum(each.work_s for each in found)
     return JobParts(
         productive=productive,
-        degraded=work - productive,
+        degraded=max(0.0, work - productive),
         stall=sum(each.stall.total for each in found),
     )
 
@@ -154,15 +140,17 @@ def _stall_parts(stall: Stall) -> StallParts:
     )
 
 
-def _failures(found: Sequence[Interval], history: History, began_s: float) -> list[ReplicaFailure]:
-    """Return each loss of a replica with the stall that it caused. A stall after the replica's
+def _failures(
+    found: Sequence[Interval], history: History, began_s: float, replicas: int
+) -> list[ReplicaFailure]:
+    """Return each loss of a replica with the time that it cost. Time lost after the replica's
     return belongs to the loss, too.
     """
     disturbances = history.disturbances
-    stalls: dict[int, list[Stall]] = defaultdict(list)
+    by_loss: dict[int, list[Interval]] = defaultdict(list)
     for interval in found:
         if interval.cause is not None:
-            stalls[_loss_index(interval.cause, disturbances)].append(interval.stall)
+            by_loss[_loss_index(interval.cause, disturbances)].append(interval)
     failures = []
     for index, loss in enumerate(disturbances):
         if loss.is_loss:
@@ -171,7 +159,7 @@ def _failures(found: Sequence[Interval], history: History, began_s: float) -> li
                 for each in disturbances[index:]
                 if each.replica == loss.replica and not each.is_loss
             )
-            stall = sum_stalls(stalls[index])
+            stall = sum_stalls(interval.stall for interval in by_loss[index])
             failures.append(
                 ReplicaFailure(
                     replica=loss.replica,
@@ -180,6 +168,7 @@ def _failures(found: Sequence[Interval], history: History, began_s: float) -> li
                     out_s=_downtime_s(loss, history.tried),
                     stall_s=stall.total,
                     parts=_stall_parts(stall),
+                    degraded_s=_time_breakdown(by_loss[index], replicas).degraded,
                 )
             )
     return failures
@@ -216,8 +205,14 @@ def _view_changes(history: History, began_s: float) -> list[ViewMembers]:
     views: list[ViewMembers] = []
     for view in history.views:
         if not views or views[-1].epoch != view.epoch:
-            at_s = max(0.0, view.at_s - began_s)
-            views.append(ViewMembers(epoch=view.epoch, at_s=at_s, replicas=list(view.replicas)))
+            views.append(
+                ViewMembers(
+                    epoch=view.epoch,
+                    at_s=max(0.0, view.at_s - began_s),
+                    replicas=list(view.replicas),
+                    incarnations=[incarnation for _, incarnation in view.members],
+                )
+            )
     return views
 
 

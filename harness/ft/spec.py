@@ -18,6 +18,8 @@ MAX_ELEMENTS = 2**20
 """The largest accepted number of gradient elements per rank."""
 MAX_TIME_S = 1e6
 """The longest time that any option accepts, in seconds."""
+TORCHFT_QUORUM_TIMEOUT_S = 60.0
+"""The default `quorum_timeout` of torchft's Manager (torchft/manager.py)."""
 DEFAULT_CLUSTER = "h100-roce-98k"
 """The modelled cluster of jobs in virtual time, unless `--cluster` names another."""
 
@@ -33,7 +35,8 @@ class ReplicaFault(msgspec.Struct, frozen=True, kw_only=True):
     replica: int
     """The number of the replica."""
     what: Fault
-    """kill: the replica's processes end. pause: they stand still, and no other process is notified.
+    """kill: the replica's processes end. pause: they stand still, and no other process is notified;
+    their kernel still acknowledges what is sent to them.
     Two more exist in virtual time: deaf, nothing reaches the replica; mute, nothing that it sends
     arrives.
     """
@@ -117,6 +120,10 @@ class FtSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How long a replica may send no heartbeat before it counts as dead."""
     collective_timeout_s: float = 60.0
     """How long a rank waits for another replica before the collective fails."""
+    quorum_timeout_s: float | None = None
+    """How long a replica waits for a view before it ends. None: as long as torchft's managers under
+    the policy `torchft`, and without a limit under any other.
+    """
     coordinator: str = "builtin"
     """`builtin`, or `torchft:PATH` for the lighthouse of a torchft installation."""
     state_size: int = 0
@@ -157,6 +164,13 @@ def all_replicas(spec: FtSpec) -> range:
 def heal_s(spec: FtSpec) -> float:
     """Return how long it takes to send one rank's state, in seconds."""
     return spec.state_size / spec.heal_bandwidth
+
+
+def quorum_timeout_s(spec: FtSpec) -> float | None:
+    """Return how long a replica waits for a view before it ends; None if it waits for ever."""
+    if spec.quorum_timeout_s is None and spec.policy == "torchft":
+        return TORCHFT_QUORUM_TIMEOUT_S
+    return spec.quorum_timeout_s
 
 
 def lighthouse_of(spec: FtSpec) -> str | None:
@@ -218,7 +232,7 @@ def check(spec: FtSpec) -> None:
         if not low <= value <= high:
             raise UsageError(f"{name} is {value}: expected {low} to {high}")
     for name, seconds in _duration_options(spec).items():
-        if not 0 < seconds <= MAX_TIME_S:
+        if seconds is not None and not 0 < seconds <= MAX_TIME_S:
             raise UsageError(f"{name} is {seconds:g} s: expected more than 0 s, at most 1e6 s")
     for name, seconds in (("--step-time", spec.step_time_s), ("--init", spec.init_s)):
         if not 0 <= seconds <= MAX_TIME_S:
@@ -283,11 +297,12 @@ def _check_coordinator(spec: FtSpec) -> None:
         raise UsageError(f"--policy {spec.policy}: torchft's own coordinator has its own rules")
 
 
-def _duration_options(spec: FtSpec) -> dict[str, float]:
+def _duration_options(spec: FtSpec) -> dict[str, float | None]:
     """Return the options that must be longer than 0 s, with their values in seconds."""
     return {
         "--join-timeout": spec.join_timeout_s,
         "--heartbeat-timeout": spec.heartbeat_timeout_s,
         "--collective-timeout": spec.collective_timeout_s,
+        "--quorum-timeout": spec.quorum_timeout_s,
         "--deadline": spec.deadline_s,
     }

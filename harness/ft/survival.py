@@ -120,6 +120,10 @@ class JobStateMachine:
     """The replicas whose processes run."""
     returning: set[int] = field(init=False)
     """The lost replicas that will be started again."""
+    silences: list[ReplicaFault] = field(init=False)
+    """The faults other than kills that are in effect, in the order in which they began. A pause
+    ends with the process; deafness and muteness are faults of the network, and outlast it.
+    """
     trained: set[int] = field(init=False)
     """The replicas that have completed training."""
     _last_members: set[int] = field(init=False)
@@ -133,6 +137,11 @@ class JobStateMachine:
         self.incarnations = [0] * self.replicas
         self.living = set(range(self.replicas))
         self.returning, self.trained, self._last_members = set(), set(), set()
+        self.silences = []
+
+    def is_present(self, replica: int) -> bool:
+        """Return whether a replica runs, and no fault is in effect for it."""
+        return replica in self.living and all(fault.replica != replica for fault in self.silences)
 
     def begin(self) -> list[Instruction]:
         """Return the instructions that start all replicas."""
@@ -164,11 +173,13 @@ class JobStateMachine:
                 assert_never(event)
 
     def _on_fault_due(self, fault: ReplicaFault) -> list[Instruction]:
-        """Apply a fault that is due, and schedule its end. A replica that is already lost is left
-        alone.
+        """Apply a fault that is due, and schedule its end. A replica without a process can be
+        neither killed nor paused.
         """
-        if fault.replica not in self.living:
+        if fault.replica not in self.living and fault.what in ("kill", "pause"):
             return []
+        if fault.what != "kill":
+            self.silences.append(fault)
         back: list[Instruction] = []
         if fault.back_s is not None:
             back = [Wait(fault.back_s, ReturnDue(fault))]
@@ -180,8 +191,13 @@ class JobStateMachine:
     def _on_return_due(self, fault: ReplicaFault) -> list[Instruction]:
         """Start a killed replica again, or let a paused one resume."""
         if fault.what != "kill":
-            return [Signal(fault.replica, "resume")] if fault.replica in self.living else []
+            if fault not in self.silences:
+                return []
+            self.silences.remove(fault)
+            return [Signal(fault.replica, "resume")] if self.is_present(fault.replica) else []
         self.returning.discard(fault.replica)
+        if fault.replica in self.living:  # two kills at one moment have one return
+            return []
         self.living.add(fault.replica)
         self.incarnations[fault.replica] += 1
         return [Launch(fault.replica, self.incarnations[fault.replica])]
@@ -194,6 +210,9 @@ class JobStateMachine:
             return []
         self.living.discard(replica)
         self._last_members.discard(replica)
+        self.silences = [
+            fault for fault in self.silences if (fault.replica, fault.what) != (replica, "pause")
+        ]
         back = self._schedule_restart(replica, incarnation)
         if not self.living and not (self.has_checkpoints and self.returning):
             what = "all replicas are lost, and there is no checkpoint to go back to"

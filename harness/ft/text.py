@@ -4,8 +4,15 @@ Lines that begin with `#` are for people. Each other line is one row of data, su
 text shows what the result holds, and nothing is computed here.
 """
 
-from emucoll.harness.ft.document import FtResult, FuzzResult, GridResult, ReplicaFailure
+from emucoll.harness.ft.document import (
+    FtResult,
+    FuzzResult,
+    GridResult,
+    ReplicaFailure,
+    ViewMembers,
+)
 from emucoll.harness.ft.spec import FtSpec, format_fault
+from emucoll.harness.results.schema import Document
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.spec.units import format_time, pluralize
 from emucoll.harness.text.failure import failure_lines, printable
@@ -21,6 +28,7 @@ LIMITATIONS = {
     "step computes for as long as --step-time says.",
 }
 """The limits of each world's results, as printed at the end."""
+INCARNATION_LEGEND = "R.N is replica R after its Nth restart; a view may still name a dead process"
 _STALL_PARTS = "detect", "view", "reconfigure", "heal", "repeat", "restart"
 """The parts of a stall, in the order of the columns."""
 
@@ -34,6 +42,7 @@ def render_ft(result: FtResult) -> str:
         return join_blocks(
             [
                 ["# no step was kept"],
+                _warnings(result),
                 failure_lines(result),
                 saved_lines(result, spec.out, RESULT_FILE),
             ]
@@ -91,7 +100,7 @@ def _head(result: FtResult, spec: FtSpec) -> list[str]:
     )
     share = f"{100 * (result.ett or 0):.1f}%"
     states = "equal" if result.states_equal else "DIFFERENT"
-    until = "" if result.ok else " until the last step that was kept"
+    until = "" if result.steps == spec.steps else " until the job ended"
     lines += wrap_comment(
         f"{result.wall_s:.3f} s{until}, of which {share} trained; "
         f"{pluralize(result.epochs or 0, 'epoch')}, states {states}, {result.wrong} wrong sums"
@@ -151,15 +160,28 @@ def _views_table(result: FtResult) -> list[str]:
     """Return the table of the first MAX_VIEWS_SHOWN views."""
     rows = [("epoch", "from (s)", "members")]
     for view in result.views[:MAX_VIEWS_SHOWN]:
-        members = " ".join(map(str, view.replicas))
+        members = " ".join(member_names(view))
         rows.append((str(view.epoch), format_number(round(view.at_s, 3)), members))
     width = max(len(row[2]) for row in rows)
     lines = align([(*row[:2], row[2].ljust(width)) for row in rows], left=0)
     left = len(result.views) - MAX_VIEWS_SHOWN
-    return [*lines, f"# and {left} more"] if left > 0 else lines
+    if left > 0:
+        lines.append(f"# and {left} more")
+    if any(any(view.incarnations) for view in result.views[:MAX_VIEWS_SHOWN]):
+        lines.append(f"# {INCARNATION_LEGEND}")
+    return lines
 
 
-def _warnings(result: FtResult) -> list[str]:
+def member_names(view: ViewMembers) -> list[str]:
+    """Return the names of a view's members: `2`, or `2.1` for replica 2 after its first restart."""
+    incarnations = view.incarnations or [0] * len(view.replicas)
+    return [
+        f"{replica}.{incarnation}" if incarnation else str(replica)
+        for replica, incarnation in zip(view.replicas, incarnations, strict=False)
+    ]
+
+
+def _warnings(result: Document) -> list[str]:
     """Return the lines of all warnings."""
     texts = (f"WARNING {each.code}: {each.text}" for each in result.warnings)
     return [line for text in texts for line in wrap_comment(text)]
@@ -170,9 +192,9 @@ def render_fuzz(result: FuzzResult) -> str:
     spec = result.spec
     assert spec is not None and result.seconds is not None
     head = wrap_comment(
-        f"{result.schedules} jobs of {spec.replicas} replicas × {spec.ranks_per_replica} ranks, "
-        f"{spec.steps} steps, with drawn faults, policy {printable(spec.policy)}: simulated in "
-        f"{result.seconds:.0f} s"
+        f"{pluralize(result.schedules or 0, 'job')} of {spec.replicas} replicas × "
+        f"{spec.ranks_per_replica} ranks, {spec.steps} steps, with random faults, policy "
+        f"{printable(spec.policy)}: simulated in {result.seconds:.0f} s"
     )
     head += wrap_comment(
         "nothing was broken" if result.ok else f"BROKEN in {result.violated}; one of each kind:"
@@ -198,12 +220,15 @@ def render_grid(result: GridResult) -> str:
     )
     head += wrap_comment(
         f"ett and GPU-hours: {result.failures_per_1000_node_days:g} failures per 1,000 node-days, "
-        f"{result.job_length_s / 86_400:g} days of work; calculated, not played"
+        f"{result.job_length_s / 86_400:g} days of work; calculated from the simulated failures"
     )
+    timeouts = ["join", "heartbeat", "collective"]
+    if len({row.quorum_timeout_s for row in result.rows}) > 1:
+        timeouts.append("quorum")
     rows: list[tuple[str, ...]] = [
-        (*("replicas", "spares", "join", "heartbeat", "collective", "stall"),
+        (*("replicas", "spares", *timeouts, "stall"),
          *("largest part", "thrown out", "states", "ett", "GPU-hours")),
-        ("", "", "(s)", "(s)", "(s)", "(s)", "", "", "", "", ""),
+        ("", "", *["(s)"] * len(timeouts), "(s)", "", "", "", "", ""),
     ]  # fmt: skip
     for row in result.rows:
         states = "-" if row.states_equal is None else "equal" if row.states_equal else "DIFFERENT"
@@ -211,10 +236,7 @@ def render_grid(result: GridResult) -> str:
             (
                 str(row.replicas),
                 str(row.spares),
-                *map(
-                    format_number,
-                    (row.join_timeout_s, row.heartbeat_timeout_s, row.collective_timeout_s),
-                ),
+                *(format_number(getattr(row, f"{name}_timeout_s")) for name in timeouts),
                 "-" if row.stall_s is None else f"{row.stall_s:.3f}",
                 row.largest or "-",
                 str(row.thrown_out),
@@ -231,7 +253,7 @@ def render_grid(result: GridResult) -> str:
         if row.error is not None
         for line in wrap_comment(f"row {index}: {row.error}")
     ]
-    best = ["# no choice came through with equal states"]
+    best = ["# no choice can be recommended"]
     if result.best is not None:
         best = [f"# best: row {result.best + 1}, the fewest GPU-hours"]
     musts = [
@@ -241,4 +263,4 @@ def render_grid(result: GridResult) -> str:
             f"{must.timeout} must exceed {format_time(must.exceed_s)}: {must.because}"
         )
     ]
-    return join_blocks([head, table, errors, [*best, *musts]])
+    return join_blocks([head, table, errors, _warnings(result), [*best, *musts]])

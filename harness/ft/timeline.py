@@ -9,12 +9,17 @@ from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, pairwise
 
-from emucoll.faulttolerance.attempt import Attempt
-from emucoll.harness.ft.account import StepAttempt, absences, last_absence
+from emucoll.harness.ft.account import first_begin_s
 from emucoll.harness.ft.course import History, IssuedView
 from emucoll.harness.ft.document import Activity, ActivityPeriod, ReplicaTimeline, Timeline
+from emucoll.harness.ft.exchanges import (
+    Computation,
+    absences,
+    computations_by_process,
+    exchanges_by_view,
+    last_absence,
+)
 from emucoll.harness.ft.spec import FtSpec
 
 MAX_REPLICAS_SHOWN, MAX_PERIODS = 24, 1500
@@ -89,12 +94,12 @@ class Lane:
         self.now_s = until_s
 
 
-def first_begin_s(history: History) -> float | None:
+def job_begin_s(history: History) -> float | None:
     """Return when the job's first step began. If no attempt was reported, return when the first
     view was issued or the first replica lost; None if neither happened.
     """
     if history.tried:
-        return min(each.attempt.began_s for each in history.tried)
+        return first_begin_s(history.tried, history.disturbances)
     return min(_event_times_s(history), default=None)
 
 
@@ -102,7 +107,7 @@ def timeline_of(spec: FtSpec, history: History) -> Timeline | None:
     """Return what each replica did over time; None for a job that ended before anything happened in
     it.
     """
-    began_s, end_s = first_begin_s(history), _end_s(history)
+    began_s, end_s = job_begin_s(history), _end_s(history)
     if began_s is None or end_s <= began_s:
         return None
     builder = _LaneBuilder(spec, history, end_s)
@@ -149,22 +154,14 @@ class _LaneBuilder:
         self._spec = spec
         self._end_s = end_s
         self._views: Sequence[IssuedView] = history.views
-        self._tried: Mapping[int, list[StepAttempt]] = _by_replica(history.tried)
-        self.replicas = sorted({*range(spec.replicas), *self._tried})
         self._absences = absences(history.disturbances)
-        self._formed_s: dict[tuple[int, int], float] = {}
-        """Seconds that new rings took, by step and epoch. The shortest time that a member reports
-        is the right one, since members that were ready earlier also waited for the others.
-        """
-        self._healed_s: dict[tuple[int, int], float] = defaultdict(float)
-        """Seconds that the slowest healing replica took to receive the state, by step and epoch."""
-        for each in history.tried:
-            attempt = each.attempt
-            view = attempt.step, attempt.epoch
-            formed_s = self._formed_s.get(view, attempt.reconfigure_s)
-            self._formed_s[view] = min(formed_s, attempt.reconfigure_s)
-            if attempt.heals:
-                self._healed_s[view] = max(self._healed_s[view], attempt.heal_s)
+        computations = computations_by_process(history.tried)
+        self._exchanges = exchanges_by_view(computations, self._absences, spec.step_time_s)
+        self._incarnations: dict[int, list[list[Computation]]] = defaultdict(list)
+        """The computations of each incarnation, by replica."""
+        for (replica, _), own in sorted(computations.items()):
+            self._incarnations[replica].append(own)
+        self.replicas = sorted({*range(spec.replicas), *self._incarnations})
 
     def lane(self, replica: int, began_s: float) -> Lane:
         """Return what one replica did from `began_s` until the job ended, or until the replica
@@ -173,37 +170,36 @@ class _LaneBuilder:
         lost = [each for each in self._absences if each.replica == replica]
         lane = Lane(began_s, [(each.from_s, min(each.until_s, self._end_s)) for each in lost])
         is_through = False
-        for incarnation, tried in groupby(self._tried[replica], lambda each: each.incarnation):
-            attempts = [each.attempt for each in tried]
-            lane.record("start", attempts[0].began_s)
-            for tries in _group_by_computation(attempts):
-                self._record_step(lane, tries)
-            last = attempts[-1]
+        for computations in self._incarnations[replica]:
+            lane.record("start", computations[0].first.began_s)
+            for computation in computations:
+                self._record_step(lane, computation)
+            last = computations[-1].last
             is_through = last.committed and last.step == self._spec.steps - 1
             # The lane is longer than the last attempt if the replica was lost during that attempt.
             if not is_through and lane.now_s <= last.voted_s:
-                self._record_unfinished_step(lane, (replica, incarnation))
+                self._record_unfinished_step(lane, computations[-1].process)
         if not is_through:
             lane.record("start", self._end_s)
         return lane
 
-    def _record_step(self, lane: Lane, tries: Sequence[Attempt]) -> None:
+    def _record_step(self, lane: Lane, computation: Computation) -> None:
         """Record one computation and all attempts to reduce and commit its gradients."""
-        last = tries[-1]
+        last, exchange = computation.last, self._exchanges[computation.view]
         work: Activity = "train" if last.committed and not last.heals else "repeat"
-        computed_s = min(tries[0].began_s + self._spec.step_time_s, last.voted_s)
+        computed_s = min(computation.first.began_s + self._spec.step_time_s, last.voted_s)
         lane.record(work, computed_s, last.step)
-        for in_vain in tries[:-1]:
+        for in_vain in computation.attempts[:-1]:
             self._record_view_wait(lane, in_vain.voted_s)
         self._record_view_wait(lane, last.viewed_s)
-        view, ready_s = (last.step, last.epoch), lane.now_s
-        lane.record("reconfigure", min(ready_s + self._formed_s[view], last.voted_s))
+        ready_s = lane.now_s
+        lane.record("reconfigure", min(ready_s + exchange.reconfigure_s, last.voted_s))
         lane.record("wait", min(ready_s + last.reconfigure_s, last.voted_s))
         if last.heals:
             lane.record("heal", min(lane.now_s + last.heal_s, last.voted_s), last.step)
-        elif last.committed:
-            waited_s = min(self._healed_s[view], last.heal_s + last.reduce_s)
-            lane.record("wait", min(lane.now_s + waited_s, last.voted_s))
+        if last.committed:
+            waits: Activity = "detect" if exchange.is_disturbed else "wait"
+            lane.record(waits, min(exchange.reduce_from_s, last.voted_s))
         absence = last_absence(self._absences, last.voted_s)
         if absence is not None and absence.delays_attempt(last):
             lane.record(work, absence.from_s, last.step)
@@ -239,27 +235,6 @@ class _LaneBuilder:
             lane.record("repeat", absence.from_s)
             lane.record("detect", min(absence.until_s, end_s))
         lane.record("repeat", end_s)
-
-
-def _by_replica(tried: Iterable[StepAttempt]) -> defaultdict[int, list[StepAttempt]]:
-    """Return the attempts of each replica, in their order."""
-    by_replica = defaultdict(list)
-    for each in tried:
-        by_replica[each.replica].append(each)
-    return by_replica
-
-
-def _group_by_computation(attempts: Sequence[Attempt]) -> Iterator[list[Attempt]]:
-    """Group the attempts of one replica that share a computation. If a view fails at once because a
-    member has died, the replica asks for another view, and its ranks do not compute again.
-    """
-    together = [attempts[0]]
-    for before, attempt in pairwise(attempts):
-        if before.committed or attempt.began_s != before.voted_s:
-            yield together
-            together = []
-        together.append(attempt)
-    yield together
 
 
 # -- merging periods

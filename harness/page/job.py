@@ -5,7 +5,7 @@ time went.
 from collections.abc import Callable
 
 from emucoll.harness.ft.document import FtResult, ViewMembers
-from emucoll.harness.ft.text import LIMITATIONS
+from emucoll.harness.ft.text import INCARNATION_LEGEND, LIMITATIONS, member_names
 from emucoll.harness.page import environment, replicas
 from emucoll.harness.page.counts import work_table
 from emucoll.harness.page.document import Missing
@@ -87,31 +87,30 @@ def _views_section(material: JobMaterial) -> Section | Missing:
     views = material.result.views
     if not views:
         return _missing(material, "views", "the coordinator issued no view")
-    before: set[int] = set()
+    before: list[str] = []
     rows = []
     for view in views[:_MAX_VIEWS]:
         rows.append(_row(view, before))
-        before = set(view.replicas)
+        before = member_names(view)
     head = "members", "came", "left", "epoch", "from"
     is_folded, caption = len(views) > _MAX_UNFOLDED_VIEWS, ""
     if is_folded:
         caption = f"{len(views):,} views"
     if len(rows) < len(views):
         caption += f", of which the first {len(rows)} are here and all in result.json"
-    table = Table(head, rows, 3, caption, is_folded)
-    return Section("views", "Views: who trained together", [table])
+    blocks: list[Block] = [Table(head, rows, 3, caption, is_folded)]
+    if any(any(view.incarnations) for view in views[:_MAX_VIEWS]):
+        blocks.append(Text(f"{INCARNATION_LEGEND}.", "quiet"))
+    return Section("views", "Views: who trained together", blocks)
 
 
-def _row(view: ViewMembers, before: set[int]) -> tuple[str, ...]:
+def _row(view: ViewMembers, before: list[str]) -> tuple[str, ...]:
     """Return a view's row of the table. `before` are the members of the view before it."""
-    now = set(view.replicas)
-    came, left = (
-        replicas.format_replicas(sorted(each)) or "-" for each in (now - before, before - now)
-    )
+    now = member_names(view)
+    came = [name for name in now if name not in before]
+    left = [name for name in before if name not in now]
     return (
-        replicas.format_replicas(view.replicas),
-        came,
-        left,
+        *(replicas.format_members(names) or "-" for names in (now, came, left)),
         format_count(view.epoch),
         format_seconds(view.at_s),
     )

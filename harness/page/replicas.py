@@ -12,6 +12,7 @@ from emucoll.harness.ft.document import (
     Timeline,
     ViewMembers,
 )
+from emucoll.harness.ft.text import member_names
 from emucoll.harness.page.parts import (
     MUTED,
     OTHER,
@@ -173,7 +174,7 @@ def _marks_of_views(views: Sequence[ViewMembers], divergence: Divergence | None)
         "mode": "markers",
         "x": [each.at_s for each in views],
         "y": [_VIEWS_ROW] * len(views),
-        "text": [f"view {each.epoch}: {format_replicas(each.replicas)}" for each in views],
+        "text": [f"view {each.epoch}: {format_members(member_names(each))}" for each in views],
         "marker": {
             "symbol": "diamond",
             "size": 9,
@@ -357,14 +358,13 @@ def _height(rows: int) -> int:
     return 110 + 28 * rows
 
 
-def format_replicas(replicas: Sequence[int]) -> str:
-    """Format the numbers of replicas as ranges, as in `0–3, 5`."""
-    runs: list[list[int]] = []
-    for replica in replicas:
-        if runs and replica == runs[-1][-1] + 1:
-            runs[-1].append(replica)
+def format_members(names: Sequence[str]) -> str:
+    """Format the names of a view's members with ranges, as in `0–3, 4.1, 5`."""
+    runs: list[list[str]] = []
+    for name in names:
+        last = runs[-1][-1] if runs else ""
+        if last.isdecimal() and name == str(int(last) + 1):
+            runs[-1].append(name)
         else:
-            runs.append([replica])
-    return ", ".join(
-        f"{run[0]}–{run[-1]}" if len(run) > 2 else ", ".join(map(str, run)) for run in runs
-    )
+            runs.append([name])
+    return ", ".join(f"{run[0]}–{run[-1]}" if len(run) > 2 else ", ".join(run) for run in runs)

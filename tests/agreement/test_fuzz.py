@@ -20,7 +20,7 @@ JOB = make_fuzz_job({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy
 SEEDS = range(300)
 FIRST = {"a-failed-step-is-kept": 69, "kept-before-the-verdict": 69, "healed-by-anybody": 187}
 """Of rare ones, the seed that was found first: all others are tried if it no longer does."""
-QUICK = "nobody-heals", "kept-before-the-verdict"
+QUICK = "nobody-heals", "kept-before-the-verdict", "waiting-counts-as-work"
 
 
 def test_nothing_is_broken() -> None:

@@ -42,6 +42,7 @@ def refusal(*flags: object) -> str:
         (("--start-skew", "ranks:7=1s"), "there are only 0 to 2"),
         (("--heal-bandwidth", "0"), "--heal-bandwidth"),
         (("--join-timeout", "0s"), "expected more than 0 s"),
+        (("--quorum-timeout", "0s"), "expected more than 0 s"),
         (("--join-timeout", "1s,2s"), "these lists are 2 jobs"),
         (("--policy", "stric"), "did you mean 'strict'"),
         (("--coordinator", "torchft"), "expected builtin or torchft:PATH"),
@@ -128,6 +129,14 @@ def test_ctrl_c_ends_every_process(emucoll: Commands) -> None:
         assert running.end().exit_code == 130
 
 
+def test_a_closed_terminal_leaves_no_checkpoint(emucoll: Commands, tmp_path: Path) -> None:
+    with emucoll.start("ft", "run", *SMALL, "--steps", 10_000, "--checkpoint-every", 1) as running:
+        running.until(lambda: any(tmp_path.glob("*/tmp/*/checkpoint.npz")))
+        send(running.process.pid, signal.SIGHUP)
+        assert running.end().exit_code == 130
+    assert not any(tmp_path.rglob("checkpoint.npz"))
+
+
 def test_lists_are_played_one_by_one(emucoll: Commands) -> None:
     job = (
         *("--replicas", "4,8", "--spares", "0,1", "--ranks-per-replica", 2, "--steps", 14),
@@ -144,6 +153,7 @@ def test_lists_are_played_one_by_one(emucoll: Commands) -> None:
         "--join-timeout",
         "--heartbeat-timeout",
         "--collective-timeout",
+        "--quorum-timeout",
     }
 
 
@@ -207,7 +217,8 @@ def test_what_isolation_is_worth_at_98304_gpus(emucoll: Commands, tmp_path: Path
     patience = [word for name in ("join", "heartbeat") for word in (f"--{name}-timeout", "180s")]
     job = (
         *("--replicas", 12, "--ranks-per-replica", 2, "--steps", 60, "--step-time", "20s"),
-        *("--inject", "replica=1:kill@10s,back=550s", *patience, "--collective-timeout", "10min"),
+        *("--inject", "replica=1:kill@10s,back=550s", *patience),
+        *("--collective-timeout", "10min", "--quorum-timeout", "10min"),
     )
     assert emucoll("ft", "run", *job, *VIRTUAL, "--out", out).exit_code == 0
     often = ("-n", 98_304, "--failures-per-1000-node-days", 6.51, "--monte-carlo", 0, "--json")

@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from emucoll.faulttolerance import manager, views
+from emucoll.faulttolerance.attempt import Attempt
 from emucoll.faulttolerance.manager import Manager
 from emucoll.faulttolerance.peers import Peers
 from emucoll.faulttolerance.trainer import Trainer
 from emucoll.faulttolerance.views import Limits, Member, Situation, View
+from emucoll.harness.ft.account import Stall, _Ledger
 from emucoll.wire.replicas import Issued, Plan
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -125,6 +127,16 @@ def _a_healer_takes_it_from_anybody(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(manager, "_state_sources", sources)
 
 
+def _waiting_counts_as_work(patch: pytest.MonkeyPatch) -> None:
+    """A replica that has just returned knows of no stall, and speaks for the whole job."""
+    own = _Ledger.stall_before
+
+    def stall_before(self: _Ledger, commit: Attempt, *more: Any) -> Stall:
+        return Stall() if commit.heals else own(self, commit, *more)
+
+    patch.setattr(_Ledger, "stall_before", stall_before)
+
+
 PLANTS: dict[str, Plant] = {
     "healers-contribute": _healers_contribute,
     "nobody-heals": _nobody_heals,
@@ -136,6 +148,7 @@ PLANTS: dict[str, Plant] = {
     "too-few": _policy(_too_few_are_enough),
     "a-restart-is-overlooked": _a_restart_is_overlooked,
     "healed-by-anybody": _a_healer_takes_it_from_anybody,
+    "waiting-counts-as-work": _waiting_counts_as_work,
 }
 
 

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emucoll.harness.ft.account import Disturbance, Stall, StepAttempt, commit_intervals, sum_stalls
+from emucoll.harness.ft.account import Stall, commit_intervals, sum_stalls
+from emucoll.harness.ft.exchanges import Disturbance, StepAttempt
 from tests.unit.ft.attempts import attempt_of
 
 STEP_S, TIMEOUT_S = 1.0, 2.0
@@ -52,9 +53,10 @@ def test_two_steps_may_end_at_once() -> None:
 
 def test_a_lost_replica_is_detected_after_the_heartbeat_timeout() -> None:
     """Lost at 10.5 s in the middle of a step, which is done again."""
+    survivors = {"members": ((0, 0), (1, 0)), "contributors": 2}
     tried = [
         StepAttempt(0, 0, attempt(0, 10.0, 11.0, committed=False)),
-        StepAttempt(0, 0, attempt(0, 11.0, 12.7, epoch=2, viewed_s=12.5, contributors=2)),
+        StepAttempt(0, 0, attempt(0, 11.0, 12.7, epoch=2, viewed_s=12.5, **survivors)),
     ]
     [interval] = commit_intervals(tried, [Disturbance(2, 10.5, True)], TIMEOUT_S, STEP_S)
     stall = interval.stall
@@ -75,13 +77,28 @@ def test_who_waits_for_late_replicas_waits_for_a_view() -> None:
 def test_a_paused_member_stops_the_others_in_their_collective() -> None:
     """It goes on before anybody has noticed, and the step is kept."""
     paused = [Disturbance(2, 0.5, True), Disturbance(2, 2.25, False)]
-    tried = [StepAttempt(0, 0, attempt(0, 0.0, 2.5, reduce_s=1.5))]
-    [interval] = commit_intervals(tried, paused, TIMEOUT_S, STEP_S)
+    usual = StepAttempt(0, 0, attempt(1, 2.5, 3.75, reduce_s=0.25))
+    tried = [StepAttempt(0, 0, attempt(0, 0.0, 2.5, reduce_s=1.5)), usual]
+    [interval, _] = commit_intervals(tried, paused, TIMEOUT_S, STEP_S)
     assert interval.stall == Stall(detect=1.25)
     [interval] = commit_intervals(
         [StepAttempt(0, 0, attempt(0, 0.0, 2.5, members=((0, 0), (1, 0))))], paused, 2.0, 1.0
     )
     assert interval.stall == Stall(), "who is no member holds nobody up"
+
+
+def test_a_replica_that_has_just_returned_may_commit_first() -> None:
+    """It was not there while the others waited for 50 s."""
+    members = ((0, 0), (1, 1))
+    tried = [
+        StepAttempt(0, 0, attempt(0, 0.0, 1.0)),
+        StepAttempt(0, 0, attempt(1, 1.0, 52.001, epoch=2, viewed_s=51.0, members=members)),
+        StepAttempt(1, 1, attempt(1, 51.0, 52.0, epoch=2, members=members, heals=True)),
+    ]
+    away = [Disturbance(1, 1.0, is_loss=True), Disturbance(1, 51.0, is_loss=False)]
+    interval = commit_intervals(tried, away, TIMEOUT_S, STEP_S)[1]
+    assert interval.work_s == pytest.approx(STEP_S)
+    assert interval.stall == Stall(detect=1.0, view=48.0, heal=1.0)
 
 
 def test_all_wait_while_one_heals() -> None:

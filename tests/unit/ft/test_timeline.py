@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace as changed
 
-from emucoll.harness.ft.account import Disturbance, StepAttempt
 from emucoll.harness.ft.course import History, IssuedView
 from emucoll.harness.ft.document import ReplicaTimeline, Timeline
+from emucoll.harness.ft.exchanges import Disturbance, StepAttempt
 from emucoll.harness.ft.fuzz import with_random_faults
 from emucoll.harness.ft.spec import FtSpec
 from emucoll.harness.ft.timeline import MAX_PERIODS, MAX_REPLICAS_SHOWN, timeline_of
@@ -76,37 +76,32 @@ def test_who_goes_on_waits_for_the_lost_one_and_then_for_a_view() -> None:
 
 
 def test_one_that_returns_heals_while_the_other_waits() -> None:
+    view = {"epoch": 2, "viewed_s": 1.5}
     history = History(
         tried=[
             StepAttempt(0, 0, attempt(0, 0.0, 1.0)),
+            StepAttempt(0, 0, attempt(1, 1.0, 3.25, **view, reconfigure_s=0.7, reduce_s=0.55)),
             StepAttempt(
-                0, 0, attempt(1, 1.0 + 1e-9, 3.0, epoch=2, reconfigure_s=0.25, reduce_s=0.75)
-            ),
-            StepAttempt(
-                1,
-                1,
-                attempt(
-                    1, 1.5, 3.0, epoch=2, from_step=0, heals=True, reconfigure_s=0.2, heal_s=0.3
-                ),
+                1, 1, attempt(1, 1.5, 3.25, **view, heals=True, reconfigure_s=0.2, heal_s=0.3)
             ),
         ],
         disturbances=[Disturbance(1, 0.5, is_loss=True), Disturbance(1, 1.25, is_loss=False)],
-        ended_s=3.0,
+        ended_s=3.25,
     )
     timeline = timeline_of(changed(JOB, steps=2), history)
     assert told(timeline) == [
-        *(("train", 0, 2), ("reconfigure", 2, 2.2), ("wait", 2.2, 2.55), ("train", 2.55, 3)),
+        *(("train", 0, 2), ("reconfigure", 2, 2.2), ("wait", 2.2, 3), ("train", 3, 3.25)),
     ]
     assert told(timeline, 1) == [
         *(("start", 0, 0.5), ("lost", 0.5, 1.25), ("start", 1.25, 1.5), ("repeat", 1.5, 2.5)),
-        *(("reconfigure", 2.5, 2.7), ("heal", 2.7, 3)),
+        *(("reconfigure", 2.5, 2.7), ("heal", 2.7, 3), ("repeat", 3, 3.25)),
     ]
 
 
 def test_a_view_that_could_not_be_tried_costs_no_computation() -> None:
     """The second try takes what the ranks had computed for the first."""
     tried = [
-        StepAttempt(0, 0, attempt(0, 0.0, 1.5, committed=False, viewed_s=1.25, why="refused")),
+        StepAttempt(0, 0, attempt(0, 0.0, 1.5, committed=False, viewed_s=1.25, contributors=0)),
         StepAttempt(0, 0, attempt(0, 1.5, 2.0, epoch=2, viewed_s=1.75)),
     ]
     timeline = timeline_of(changed(JOB, steps=1), History(tried=tried, ended_s=2.0))
@@ -133,23 +128,25 @@ def test_a_job_that_ends_while_a_member_is_paused() -> None:
     assert told(timeline_of(JOB, history)) == [("train", 0, 1), ("repeat", 1, 2), ("detect", 2, 5)]
 
 
+SLOW_AND_USUAL = [StepAttempt(0, 0, attempt(0, 0.0, 4.0)), StepAttempt(0, 0, attempt(1, 4.0, 6.0))]
+"""A step that a pause delays by 2 s, and one that shows how long the AllReduce takes: 1 s."""
+
+
 def test_a_paused_replica_goes_on_where_it_was() -> None:
     history = History(
-        tried=[StepAttempt(0, 0, attempt(0, 0.0, 4.0))],
+        tried=SLOW_AND_USUAL,
         disturbances=[Disturbance(0, 0.5, is_loss=True), Disturbance(0, 3.0, is_loss=False)],
-        ended_s=4.0,
+        ended_s=6.0,
     )
-    timeline = timeline_of(changed(JOB, steps=1), history)
-    assert told(timeline) == [("train", 0, 0.5), ("lost", 0.5, 3), ("train", 3, 4)]
+    timeline = timeline_of(changed(JOB, steps=2), history)
+    assert told(timeline) == [("train", 0, 0.5), ("lost", 0.5, 3), ("train", 3, 6)]
 
 
 def test_others_wait_for_a_paused_member() -> None:
     paused = [Disturbance(1, 0.5, is_loss=True), Disturbance(1, 3.0, is_loss=False)]
-    history = History(
-        tried=[StepAttempt(0, 0, attempt(0, 0.0, 4.0))], disturbances=paused, ended_s=4.0
-    )
-    timeline = timeline_of(changed(JOB, steps=1), history)
-    assert told(timeline) == [("train", 0, 1), ("detect", 1, 3), ("train", 3, 4)]
+    history = History(tried=SLOW_AND_USUAL, disturbances=paused, ended_s=6.0)
+    timeline = timeline_of(changed(JOB, steps=2), history)
+    assert told(timeline) == [("train", 0, 1), ("detect", 1, 3), ("train", 3, 6)]
 
 
 def test_nothing_happened() -> None:

@@ -12,7 +12,7 @@ from emucoll.harness.ft.document import FtResult, ReplicaFailure, StallParts, Vi
 from emucoll.harness.ft.engine import run_job
 from emucoll.harness.ft.spec import FtSpec, parse_fault
 from emucoll.harness.page.page import write_report
-from emucoll.harness.page.replicas import format_replicas
+from emucoll.harness.page.replicas import format_members
 from emucoll.harness.progress import Silent
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.schema import failure_result
@@ -120,4 +120,4 @@ def test_what_an_earlier_command_left_is_not_taken_for_the_jobs(tmp_path: Path) 
     [([], ""), ([3], "3"), ([0, 1], "0, 1"), ([0, 1, 2, 3, 5, 7, 8, 9], "0–3, 5, 7–9")],
 )
 def test_members_are_told_in_runs(replicas: list[int], text: str) -> None:
-    assert format_replicas(replicas) == text
+    assert format_members([str(replica) for replica in replicas]) == text

@@ -1,0 +1,136 @@
+"""Protection against mistakes in a user's policy: an exception, an exit, a wrong kind of result, or
+a call that never returns becomes a PolicyError that names the file and the line.
+"""
+
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
+from types import FrameType
+
+from emucoll.errors import EmucollError
+from emucoll.faulttolerance.views import Limits, Member, Policy, Situation, View
+from emucoll.loading import find_policy, is_path
+
+DECISION_LIMIT_S = 5.0
+"""Seconds of real time that a policy may take for one decision."""
+_CHECK_EVERY_S = 0.25
+_STOP_SIGNAL = signal.SIGVTALRM
+"""The signal that ends a call. SIGALRM is taken: it serves Ctrl-C, and test runners' timeouts."""
+
+
+class PolicyError(EmucollError):
+    """A user's policy gave neither a view nor a reason to wait."""
+
+
+class PolicyHung(PolicyError):
+    """A user's policy did not return within DECISION_LIMIT_S."""
+
+
+class _Overdue(BaseException):
+    """Raised inside a policy to end it. It is no Exception, so that the policy cannot swallow it by
+    accident.
+    """
+
+
+class _GuardedPolicy:
+    def __init__(self, policy: Policy, name: str) -> None:
+        self._policy = policy
+        self._name = name
+        self._calls = 0
+        self._running: int | None = None
+        """The number of the call that is under way."""
+        self._overdue: int | None = None
+
+    def __call__(self, situation: Situation, limits: Limits) -> View | str:
+        self._calls += 1
+        try:
+            with redirect_stdout(sys.stderr):  # stdout is for results
+                self._running = self._calls
+                try:
+                    decision = self._policy(situation, limits)
+                finally:
+                    self._running = None
+        except _Overdue as error:
+            raise PolicyHung(
+                f"policy {self._name} did not return within {DECISION_LIMIT_S:g} s: it was"
+                f"{self._place_of(error)}"
+            ) from None
+        except (Exception, SystemExit) as error:
+            raise PolicyError(
+                f"policy {self._name} raised{self._place_of(error)}: {error!r}"
+            ) from error
+        if mistake := _mistake_in(decision):
+            raise PolicyError(f"policy {self._name}{self._definition()} returned {mistake}")
+        return decision
+
+    def _place_of(self, error: BaseException) -> str:
+        """Return ` at FILE:LINE`: the innermost line that ran in the policy's own file."""
+        frames = traceback.extract_tb(error.__traceback__)[1:]  # without this module's call
+        own = [frame for frame in frames if frame.filename == frames[0].filename]
+        return f" at {own[-1].filename}:{own[-1].lineno}" if own else self._definition()
+
+    def _definition(self) -> str:
+        """Return ` at FILE:LINE` for the policy's definition; empty if it has no source."""
+        functions = self._policy, type(self._policy).__call__
+        code = next((call.__code__ for call in functions if hasattr(call, "__code__")), None)
+        return "" if code is None else f" at {code.co_filename}:{code.co_firstlineno}"
+
+    def watch(self, is_over: threading.Event, thread: int) -> None:
+        """Signal `thread` while one call lasts too long. Checks are counted instead of seconds, so
+        that the time for which the whole process was suspended does not count.
+        """
+        watched, checks = None, 0
+        while not is_over.wait(_CHECK_EVERY_S):
+            running = self._running
+            checks = checks + 1 if running is not None and running == watched else 0
+            watched = running
+            if checks * _CHECK_EVERY_S >= DECISION_LIMIT_S:
+                self._overdue = running
+                signal.pthread_kill(thread, _STOP_SIGNAL)
+
+    def end_overdue_call(self, _number: int, _frame: FrameType | None) -> None:
+        if self._running is not None and self._running == self._overdue:
+            raise _Overdue
+
+
+def _mistake_in(decision: object) -> str:
+    """Describe what is wrong with a policy's result; empty if nothing is."""
+    if isinstance(decision, str):
+        return ""
+    if not isinstance(decision, View):
+        return f"{decision!r:.80}: expected a View, or a text that says why there is none yet"
+    if not isinstance(decision.epoch, int) or decision.epoch < 0:
+        return f"a view with the epoch {decision.epoch!r:.80}: expected a whole number from 0 on"
+    members = decision.members
+    if not isinstance(members, tuple | list) or not all(isinstance(m, Member) for m in members):
+        return f"a view with the members {members!r:.80}: expected a tuple of the requests' members"
+    return ""
+
+
+@contextmanager
+def guarded_policy(name: str) -> Iterator[Policy]:
+    """Yield the policy of this name. A user's own then raises PolicyError for its mistakes. Only in
+    the main thread can a call be ended that does not return.
+    """
+    if not is_path(name):
+        yield find_policy(name)
+        return
+    guard = _GuardedPolicy(find_policy(name), name)
+    if threading.current_thread() is not threading.main_thread():
+        yield guard
+        return
+    is_over = threading.Event()
+    watchdog = threading.Thread(
+        target=guard.watch, args=(is_over, threading.get_ident()), name="watchdog", daemon=True
+    )
+    before = signal.signal(_STOP_SIGNAL, guard.end_overdue_call)
+    watchdog.start()
+    try:
+        yield guard
+    finally:
+        is_over.set()
+        watchdog.join()
+        signal.signal(_STOP_SIGNAL, before)

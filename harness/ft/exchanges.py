@@ -1,0 +1,206 @@
+"""Group the attempts that replicas reported by computation and by view, and find when replicas were
+absent. The accounting of a job's time and its timeline both start from here. Pure.
+"""
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from math import inf
+from statistics import median
+from typing import TypeAlias
+
+from emucoll.faulttolerance.attempt import Attempt
+
+Process: TypeAlias = tuple[int, int]
+"""A replica's number and incarnation."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepAttempt:
+    """One attempt at a step, and the replica that made it."""
+
+    replica: int
+    incarnation: int
+    attempt: Attempt
+
+
+@dataclass(frozen=True, slots=True)
+class Disturbance:
+    """The loss or the return of a replica."""
+
+    replica: int
+    at_s: float
+    is_loss: bool
+    """True for a loss, False for a return."""
+
+
+@dataclass(frozen=True, slots=True)
+class Absence:
+    """The time in which a replica was lost."""
+
+    replica: int
+    from_s: float
+    until_s: float
+    """The time of its return. Infinity: it did not return."""
+
+    def overlaps(self, from_s: float, until_s: float) -> bool:
+        """Return whether the replica was absent at any moment between these times."""
+        return self.from_s <= until_s and self.until_s > from_s
+
+    def delays_attempt(self, attempt: Attempt) -> bool:
+        """Return whether the other members waited for the absent replica in this attempt's
+        collective. If the attempt was committed, they can only have waited if the replica returned
+        before the vote.
+        """
+        is_over = self.until_s <= attempt.voted_s or not attempt.committed
+        return is_over and self.replica in attempt.replicas
+
+
+def absences(disturbances: Sequence[Disturbance]) -> list[Absence]:
+    """Pair each loss of a replica with its return. The result is in the order of the losses."""
+    lost_s: dict[int, float] = {}
+    found = []
+    for event in disturbances:
+        if event.is_loss:
+            lost_s.setdefault(event.replica, event.at_s)
+        elif event.replica in lost_s:
+            found.append(Absence(event.replica, lost_s.pop(event.replica), event.at_s))
+    found += [Absence(replica, from_s, inf) for replica, from_s in lost_s.items()]
+    return sorted(found, key=lambda absence: absence.from_s)
+
+
+def last_absence(in_order: Sequence[Absence], until_s: float) -> Absence | None:
+    """Return the last absence that began at `until_s` or before, or None. `in_order` is sorted by
+    `from_s`.
+    """
+    begun = bisect_right(in_order, until_s, key=lambda absence: absence.from_s)
+    return in_order[begun - 1] if begun else None
+
+
+def was_absent(absent: Iterable[Absence], replica: int, from_s: float, until_s: float) -> bool:
+    """Return whether a replica was absent at any moment between these times."""
+    return any(
+        absence.replica == replica and absence.overlaps(from_s, until_s) for absence in absent
+    )
+
+
+@dataclass(slots=True)
+class Computation:
+    """One computation of gradients by a replica, and its attempts to reduce and commit them.
+
+    There are several attempts if a view fails at once because a member has died: the replica then
+    asks for another view, and its ranks do not compute again.
+    """
+
+    process: Process
+    attempts: list[Attempt]
+    follows: tuple[int, int] | None
+    """The step and epoch of this process's computation before. None: this is its first."""
+
+    @property
+    def first(self) -> Attempt:
+        """The attempt with which the ranks began to compute."""
+        return self.attempts[0]
+
+    @property
+    def last(self) -> Attempt:
+        """The attempt that decided whether the gradients were used."""
+        return self.attempts[-1]
+
+    @property
+    def view(self) -> tuple[int, int]:
+        """The step and epoch of the last attempt."""
+        return self.last.step, self.last.epoch
+
+
+def computations_by_process(tried: Iterable[StepAttempt]) -> dict[Process, list[Computation]]:
+    """Return the computations of each process, in order of time."""
+    found: dict[Process, list[Computation]] = defaultdict(list)
+    for report in sorted(tried, key=lambda report: report.attempt.voted_s):
+        process, attempt = (report.replica, report.incarnation), report.attempt
+        before = found[process][-1] if found[process] else None
+        if before and not before.last.contributors:  # that view failed before ranks had a plan
+            before.attempts.append(attempt)
+        else:
+            found[process].append(Computation(process, [attempt], before.view if before else None))
+    return dict(found)
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """What the members of one view did together for one step: new rings, healing, the AllReduce and
+    the vote.
+    """
+
+    computations: Sequence[Computation]
+    """The computation of each member that reported one."""
+    reconfigure_s: float
+    """How long new rings took. The shortest time that a member reports is the right one: that
+    member came last, and the others waited for it.
+    """
+    heal_s: float
+    """How long the slowest member took to receive or to send the state."""
+    reduce_from_s: float
+    """When the last member was ready for the AllReduce. For a disturbed exchange that was
+    committed: no earlier than a usual AllReduce before the commit.
+    """
+    commit_s: float | None
+    """When the first member committed the step. None: no member did."""
+    is_disturbed: bool
+    """True if a member was absent during the exchange. Its times then include waiting for that
+    member, and for TCP to retransmit after its return.
+    """
+
+
+def exchanges_by_view(
+    computations: Mapping[Process, Sequence[Computation]],
+    absent: Sequence[Absence],
+    step_time_s: float,
+) -> dict[tuple[int, int], Exchange]:
+    """Return the exchange of each step and epoch."""
+    members: dict[tuple[int, int], dict[Process, Computation]] = defaultdict(dict)
+    for process, own in computations.items():
+        for computation in own:
+            members[computation.view][process] = computation
+    exchanges = {
+        view: _exchange(list(by_process.values()), absent, step_time_s)
+        for view, by_process in members.items()
+    }
+    undisturbed_s = [
+        max(0.0, exchange.commit_s - exchange.reduce_from_s)
+        for exchange in exchanges.values()
+        if exchange.commit_s is not None and not exchange.is_disturbed
+    ]
+    usual_s = median(undisturbed_s) if undisturbed_s else 0.0
+    for view, exchange in exchanges.items():
+        if exchange.commit_s is not None and exchange.is_disturbed:
+            from_s = max(exchange.reduce_from_s, exchange.commit_s - usual_s)
+            exchanges[view] = replace(exchange, reduce_from_s=from_s)
+    return exchanges
+
+
+def _exchange(
+    members: Sequence[Computation], absent: Sequence[Absence], step_time_s: float
+) -> Exchange:
+    viewed_s = min(member.last.viewed_s for member in members)
+    # A member that reported nothing was still in the exchange when it was lost or the job ended.
+    voted_s = dict.fromkeys(members[0].last.replicas, inf)
+    voted_s.update((member.process[0], member.last.voted_s) for member in members)
+    return Exchange(
+        computations=members,
+        reconfigure_s=min(member.last.reconfigure_s for member in members),
+        heal_s=max(member.last.heal_s for member in members),
+        reduce_from_s=max(
+            # Ranks report that they are ready before they compute, so the view comes meanwhile.
+            max(member.first.asked_s + step_time_s, member.last.viewed_s)
+            + member.last.reconfigure_s
+            + member.last.heal_s
+            for member in members
+        ),
+        commit_s=min((m.last.voted_s for m in members if m.last.committed), default=None),
+        is_disturbed=any(
+            absence.replica in voted_s and absence.overlaps(viewed_s, voted_s[absence.replica])
+            for absence in absent
+        ),
+    )

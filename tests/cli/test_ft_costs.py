@@ -1,0 +1,148 @@
+"""What `ft run`, its table of choices and `ett --recovery` say that a failure costs."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.cli.command import Commands
+
+VIRTUAL = ("ft", "run", "--world", "virtual", "--ranks-per-replica", 2, "--json")
+LARGE = ("-n", 98_304, "--failures-per-1000-node-days", 6.5, "--monte-carlo", 0, "--json")
+MTBF_S = 1000 * 86_400 / (6.5 * 98_304 / 8)
+
+
+def test_the_shorter_stall_is_recommended(emucoll: Commands) -> None:
+    """The replica is back before it counts as dead, and the others wait for that all the same."""
+    job = ("--replicas", 4, "--steps", 50, "--inject", "replica=1:kill@1s,back=4.8s")
+    table = emucoll(*VIRTUAL, *job, "--heartbeat-timeout", "1s,5s", "--gpus", 98_304).document
+    assert [row["stall_s"] for row in table["rows"]] == pytest.approx([1, 5], abs=0.15)
+    assert [row["thrown_out"] for row in table["rows"]] == [0, 0]
+    assert table["best"] == 0
+    assert table["rows"][1]["ett"] == pytest.approx(1 - 5 / MTBF_S, abs=2e-4)
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        (("--join-timeout", "5s"), "drops 5 of 12 replicas in every step"),
+        (("--join-timeout", "30s"), None),
+        (("--join-timeout", "30s", "--spares", 2), None),
+    ],
+)
+def test_one_job_has_one_effective_training_time(
+    emucoll: Commands, tmp_path: Path, options: tuple[object, ...], warning: str | None
+) -> None:
+    job = (
+        *("--replicas", 12, "--ranks-per-replica", 4, "--steps", 14, "--step-time", "20s"),
+        *("--inject", "replica=1:kill@50s,back=60s", *options),
+    )
+    alone = emucoll(*VIRTUAL, *job, "--out", tmp_path / "job")
+    table = emucoll(*VIRTUAL, *job, "--collective-timeout", "60s,61s", "--gpus", 98_304)
+    projected = emucoll("ett", *LARGE, "--recovery", tmp_path / "job")
+    [point] = projected.document["points"]
+    assert point["ett"] == pytest.approx(table.document["rows"][0]["ett"], rel=1e-9)
+    for answer in (alone, table, projected):
+        assert ("replicas-dropped" in answer.warnings) == (warning is not None)
+        assert (warning or "") in answer.warnings.get("replicas-dropped", "")
+    if "--spares" not in options:  # a failure costs what the job took beyond its productive time
+        lost_s = alone.document["wall_s"] - alone.document["parts"]["productive"]
+        assert point["first_order"] == pytest.approx(1 - lost_s / MTBF_S, abs=1e-4)
+
+
+def test_a_toy_job_does_not_replace_the_restart_of_a_real_one(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    job = ("--replicas", 4, "--steps", 40, "--inject", "replica=1:kill@1s,back=4s")
+    assert emucoll(*VIRTUAL, *job, "--out", tmp_path / "job").exit_code == 0
+    llama = ("ett", "--profile", "llama3-16k", "--monte-carlo", 0, "--json")
+    [plain] = emucoll(*llama).document["points"]
+    measured = emucoll(*llama, "--recovery", tmp_path / "job")
+    [point] = measured.document["points"]
+    assert point["without_isolation"]["ett"] == plain["ett"]
+    assert point["ett"] > plain["ett"]
+    assert "isolation.stall 180 -> " in measured.warnings["recovery-replaces"]
+
+
+def test_a_result_with_the_old_accounting_is_read_with_a_warning(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    job = ("--replicas", 4, "--steps", 60, "--inject", "replica=1:kill@1s,back=8s")
+    result = emucoll(*VIRTUAL, *job, "--out", tmp_path).document
+    current = emucoll("ett", *LARGE, "--recovery", tmp_path)
+    del result["evictions"], result["failures"][0]["degraded_s"]
+    (tmp_path / "result.json").write_text(json.dumps(result))
+    old = emucoll("ett", *LARGE, "--recovery", tmp_path)
+    assert old.warnings.keys() - current.warnings.keys() == {"old-accounting"}
+    assert old.document["points"][0]["ett"] == pytest.approx(current.document["points"][0]["ett"])
+
+
+def test_a_stall_of_zero_is_not_assumed_silently(emucoll: Commands) -> None:
+    isolated = ("ett", *LARGE, "--detection", "10min", "--isolation", 8)
+    given = emucoll(*isolated, "--stall", "10min")
+    assert "no-stall" not in given.warnings
+    assert f"{given.document['points'][0]['ett']:.4f}" in emucoll(*isolated).warnings["no-stall"]
+
+
+def test_healing_that_outlasts_the_collective_timeout_is_named(emucoll: Commands) -> None:
+    job = (
+        *("--replicas", 4, "--steps", 10, "--step-time", "2s", "--state-size", "100GB"),
+        *("--inject", "replica=1:kill@3s,back=1s", "--deadline", "400s"),
+    )
+    failed = emucoll(*VIRTUAL, *job)
+    assert failed.exit_code == 3
+    assert "healing takes 100 s" in failed.error["cause"]
+    assert failed.document["ett"] == pytest.approx(2 / 400, rel=0.01), "one step of 2 s was kept"
+    table = emucoll(*VIRTUAL, *job, "--collective-timeout", "60s,120s").document
+    assert [row["ett"] is None for row in table["rows"]] == [True, False]
+    assert table["best"] == 1
+
+
+WAITS_200_S = (
+    *("--replicas", 2, "--min-replicas", 2, "--steps", 10, "--join-timeout", "120s"),
+    *("--inject", "replica=1:kill@1s,back=200s"),
+)
+
+
+def test_a_replica_waits_for_a_view_as_long_as_torchft_does(emucoll: Commands) -> None:
+    """torchft's Manager has `quorum_timeout=timedelta(seconds=60)`."""
+    failed = emucoll(*VIRTUAL, *WAITS_200_S)
+    assert failed.exit_code == 3
+    assert "replica 0 got no view within --quorum-timeout (60 s)" in failed.error["cause"]
+    lost_s = [failure["at_s"] for failure in failed.document["failures"]]
+    assert lost_s == pytest.approx([1, 61], abs=0.3)
+    assert emucoll(*VIRTUAL, *WAITS_200_S, "--policy", "strict").exit_code == 0
+    table = emucoll(*VIRTUAL, *WAITS_200_S, "--quorum-timeout", "60s,5min").document
+    assert [(row["quorum_timeout_s"], row["error"] is None) for row in table["rows"]] == [
+        (60, False),
+        (300, True),
+    ]
+    assert table["best"] == 1
+
+
+def test_a_returning_replica_ends_if_a_step_outlasts_the_quorum_timeout(emucoll: Commands) -> None:
+    job = (
+        *("--replicas", 4, "--steps", 5, "--step-time", "100s"),
+        *("--inject", "replica=1:kill@10s,back=100s"),
+    )
+    survived = emucoll(*VIRTUAL, *job)
+    assert survived.exit_code == 0
+    assert "replica 1 got no view" in survived.warnings["quorum-timeout"]
+    assert emucoll(*VIRTUAL, *job, "--join-timeout", "60s,61s").document["best"] is None
+
+
+@pytest.mark.waits
+def test_the_quorum_timeout_over_sockets(emucoll: Commands) -> None:
+    job = (
+        *("--replicas", 2, "--ranks-per-replica", 1, "--min-replicas", 2, "--steps", 50),
+        *("--inject", "replica=1:kill@step2,back=1h", "--quorum-timeout", "2s", "--json"),
+    )
+    failed = emucoll("ft", "run", *job)
+    assert failed.exit_code == 3
+    assert "replica 0 got no view" in failed.error["cause"]
+
+
+def test_two_incarnations_in_one_view_are_told_apart(emucoll: Commands) -> None:
+    kills = ("--inject", "replica=1:kill@1s,back=4s", "--inject", "replica=2:kill@1.1s,back=4s")
+    printed = emucoll(*VIRTUAL[:-1], "--replicas", 4, "--steps", 25, *kills).out
+    assert b"  0 1.1 2 2.1 3\n" in printed
