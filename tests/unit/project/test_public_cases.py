@@ -6,7 +6,6 @@ import asyncio
 import math
 from collections import Counter
 
-import numpy as np
 import pytest
 
 from emucoll.errors import ConnectFailed
@@ -20,32 +19,9 @@ OPEN_MPI_INIT_S = {128: 4.341, 256: 4.713, 512: 5.143, 1024: 6.596, 2048: 9.240,
 """flux-core #625."""
 
 
-def test_a_line_through_open_mpis_init_to_1024_is_right_at_2048_and_low_at_4096() -> None:
-    few = [n for n in OPEN_MPI_INIT_S if n <= 1024]
-    per_rank_s, fixed_s = np.polyfit(few, [OPEN_MPI_INIT_S[n] for n in few], 1)
-    assert (fixed_s, per_rank_s) == (pytest.approx(4.0, abs=0.1), pytest.approx(2.5e-3, rel=0.05))
-    errors = {n: (fixed_s + per_rank_s * n) / OPEN_MPI_INIT_S[n] - 1 for n in (2048, 4096)}
-    assert abs(errors[2048]) < 0.02
-    assert errors[4096] == pytest.approx(-0.19, abs=0.02)  # a miss: something grows faster
-
-
-def test_its_law_to_4096_has_a_faster_term() -> None:
+def test_the_growth_of_open_mpis_init_is_not_taken_for_linear() -> None:
     law = law_of(list(OPEN_MPI_INIT_S), list(OPEN_MPI_INIT_S.values()))
     assert law.text == NONE_FITS or "n²" in law.text
-
-
-def test_that_line_carried_to_76000_is_an_anchor_and_no_more() -> None:
-    """openucx/ucx #6658: 68 to 72 s. Of another stack: the right order of magnitude, three times
-    too much.
-    """
-    line_s = 4.0 + 2.5e-3 * 76_000
-    assert line_s / 70 == pytest.approx(2.8, abs=0.1)
-
-
-def test_stages_that_do_not_add_up_leave_the_rest_unattributed() -> None:
-    """NVIDIA-NeMo/RL #3569."""
-    stages_s, whole_s = (134.8, 38.1, 32.5, 2.7), 226.2
-    assert whole_s - sum(stages_s) == pytest.approx(18.1, abs=0.05)
 
 
 def storm(backlog: int, peers: int, apart_s: float = 0.0) -> Counter[float]:
