@@ -4,6 +4,7 @@ from typing import ClassVar, Literal
 
 import msgspec
 
+from emucoll.harness.project.validation import Basis
 from emucoll.harness.results.schema import Document
 
 
@@ -52,6 +53,10 @@ class ToldStory(msgspec.Struct, frozen=True, kw_only=True):
     """A command with which to vary it."""
     kind: Literal["measured", "projected"] = "projected"
     """What the own figures are."""
+    basis: Basis | None = None
+    """That of all the story's figures. None in results that were stored without it."""
+    based_on: str | None = None
+    """The inputs from which they were predicted or reconstructed, in words."""
     published: list[Point]
     own: list[OwnPoint] = []
 

@@ -10,6 +10,7 @@ from emucoll.harness.gallery.document import GalleryResult, GallerySpec, OwnPoin
 from emucoll.harness.gallery.replays import Figure
 from emucoll.harness.gallery.stories import STORIES, Story
 from emucoll.harness.preflight.machine import Machine, read_machine
+from emucoll.harness.project.published import is_miss
 from emucoll.harness.project.spec import check_sampling
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.spec.suggest import unknown_name_error
@@ -17,8 +18,6 @@ from emucoll.harness.spec.units import format_size
 from emucoll.harness.values.clusters import find_cluster
 
 ALL = "all"
-TOLERANCE = 1.5
-"""The factor by which a figure may differ from the published one without being a miss."""
 
 
 def gallery(
@@ -104,5 +103,5 @@ def own_point(n: int, before: Figure, after: Figure, published: Point | None) ->
         before_high_s=before.high_s,
         after_low_s=after.low_s,
         after_high_s=after.high_s,
-        misses=[name for name, each in factors.items() if not 1 / TOLERANCE <= each <= TOLERANCE],
+        misses=[name for name, factor in factors.items() if is_miss(factor)],
     )

@@ -1,4 +1,8 @@
-"""The stories: what was published, and how it is replayed. No value is fitted to a story."""
+"""The stories: what was published, and how it is replayed.
+
+Every replay was written with its story's published times known, so these are reconstructed. They
+show whether a mechanism can explain the times, and do not validate the model.
+"""
 
 from functools import partial
 from typing import NamedTuple
@@ -6,7 +10,7 @@ from typing import NamedTuple
 from emucoll.harness.gallery import store_patterns as patterns
 from emucoll.harness.gallery.document import Point, ToldStory
 from emucoll.harness.gallery.replays import OnStore, Replay, Timed, in_pairs, projected
-from emucoll.harness.project.published import SIZES, SYSTEMS, published_values
+from emucoll.harness.project.published import RECONSTRUCTED_FROM, SIZES, SYSTEMS, published_values
 from emucoll.harness.spec.layouts import parse_grouping
 from emucoll.plans.local import RING_CHECK_BITMAP, RING_CHECK_NESTED
 
@@ -30,6 +34,10 @@ _DENSE = "tp=8,dp=*,pp=8"
 _EXPERTS = "megatron:tp=8,cp=2,ep=8,pp=16"
 _PROJECT = "emucoll project --cluster h100-roce-98k --plan"
 _TOTALS = published_values()
+_ON_STORE = (
+    "The requests were written after the source, with its times known. Their costs are the "
+    "cluster's."
+)
 
 _NCCLX = Story(
     ToldStory(
@@ -39,8 +47,10 @@ _NCCLX = Story(
         mechanism="NCCL staggered check-ins at its one root by a millisecond a rank, and every "
         "rank looped over all pairs. NCCLX forms the ring through a store, gathers in both "
         "directions, and drops those loops.",
-        replay="Both plans, without GPU and topology work, which the published totals include "
-        "(emucoll validate --published adds them). The ring check's cost comes from NCCL #1789.",
+        replay="Both plans, without the GPU work that the published totals include (emucoll "
+        "validate --published fits a constant for it).",
+        basis="reconstructed",
+        based_on=" ".join(RECONSTRUCTED_FROM.values()),
         command=f"{_PROJECT} nccl-2.22.3,ncclx-2025 -np 8192,32768,98304",
         published=[
             Point(n, _TOTALS[f"nccl.{n}"].value, _TOTALS[f"ncclx.{n}"].value) for n in SIZES
@@ -59,6 +69,9 @@ _NEW_GROUP = Story(
         "barriers in a row. With use_local_synchronization a rank meets only for its own three.",
         replay="Three groups of two for each rank, with the barrier of that time, which polled "
         "every 10 ms. Measured was gloo on one host; here it is NCCL on the cluster.",
+        basis="reconstructed",
+        based_on="The groups and the polling barrier were modelled on the report, with its times "
+        "known. The costs are the cluster's.",
         command="emucoll gallery new-group -np 256,1024",
         published=[
             *(Point(4, 0.12, 0.05), Point(8, 0.25, 0.04), Point(16, 0.51, 0.03)),
@@ -83,6 +96,9 @@ _MEGASCALE = Story(
         replay="The second of two changes: another store had brought 1,047 s to 361 s. After it "
         "stands an upper bound. The groups of that job are not known: three kinds are assumed, "
         "and each further one adds its barriers.",
+        basis="reconstructed",
+        based_on="The three kinds of groups and the polling barrier were assumed with the "
+        "published times known. The costs are the cluster's.",
         command=f"{_PROJECT} pytorch-2.13 -np 2048 --groups '{_DENSE}' --group-barrier polling",
         published=[Point(2048, 361, 5)],
     ),
@@ -100,6 +116,8 @@ _ELASTIC = Story(
         "Now one agent assigns them, and a counter is the barrier.",
         replay="The agents' store requests; n counts hosts. The published times are whole jobs, "
         "with the start of their processes.",
+        basis="reconstructed",
+        based_on=_ON_STORE,
         command="emucoll gallery elastic -np 1000,12288",
         published=[Point(4000, 373, 10)],
     ),
@@ -116,6 +134,8 @@ _LIBUV = Story(
         "clients cost n². libuv hears only of the sockets that have something.",
         replay="All ranks connect and count themselves. The published before is a timeout, so a "
         "lower bound. Name look-ups, retries and the clients' stagger are left out.",
+        basis="reconstructed",
+        based_on=f"{_ON_STORE} That of a scan was measured on PyTorch 2.13's old store.",
         command="emucoll gallery libuv -np 1024..32768",
         published=[Point(98304, 1800, 100)],
     ),
@@ -132,6 +152,8 @@ _GLOO = Story(
         "Now values are bare addresses, and come 128 in a request.",
         replay="The store's requests and bytes, then the pairs' connections one after another. The "
         "store's time for each key of a batch is left out; the published hardware is not known.",
+        basis="reconstructed",
+        based_on=_ON_STORE,
         command="emucoll gallery gloo -np 768,16384",
         published=[Point(2048, 82, 18), Point(4096, 393, 25), Point(8192, 3300, 85)],
     ),
@@ -147,6 +169,8 @@ _OPEN_MPI = Story(
         mechanism="Each rank looked up every rank of the job at its start. Now it looks up those "
         "of its own node.",
         replay="16 ranks ask a server on their node. A TCPStore's costs stand for those of PMIx.",
+        basis="reconstructed",
+        based_on=_ON_STORE,
         command="emucoll gallery open-mpi -np 640,98304",
         published=[Point(640, 0.180, 0.010)],
     ),
@@ -163,6 +187,9 @@ _RING_CHECK = Story(
         "2.28.7 it walks the ring once and marks a bitmap.",
         replay="Both loops run compiled on this machine, for two rings. The time grows with their "
         "number; the report has 13 to 52 s, for more rings.",
+        basis="reconstructed",
+        based_on="The loops are transcribed from NCCL's source. The replay and its two rings were "
+        "chosen with the published time known.",
         command="emucoll run --plan nccl-2.27.7 -np 4096 --steps 8 --channels 16",
         kind="measured",
         published=[Point(98304, 26)],
@@ -183,6 +210,8 @@ _MEGATRON = Story(
         "use_local_synchronization it would call it once for each kind.",
         replay=f"The calls alone, for {_EXPERTS} without a bound device or a store barrier. The "
         "communicators cost the same either way. The proposals have no figures to compare with.",
+        basis="predicted",
+        based_on="From the cluster's cost of a call of new_group. No published figure checks it.",
         command=f"{_PROJECT} pytorch-2.15 -np 16384 --groups {_EXPERTS} --draws 0 "
         "--group-callers members",
         published=[],

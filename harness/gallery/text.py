@@ -1,7 +1,7 @@
 """Renders the gallery as text: the list of stories, or each replay beside what was published."""
 
 from emucoll.harness.gallery.document import GalleryResult, Point, ToldStory
-from emucoll.harness.gallery.engine import TOLERANCE
+from emucoll.harness.project.published import BASIS_LEGEND, TOLERANCE
 from emucoll.harness.results.storage import GALLERY_FILE, RESULT_FILE
 from emucoll.harness.text.table import align, join_blocks, saved_picture_lines, wrap_comment
 
@@ -22,17 +22,25 @@ def render_gallery(result: GalleryResult) -> str:
         blocks += [
             wrap_comment(f"{story.title} ({story.source})") + wrap_comment(story.mechanism),
             [table[0], *(f" {line[1:]}" for line in table[1:])],
-            wrap_comment(f"Own figures are {story.kind}, on {where}. {story.replay}"),
+            wrap_comment(f"Own figures are {story.kind}, on {where}. {story.replay}")
+            + wrap_comment(basis_text(story)),
             [f"# To vary it: {story.command}"],
         ]
     saved = saved_picture_lines(result, spec.out, RESULT_FILE, GALLERY_FILE)
-    return join_blocks([*blocks, [f"# {MISS_TEXT}", *saved]])
+    return join_blocks([*blocks, [f"# {MISS_TEXT}", *wrap_comment(BASIS_LEGEND), *saved]])
+
+
+def basis_text(story: ToldStory) -> str:
+    """Say whether a story's figures are predicted or reconstructed, and from what. The text is
+    empty for a result that was stored without this.
+    """
+    return "" if story.basis is None else f"{story.basis.capitalize()}: {story.based_on}"
 
 
 def rows_of(story: ToldStory) -> list[tuple[str, ...]]:
     """Return a story's table, its head first."""
     published = {each.n: _figures(each) for each in story.published}
-    rows: list[tuple[str, ...]] = [("n", "figure", "published", "own", "5 %", "95 %", "")]
+    rows: list[tuple[str, ...]] = [("n", "figure", "published", "own", "5 %", "95 %", "basis", "")]
     for point in story.own:
         intervals = {
             "before": (point.before_low_s, point.before_high_s),
@@ -43,7 +51,10 @@ def rows_of(story: ToldStory) -> list[tuple[str, ...]]:
             theirs = published.get(point.n, {}).get(name)
             verdict = "-" if theirs is None else "MISS" if name in point.misses else "ok"
             numbers = map(_number, (theirs, own, *intervals[name]))
-            rows.append((str(point.n), name + " (s)" * (name != "ratio"), *numbers, verdict))
+            # Only a figure that was published can have been reconstructed.
+            basis = story.basis if theirs is not None or story.basis == "predicted" else None
+            label = name if name == "ratio" else f"{name} (s)"
+            rows.append((str(point.n), label, *numbers, basis or "-", verdict))
     return rows
 
 

@@ -1,7 +1,7 @@
 """The gallery's page: for each story its mechanism, a chart over the sizes, and its figures."""
 
 from emucoll.harness.gallery.document import GalleryResult, ToldStory
-from emucoll.harness.gallery.text import MISS_TEXT, rows_of
+from emucoll.harness.gallery.text import MISS_TEXT, basis_text, rows_of
 from emucoll.harness.page.parts import (
     PALETTE,
     Block,
@@ -13,6 +13,7 @@ from emucoll.harness.page.parts import (
     error_bars,
     layout,
 )
+from emucoll.harness.project.published import BASIS_LEGEND
 
 _HEIGHT_PX = 340
 
@@ -29,6 +30,8 @@ def story_sections(result: GalleryResult) -> list[Section]:
             head, *rows = rows_of(story)
             note = f"Own figures are {story.kind}. {story.replay} {MISS_TEXT}"
             blocks += [Table(head, rows, words=2), Text(note, "quiet")]
+        if story.basis is not None:
+            blocks += [Text(basis_text(story)), Text(BASIS_LEGEND, "quiet")]
         sections.append(Section(story.name, story.title, [*blocks, Text(story.command, "code")]))
     return sections
 

@@ -1,12 +1,22 @@
-"""Compare published total times with the model's, after one number was fitted at the smallest size.
+"""Compare published initialization times with the model's, and say what each comparison is worth.
 
-The costs of components are in the cluster file and in `init-times.toml`, and were fixed before any
-comparison. The time by which the smallest published total exceeds the model is taken to be
-constant: it stands for GPU work, which no plan contains. For the interval, every uncertain value is
-drawn from its range, and the constant is fitted again for each draw.
+The six totals of NCCL and NCCLX, and the ratios between them, are reconstructed, so they do not
+validate the model:
+
+- The time by which a system's smallest total exceeds the model is fitted as a constant. It stands
+  for GPU work, which no plan contains.
+- The plan that stands for NCCL was chosen with the totals known, and the cost of its ring check is
+  derived from a time that was published for the largest size.
+- NCCLX's plan and the store's cost of a read were added after the model had missed its totals.
+
+The phases of the one real timing line of 98,304 ranks are predicted, from the same cluster file and
+without a constant. They are compared one by one, since a total can agree when its parts do not.
+
+Work that grows with the square of the ranks is counted once, in the plans' own loops. For the
+interval, every uncertain value is drawn from its range, and the constant is fitted again for each
+draw.
 """
 
-import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
@@ -15,21 +25,23 @@ import numpy as np
 from emucoll.harness.project.engine import (
     MAX_DRAWN_RANKS,
     exclusive_times,
-    quantile,
     sample_clusters,
     setting_of,
     spec_of,
 )
 from emucoll.harness.project.published import (
+    RECONSTRUCTED_FROM,
     SIZES,
     SYSTEMS,
+    TIMING_LINE_PHASES,
+    TIMING_LINE_PLAN,
+    TIMING_LINE_PREDICTED_FROM,
+    TIMING_LINE_RANKS,
     published_values,
-    topology_at_largest,
-    topology_s,
 )
-from emucoll.harness.project.simulate import Simulators, Task, Times
+from emucoll.harness.project.simulate import Simulators, Task, Times, simulate
 from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.project.validation import PublishedRatio, PublishedRow
+from emucoll.harness.project.validation import PublishedPhase, PublishedRatio, PublishedRow
 from emucoll.harness.values.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.values.file import Value
 
@@ -41,10 +53,8 @@ DRAWS = 60
 """The number of draws of the uncertain values."""
 LOW_QUANTILE, HIGH_QUANTILE = 0.05, 0.95
 """The quantiles of the draws that limit the interval."""
-WITH_TOPOLOGY_WORK = ("nccl",)
-"""Systems whose topology work grows faster than the number of ranks. That of NCCLX does not, since
-it was repaired.
-"""
+OTHER_PHASES = "other"
+"""The name of what remains of the timing line's total without the phases that are compared."""
 
 Totals: TypeAlias = Mapping[int, float]
 """Seconds, by number of ranks."""
@@ -63,11 +73,17 @@ class FittedTotals(NamedTuple):
     """The constant that was added to `centre`."""
 
 
-def compare_published(
-    progress: Callable[[str, float], None],
-) -> tuple[list[PublishedRow], list[PublishedRatio]]:
-    """Return every system's total at each size beside the published one, and the ratio between the
-    two systems. `progress` is told what is done and which share of the whole, from 0 to 1.
+class Comparison(NamedTuple):
+    """All published figures, each beside the model's."""
+
+    totals: list[PublishedRow]
+    ratios: list[PublishedRatio]
+    phases: list[PublishedPhase]
+
+
+def compare_published(progress: Callable[[str, float], None]) -> Comparison:
+    """Compare every system's totals, the ratio between the two systems and the timing line with the
+    model. `progress` receives what is being done and the finished share of the whole, from 0 to 1.
     """
     values, fitted = published_values(), {}
     with Simulators() as simulators:
@@ -76,10 +92,14 @@ def compare_published(
             def tell(what: str, share: float, done: int = number) -> None:
                 progress(what, (done + share) / len(SYSTEMS))
 
-            centre, drawn = _simulate_totals(system, values, simulators, tell)
+            centre, drawn = _simulate_totals(system, simulators, tell)
             fitted[system] = fit(centre, drawn, values[f"{system}.{SIZES[0]}"].value)
     rows = [row for system, totals in fitted.items() for row in rows_of(system, values, totals)]
-    return rows, ratios_of(fitted, values)
+    progress(f"{TIMING_LINE_PLAN}, the timing line", 1.0)
+    spec = ProjectSpec(plan=(TIMING_LINE_PLAN,), n=(TIMING_LINE_RANKS,), cluster=CLUSTER)
+    cluster = find_cluster(CLUSTER, TIMING_LINE_RANKS)
+    times = simulate(_task(TIMING_LINE_PLAN, TIMING_LINE_RANKS, spec, cluster))
+    return Comparison(rows, ratios_of(fitted, values), phases_of(times, values))
 
 
 def fit(centre: Totals, drawn: Sequence[Totals], smallest_s: float) -> FittedTotals:
@@ -100,6 +120,10 @@ def fit(centre: Totals, drawn: Sequence[Totals], smallest_s: float) -> FittedTot
 
 def rows_of(system: str, values: Mapping[str, Value], fitted: FittedTotals) -> list[PublishedRow]:
     """Return a system's published totals, each beside the model's."""
+    based_on = (
+        f"A constant of {fitted.constant_s:.2g} s for GPU work is fitted to the total at "
+        f"{SIZES[0]:,} ranks. {RECONSTRUCTED_FROM[system]}"
+    )
     rows = []
     for n in SIZES:
         published_s, projected_s = values[f"{system}.{n}"].value, fitted.centre[n]
@@ -118,6 +142,8 @@ def rows_of(system: str, values: Mapping[str, Value], fitted: FittedTotals) -> l
                 knob=FITTED_CONSTANT_NAME,
                 knob_value_s=fitted.constant_s,
                 fitted=n == SIZES[0],
+                basis="reconstructed",
+                based_on=based_on,
             )
         )
     return rows
@@ -143,9 +169,35 @@ def ratios_of(
                 projected=fitted[base].centre[n] / fitted[system].centre[n],
                 low=low,
                 high=high,
+                basis="reconstructed",
+                based_on="It is the ratio of two reconstructed totals.",
             )
         )
     return ratios
+
+
+def phases_of(times: Times, values: Mapping[str, Value]) -> list[PublishedPhase]:
+    """Return the total and the phases of the published timing line, each beside that in `times`."""
+    total = values["timing_line.total"]
+    published = {phase: values[f"timing_line.{phase}"].value for phase in TIMING_LINE_PHASES}
+    projected = {phase: times.phases[phase] for phase in TIMING_LINE_PHASES}
+    for seconds, total_s in ((published, total.value), (projected, times.total_s)):
+        seconds[OTHER_PHASES] = total_s - sum(seconds.values())
+        seconds["total"] = total_s
+    return [
+        PublishedPhase(
+            source=total.why,
+            plan=TIMING_LINE_PLAN,
+            n=TIMING_LINE_RANKS,
+            phase=phase,
+            published_s=published[phase],
+            projected_s=projected[phase],
+            ratio=projected[phase] / published[phase],
+            basis="predicted",
+            based_on=TIMING_LINE_PREDICTED_FROM,
+        )
+        for phase in published
+    ]
 
 
 def _interval(values: Sequence[float]) -> tuple[float, float]:
@@ -169,10 +221,7 @@ def excess_over_trend_s(rows: Sequence[PublishedRow], row: PublishedRow) -> floa
 
 
 def _simulate_totals(
-    system: str,
-    values: Mapping[str, Value],
-    simulators: Simulators,
-    progress: Callable[[str, float], None],
+    system: str, simulators: Simulators, progress: Callable[[str, float], None]
 ) -> tuple[Totals, list[Totals]]:
     """Return a system's totals from the cluster's own values and from those of each draw. Draws are
     simulated with MAX_DRAWN_RANKS ranks and scaled to the other sizes, as in `emucoll project`.
@@ -191,15 +240,9 @@ def _simulate_totals(
         [_task(plan, MAX_DRAWN_RANKS, spec, each) for each in clusters],
         lambda count: progress(f"{plan}, its draws", 0.5 + count / len(clusters) / 2),
     )
-    draws = random.Random(f"published {spec.seed}")
-    uncertain = topology_at_largest(values)
-    found: list[Totals] = []
-    for drawn in times:
-        more_s = dict.fromkeys(SIZES, 0.0)
-        if system in WITH_TOPOLOGY_WORK:
-            at_most_s = quantile(uncertain, draws.random()).value if found else uncertain.value
-            more_s = {n: topology_s(values, at_most_s, n) for n in SIZES}
-        found.append({n: scaled_total_s(at_size[n], times[0], drawn) + more_s[n] for n in SIZES})
+    found: list[Totals] = [
+        {n: scaled_total_s(at_size[n], times[0], drawn) for n in SIZES} for drawn in times
+    ]
     return found[0], found[1:]
 
 

@@ -18,6 +18,7 @@ from emucoll.harness.project import model
 from emucoll.harness.project.beside_published import compare_published, excess_over_trend_s
 from emucoll.harness.project.ground import allgather_part, formation_part
 from emucoll.harness.project.model import CPU, STEP, WALL
+from emucoll.harness.project.published import TIMING_LINE_PHASES, is_miss
 from emucoll.harness.project.validate_spec import (
     EMULATION,
     LATENCY_BOUND,
@@ -27,6 +28,7 @@ from emucoll.harness.project.validate_spec import (
     held_out_runs,
 )
 from emucoll.harness.project.validation import (
+    PublishedPhase,
     PublishedRow,
     RatioPoint,
     ValidatedPoint,
@@ -69,15 +71,19 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
     check(spec)
     environment = read_environment(LOOP)
     if spec.published:
-        rows, ratios = compare_published(lambda what, share: progress.step(what, share, "", None))
+        comparison = compare_published(lambda what, share: progress.step(what, share, "", None))
         return ValidateResult(
             kind="projected",
             spec=spec,
             environment=environment,
             ok=True,
-            warnings=_out_of_range_warnings(rows),
-            published=rows,
-            published_ratios=ratios,
+            warnings=[
+                *_out_of_range_warnings(comparison.totals),
+                *_cancellation_warnings(comparison.phases),
+            ],
+            published=comparison.totals,
+            published_ratios=comparison.ratios,
+            published_phases=comparison.phases,
         )
     host = None if spec.calibration is None else find_host(spec.calibration)
     cases = [_Case(*each) for each in held_out_runs(spec)]
@@ -145,6 +151,22 @@ def _out_of_range_warnings(rows: Sequence[PublishedRow]) -> list[RunWarning]:
                 "so much of it or more has a cause that no plan has"
             )
     return [RunWarning(code="outside", text=text)]
+
+
+def _cancellation_warnings(phases: Sequence[PublishedPhase]) -> list[RunWarning]:
+    """Warn if the timing line's total agrees although its phases miss in opposite directions."""
+    ratios = {row.phase: row.ratio for row in phases}
+    lowest = min(TIMING_LINE_PHASES, key=ratios.__getitem__)
+    highest = max(TIMING_LINE_PHASES, key=ratios.__getitem__)
+    both_miss = is_miss(ratios[lowest]) and is_miss(ratios[highest])
+    if is_miss(ratios["total"]) or not (both_miss and ratios[lowest] < 1 < ratios[highest]):
+        return []
+    text = (
+        "the timing line's total agrees only because two phases err in opposite directions: the "
+        f"model has {ratios[lowest]:.2g} times the real {lowest} and {ratios[highest]:.2g} times "
+        f"the real {highest}"
+    )
+    return [RunWarning(code="errors-cancel", text=text)]
 
 
 def _describe_run(spec: Spec) -> str:

@@ -5,8 +5,10 @@ are computed here.
 from collections.abc import Sequence
 from statistics import median
 
+from emucoll.harness.project.published import BASIS_LEGEND, is_miss
 from emucoll.harness.project.validate_spec import EMULATION, LATENCY_BOUND, Regime
 from emucoll.harness.project.validation import (
+    PublishedPhase,
     PublishedRatio,
     PublishedRow,
     RatioPoint,
@@ -31,6 +33,7 @@ def render_validate(result: ValidateResult) -> str:
         _ratios_table(result.ratios),
         _published_table(result.published),
         _published_ratio_lines(result.published_ratios),
+        _published_phases_table(result.published_phases),
         [
             line
             for each in result.warnings
@@ -44,7 +47,8 @@ def render_validate(result: ValidateResult) -> str:
 def _head(result: ValidateResult) -> list[str]:
     """Return the lines that say what was compared."""
     if result.published:
-        return ["# what others published beside what the model says: projected"]
+        title = "# what others published beside what the model says: projected"
+        return [title, *wrap_comment(BASIS_LEGEND)]
     lines = ["# the model beside runs that it did not see: measured"]
     if result.calibration is not None:
         return lines + wrap_comment(f"costs: calibration {printable(result.calibration)}")
@@ -110,8 +114,8 @@ def _published_table(rows: Sequence[PublishedRow]) -> list[str]:
     if not rows:
         return []
     table: list[tuple[str, ...]] = [
-        ("system", "as", "n", "published", "projected", "low", "high", "residual", ""),
-        ("", "", "", "(s)", "(s)", "(5 %)", "(95 %)", "", ""),
+        ("system", "as", "n", "published", "projected", "low", "high", "residual", "", "basis"),
+        ("", "", "", "(s)", "(s)", "(5 %)", "(95 %)", "", "", ""),
     ]
     for row in rows:
         word = "fitted" if row.fitted else "inside" if row.inside else "OUTSIDE"
@@ -124,30 +128,50 @@ def _published_table(rows: Sequence[PublishedRow]) -> list[str]:
                 *(f"{each:.4g}" for each in numbers),
                 f"{row.residual:+.1%}",
                 word,
+                row.basis or "-",
             )
         )
     lines = align(table, left=0)
-    constants = {row.system: f"{row.system} {row.knob_value_s:.2g} s" for row in rows}
+    origins = dict.fromkeys(
+        f"{row.system} is {row.basis}: {row.based_on}" for row in rows if row.basis is not None
+    )
     return [
         *lines[:2],
         *(f" {line[1:]}" for line in lines[2:]),
-        *wrap_comment(
-            "projected: with a constant time for what no plan has (GPU work), fitted at the "
-            f"smallest size: {', '.join(constants.values())}"
-        ),
+        *(line for origin in origins for line in wrap_comment(origin)),
     ]
 
 
 def _published_ratio_lines(ratios: Sequence[PublishedRatio]) -> list[str]:
     """Return the lines that compare the two published systems with each other."""
-    return [
-        line
-        for each in ratios
-        for line in wrap_comment(
-            f"{each.n} ranks: {each.base} takes {each.projected:.3g} times as long as "
-            f"{each.system} (between {each.low:.3g} and {each.high:.3g}); published: "
-            f"{each.published:.3g} times"
+    lines = []
+    for ratio in ratios:
+        verdict = "inside" if ratio.low <= ratio.published <= ratio.high else "OUTSIDE"
+        basis = "" if ratio.basis is None else f"; {ratio.basis}: {ratio.based_on}"
+        lines += wrap_comment(
+            f"{ratio.n} ranks: {ratio.base} takes {ratio.projected:.3g} times as long as "
+            f"{ratio.system} (between {ratio.low:.3g} and {ratio.high:.3g}); published: "
+            f"{ratio.published:.3g} times, {verdict}{basis}"
         )
+    return lines
+
+
+def _published_phases_table(phases: Sequence[PublishedPhase]) -> list[str]:
+    """Return the table of the real timing line beside the model's phases."""
+    if not phases:
+        return []
+    table: list[tuple[str, ...]] = [
+        ("phase", "published", "projected", "projected ÷", "", "basis"),
+        ("", "(s)", "(s)", "published", "", ""),
+    ]
+    for row in phases:
+        numbers = (f"{row.published_s:.4g}", f"{row.projected_s:.4g}", f"{row.ratio:.2f}")
+        table.append((row.phase, *numbers, "MISS" if is_miss(row.ratio) else "ok", row.basis))
+    first = phases[0]
+    return [
+        *wrap_comment(f"a real timing line of {first.n} ranks ({first.source}), as {first.plan}"),
+        *align(table),
+        *wrap_comment(f"{first.basis}: {first.based_on}"),
     ]
 
 

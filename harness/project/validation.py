@@ -4,12 +4,17 @@ had not seen.
 Nothing is calculated here.
 """
 
-from typing import ClassVar
+from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
 from emucoll.harness.project.validate_spec import Regime, ValidateSpec
 from emucoll.harness.results.schema import Document
+
+Basis: TypeAlias = Literal["predicted", "reconstructed"]
+"""A published figure is `reconstructed` if it went into the model or was known when an input was
+chosen, and `predicted` otherwise. Only a predicted figure can validate the model.
+"""
 
 
 class ValidatedPoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,6 +81,10 @@ class PublishedRow(msgspec.Struct, frozen=True, kw_only=True):
     """The value of the fitted number, in seconds."""
     fitted: bool
     """True if the knob was fitted at this size."""
+    basis: Basis | None = None
+    """None in results that were stored without it."""
+    based_on: str | None = None
+    """The inputs from which the figure was predicted or reconstructed, in words."""
 
 
 class PublishedRatio(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,6 +99,24 @@ class PublishedRatio(msgspec.Struct, frozen=True, kw_only=True):
     """The 5 % quantile over the draws of the uncertain values."""
     high: float
     """The 95 % quantile."""
+    basis: Basis | None = None
+    based_on: str | None = None
+
+
+class PublishedPhase(msgspec.Struct, frozen=True, kw_only=True):
+    """One phase of a real job's timing line beside the model's. Nothing is fitted."""
+
+    source: str
+    plan: str
+    n: int
+    phase: str
+    """NCCL's name of the phase, `total`, or `other` for the total less the named phases."""
+    published_s: float
+    projected_s: float
+    ratio: float
+    """The projected divided by the published time."""
+    basis: Basis
+    based_on: str
 
 
 class ValidateResult(Document, kw_only=True, tag="emucoll.validate/1"):
@@ -106,5 +133,6 @@ class ValidateResult(Document, kw_only=True, tag="emucoll.validate/1"):
     ratios: list[RatioPoint] = msgspec.field(default_factory=list)
     published: list[PublishedRow] = msgspec.field(default_factory=list)
     published_ratios: list[PublishedRatio] = msgspec.field(default_factory=list)
+    published_phases: list[PublishedPhase] = msgspec.field(default_factory=list)
     decided: bool | None = None
     """False if the machine was too busy to judge the model."""

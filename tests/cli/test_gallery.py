@@ -10,6 +10,7 @@ from emucoll.harness.gallery.document import GallerySpec, Point
 from emucoll.harness.gallery.engine import gallery, own_point, refuse_if_too_large
 from emucoll.harness.gallery.replays import Figure
 from emucoll.harness.gallery.stories import STORIES
+from emucoll.harness.gallery.text import rows_of
 from emucoll.harness.preflight.machine import Machine
 from tests.cli.command import Commands
 
@@ -18,6 +19,10 @@ def test_the_list(emucoll: Commands) -> None:
     stories = emucoll("gallery", "--json").document["stories"]
     assert sum(bool(each["published"]) for each in stories) >= 8
     assert all(each["mechanism"].count(". ") == 1 and not each["own"] for each in stories)
+    # Every replay was written with its story's published times known.
+    for story in stories:
+        assert story["basis"] == ("reconstructed" if story["published"] else "predicted")
+        assert story["based_on"]
 
 
 @pytest.mark.parametrize("name", STORIES)
@@ -42,7 +47,16 @@ def test_a_story_with_its_picture(emucoll: Commands, tmp_path: Path) -> None:
     published, own, low, high = map(float, rows[0][3:7])
     assert (published, low < own < high) == (0.18, True)
     assert (rows[2][1], rows[2][-1]) == ("ratio", "MISS")
-    assert "before, published" in (tmp_path / "story" / "gallery.html").read_text()
+    assert [row[-2] for row in rows] == ["reconstructed"] * 3
+    page = (tmp_path / "story" / "gallery.html").read_text()
+    assert "before, published" in page
+    for text in (ended.out.decode(), page):
+        assert "Reconstructed: The requests were written after the source" in text
+
+
+def test_a_size_without_a_published_figure_is_not_called_reconstructed() -> None:
+    (story,) = gallery(GallerySpec(name="open-mpi", n=(32,), draws=0)).stories
+    assert [row[-2:] for row in rows_of(story)[1:]] == [("-", "-")] * 3
 
 
 def test_misses() -> None:

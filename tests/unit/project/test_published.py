@@ -1,21 +1,27 @@
-"""One knob, fitted at the smallest size, and what is left over at the others."""
+"""Published times beside the model's: the fitted constant, the misses, and each figure's basis."""
 
 import pytest
 
+from emucoll.harness.progress import Silent
+from emucoll.harness.project import beside_published
 from emucoll.harness.project.beside_published import (
     excess_over_trend_s,
     fit,
+    phases_of,
     ratios_of,
     rows_of,
     scaled_total_s,
 )
-from emucoll.harness.project.published import (
-    published_values,
-    topology_at_largest,
-    topology_s,
+from emucoll.harness.project.published import published_values
+from emucoll.harness.project.simulate import Simulators, Task, Times
+from emucoll.harness.project.validate import (
+    _cancellation_warnings,
+    _out_of_range_warnings,
+    validate,
 )
-from emucoll.harness.project.simulate import Times
-from emucoll.harness.project.validate import _out_of_range_warnings
+from emucoll.harness.project.validate_spec import ValidateSpec
+from emucoll.harness.project.validate_text import render_validate
+from emucoll.harness.project.validation import ValidateResult
 from emucoll.harness.values.file import Value
 
 SIZES = (8192, 32768, 98304)
@@ -76,13 +82,87 @@ def test_a_constant_is_never_negative() -> None:
     assert (row.knob_value_s, row.projected_s) == (0.0, pytest.approx(8.192))
 
 
-def test_topology_work_goes_through_both_published_points() -> None:
-    values = published_values()
-    at_most = topology_at_largest(values)
-    assert topology_s(values, at_most.value, 49152) == pytest.approx(10.0)
-    assert topology_s(values, at_most.value, 98304) == pytest.approx(95.0)
-    # At the low end of its range it grows by n².
-    assert topology_s(values, at_most.low, 24576) == pytest.approx(2.5)
+def simulated(task: Task) -> Times:
+    """Stand in for virtual time: 0.2 ms a rank of bootstrap, 0.4 of AllGathers, 0.05 of rest."""
+    n = task.spec.nranks
+    phases = {"bootstrap": 0.2e-3 * n, "allgathers": 0.4e-3 * n, "rest": 0.05e-3 * n}
+    return Times(0.65e-3 * n, phases, dict.fromkeys(phases))
+
+
+@pytest.fixture
+def compared(monkeypatch: pytest.MonkeyPatch) -> ValidateResult:
+    """The result of `validate --published` if plans took the times of `simulated`."""
+    monkeypatch.setattr(beside_published, "simulate", simulated)
+    monkeypatch.setattr(
+        Simulators, "simulate_all", lambda _self, tasks, _done: [simulated(task) for task in tasks]
+    )
+    return validate(ValidateSpec(published=True), Silent())
+
+
+def test_nothing_but_the_constant_is_added_to_a_plans_time(compared: ValidateResult) -> None:
+    totals = [row.projected_s for row in compared.published if row.system == "nccl"]
+    assert totals == pytest.approx([14.5 + 0.65e-3 * (n - 8192) for n in SIZES])
+
+
+def test_every_figure_says_what_it_is_based_on(compared: ValidateResult) -> None:
+    assert [row.basis for row in compared.published] == ["reconstructed"] * 6
+    assert [ratio.basis for ratio in compared.published_ratios] == ["reconstructed"] * 2
+    assert [row.basis for row in compared.published_phases] == ["predicted"] * 4
+    lines = render_validate(compared).splitlines()
+    assert max(map(len, lines)) <= 100
+    assert [line.split()[-1] for line in lines if not line.startswith("#")] == ["reconstructed"] * 6
+    words = " ".join(line.lstrip("# ") for line in lines)
+    for origin in ("fitted to the total at 8,192", "#1789", "cpu.store_read", "#1791"):
+        assert origin in words
+
+
+def test_the_timing_line_is_compared_phase_by_phase(compared: ValidateResult) -> None:
+    phases = {row.phase: (row.published_s, row.projected_s) for row in compared.published_phases}
+    assert phases == {
+        "bootstrap": pytest.approx((46.74, 19.6608)),
+        "allgathers": pytest.approx((9.12, 39.3216)),
+        "other": pytest.approx((2.10, 4.9152)),
+        "total": pytest.approx((57.96, 63.8976)),
+    }
+    warnings = {warning.code: warning.text for warning in compared.warnings}
+    assert "0.42 times the real bootstrap and 4.3 times" in warnings["errors-cancel"]
+
+
+@pytest.mark.parametrize(
+    ("bootstrap_s", "allgathers_s"),
+    [(45.0, 10.0), (50.0, 20.0), (20.0, 200.0)],
+    ids=["both agree", "one misses", "the total misses too"],
+)
+def test_errors_that_do_not_cancel_are_not_said_to(bootstrap_s: float, allgathers_s: float) -> None:
+    phases = {"bootstrap": bootstrap_s, "allgathers": allgathers_s}
+    times = Times(bootstrap_s + allgathers_s + 2, phases, dict.fromkeys(phases))
+    assert _cancellation_warnings(phases_of(times, published_values())) == []
+
+
+@pytest.mark.scale
+@pytest.mark.timeout(900)
+def test_the_model_misses_nccls_largest_total_and_the_phases_of_the_timing_line(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The expected times are sums of the cluster file's values."""
+    monkeypatch.setattr(beside_published, "DRAWS", 4)
+    result = validate(ValidateSpec(published=True), Silent())
+    n = 98304
+    pairs = n * n / 2
+    stagger_s, ring_check_s, pair_loop_s = n * 1e-3, 2 * pairs * 2.7e-9, pairs * 1e-9
+    # A step is a size and then a block. Seven of eight links are within a host.
+    allgather_s = n * 2 * ((7 * 15e-6 + 50e-6) / 8 + 5e-6 + 5e-6)
+    # After the last check-in the root dials every rank in turn, which takes a round trip at least.
+    root_s = n * (2 * 50e-6 + 15e-6 + 5e-6)
+    (largest,) = (row for row in result.published if (row.system, row.n) == ("nccl", n))
+    assert largest.projected_s - largest.knob_value_s == pytest.approx(
+        stagger_s + root_s + 5 * allgather_s + ring_check_s + pair_loop_s, rel=0.03
+    )
+    assert (largest.published_s, largest.inside) == (265, False)
+    phases = {row.phase: row.projected_s for row in result.published_phases}
+    assert phases["bootstrap"] == pytest.approx(n / 7000 + allgather_s, rel=0.05)
+    assert phases["allgathers"] == pytest.approx(2 * allgather_s + ring_check_s, rel=0.05)
+    assert {warning.code for warning in result.warnings} == {"outside", "errors-cancel"}
 
 
 def test_parts_change_as_they_did_at_few_ranks() -> None:
