@@ -21,6 +21,7 @@ from emucoll.harness.compare.late_ranks import find_late_ranks
 from emucoll.harness.compare.naming import format_ranges, format_ranks, rank_ranges
 from emucoll.harness.compare.nccl_records import BOOTSTRAP_PARTS
 from emucoll.harness.compare.stuck import STUCK_AT_TEXTS, StuckRanks, find_stuck_ranks
+from emucoll.harness.results.phases import NCCL_INIT_PHASES
 
 TOTAL = "total"
 """The name of the phase for the whole initialization."""
@@ -28,8 +29,6 @@ BOOTSTRAP_TOTAL = "bootstrap.total"
 """The name of the phase for the whole bootstrap, by NCCL's more precise Bootstrap timings."""
 UNEXPLAINED = "bootstrap.unexplained"
 """The name of the phase for the part of bootstrap that no timer covers."""
-_PHASE_ORDER = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "graphs", "connections")
-"""NCCL's phases in their order. `rest` follows after all others."""
 _MIN_SHARE_TO_MENTION = 0.25
 """The smallest share of the time at which a phase gets a sentence of its own."""
 _MAX_RANGES = 1000
@@ -118,7 +117,7 @@ def phases_of(members: dict[int, Member]) -> list[LogPhase]:
     inits = {rank: m.init for rank, m in members.items() if m.init is not None}
     totals = {rank: init.total for rank, init in inits.items() if init.total is not None}
     names = dict.fromkeys(
-        (*_PHASE_ORDER, *(name for init in inits.values() for name in init.parts))
+        (*NCCL_INIT_PHASES, *(name for init in inits.values() for name in init.parts))
     )
     names.pop("rest", None)
     phases = []

@@ -29,7 +29,7 @@ from emucoll.harness.page.parts import (
     layout,
 )
 from emucoll.harness.project.document import ProjectedPlan, ProjectResult, PublishedPoint
-from emucoll.harness.project.text import render_project
+from emucoll.harness.project.text import left_out_sentences, render_project
 from emucoll.harness.sweep.document import Law, SweepResult
 from emucoll.harness.sweep.text import render_sweep
 
@@ -90,6 +90,8 @@ def _projection_blocks(result: ProjectResult) -> list[Block]:
     if _published_points(result, result.plans):
         entries.append(("published", _PUBLISHED_COLOUR))
     blocks: list[Block] = [] if result.cluster is None else [Text(result.cluster, "quiet")]
+    if sentences := left_out_sentences(result):
+        blocks.append(Text(" ".join(sentences)))
     blocks.append(Legend(entries))
     names = list(dict.fromkeys(plan.name for plan in result.plans))
     for number, name in enumerate(names):

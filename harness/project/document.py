@@ -74,6 +74,8 @@ class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
     group_init: str | None = None
     dominant_kind: str | None = None
     """The kind of groups that takes longest."""
+    left_out: list[str] = []
+    """The phases of a real initialization that the plan lacks, by NCCL's names for them."""
 
 
 class SpeedUp(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,6 +144,8 @@ class ProjectResult(Document, kw_only=True, tag="emucoll.project/1"):
     inputs: list[Input] = msgspec.field(default_factory=list)
     """The cluster's values."""
     plans: list[ProjectedPlan] = msgspec.field(default_factory=list)
+    left_out: list[str] = msgspec.field(default_factory=list)
+    """The phases of a real initialization that at least one of the plans lacks."""
     speed_ups: list[SpeedUp] = msgspec.field(default_factory=list)
     sensitivities: list[Sensitivity] = msgspec.field(default_factory=list)
     grounds: list[Evidence] = msgspec.field(default_factory=list)

@@ -26,12 +26,13 @@ from emucoll.harness.project.document import (
     Sensitivity,
     SpeedUp,
 )
-from emucoll.harness.project.ground import find_evidence, parts_of
+from emucoll.harness.project.ground import Grounds, find_evidence, parts_of
 from emucoll.harness.project.groups import KindFigures
 from emucoll.harness.project.published import published_points, published_ratio
 from emucoll.harness.project.simulate import Simulators, Task, Times, simulate
 from emucoll.harness.project.spec import ProjectSpec, check, hosts_of
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.phases import NCCL_INIT_PHASES, left_out_phases
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.run.refuse import check_group_options
 from emucoll.harness.run.warnings import group_warnings, plan_warnings
@@ -163,7 +164,7 @@ def project(
             sizes,
             centres,
             drawn.get((plan, ranks_for_draws(n, spec.groups))),
-            grounds,
+            grounds.evidence,
         )
         for plan in spec.plan
         for n in spec.n
@@ -178,9 +179,12 @@ def project(
         cluster=cluster.profile.text,
         inputs=inputs_of(cluster.profile.values),
         plans=plans,
+        left_out=[
+            name for name in NCCL_INIT_PHASES if any(name in plan.left_out for plan in plans)
+        ],
         speed_ups=_speed_ups(spec, centres, drawn),
         sensitivities=sensitivities,
-        grounds=grounds,
+        grounds=grounds.evidence,
         published=published_points(spec.plan),
     )
 
@@ -427,6 +431,7 @@ def _project_plan(
         held_out_error=max(held_out) if held_out else None,
         largest_phase=max(_leaf_phases(times), key=lambda name: times.phases[name]),
         phases=phases,
+        left_out=left_out_phases(times.phases),
     )
 
 
@@ -547,12 +552,13 @@ def inputs_of(values: Mapping[str, Value], origin: Origin = "profile") -> list[I
     ]
 
 
-def _warnings(spec: ProjectSpec, cluster: Cluster, grounds: Sequence[Evidence]) -> list[RunWarning]:
+def _warnings(spec: ProjectSpec, cluster: Cluster, grounds: Grounds) -> list[RunWarning]:
     """Warn of what the evidence for the model does not cover."""
     warnings = [warning for plan in spec.plan for warning in plan_warnings(plan)]
+    warnings += grounds.warnings
     if spec.groups:
         warnings += group_warnings(spec_of(spec.plan[0], max(spec.n), spec, cluster))
-    largest = max((each.largest_n for each in grounds), default=0)
+    largest = max((part.largest_n for part in grounds.evidence), default=0)
     if max(spec.n) > largest:
         text = (
             f"the model was checked against runs of at most {largest} ranks whose messages were "

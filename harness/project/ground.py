@@ -2,12 +2,15 @@
 in them.
 
 These are results of `emucoll validate`: the ones that emucoll includes, and the user's. Only
-latency-bound runs count, since these resemble a cluster.
+latency-bound runs count, since these resemble a cluster. A validation that did not end with a
+decision counts only for parts that nothing else has checked, and always causes a warning.
 """
 
+from collections.abc import Sequence
 from importlib.resources import files
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 from emucoll.collectives import ALLGATHERS
 from emucoll.collectives.schedule import Schedule
@@ -19,12 +22,20 @@ from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.project.validate_spec import LATENCY_BOUND
 from emucoll.harness.project.validation import ValidatedPoint, ValidateResult
 from emucoll.harness.results.codec import decode
+from emucoll.harness.results.schema import RunWarning
 from emucoll.loading import find_plan
 
 COUNTED_QUANTITIES = ("formation", "step")
 """The quantities whose errors count. The phases of a formation do not: they are parts of
 the whole.
 """
+
+
+class Grounds(NamedTuple):
+    """The evidence for each part of the plans, and warnings about the user's validations."""
+
+    evidence: list[Evidence]
+    warnings: list[RunWarning]
 
 
 def formation_part(formation: Formation) -> str:
@@ -53,36 +64,87 @@ def parts_of(plan: str) -> list[str]:
     return list(dict.fromkeys((formation_part(found.formation), *schedules)))
 
 
-def find_evidence(spec: ProjectSpec) -> list[Evidence]:
+def find_evidence(spec: ProjectSpec) -> Grounds:
     """Return the evidence for each part of the plans. Raises Undecided if a part was never checked,
     and UsageError if a file is not a result of `emucoll validate`.
     """
-    points = [
-        point
-        for point in _load_validated_points(spec.validation)
-        if point.regime == LATENCY_BOUND and point.phase in COUNTED_QUANTITIES
+    parts = list(dict.fromkeys(part for plan in spec.plan for part in parts_of(plan)))
+    given = {name: _read_validation(name) for name in spec.validation}
+    results = [*_bundled_validations(), *given.values()]
+    decided = [result for result in results if _doubt_about(result) is None]
+    decided_parts = [part for part in parts if _points_of(part, decided)]
+    warnings = [
+        warning
+        for name, result in given.items()
+        if (warning := _validation_warning(name, result, parts, decided_parts)) is not None
     ]
-    grounds = []
-    for part in dict.fromkeys(part for plan in spec.plan for part in parts_of(plan)):
-        of_part = [point for point in points if part in (point.formation, point.allgather)]
-        if not of_part:
+    evidence = []
+    for part in parts:
+        points = _points_of(part, decided) or _points_of(part, results)
+        if not points:
             users = [plan for plan in spec.plan if part in parts_of(plan)]
             raise Undecided(
                 f"{', '.join(users)}: the model of {part} was never checked against a run, so its "
                 f"projection would have no basis: run emucoll validate --regime latency-bound "
                 f"{_validate_option_for(part, users[0])} --out FILE, then add --validation "
-                "FILE here"
+                "FILE here" + "".join(f"; {warning.text}" for warning in warnings)
             )
-        grounds.append(
+        evidence.append(
             Evidence(
                 part=part,
-                points=len(of_part),
-                largest_n=max(point.n for point in of_part),
-                error=median(abs(point.error) for point in of_part),
-                worst=max(abs(point.error) for point in of_part),
+                points=len(points),
+                largest_n=max(point.n for point in points),
+                error=median(abs(point.error) for point in points),
+                worst=max(abs(point.error) for point in points),
             )
         )
-    return grounds
+    return Grounds(evidence, warnings)
+
+
+def _points_of(part: str, results: Sequence[ValidateResult]) -> list[ValidatedPoint]:
+    """Return the checks in `results` that count as evidence for `part`."""
+    return [
+        point
+        for result in results
+        for point in result.points
+        if point.regime == LATENCY_BOUND
+        and point.phase in COUNTED_QUANTITIES
+        and part in (point.formation, point.allgather)
+    ]
+
+
+def _doubt_about(result: ValidateResult) -> str | None:
+    """Return how a validation ended if its measurements cannot be trusted, and otherwise None."""
+    # A decided validation is not `ok` if it could not be saved, which does not affect its figures.
+    if result.decided or (result.ok and result.decided is None):
+        return None
+    error = result.error
+    if result.decided is False:
+        return "ended undecided" + (f" ({error.evidence})" if error and error.evidence else "")
+    return "did not finish" + (f" ({error.what})" if error else "")
+
+
+def _validation_warning(
+    name: str, result: ValidateResult, parts: Sequence[str], decided_parts: Sequence[str]
+) -> RunWarning | None:
+    """Warn if the user's validation `name` is doubtful, or checks none of `parts`. `decided_parts`
+    are those for which a trustworthy validation exists.
+    """
+    doubt = _doubt_about(result)
+    checked = [part for part in parts if _points_of(part, [result])]
+    if doubt is None and checked:
+        return None
+    if unsupported := [part for part in checked if part not in decided_parts]:
+        text = (
+            f"--validation {name} {doubt}, and no decided validation checks "
+            f"{', '.join(unsupported)}: do not rely on the held-out error before emucoll validate "
+            "has ended with exit code 0"
+        )
+        return RunWarning(code="validation-undecided", text=text)
+    reason = doubt or f"has no latency-bound run of {', '.join(parts)}"
+    return RunWarning(
+        code="validation-unused", text=f"--validation {name} {reason}: it is not used"
+    )
 
 
 def _validate_option_for(part: str, plan: str) -> str:
@@ -92,17 +154,20 @@ def _validate_option_for(part: str, plan: str) -> str:
     return f"--allgather {part if part in ALLGATHERS else 'MODULE:NAME'}"
 
 
-def _load_validated_points(more: tuple[str, ...]) -> list[ValidatedPoint]:
-    """Return the checks in the included results and in the files `more`. Raises UsageError."""
-    points = []
-    for each in files("emucoll.profiles").joinpath("validation").iterdir():
-        if each.name.endswith(".json"):
-            points += decode(each.read_bytes(), ValidateResult).points
-    for name in more:
-        try:
-            points += decode(Path(name).read_bytes(), ValidateResult).points
-        except OSError as error:
-            raise UsageError(f"--validation {name}: {error.strerror}") from None
-        except UsageError as error:
-            raise UsageError(f"--validation {name}: {error}") from None
-    return points
+def _bundled_validations() -> list[ValidateResult]:
+    folder = files("emucoll.profiles").joinpath("validation")
+    return [
+        decode(file.read_bytes(), ValidateResult)
+        for file in folder.iterdir()
+        if file.name.endswith(".json")
+    ]
+
+
+def _read_validation(name: str) -> ValidateResult:
+    """Return the result of `emucoll validate` in the file `name`. Raises UsageError."""
+    try:
+        return decode(Path(name).read_bytes(), ValidateResult)
+    except OSError as error:
+        raise UsageError(f"--validation {name}: {error.strerror}") from None
+    except UsageError as error:
+        raise UsageError(f"--validation {name}: {error}") from None

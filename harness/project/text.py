@@ -26,6 +26,10 @@ _NONE = "-"
 """The text of a missing value."""
 _MIN_SHARE_SHOWN = 0.001
 """The smallest share of the total with which a phase is shown. The JSON has all phases."""
+_SMALL_JOBS = (
+    "In real logs of small jobs (up to 32 ranks), loading kernels, allocating memory, finding the "
+    "topology, searching graphs and connecting to peers take most of the time: 84 % in the median."
+)
 
 
 def render_project(result: ProjectResult) -> str:
@@ -33,6 +37,7 @@ def render_project(result: ProjectResult) -> str:
     blocks = [
         _head(result),
         _plans_table(result.plans),
+        [line for sentence in left_out_sentences(result) for line in wrap_comment(sentence)],
         *(_phases_table(plan) for plan in result.plans),
         *(_groups_table(plan) for plan in result.plans),
         _speed_up_lines(result),
@@ -92,6 +97,23 @@ def _plans_table(plans: Sequence[ProjectedPlan]) -> list[str]:
     lines = align(rows, left=0)
     # Rows of data do not begin with `#`.
     return lines[:2] + [f" {line[1:]}" for line in lines[2:]]
+
+
+def left_out_sentences(result: ProjectResult) -> list[str]:
+    """Say which phases of a real initialization each plan leaves out, and how much that matters."""
+    names_by_phases: dict[tuple[str, ...], list[str]] = {}
+    for name, phases in dict.fromkeys((plan.name, tuple(plan.left_out)) for plan in result.plans):
+        if phases:
+            names_by_phases.setdefault(phases, []).append(name)
+    if not names_by_phases:
+        return []
+    sentences = [
+        f"Left out of {', '.join(names)}: the phases {', '.join(phases)} of a real initialization."
+        for phases, names in names_by_phases.items()
+    ]
+    if any(plan.groups for plan in result.plans):
+        sentences.append("The communicators of the process groups lack these phases, too.")
+    return [*sentences, _SMALL_JOBS]
 
 
 def _phases_table(plan: ProjectedPlan) -> list[str]:
@@ -179,8 +201,9 @@ def _published_table(result: ProjectResult) -> list[str]:
         rows.append((each.system, each.plan, str(each.n), f"{each.seconds:g}"))
     sources = dict.fromkeys(each.source for each in result.published)
     text = (
-        "These are totals with a GPU's own work in them, which plans leave out: emucoll validate "
-        "--published lays both side by side."
+        "These totals include GPU work, which plans leave out. They were known when the model's "
+        "inputs were chosen, so agreement with them does not validate it: see emucoll validate "
+        "--published."
     )
     return align(rows) + wrap_comment(f"{'; '.join(sources)}. {text}")
 

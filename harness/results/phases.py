@@ -1,4 +1,6 @@
-"""Finds the phase of a run that took longest."""
+"""Relates the phases of a run to those of a real job, and finds the one that took longest."""
+
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -6,6 +8,13 @@ from emucoll.harness.results.schema import Phase, RunResult
 
 EMUCOLL_ONLY_PHASES = ("bootstrap.barrier",)
 """The phases of a run that only emucoll has, and that have no counterpart in a job."""
+NCCL_INIT_PHASES = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "graphs", "connections")
+"""The phases of NCCL's `Init timings` line, in its order. `rest` follows after all others."""
+
+
+def left_out_phases(phases: Collection[str]) -> list[str]:
+    """Return the phases of a real initialization that are not among `phases`."""
+    return [name for name in NCCL_INIT_PHASES if name not in phases]
 
 
 def largest_phase(result: RunResult) -> Phase | None:

@@ -10,6 +10,18 @@ PLAN = {"name", "n", "total_s", "low_s", "high_s", "held_out_error", "phases"}
 """CONTRACT.md, emucoll.project/1."""
 FEW = ("--plan", "ncclx,nccl-2.22.3", "-np", "16,32", "--cluster", "ethernet-64", "--draws", 9)
 CLUSTER = (CHECKOUT / "profiles" / "clusters" / "ethernet-64.toml").read_text()
+GPU_PHASES = ["kernels", "alloc", "topo", "graphs", "connections"]
+"""The timers of NCCL's `Init timings` line besides `bootstrap`, `allgathers` and `rest`."""
+LEFT_OUT = "Left out of ncclx, nccl-2.22.3: the phases kernels, alloc, topo, graphs, connections"
+OWN_PLAN = """
+from dataclasses import replace
+from emucoll.collectives import ALLGATHERS
+from emucoll.plans import PLANS
+from emucoll.plans.steps import Gather
+
+BASE = PLANS["ncclx"]
+PLAN = replace(BASE, name="mine", steps=(BASE.steps[0], Gather("topo.xml", ALLGATHERS["ring"], 64)))
+"""
 
 
 def test_the_document_and_what_is_kept(emucoll: Commands, tmp_path: Path) -> None:
@@ -42,6 +54,19 @@ def test_the_document_and_what_is_kept(emucoll: Commands, tmp_path: Path) -> Non
     picture = (out / "projection.html").read_text()
     assert "Initialization (projected)" in picture
     assert "<script src=" not in picture
+    assert document["left_out"] == GPU_PHASES
+    assert f"{LEFT_OUT} of a real initialization." in picture
+
+
+def test_what_is_left_out_depends_on_the_plan(emucoll: Commands, tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(OWN_PLAN)
+    flags = ("--plan", "mine:PLAN,pytorch", "-np", 8, "--cluster", "ethernet-64", "--draws", 0)
+    document = emucoll("project", *flags, "--json", cwd=tmp_path).document
+    assert [plan["left_out"] for plan in document["plans"]] == [
+        ["kernels", "alloc", "allgathers", "graphs", "connections"],
+        GPU_PHASES,
+    ]
+    assert document["left_out"] == [*GPU_PHASES[:2], "allgathers", *GPU_PHASES[2:]]
 
 
 def test_the_table(emucoll: Commands) -> None:
@@ -56,6 +81,9 @@ def test_the_table(emucoll: Commands) -> None:
     ]
     assert "WARNING assumed" in text
     assert "takes" in text
+    words = " ".join(line.lstrip("# ") for line in text.splitlines())
+    assert LEFT_OUT in words
+    assert "take most of the time" in words
 
 
 def test_without_draws_there_is_no_interval(emucoll: Commands) -> None:

@@ -84,6 +84,8 @@ def test_a_formation_of_ones_own_is_checked_and_then_projected(
     projected = emucoll("project", *plan, "--validation", "mine.json", cwd=tmp_path).document
     assert projected["ok"]
     assert {ground["part"] for ground in projected["grounds"]} == {"mine:Mine", "ring-bidir"}
+    codes = {warning["code"] for warning in projected["warnings"]}
+    assert ("validation-undecided" in codes) is not document["decided"]
 
 
 def refusal(*flags: object) -> str:
