@@ -11,6 +11,16 @@ def cpu_s() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
+def core_wait_s() -> float:
+    """Return how long this process's main thread has been ready to run and had no core, in seconds;
+    0 where the kernel does not count that.
+    """
+    try:
+        return int(Path("/proc/self/schedstat").read_text().split()[1]) / 1e9
+    except OSError:
+        return 0.0
+
+
 _PROCESS_CLOCK = 2
 """The kernel's CPUCLOCK_SCHED: the clock that counts the CPU time of all threads of a process."""
 

@@ -219,6 +219,7 @@ class _Connecting(Pollable):
         "message_latency_s",
         "network",
         "over",
+        "server",
         "tries",
     )
 
@@ -233,6 +234,10 @@ class _Connecting(Pollable):
         self.tries = 0
         self.before: Piece | None = None
         """What led to the request, where that is recorded."""
+        self.server: tuple[VirtualNetwork, float, float] | None = None
+        """The process whose full backlog first dropped the request, and how long its CPU and its
+        network interface had been busy by then. Known only where paths are recorded.
+        """
         self._send_syn(began)
 
     def path_until(self, now: float) -> Piece | None:
@@ -242,12 +247,21 @@ class _Connecting(Pollable):
         last_syn_s = self.began + (costs.syn_retries_s[self.tries - 1] if self.tries else 0.0)
         if self.tries and self.error is not None:
             last_syn_s = now  # the last SYN went unanswered, too
-        ends: tuple[tuple[float, What], ...] = (
-            (self.began, "cpu"),
-            (last_syn_s, "syn-retry"),
-            (now, "latency"),
-        )
-        return path.goes_on(self.before, self.network.number, ends)
+        last = path.goes_on(self.before, self.network.number, ((self.began, "cpu"),))
+        if self.server is not None:
+            # A longer backlog would not have saved the time in which the server was busy with
+            # other clients: the request would have waited in the queue instead.
+            server, cpu_s, wire_s = self.server
+            clock_s = self.network.loop.time()
+            busy: dict[What, float] = {
+                "cpu": server.cpu.done_s(clock_s) - cpu_s,
+                "bytes": server.wire.done_s(clock_s) - wire_s,
+            }
+            what = max(busy, key=busy.__getitem__)
+            served_s = min(last_syn_s, self.began + busy[what])
+            last = path.goes_on(last, server.number, ((served_s, what),))
+        ends: tuple[tuple[float, What], ...] = ((last_syn_s, "syn-retry"), (now, "latency"))
+        return path.goes_on(last, self.network.number, ends)
 
     def _send_syn(self, when: float) -> None:
         """Send a request at `when`. If a fault between the hosts loses it, send another one
@@ -296,6 +310,9 @@ class _Connecting(Pollable):
         elif listener.is_full():
             dropped = network.world.dropped_syns
             dropped[listener] = dropped.get(listener, 0) + 1
+            if self.server is None and network.world.path is not None:
+                server, now = listener.network, loop.time()
+                self.server = server, server.cpu.done_s(now), server.wire.done_s(now)
             self._schedule_retry()
         elif not self._syn_ack_passes(listener.network.host):
             self._schedule_retry()

@@ -289,6 +289,8 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, tag="finished"):
     """
     work: Work
     """The work of all ranks and of the event loop."""
+    core_wait_s: float = 0.0
+    """The seconds for which the worker was ready to run, and another process had the core."""
     reads: int
     """`reads` and `writes` are the system calls of the AllGathers alone."""
     writes: int

@@ -30,6 +30,7 @@ def report_ranks(
     cpu_s: Mapping[str, float],
     peak_descriptors: int,
     held_descriptors: int,
+    core_wait_s: float = 0.0,
     reads: int = 0,
     writes: int = 0,
     series: dict[str, list[float]] | None = None,
@@ -42,6 +43,7 @@ def report_ranks(
     skip = _NO_PHASES if skewed else _NO_PHASES | {START_SKEW}
     return Finished(
         total_s=ended - began,
+        core_wait_s=core_wait_s,
         gathers=initialization.gather_results(ranks),
         groups=groups,
         phases={

@@ -64,7 +64,7 @@ from emucoll.harness.control.series import Series
 from emucoll.harness.control.stacks import report_stacks
 from emucoll.harness.spec.late import skew_s
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.usage import cpu_s, peak_rss_bytes, rss_bytes
+from emucoll.harness.usage import core_wait_s, cpu_s, peak_rss_bytes, rss_bytes
 from emucoll.harness.vitals import CPU, MEMORY, Vitals
 from emucoll.harness.work import Work
 from emucoll.loading import look_in
@@ -155,7 +155,7 @@ class Worker:
         self._started = self._started_at = self._began = 0.0
         self._admitted = self._formed = self._gathered = 0
         self._reads = self._writes = self._sent_before = 0
-        self._cpu_before = cpu_s()
+        self._cpu_before, self._core_wait_before = cpu_s(), core_wait_s()
         self._idle_rss_bytes: int | None = None
         self._results: Finished
         self._ticker: asyncio.Task[None] | None = None
@@ -219,7 +219,7 @@ class Worker:
         )
         self._initialization.start(job, unpack_unique_ids(start.group_ids))
         self._idle_rss_bytes = rss_bytes()
-        self._cpu_before = cpu_s()
+        self._cpu_before, self._core_wait_before = cpu_s(), core_wait_s()
         self._started = self._clock.now()
         self._started_at = time.time()
         self._ticker = asyncio.create_task(self._tick())
@@ -455,6 +455,7 @@ class Worker:
             began=self._started,
             ended=now,
             cpu_s=cpu,
+            core_wait_s=core_wait_s() - self._core_wait_before,
             peak_descriptors=self._network.peak_descriptors + 1,
             held_descriptors=self._network.held_descriptors,
             reads=counters.reads - self._reads,

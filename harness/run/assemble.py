@@ -169,7 +169,9 @@ def build_result(
     all_total_s = sum(max(each.total_s for each in up.finished) for up in bring_ups)
     cores_s = all_total_s * measured.environment.cores
     all_cpu_s = everything.cpu_s or 0.0
-    busy = all_cpu_s / cores_s if cores_s else 0.0
+    # A worker that waits for a core is held up by CPU too, whichever program uses it.
+    wanted_s = all_cpu_s + sum(worker.core_wait_s for worker in everybody)
+    busy = min(1.0, wanted_s / cores_s) if cores_s else 0.0
     saturated = _is_saturated(spec, bring_ups, outcome, measured, all_cpu_s, all_total_s)
     run = RunResult(
         kind="measured",

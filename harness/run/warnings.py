@@ -20,7 +20,7 @@ MAX_BUSY_SHARE = 0.5
 
 def warnings_of_regime(resolved: Resolved, saturated: bool, busy: float) -> list[RunWarning]:
     """Return a warning if something else limited the run than its spec suggests. `busy` is the
-    share of the cores' time that was used.
+    share of the cores' time that the run used or waited for.
     """
     spec = resolved.spec
     if spec.hop_delay_s and busy > MAX_BUSY_SHARE:

@@ -78,7 +78,7 @@ def test_work_is_steps_times_step_time(first: int) -> None:
         assert result.parts and result.wall_s and healthy.wall_s
         messages_s = healthy.wall_s - 2 * spec.step_time_s
         work_s = result.parts.productive + result.parts.degraded
-        assert work_s / result.steps == pytest.approx(spec.step_time_s, abs=messages_s + 1e-5), command
+        assert abs(work_s / result.steps - spec.step_time_s) <= messages_s + 1e-5, command
         assert work_s + result.parts.stall == pytest.approx(result.wall_s), command
         with_stall += result.parts.stall > spec.step_time_s
     assert with_stall > SEEDS_PER_TEST / 2

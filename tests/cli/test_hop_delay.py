@@ -65,13 +65,8 @@ def test_formations_are_late_as_well(emucoll: Commands, formation: str) -> None:
 
 def test_too_much_for_the_cores_is_said(emucoll: Commands) -> None:
     flags = ("--allgather", "ring", "--steps", 100, "--hop-delay", "100us", "--json")
-
-    def unsaid() -> bool:
-        """While others take the cores, too few seem busy."""
-        said = emucoll("run", "-np", 512, *flags).warnings.get("not-latency-bound", "")
-        return "take fewer ranks or a longer delay" not in said
-
-    assert not least(unsaid, False)
+    warnings = emucoll("run", "-np", 512, *flags).warnings
+    assert "take fewer ranks or a longer delay" in warnings["not-latency-bound"]
 
 
 @pytest.mark.parametrize(

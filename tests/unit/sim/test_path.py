@@ -108,8 +108,12 @@ def test_a_server_that_is_busy_is_the_cause_itself() -> None:
     assert pieces[-1] == (40, 0, "cpu")
 
 
-def test_syns_that_are_sent_again_are_told() -> None:
-    recorded = Recorded(Costs(latency_s=5 * MS, accept_s=300 * MS))
+@pytest.mark.parametrize("accept_ms", [10, 300])
+def test_a_dropped_syn_is_the_servers_fault_while_the_server_is_busy(accept_ms: int) -> None:
+    """Six peers ask at once, and the backlog holds two. The last two get in with their second
+    retry, after 2 s, and until then the server has accepted four.
+    """
+    recorded = Recorded(Costs(latency_s=5 * MS, accept_s=accept_ms * MS))
     server = recorded.network("serve", 0)
     peers = [recorded.network("ask", 1 + i) for i in range(6)]
 
@@ -130,8 +134,12 @@ def test_syns_that_are_sent_again_are_told() -> None:
 
     last: list[Piece] = []
     recorded.run(main())
-    assert [piece.what for piece in last] == ["syn-retry", "latency"]
-    assert last[0].until >= 1.0
+    peer = last[-1].process
+    assert shown(last) == [
+        (4 * accept_ms, server.number, "cpu"),
+        (2000 - 4 * accept_ms, peer, "syn-retry"),
+        (10, peer, "latency"),
+    ]
 
 
 def blame(run: VirtualRun, path: Path) -> tuple[Counter[tuple[str, str, str]], float]:
