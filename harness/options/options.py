@@ -53,7 +53,8 @@ between a rank's connect and its hello.
 """
 
 
-class ParsedType(click.ParamType[Any]):
+# ParamType cannot be subscripted before click 8.4.
+class ParsedType(click.ParamType):  # type: ignore[type-arg]
     """The type of an option whose text is read by one of emucoll's own parsers."""
 
     def __init__(
