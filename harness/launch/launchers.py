@@ -13,7 +13,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,16 +22,12 @@ import msgspec
 import emucoll
 from emucoll.errors import UsageError
 from emucoll.harness.control.helper import log_tail
+from emucoll.harness.launch import slurm
 from emucoll.harness.launch.ticket import Ticket
-from emucoll.harness.spec.launch import Launch, expand_hosts
+from emucoll.harness.spec.launch import Launch
 
 POLL_S = 0.02
 """The seconds between two looks at whether a launcher has ended."""
-SRUN = (
-    "srun --nodes=1 --ntasks=1 --ntasks-per-node=1 --nodelist={host} --overlap --whole "
-    "--cpu-bind=none --mpi=none --job-name=emucoll {command}"
-)
-"""One task with all that the job has on its node. A step for each node tells whose a failure is."""
 
 
 class Child:
@@ -39,7 +35,13 @@ class Child:
     and ssh must fail instead of asking for a password.
     """
 
-    def __init__(self, words: Sequence[str], line: bytes, stdout: int | None = None) -> None:
+    def __init__(
+        self,
+        words: Sequence[str],
+        line: bytes,
+        stdout: int | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
         """Start the command with one line on its stdin, which stays open. Raises UsageError."""
         self.log = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `end`
         try:
@@ -49,6 +51,7 @@ class Child:
                 stdin=subprocess.PIPE,
                 stdout=stdout or self.log,
                 stderr=self.log,
+                env=environment,
                 start_new_session=True,
             )
         except OSError as error:
@@ -104,17 +107,25 @@ class HostLauncher:
 class TemplateLauncher(HostLauncher):
     """Runs a command for each host."""
 
-    def __init__(self, template: str, names: Sequence[str], command: list[str]) -> None:
-        """`template` has `{host}` and `{command}` in it."""
+    def __init__(
+        self,
+        templates: Mapping[str, str],
+        command: list[str],
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        """`templates` has a command with `{host}` and `{command}` in it for each host. They run in
+        `environment`, or in this process's own.
+        """
         super().__init__()
-        self.names, self.count = list(names), len(names)
-        self._template, self._command = template, command
+        self.names, self.count = list(templates), len(templates)
+        self._templates, self._command, self._environment = templates, command, environment
 
     def start(self, ticket: Ticket) -> None:
         """See HostLauncher.start."""
-        for name in self.names:
+        for name, template in self._templates.items():
             line = msgspec.json.encode(msgspec.structs.replace(ticket, name=name))
-            self._children.append(Child(fill_template(self._template, name, self._command), line))
+            words = fill_template(template, name, self._command)
+            self._children.append(Child(words, line, environment=self._environment))
 
     def failures(self) -> dict[str, str]:
         """See HostLauncher.failures."""
@@ -134,7 +145,7 @@ class RayLauncher(HostLauncher):
         """Raises UsageError if Ray is not installed."""
         super().__init__()
         if importlib.util.find_spec("ray") is None:
-            raise UsageError("--launcher ray needs Ray: install emucoll with its extra [ray]")
+            raise UsageError("--launcher ray needs Ray: pip install 'ray>=2.52'")
         self._order = {"hosts": launch.hosts, "command": command}
         self._unread = b""
         self._failures: dict[str, str] = {}
@@ -169,11 +180,12 @@ def choose_launcher(launch: Launch) -> HostLauncher:
     command = host_command(launch)
     match launch.kind:
         case "slurm":
-            return TemplateLauncher(SRUN, _allocated_nodes(launch.hosts), command)
+            templates = slurm.step_templates(launch.hosts)
+            return TemplateLauncher(templates, command, slurm.step_environment())
         case "ray":
             return RayLauncher(launch, command)
         case "command":
-            return TemplateLauncher(launch.launcher, launch.hosts, command)
+            return TemplateLauncher(dict.fromkeys(launch.hosts, launch.launcher), command)
     launcher = HostLauncher()
     launcher.count = int(launch.launcher.removeprefix("attach:"))
     return launcher
@@ -205,23 +217,3 @@ def fill_template(template: str, host: str, command: Sequence[str]) -> list[str]
         is_after_ssh = any(os.path.basename(each) == "ssh" for each in words)
         words += command if word == "{command}" and not is_after_ssh else [filled]
     return words
-
-
-def _allocated_nodes(chosen: Sequence[str]) -> Sequence[str]:
-    """Return the chosen nodes of the present Slurm allocation, or all. Raises UsageError."""
-    listed = os.environ.get("SLURM_JOB_NODELIST")
-    if not listed:
-        raise UsageError(
-            "--launcher slurm: this is no Slurm allocation: start the command with "
-            "`salloc -N 4 --exclusive`, or in a script of `sbatch --no-requeue`"
-        )
-    nodes = expand_hosts(listed)
-    if len(nodes) == 1:
-        raise UsageError(
-            f"--launcher slurm: the allocation has one node, {nodes[0]}: ask for more with -N, or "
-            "run there without --launcher"
-        )
-    for name in chosen:
-        if name not in nodes:
-            raise UsageError(f"--hosts: {name} is not in the allocation: choose among {listed}")
-    return chosen or nodes

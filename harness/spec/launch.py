@@ -8,12 +8,9 @@ from typing import Any, Literal
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.files import is_file, read_text
-from emucoll.harness.spec.numbers import refuse_repeated
+from emucoll.harness.spec.host_lists import MAX_HOSTS, parse_hosts
 from emucoll.harness.spec.typed import quoted
 
-MAX_HOSTS = 1000
-"""The most hosts of one run. Each checks that it reaches every other."""
 TIMEOUT_S, ATTACH_TIMEOUT_S = 60.0, 600.0
 """The seconds within which all hosts must register: if emucoll starts them, and if others do."""
 OPTIONS = (
@@ -26,9 +23,6 @@ OPTIONS = (
     "launch_timeout",
 )
 """The names of the options that `pop_launch` reads."""
-_HOST = re.compile(r"\w[\w.:@/-]{0,252}", re.ASCII)
-"""A host's name. It goes into a command, so it is no option and has nothing that a shell reads."""
-_RANGE = re.compile(r"(.*?)\[(\d{1,9}(?:-\d{1,9})?(?:,\d{1,9}(?:-\d{1,9})?)*)\](.*)", re.ASCII)
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
@@ -129,49 +123,3 @@ def _parse_network(text: str) -> str:
         return str(ipaddress.ip_network(text.strip(), strict=False))
     except ValueError:
         raise UsageError(f"--network {quoted(text)}: expected one such as 10.1.0.0/16") from None
-
-
-def parse_hosts(text: str) -> tuple[str, ...]:
-    """Return the hosts of a list such as `a,b,n[01-04]`, or of the file of that name. A file may be
-    MPI's or PBS's: comments, `slots=8` and repeats are passed over. Raises UsageError.
-    """
-    if "," not in text and (text.startswith((".", "/")) or is_file(text)):
-        content = re.sub(r"#.*|\b[\w-]{1,20} ?= ?\d+", "", read_text(text, f"--hosts {text}"))
-        names = list(dict.fromkeys(expand_hosts(content)))
-    else:
-        names = expand_hosts(text)
-        refuse_repeated(text, names)
-    if not names:
-        raise UsageError(f"--hosts {quoted(text)} names no host: expected a,b,c or a file of names")
-    return tuple(names)
-
-
-def expand_hosts(text: str) -> list[str]:
-    """Return the names in a list, with ranges written as Slurm does. Raises UsageError."""
-    names: list[str] = []
-    different: set[str] = set()
-    waiting = re.findall(r"(?:\[[\d,-]*\]|[^\s,;])+", text)[::-1]
-    while waiting:
-        name = waiting.pop()
-        if (found := _RANGE.fullmatch(name)) is not None:
-            waiting += [f"{found[1]}{each}{found[3]}" for each in reversed(_numbers_of(found[2]))]
-            continue
-        if not _HOST.fullmatch(name):
-            raise UsageError(f"--hosts: {quoted(name)} is no name of a host")
-        names.append(name)
-        different.add(name)
-        if len(different) > MAX_HOSTS or len(names) > MAX_HOSTS**2:
-            raise UsageError(f"there are more than {MAX_HOSTS} hosts: name fewer with --hosts")
-    return names
-
-
-def _numbers_of(ranges: str) -> list[str]:
-    """Return the numbers of `01-03,7` with their leading zeros. Raises UsageError."""
-    numbers: list[str] = []
-    for part in ranges.split(","):
-        first, _, last = part.partition("-")
-        some = range(int(first), int(last or first) + 1)
-        if not some or len(numbers) + len(some) > MAX_HOSTS:
-            raise UsageError(f"--hosts: [{part}] is no range of 1 to {MAX_HOSTS} hosts")
-        numbers += [str(number).zfill(len(first)) for number in some]
-    return numbers

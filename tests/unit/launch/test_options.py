@@ -10,7 +10,8 @@ from emucoll.api import UsageError, spec
 from emucoll.harness.launch.launchers import choose_launcher, fill_template
 from emucoll.harness.launch.survey import read_software, refuse_other_software, with_own_imports
 from emucoll.harness.run.repeated import check_repeats
-from emucoll.harness.spec.launch import Launch, parse_hosts
+from emucoll.harness.spec.host_lists import parse_hosts
+from emucoll.harness.spec.launch import Launch
 from emucoll.harness.sweep.spec import SweepSpec, check_sweep
 
 SSH = "ssh {host} {command}"
@@ -52,13 +53,37 @@ def test_what_is_refused(options: dict[str, str], says: str) -> None:
         spec(np=8, **options)
 
 
-@pytest.mark.parametrize(("nodes", "says"), [("", "no Slurm allocation"), ("n7", "one node, n7")])
+@pytest.mark.parametrize(
+    ("nodes", "says"),
+    [
+        ("", "no Slurm allocation"),
+        ("n7", "one node, n7"),
+        ("n[0001-1001]", "has 1001 nodes.*name fewer with --hosts"),
+    ],
+)
 def test_allocations_that_are_refused(
     monkeypatch: pytest.MonkeyPatch, nodes: str, says: str
 ) -> None:
     monkeypatch.setenv("SLURM_JOB_NODELIST", nodes)
     with pytest.raises(UsageError, match=says):
         choose_launcher(Launch(launcher="slurm"))
+
+
+def test_the_limit_on_hosts_applies_to_those_that_are_chosen(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "gpu[00001-12288],cpu7")
+    launch = Launch(launcher="slurm", hosts=("cpu7", "gpu12000"))
+    assert choose_launcher(launch).names == ["cpu7", "gpu12000"]
+
+
+def test_a_heterogeneous_job_has_the_nodes_of_all_components(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "a1")
+    monkeypatch.setenv("SLURM_JOB_NODELIST_HET_GROUP_0", "a1")
+    monkeypatch.setenv("SLURM_JOB_NODELIST_HET_GROUP_1", "a1,b[1-2]")
+    assert choose_launcher(Launch(launcher="slurm")).names == ["a1", "b1", "b2"]
 
 
 def test_hosts_that_attach_cannot_repeat() -> None:

@@ -1,0 +1,169 @@
+"""Lists and files of hosts, as users type them and as Slurm, MPI, PBS, LSF and SGE write them.
+
+Only the names matter. The numbers of slots are ignored, since hosts get ranks by what they hold.
+"""
+
+import ipaddress
+import re
+from collections.abc import Iterable, Iterator
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.files import is_file, read_text
+from emucoll.harness.spec.numbers import refuse_repeated
+from emucoll.harness.spec.typed import quoted
+
+MAX_HOSTS = 1000
+"""The most hosts of one run. Each checks that it reaches every other."""
+MAX_LISTED = 1_000_000
+"""The most names in a list that is read, such as the nodes of a Slurm allocation."""
+MAX_SLOTS = 1024
+"""The largest number in `host:N` that counts slots. A larger one is a port, and stays."""
+_HOST = re.compile(r"(?:\w|::)[\w.:@/%-]{0,252}", re.ASCII)
+"""A host's name. It goes into a command, so it is no option and has nothing that a shell reads."""
+_RANGE = re.compile(r"(.*?)\[(\d{1,9}(?:-\d{1,9})?(?:,\d{1,9}(?:-\d{1,9})?)*)\](.*)", re.ASCII)
+_WORD = re.compile(r"(?:\[[\d,-]*\]|[^\s,;])+")
+_CELL = re.compile(r'(?:"[^"]*"|\[[\d,-]*\]|[^,;\t])*')
+_WITH_SLOTS = re.compile(
+    r"(?:\d{1,9}\*)?"  # LSF: 8*host
+    r"(?P<user>[^@]*@)?(?:\[(?P<address>[^\]]*:[^\]]*)\]|(?P<name>[^:*]+))"
+    r"(?::(?P<slots>\d{1,9})(?::\w+)?|\*\d{1,9})?",  # MPICH: host:8[:interface]; Slurm: host*8
+    re.ASCII,
+)
+_IGNORED = re.compile(
+    r"#.*"
+    r"|^\s*rank\s+\d+\s*="  # Open MPI's rankfile: rank 0=host slot=0-3
+    r"|(?<![\w-])[\w-]{1,30}\s?=\s?\S+"  # slots=8, ifhn=10.0.0.1
+    r"|(?<=\d)\s+\S+@\S+\s+(?:UNDEFINED|<NULL>|\d[\d,:]*)\s*$",  # SGE: host 8 queue@host binding
+    re.ASCII,
+)
+_HOST_COLUMN = re.compile(r"(?:host|node|machine)[ _-]?(?:name|list)?s?", re.IGNORECASE)
+_OTHER_HOST_COLUMN = re.compile(r"names?|ip|(?:ip[ _-]?)?address(?:es)?", re.IGNORECASE)
+
+
+def parse_hosts(text: str) -> tuple[str, ...]:
+    """Return the hosts of a list such as `a,b:8,n[01-04]`, or of the file of that name. A host may
+    be repeated in a file, but not in a list. Raises UsageError.
+    """
+    if "," not in text and (text.startswith((".", "/")) or is_file(text)):
+        names = list(dict.fromkeys(_within_limit(_hosts_in_file(text))))
+    else:
+        names = list(_within_limit(expand_hosts(text, "--hosts")))
+        refuse_repeated(text, names)
+    if not names:
+        raise UsageError(f"--hosts {quoted(text)} names no host: expected a,b,c or a file of names")
+    return tuple(names)
+
+
+def expand_hosts(text: str, called: str) -> Iterator[str]:
+    """Yield the names in a list, with ranges written as Slurm does. Raises UsageError, which begins
+    with `called`.
+    """
+    waiting = _WORD.findall(text)[::-1]
+    for _ in range(MAX_LISTED):
+        while waiting and (found := _RANGE.fullmatch(waiting[-1])) is not None:
+            numbers = reversed(_numbers_of(found[2], called))
+            waiting[-1:] = [f"{found[1]}{number}{found[3]}" for number in numbers]
+        if not waiting:
+            return
+        word = waiting.pop()
+        if not _HOST.fullmatch(name := _without_slots(word)):
+            raise UsageError(f"{called}: {quoted(word)} is no name of a host")
+        yield name
+    if waiting:
+        raise UsageError(f"{called}: there are more than {MAX_LISTED:,} names")
+
+
+def _within_limit(names: Iterable[str]) -> Iterator[str]:
+    """Yield the names. Raises UsageError as soon as there are too many."""
+    different: set[str] = set()
+    for count, name in enumerate(names):
+        different.add(name)
+        if len(different) > MAX_HOSTS or count >= MAX_LISTED:
+            raise UsageError(f"there are more than {MAX_HOSTS} hosts: name fewer with --hosts")
+        yield name
+
+
+def _numbers_of(ranges: str, called: str) -> list[str]:
+    """Return the numbers of `01-03,7` with their leading zeros. Raises UsageError."""
+    numbers: list[str] = []
+    for part in ranges.split(","):
+        first, _, last = part.partition("-")
+        some = range(int(first), int(last or first) + 1)
+        if not some or len(numbers) + len(some) > MAX_LISTED:
+            raise UsageError(f"{called}: [{part}] is no range of 1 to {MAX_HOSTS} hosts")
+        numbers += [str(number).zfill(len(first)) for number in some]
+    return numbers
+
+
+def _without_slots(word: str) -> str:
+    """Return a host without its number of slots. An IPv6 address has one only if it is in brackets,
+    as in `[fd00::1]:8`.
+    """
+    found = _WITH_SLOTS.fullmatch(word)
+    if found is None or int(found["slots"] or 0) > MAX_SLOTS:
+        return word
+    if found["address"] and not _is_ipv6(found["address"]):
+        return word
+    return f"{found['user'] or ''}{found['address'] or found['name']}"
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        ipaddress.IPv6Address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _hosts_in_file(path: str) -> Iterator[str]:
+    """Yield the hosts that a file names, with repetitions. Raises UsageError."""
+    lines = read_text(path, f"--hosts {path}").splitlines()
+    rows = [(number, _IGNORED.sub("", line)) for number, line in enumerate(lines, 1)]
+    rows = [(number, line) for number, line in rows if re.search(r'[^\s,;"=-]', line)]
+    for index, (_, line) in enumerate(rows):
+        if (column := _host_column(line)) is not None:
+            if len(_cells(line)) > 1:  # what stands above the header of a table is a title
+                yield from _hosts_in_table(rows[index + 1 :], column, path)
+                return
+            if index == 0:
+                rows = rows[1:]
+                break
+        if len(line.split()) == 1 and re.search(r"\d", line):
+            break  # the hosts have begun
+    for number, line in rows:
+        first, *others = _WORD.findall(line.replace('"', " "))
+        if not first.isdigit():  # numbers after a name count its slots, or list its cores
+            others = [word for word in others if not re.fullmatch(r"[\d:-]+", word) or "::" in word]
+        yield from expand_hosts(" ".join([first, *others]), f"--hosts {path}, line {number}")
+
+
+def _host_column(line: str) -> int | None:
+    """Return the column of the hosts if this line is the header of a table, else None."""
+    cells = _cells(line)
+    if not re.search(r"\d", line):
+        for title in (_HOST_COLUMN, _OTHER_HOST_COLUMN):
+            # In the output of sinfo, NODES is a count and NODELIST has the names.
+            for column in sorted(range(len(cells)), key=lambda at: cells[at].lower() == "nodes"):
+                if title.fullmatch(cells[column].removesuffix(":")):
+                    return column
+    return None
+
+
+def _hosts_in_table(rows: Iterable[tuple[int, str]], column: int, path: str) -> Iterator[str]:
+    """Yield the hosts in one column of numbered lines. Raises UsageError."""
+    for number, line in rows:
+        called, cells = f"--hosts {path}, line {number}", _cells(line)
+        if cells[0].lower() == "total":
+            continue  # a spreadsheet's sums
+        if len(cells) <= column or not cells[column]:
+            raise UsageError(f"{called}: column {column + 1}, which has the hosts, is empty")
+        yield from expand_hosts(cells[column], called)
+
+
+def _cells(line: str) -> list[str]:
+    """Split a line of a table at commas, semicolons or tabs; at spaces if it has none of those."""
+    cells, position = [], 0
+    while position <= len(line) and (cell := _CELL.match(line, position)) is not None:
+        cells.append(cell[0].strip().strip('"'))
+        position = cell.end() + 1
+    return cells if len(cells) > 1 else cells[0].split()
