@@ -2,8 +2,8 @@
 without numba.
 
 Importing numba costs a process one second of CPU and 130 MiB, even for functions that it has
-compiled before. So their machine code is kept beside the source and loaded by llvmlite alone, which
-takes 0.1 s and 50 MiB.
+compiled before. So their machine code is kept in `emucoll.code_cache` and loaded by llvmlite alone,
+which takes 0.1 s and 50 MiB.
 
 A function that can be kept uses nothing outside its module but `emucoll.libc`, allocates nothing
 and raises no exception. It takes arrays and one integer, and returns an integer.
@@ -12,11 +12,8 @@ and raises no exception. It takes arrays and one integer, and returns an integer
 import ctypes
 import hashlib
 import importlib
-import os
 import sys
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import FunctionType
 from typing import Any
@@ -25,7 +22,7 @@ import llvmlite
 import llvmlite.binding as llvm
 import numpy.typing as npt
 
-from emucoll import libc
+from emucoll import code_cache, libc
 
 Array = npt.NDArray[Any]
 Bound = Callable[[int], int]
@@ -36,8 +33,6 @@ Kinds = tuple[tuple[str, int, bool], ...]
 row by row.
 """
 
-_DIGEST_BYTES = hashlib.sha256().digest_size
-"""The length of the checksum at the beginning of a cached file."""
 _engine: Any = None
 """The LLVM engine that holds the code of all functions that this process has loaded."""
 _loaded: dict[tuple[Callable[..., int], Kinds], Callable[..., int]] = {}
@@ -109,41 +104,42 @@ def _as_arguments(arrays: Sequence[Array]) -> list[int]:
 
 def is_kept(function: Callable[..., int], arrays: Sequence[Array]) -> bool:
     """Return whether `compile_once` would find the machine code, and so need no numba."""
-    return any(map(_read_cache, _cache_files(function, arrays)))
+    return code_cache.read(_cache_folders(function), _file_name(function, arrays)) is not None
 
 
 def can_keep(function: Callable[..., int]) -> bool:
     """Return whether there is a folder to which the function's machine code can be written."""
-    for file in _cache_files(function, ()):
-        with suppress(OSError):
-            file.parent.mkdir(parents=True, exist_ok=True)
-            tempfile.TemporaryFile(dir=file.parent).close()
-            return True
-    return False
+    return code_cache.can_write(_cache_folders(function))
 
 
 def _machine_code(function: Callable[..., int], arrays: Sequence[Array]) -> bytes:
     """Return what `_compile` returns for this function, from the cache on disk if it is there."""
-    files = _cache_files(function, arrays)
-    kept = next(filter(None, map(_read_cache, files)), None)
+    folders, name = _cache_folders(function), _file_name(function, arrays)
+    kept = code_cache.read(folders, name)
     if kept is None:
         kept = _compile(function, arrays)
-        for file in files:
-            _write_cache(file, kept)
+        code_cache.write(folders, name, kept)
     return kept
 
 
-def _cache_files(function: Callable[..., int], arrays: Sequence[Array]) -> list[Path]:
-    """Return where machine code is kept: beside the source for other users, and in the user's cache
-    for other checkouts. The name depends on the source, the kinds of arrays and the CPU.
+def _source_of(function: Callable[..., int]) -> Path:
+    return Path(sys.modules[function.__module__].__file__ or "")
+
+
+def _cache_folders(function: Callable[..., int]) -> list[code_cache.Folder]:
+    return code_cache.folders_for(_source_of(function).parent)
+
+
+def _file_name(function: Callable[..., int], arrays: Sequence[Array]) -> str:
+    """Return the name of the cached file. It depends on the source, the kinds of arrays and the
+    CPU.
     """
     target = f"{llvmlite.__version__} {llvm.get_host_cpu_name()} {_cpu_features()}"
-    source = Path(sys.modules[function.__module__].__file__ or "")
+    source = _source_of(function)
     cache_key = hashlib.sha256(repr((target, _array_signatures(arrays))).encode())
     for file in (source, Path(libc.__file__), Path(__file__)):
         cache_key.update(file.read_bytes())
-    name = f"{source.stem}.{function.__name__}.{cache_key.hexdigest()[:16]}.machine"
-    return [folder / name for folder in (source.parent / "__pycache__", *_user_cache_folder())]
+    return f"{source.stem}.{function.__name__}.{cache_key.hexdigest()[:16]}{code_cache.SUFFIX}"
 
 
 def _cpu_features() -> str:
@@ -152,43 +148,6 @@ def _cpu_features() -> str:
     except RuntimeError:  # LLVM does not know how to ask this kind of CPU
         return ""
     return features
-
-
-def _user_cache_folder() -> Iterator[Path]:
-    """Yield the user's cache folder, if there is one."""
-    named = os.environ.get("XDG_CACHE_HOME")
-    with suppress(RuntimeError):  # a user without a home
-        yield (Path(named) if named else Path.home() / ".cache") / "emucoll"
-
-
-def _read_cache(path: Path) -> bytes | None:
-    """Return the cached content of a file, or None if the file is missing or damaged: LLVM would
-    end the process if it were given incomplete code.
-    """
-    try:
-        data = path.read_bytes()
-    except OSError:
-        return None
-    digest, kept = data[:_DIGEST_BYTES], data[_DIGEST_BYTES:]
-    return kept if hashlib.sha256(kept).digest() == digest else None
-
-
-def _write_cache(path: Path, kept: bytes) -> None:
-    """Write `kept` with its checksum to the cache, if that can be written. The file
-    appears complete or not at all, since other processes may read it meanwhile.
-    """
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        descriptor, temporary = tempfile.mkstemp(dir=path.parent)
-    except OSError:
-        return
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(hashlib.sha256(kept).digest() + kept)
-            os.fchmod(descriptor, 0o644)  # all users who may read the source may use it
-        os.replace(temporary, path)
-    except OSError:
-        os.unlink(temporary)
 
 
 # -- compiling and loading

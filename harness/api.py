@@ -13,12 +13,14 @@ and whose `error` says why. Where an event loop is running already, as in a note
 """
 
 import asyncio
+import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from emucoll.code_cache import describe_ignored_files
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.check.document import CheckResult
 from emucoll.harness.check.file import baseline_path, load_baseline, read_check
@@ -91,11 +93,18 @@ def _refuse_loop(name: str) -> None:
     raise UsageError(f"an event loop runs here: await asyncio.to_thread({name}, …) instead")
 
 
+def _warn_of_ignored_code() -> None:
+    """Warn the caller of an API function if cached compiled code is not trusted."""
+    if (ignored := describe_ignored_files()) is not None:
+        warnings.warn(ignored, RuntimeWarning, stacklevel=3)
+
+
 def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     """Run one spec, as `emucoll run` does, and return its result. Raises UsageError if the run is
     impossible on this machine, and HarnessError.
     """
     _refuse_loop("run")
+    _warn_of_ignored_code()
     from emucoll.harness.run import worlds
 
     return worlds.run(spec, Callback(progress))
@@ -113,6 +122,7 @@ def sweep(
     `out` as soon as it ends. Raises UsageError, and RunFailed if the sweep was interrupted.
     """
     _refuse_loop("sweep")
+    _warn_of_ignored_code()
     from emucoll.harness.sweep.engine import sweep as run_all
     from emucoll.harness.sweep.spec import SweepSpec
 
@@ -171,6 +181,7 @@ def check(
     """
     from emucoll.harness.check.engine import check as run_check
 
+    _warn_of_ignored_code()
     wanted = file if isinstance(file, CheckSpec) else read_check(str(file))
     if unknown := sorted(hosts.keys() - set(launch.OPTIONS)):
         raise UsageError(f"unknown option {unknown[0]!r}: expected {', '.join(launch.OPTIONS)}")

@@ -2,8 +2,8 @@
 send it the requests that PyTorch's and NCCLX's clients send to their store.
 
 The first half is true of every server: a clock, machines that do one thing at a time, connections
-and a backlog. The second half knows the store's handshake alone. They share a module because numba
-keeps compiled code until the file of its outermost function changes, and looks at no other file.
+and a backlog. The second half knows the store's handshake alone. They share a module because
+compiled code is kept until the file of its outermost function changes, whatever other files do.
 
 Importing this module takes 64 to 100 MiB, for numba.
 """
@@ -14,6 +14,8 @@ from typing import Any, NamedTuple, TypeAlias
 import numba
 import numpy as np
 import numpy.typing as npt
+
+from emucoll.sim.kernels import cached_kernel
 
 Seconds: TypeAlias = npt.NDArray[np.float64]
 Records: TypeAlias = Any
@@ -334,7 +336,7 @@ def _finish_answer_part(
         _send_request(world, events, asks, client)
 
 
-@numba.njit(cache=True)
+@cached_kernel
 def play(
     clock: Records,
     clients: Records,

@@ -441,7 +441,7 @@ def _play(
 
 @lru_cache(maxsize=1)
 def _compiled_play() -> Callable[..., None]:
-    import numba  # takes 64 to 100 MiB, so only when rounds are simulated
+    # numba takes 64 to 100 MiB, so it is imported only when rounds are simulated.
+    from emucoll.sim.kernels import cached_kernel
 
-    kernel: Callable[..., None] = numba.njit(_play, cache=True)
-    return kernel
+    return cached_kernel(_play)

@@ -163,7 +163,7 @@ def _find_longest_paths(
 
 @lru_cache(maxsize=1)
 def _compiled_search() -> Callable[..., bool]:
-    import numba  # takes 64 to 100 MiB, so only when rounds are simulated
+    # numba takes 64 to 100 MiB, so it is imported only when rounds are simulated.
+    from emucoll.sim.kernels import cached_kernel
 
-    kernel: Callable[..., bool] = numba.njit(_find_longest_paths, cache=True)
-    return kernel
+    return cached_kernel(_find_longest_paths)

@@ -11,11 +11,13 @@ from typing import Any, NoReturn
 import click
 
 from emucoll import __version__
+from emucoll.code_cache import WARNING_CODE, describe_ignored_files
 from emucoll.errors import EmucollError
 from emucoll.harness.cli.ending import finish, is_stdout_broken, write_stderr
 from emucoll.harness.cli.parting import UnwindAfterFork
 from emucoll.harness.control.helper import defer_signals
 from emucoll.harness.exits import exit_code_of
+from emucoll.harness.options.remarks import remark
 from emucoll.harness.results.schema import Document, failure_result
 from emucoll.harness.text.failure import render_failure
 
@@ -63,6 +65,8 @@ class _Commands(click.Group):
 @click.version_option(__version__, prog_name="emucoll")
 def commands() -> None:
     """Emulate the initialization of 100,000-rank collectives on CPUs, over real sockets."""
+    if (ignored := describe_ignored_files()) is not None:
+        remark(ignored, WARNING_CODE)
 
 
 _DOCUMENTS = {

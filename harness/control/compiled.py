@@ -42,7 +42,9 @@ def load_engine(role: str) -> Loaded:
     if not machine_code.is_kept(serve, memory):
         if not machine_code.can_keep(serve):
             return Loaded(
-                None, "no folder can keep the compiled engine: name one with XDG_CACHE_HOME"
+                None,
+                "no folder can keep the compiled engine: name one that only you can write with "
+                "XDG_CACHE_HOME",
             )
         with suppress(OSError):
             _compile_in_child(serve, memory)

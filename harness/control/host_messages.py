@@ -44,6 +44,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True, tag="facts"):
     """The most ports of one of `addresses` that listeners cannot have at present."""
     probe_ports: list[int]
     """For each of `addresses` a port at which other hosts can try to connect."""
+    ignored_code: str | None = None
+    """A warning about files of compiled code on the host that are not trusted."""
 
 
 class Probe(msgspec.Struct, frozen=True, kw_only=True, tag="probe"):

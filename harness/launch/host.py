@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from emucoll.code_cache import describe_ignored_files
 from emucoll.errors import HarnessError
 from emucoll.harness.control import host_messages as h
 from emucoll.harness.control import messages as m
@@ -154,6 +155,7 @@ class Host:
             all_addresses=list(survey.own_addresses()),
             ports_in_use=await asyncio.to_thread(survey.count_ports_in_use, addresses, *ports),
             probe_ports=[server.sockets[0].getsockname()[1] for server in self._probed],
+            ignored_code=await asyncio.to_thread(describe_ignored_files),
         )
         self._link.send(facts)
 

@@ -1,4 +1,4 @@
-"""Remarks on how a command understood a text that can be understood in another way, too.
+"""Remarks that concern a command as a whole, such as how it understood an ambiguous text.
 
 They are printed on stderr at once, since the command may run for hours, and are among the warnings
 of the command's document.
@@ -14,25 +14,33 @@ _KEY = __name__
 """The key under which click's context keeps the remarks of the running command."""
 
 
-def remark(text: str) -> None:
-    """Print a remark, once per command. Outside a command, as when called from Python, this does
-    nothing.
+def remark(text: str, code: str = "reading") -> None:
+    """Print a remark with its warning code, once per command. Outside a command, as when called
+    from Python, this does nothing.
     """
     context = click.get_current_context(silent=True)
     if context is None:
         return
-    said: list[str] = context.meta.setdefault(_KEY, [])
-    if text not in said:
-        said.append(text)
+    said: list[RunWarning] = context.meta.setdefault(_KEY, [])
+    if (warning := RunWarning(code=code, text=text)) not in said:
+        said.append(warning)
         with contextlib.suppress(OSError, ValueError):  # stderr may be closed
-            click.echo(f"WARNING reading: {text}", err=True)
+            click.echo(f"WARNING {code}: {text}", err=True)
+
+
+def has_remark(code: str) -> bool:
+    """Return whether the running command has made a remark with this warning code."""
+    return any(warning.code == code for warning in _remarks())
 
 
 def add_remarks(result: Document) -> None:
     """Put the running command's remarks before the other warnings of `result`, unless they are
     already among them.
     """
+    missing = [warning for warning in _remarks() if warning not in result.warnings]
+    result.warnings = [*missing, *result.warnings]
+
+
+def _remarks() -> list[RunWarning]:
     context = click.get_current_context(silent=True)
-    said: list[str] = [] if context is None else context.meta.get(_KEY, [])
-    missing = [RunWarning(code="reading", text=text) for text in said]
-    result.warnings = [*(each for each in missing if each not in result.warnings), *result.warnings]
+    return [] if context is None else context.meta.get(_KEY, [])

@@ -13,6 +13,7 @@ from typing import TypeVar
 import zmq.asyncio
 from msgspec.structs import replace
 
+from emucoll.code_cache import WARNING_CODE
 from emucoll.errors import HarnessError, PreflightRefused, UsageError
 from emucoll.harness.control import host_messages as h
 from emucoll.harness.control.controller import Outcome
@@ -25,6 +26,7 @@ from emucoll.harness.launch.shares import Distribution, distribute
 from emucoll.harness.launch.text import distribution_lines
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.keeping import lock_directory
+from emucoll.harness.options.remarks import has_remark, remark
 from emucoll.harness.results.schema import FullQueue, Host, RunError, RunResult, RunWarning
 from emucoll.harness.run.assemble import SATURATED_SHARE
 from emucoll.harness.run.layout import resource_demand
@@ -136,6 +138,8 @@ async def _survey(
     hosts, ours = dict(zip(names, answers, strict=True)), survey.read_software(modules)
     for name, facts in hosts.items():
         survey.refuse_other_software(name, facts.software, ours)
+        if facts.ignored_code is not None and not has_remark(WARNING_CODE):
+            remark(f"on host {name}, {facts.ignored_code}", WARNING_CODE)
     survey.refuse_bad_addresses(hosts, network)
     return hosts
 

@@ -278,3 +278,16 @@ def test_one_of_several_runs_waits_for_ports(emucoll: Commands, lab: Lab) -> Non
             waiting.until(lambda: "waiting for ports" in waiting.err)
             holder.process.send_signal(signal.SIGINT)
             assert waiting.process.wait() == 0
+
+
+@unbounded
+def test_untrusted_compiled_code_on_the_hosts_is_reported_once(emucoll: Commands, lab: Lab) -> None:
+    file = lab.folder / "cache/emucoll/loop.machine"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    file.chmod(0o666)
+    launcher = f"env XDG_CACHE_HOME={lab.folder}/cache {lab.template}"
+    flags = ("--launcher", launcher, "--hosts", "n1:8,n2:8", "--json")
+    ended = emucoll("run", "-np", 32, *flags, prefix=lab.enter(HEAD))
+    assert ended.exit_code == 0 and ended.err.count("untrusted-cache") == 1
+    assert ended.warnings["untrusted-cache"].startswith(f"on host n1, the compiled code in {file}")
