@@ -1,17 +1,13 @@
 """emucoll as users install it, beside folders of their own that are called as ours are."""
 
-import os
 import re
-import shutil
 import subprocess
-import sys
-import sysconfig
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
-CHECKOUT = Path(__file__).resolve().parents[2]
+from tests.installed import CHECKOUT, Installed, build_wheel, copy_sources, new_environment
+
 TAKEN_NAMES = ("harness", "profiles", "tests")
 FORMATION = """
 from emucoll.formation.tcpstore import TcpStoreRing
@@ -39,42 +35,10 @@ exact = "store.requests"
 """
 
 
-class Installed(NamedTuple):
-    """A virtual environment that has emucoll from a wheel, and a user's folder."""
-
-    environment: Path
-    folder: Path
-
-    def __call__(self, *command: str, exit_code: int = 0, **variables: str) -> str:
-        """What a command of that environment prints; it must end with `exit_code`."""
-        program = self.environment / "bin" / command[0]
-        inherited = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-        done = subprocess.run(
-            [str(program), *command[1:]],
-            cwd=self.folder,
-            env=inherited | variables,
-            capture_output=True,
-            text=True,
-            timeout=100,
-        )
-        assert done.returncode == exit_code, done.stdout + done.stderr
-        return done.stdout
-
-
 def as_repository(folder: Path) -> str:
     """The address of a git repository of the checkout as it is, changes and all."""
     git = ["git", "-c", "user.name=test", "-c", "user.email=test@localhost"]
-    told = subprocess.run(
-        [*git, "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-        cwd=CHECKOUT,
-        check=True,
-        capture_output=True,
-        text=True,
-    )
-    for name in filter(None, told.stdout.split("\0")):
-        if (CHECKOUT / name).exists():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(CHECKOUT / name, folder / name, follow_symlinks=False)
+    copy_sources(folder)
     for command in (["init", "--quiet"], ["add", "."], ["commit", "--quiet", "-m", "as it is"]):
         subprocess.run([*git, *command], cwd=folder, check=True)
     return f"git+file://{folder}"
@@ -86,23 +50,16 @@ def installed(
 ) -> Installed:
     """What emucoll needs comes from this Python's own packages, emucoll itself from its wheel."""
     top = tmp_path_factory.mktemp("installed")
-    environment, folder = top / "environment", top / "users"
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
     source = str(CHECKOUT) if request.param == "folder" else as_repository(top / "repository")
-    offline = ["--quiet", "--no-deps", "--no-build-isolation"]
-    subprocess.run([*pip, "wheel", *offline, "-w", str(top), source], check=True)
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(environment)], check=True)
-    (wheel,) = top.glob("emucoll-*.whl")
-    python = str(environment / "bin" / "python")
-    subprocess.run([*pip, "--python", python, "install", *offline, str(wheel)], check=True)
-    (packages,) = environment.glob("lib/python*/site-packages")
-    (packages / "needed.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    installed = new_environment(top, borrow_packages=True)
+    installed.install("--no-deps", str(build_wheel(source, top)))
+    folder = installed.folder
     for name in TAKEN_NAMES:
         (folder / name).mkdir(parents=True)
         (folder / name / "__init__.py").touch()
     (folder / "harness" / "bootstrap.py").write_text(FORMATION)
     (folder / "tests" / "test_mine.py").write_text(TEST)
-    return Installed(environment, folder)
+    return installed
 
 
 def test_users_tests_find_the_users_own_modules(installed: Installed) -> None:
