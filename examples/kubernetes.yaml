@@ -1,4 +1,11 @@
-# One run on eight pods. Set the image to one that has emucoll installed, then:
+# One run on eight pods. emucoll has no public image and is on no package index. Build an image from
+# a checkout with this Dockerfile, push it to your registry, and put its name in both `image` lines:
+#
+#   FROM python:3.12-slim
+#   COPY . /src
+#   RUN pip install /src
+#
+# Then:
 #
 #   kubectl create secret generic emucoll --from-literal=secret=$(openssl rand -hex 32)
 #   kubectl apply -f kubernetes.yaml

@@ -47,7 +47,7 @@ def find_library(path: str | None = None) -> Path:
             raise UsageError(
                 f"there is no libnccl at {path}: "
                 f"{'it is a folder' if is_folder(path) else 'no such file'}. "
-                "`pip install nvidia-nccl-cu12` (or `pip install 'emucoll[interop]'`) gets one, "
+                "`pip install nvidia-nccl-cu12` gets one, "
                 "which --root libnccl then finds"
             )
         return Path(path)
@@ -59,8 +59,7 @@ def find_library(path: str | None = None) -> Path:
         return Path(name)
     raise UsageError(
         f"a real root needs {_SONAME}, and this machine has none. "
-        "Get it with `pip install nvidia-nccl-cu12` (or `pip install 'emucoll[interop]'`), "
-        "or give the path of one"
+        "Get it with `pip install nvidia-nccl-cu12`, or give the path of one"
     )
 
 

@@ -181,7 +181,7 @@ def test_a_root_that_is_not_there_names_the_extra(emucoll: Commands) -> None:
         pass
     refused = emucoll("run", "-np", 4, "--formation", "nccl-root", "--root", "libnccl", "--json")
     assert refused.exit_code == 2
-    assert "pip install 'emucoll[interop]'" in refused.error["what"]
+    assert "pip install nvidia-nccl-cu12" in refused.error["what"]
 
 
 def a_library() -> str:

@@ -61,7 +61,7 @@ def test_the_linker_s_places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_none_says_what_to_do() -> None:
-    with pytest.raises(UsageError, match=r"pip install 'emucoll\[interop\]'.*or give the path"):
+    with pytest.raises(UsageError, match=r"pip install nvidia-nccl-cu12.*or give the path"):
         find_library()
 
 
