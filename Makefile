@@ -6,6 +6,7 @@
 #   make test-scale    thousands of ranks (SCALE=ci: a bounded part)
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P (SCALE=ci: likewise)
 #   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root (SCALE=ci: likewise)
+#   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index (SCALE=ci: likewise)
 #   make lint          ruff, mypy --strict, import-linter
 #   make bench         emucoll beside C programs and beside its first release, as ratios (about 15 minutes)
 #   make clean         removes .venv and everything that was built or measured here
@@ -29,10 +30,10 @@ CFLAGS ?= -O2
 WARNINGS := -std=gnu11 -Wall -Wextra
 
 # Tests start emucoll thousands of times: it is compiled once, whatever the environment says.
-test test-scale test-interop test-cluster bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
+test test-scale test-interop test-cluster test-install bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-scale test-interop test-cluster lint bench clean
+.PHONY: help demo test test-scale test-interop test-cluster test-install lint bench clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -43,7 +44,7 @@ demo: $(VENV)/.installed
 
 # In the order of their files: those of the command take longest, and no process may have them left at the end.
 test: $(VENV)/.compiled
-	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m "not scale and not interop and not cluster and not waits and not alone" $(PYTEST_ARGS) || $(IF_ANY)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m "not scale and not interop and not cluster and not install and not waits and not alone" $(PYTEST_ARGS) || $(IF_ANY)
 	$(PYTEST) -n 5 -m "waits and not scale" tests/cli $(PYTEST_ARGS) || $(IF_ANY)
 	$(PYTEST) -m "alone and not scale" tests/cli tests/unit/net $(PYTEST_ARGS) || $(IF_ANY)
 
@@ -57,6 +58,10 @@ test-interop: $(VENV)/.installed-dev
 # Slurm comes from the system's packages (slurm-wlm, munge): its tests are skipped without.
 test-cluster: $(VENV)/.installed-ray
 	EMUCOLL_SCALE=$(SCALE) $(PYTEST) $(if $(filter ci,$(SCALE)),-n 3 --dist loadfile) -m cluster tests/cluster $(PYTEST_ARGS)
+
+# EMUCOLL_OTHER_PYTHON names another interpreter to install into, such as the newest release.
+test-install: $(VENV)/.installed-dev
+	EMUCOLL_SCALE=$(SCALE) $(PYTEST) -o faulthandler_timeout=3600 -m install tests/install $(PYTEST_ARGS)
 
 lint: $(VENV)/.installed-dev
 	$(VENV)/bin/ruff check --output-format=concise .
@@ -94,7 +99,7 @@ $(VENV)/.installed-ray: $(VENV)/.installed-dev
 	@touch $@
 
 # The tests' processes start at the same time: what they need is compiled before, once and not by each.
-$(VENV)/.compiled: tests/kernels.py emucoll/plans/local.py $(wildcard emucoll/engine/*.py emucoll/sim/*.py) $(VENV)/.installed-dev
+$(VENV)/.compiled: tests/kernels.py emucoll/code_cache.py emucoll/machine_code.py emucoll/plans/local.py $(wildcard emucoll/engine/*.py emucoll/sim/*.py) $(VENV)/.installed-dev
 	@echo "Compiling what the tests need" >&2
 	@$(PYTEST) --collect-only -qq >/dev/null || true  # the tests will say why
 	@$(VENV)/bin/python -m tests.kernels

@@ -32,6 +32,7 @@ PLACES = {
     "alone": ("cli/", "scale/", "unit/net/"),
     "interop": ("interop/",),
     "cluster": ("cluster/",),
+    "install": ("install/",),
 }
 """Where tests of these markers are: the Makefile looks nowhere else for them."""
 BROAD = (

@@ -49,7 +49,7 @@ def test_the_deadline_and_a_cancellation_reach_what_waits() -> None:
         async with asyncio.timeout(10):
             with pytest.raises(TimeoutError):
                 await within(0.01, waits())
-            task = asyncio.create_task(within(60, waits()))
+            task = asyncio.ensure_future(within(60, waits()))
             await asyncio.sleep(0)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
