@@ -151,7 +151,9 @@ def _parse_value(key: str, entry: object, kind: Kind) -> Value:
         )
     for part in entry:
         if part not in _VALUE_KEYS:
-            raise UsageError(f"{key}: unknown part {part!r}: {suggest_name(part, _VALUE_KEYS)}")
+            raise UsageError(
+                f"{key}: unknown part {quoted(part)}: {suggest_name(part, _VALUE_KEYS)}"
+            )
     source, assumption = entry.get("source"), entry.get("assumption")
     why = assumption if source is None else source
     if (source is None) is (assumption is None) or not isinstance(why, str) or not why.strip():
