@@ -1,5 +1,6 @@
 """A wheel has the same files, whatever has become of the links in the sources."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.installed import LINKS, build_wheel, copy_sources, source_files
+from tests.installed import CHECKOUT, LINKS, build_wheel, copy_sources, source_files
 
 
 @pytest.fixture
@@ -74,3 +75,10 @@ def test_incomplete_sources_are_refused(sources: Path) -> None:
     shutil.rmtree(sources / "harness")
     refused = build(sources, "wheel")
     assert refused.returncode != 0 and "harness/__init__.py is missing" in refused.stderr
+
+
+def test_nothing_tells_users_to_install_emucoll_by_its_name() -> None:
+    """It is on no package index, so the name could lead to somebody else's package."""
+    by_name = re.compile(rb"pip3? install( -\S+)* ['\"]?emucoll(?![\w/-])")
+    files = [name for name in source_files() if name not in (*LINKS, "CHANGELOG.md")]
+    assert [name for name in files if by_name.search((CHECKOUT / name).read_bytes())] == []
