@@ -24,9 +24,9 @@ from emucoll.harness.launch import clocks, survey
 from emucoll.harness.launch.fleet import Fleet
 from emucoll.harness.launch.shares import Distribution, distribute
 from emucoll.harness.launch.text import distribution_lines
+from emucoll.harness.options.remarks import has_remark, remark
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.keeping import lock_directory
-from emucoll.harness.options.remarks import has_remark, remark
 from emucoll.harness.results.schema import FullQueue, Host, RunError, RunResult, RunWarning
 from emucoll.harness.run.assemble import SATURATED_SHARE
 from emucoll.harness.run.layout import resource_demand
