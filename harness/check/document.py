@@ -45,6 +45,14 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     note: str | None = None
 
 
+class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """The repository's files that each side's runs have imported, relative to its top folder."""
+
+    base: list[str] | None
+    """None if no revision was run as the base."""
+    candidate: list[str]
+
+
 class CheckResult(Document, kw_only=True, tag="emucoll.check/1"):
     """The result of a check. `ok` says whether the check could be made, `verdict` whether the gates
     passed.
@@ -63,6 +71,7 @@ class CheckResult(Document, kw_only=True, tag="emucoll.check/1"):
     base: str | None = None
     """What the candidate was compared with: a revision, or a stored baseline."""
     candidate: str | None = None
+    loaded: LoadedFiles | None = None
     seconds: float | None = None
 
 

@@ -20,16 +20,15 @@ from emucoll.harness.check.document import (
     CheckResult,
     CheckVerdict,
     GateResult,
+    LoadedFiles,
 )
 from emucoll.harness.check.gates import MetricSeries, Values, judge
 from emucoll.harness.check.spec import CheckSpec, Gate, Run
 from emucoll.harness.check.trees import (
-    OWN_MODULES,
     SideBySide,
     Tree,
     checked_out,
     count_changed_files,
-    with_own_modules,
     working_tree,
 )
 from emucoll.harness.control.loops import LOOP
@@ -48,7 +47,10 @@ BASELINE_REPEATS = 6
 """How often a baseline repeats a run for its measured values."""
 ALL_RUNS_GATE = "every run ends well"
 """The name of the gate that every check has beside those in its file."""
-_NOT_AVAILABLE = re.compile(r"no (formation|AllGather|plan) is called|has no |No such option")
+_NOT_AVAILABLE = re.compile(
+    r"no (formation|AllGather|plan) is called|there is no module |has no (?!attribute)"
+    r"|No such option"
+)
 """Matches the error messages with which a tree says that it does not have a formation, an option or
 the like.
 """
@@ -72,21 +74,21 @@ def check(
     without either, nothing is compared. With `force`, measured values are compared with a
     baseline's, even if it was made on another machine.
 
-    Raises UsageError for a base that cannot be checked out, and for runs that neither tree can
-    make.
+    Raises UsageError for a base that cannot be checked out, for runs that neither tree can make,
+    and if a tree cannot run its own code.
     """
     began = time.monotonic()
-    here = with_own_modules(working_tree(), modules_of(spec.runs))
+    here = working_tree()
     if revision is not None:
         with (
-            checked_out(here, revision, modules_of(spec.runs)) as base,
-            SideBySide() as side_by_side,
+            checked_out(here, revision) as base,
+            SideBySide(here, [base, here], modules_of(spec.runs)) as side_by_side,
         ):
             checking = _Checker(spec, side_by_side, here, base, None, progress)
             gates = checking.evaluate_gates()
             name: str | None = base.name
     else:
-        with SideBySide() as side_by_side:
+        with SideBySide(here, [here], modules_of(spec.runs)) as side_by_side:
             checking = _Checker(spec, side_by_side, here, None, baseline, progress, force)
             gates = checking.evaluate_gates()
         name = None if baseline is None else f"the baseline of {(baseline.revision or '-')[:10]}"
@@ -102,6 +104,7 @@ def check(
         left_out=checking.left_out,
         base=name,
         candidate=here.name,
+        loaded=checking.loaded_files(),
         seconds=time.monotonic() - began,
     )
 
@@ -110,9 +113,9 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
     """Make the runs in the working tree, and return their results for later comparisons. Raises
     UsageError if a run fails.
     """
-    here = with_own_modules(working_tree(), modules_of(spec.runs))
+    here = working_tree()
     compared = _compared_metrics(spec)
-    with SideBySide() as side_by_side:
+    with SideBySide(here, [here], modules_of(spec.runs)) as side_by_side:
         checking = _Checker(spec, side_by_side, here, None, None, progress)
         measured = [run for gate in spec.gates for run in checking.runs_to_repeat(gate)]
         for history in checking.histories:
@@ -150,17 +153,14 @@ def _compared_metrics(spec: CheckSpec) -> list[str]:
 
 
 def modules_of(runs: Sequence[Run]) -> list[str]:
-    """Return the top-level modules that the runs import: emucoll, and those of the user's own
-    formations, AllGathers and plans.
-    """
+    """Return the modules of the user's own formations, AllGathers and plans."""
     paths = [
         name
         for run in runs
         for name in (run.spec.formation, run.spec.allgather, run.spec.plan)
         if name is not None and is_path(name)
     ]
-    modules = [name.partition(":")[0].partition(".")[0] for name in paths]
-    return list(dict.fromkeys([*OWN_MODULES, *modules]))
+    return list(dict.fromkeys(name.partition(":")[0] for name in paths))
 
 
 @dataclass(eq=False)
@@ -197,6 +197,7 @@ class _Checker:
         self._spec = spec
         self._side_by_side = side_by_side
         self._here = here
+        self._baseline = baseline
         self._trees = [here] if base is None else [base, here]
         self._progress = progress
         self._done = 0
@@ -306,12 +307,8 @@ class _Checker:
         """Return whether the run failed in the base only because the base does not have yet what it
         runs.
         """
-        modules = modules_of([history.run])[len(OWN_MODULES) :]
         assert history.base_failed is not None and history.base_failed.error is not None
-        return (
-            not all(self._trees[0].origins(modules).values())
-            or _NOT_AVAILABLE.search(history.base_failed.error.what) is not None
-        )
+        return _NOT_AVAILABLE.search(history.base_failed.error.what) is not None
 
     def _judge_all_runs(self) -> GateResult:
         """Return the result of the gate that requires every run to end well."""
@@ -415,19 +412,30 @@ class _Checker:
 
     def _collect_values(self, metric: str, of: str, group: Sequence[_RunHistory]) -> MetricSeries:
         """Return the metric's values so far, by number of ranks."""
+        # A count that a run does not report is zero: a base without a store has made no requests
+        # to it. But a baseline holds only the metrics that it was made for, so the absence of any
+        # other says nothing.
+        absent_is_zero = is_count(metric) and (
+            self._baseline is None
+            or any(fnmatchcase(metric, pattern) for pattern in self._baseline.compared)
+        )
         sizes, unit = {}, ""
         for history in group:
             candidate = [each[metric] for each in history.candidate if metric in each]
             if candidate:
-                none = Metric(0.0, candidate[0].unit, "exact")
                 base = [
-                    each.get(metric, none).value
-                    for each in history.base
-                    if metric in each or is_count(metric)
+                    metrics[metric].value if metric in metrics else 0.0
+                    for metrics in history.base
+                    if metric in metrics or absent_is_zero
                 ]
                 sizes[history.run.spec.nranks] = Values(base, [each.value for each in candidate])
-                unit = none.unit
+                unit = candidate[0].unit
         return MetricSeries(metric, unit, of, sizes, in_pairs=len(self._trees) == 2)
+
+    def loaded_files(self) -> LoadedFiles:
+        """Return the repository's files that the runs of each tree have loaded so far."""
+        *base, candidate = (sorted(self._side_by_side.imports[tree].files) for tree in self._trees)
+        return LoadedFiles(base=base[0] if base else None, candidate=candidate)
 
     def warnings(self) -> list[RunWarning]:
         """Return what a reader must know to understand the result."""
@@ -462,6 +470,9 @@ class _Checker:
         if len(self._trees) == 2 and self._trees[0].revision == self._here.revision and not changed:
             text = "base and candidate are the same commit: nothing can differ"
             warnings.append(RunWarning(code="same-code", text=text))
+        if len(self._trees) == 2 and not self.loaded_files().candidate:
+            text = "the runs load no module of this repository: no change to its code is tested"
+            warnings.append(RunWarning(code="no-own-code", text=text))
         return warnings
 
 

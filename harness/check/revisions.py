@@ -5,6 +5,7 @@ pairs.
 import os
 from collections.abc import Callable, Sequence
 
+from emucoll.errors import UsageError
 from emucoll.harness.check.engine import modules_of
 from emucoll.harness.check.spec import Run
 from emucoll.harness.check.trees import SideBySide, checked_out, is_revision, working_tree
@@ -26,14 +27,14 @@ def run_revisions(
 ) -> Pair:
     """Make each of `runs` `repeat` times in both revisions at the same time; simulated runs have no
     noise and are made once. `progress` is called with the current run and the share that is done.
-    Raises UsageError if a revision cannot be checked out.
+    Raises UsageError if a revision cannot be checked out, or cannot run its own code.
     """
-    here, modules = working_tree(), modules_of(runs)
+    here = working_tree()
     results: tuple[list[RunResult], list[RunResult]] = ([], [])
     with (
-        checked_out(here, base, modules) as old,
-        checked_out(here, candidate, modules) as new,
-        SideBySide() as side_by_side,
+        checked_out(here, base) as old,
+        checked_out(here, candidate) as new,
+        SideBySide(here, [old, new], modules_of(runs)) as side_by_side,
     ):
         trees = old, new
         pending = [
@@ -46,6 +47,12 @@ def run_revisions(
             progress(" ".join(run.words), done / len(pending))
             order = 1 if done % 2 else -1  # the tree that starts first alternates
             pair = side_by_side.run([(tree, run.words) for tree in trees[::order]])[::order]
+            missing = set.intersection(*(side_by_side.imports[tree].missing for tree in trees))
+            if missing and not any(result.ok for result in pair):
+                raise UsageError(
+                    f"neither revision has the module {min(missing)}, which a run imports\n"
+                    "commit it to both, or move it out of the repository and put it on PYTHONPATH"
+                )
             for side, result in zip(results, pair, strict=True):
                 side.append(result)
         names = old.name, new.name

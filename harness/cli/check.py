@@ -67,6 +67,7 @@ def check(
     from emucoll.harness.check.engine import make_baseline
     from emucoll.harness.check.file import baseline_path, load_baseline, read_check
     from emucoll.harness.check.text import render_annotations, render_check
+    from emucoll.harness.check.trees import importing_from_working_tree
     from emucoll.harness.results.codec import to_diffable_json
     from emucoll.harness.results.storage import check_file_writable, save_file
 
@@ -83,7 +84,8 @@ def check(
         return failed
 
     with exit_on_error(as_json, not_checked, progress):
-        spec = read_check(file).on_hosts(pop_launch(hosts))
+        with importing_from_working_tree():
+            spec = read_check(file).on_hosts(pop_launch(hosts))
         for flag, place in (("--junit", junit), ("--markdown", markdown)):
             if place is not None:
                 check_file_writable(place, flag)

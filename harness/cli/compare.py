@@ -59,7 +59,7 @@ def compare(
     # These take long to import, and --help does not need them.
     from emucoll.harness.check.file import read_runs
     from emucoll.harness.check.revisions import are_revisions, run_revisions
-    from emucoll.harness.check.trees import is_revision
+    from emucoll.harness.check.trees import importing_from_working_tree, is_revision
     from emucoll.harness.compare.logs import compare as compare_operands
     from emucoll.harness.compare.logs_text import render_compare
     from emucoll.harness.compare.operands import LogOperands, Pair, classify_operands
@@ -81,10 +81,12 @@ def compare(
                     "two revisions need --runs FILE: a check or sweep file, whose runs"
                 )
             base, candidate = operands
+            with importing_from_working_tree():
+                to_run = read_runs(runs)
             told = run_revisions(
                 base,
                 candidate,
-                read_runs(runs),
+                to_run,
                 repeat,
                 lambda what, share: progress.step("compare", share, what, None),
             )
