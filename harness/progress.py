@@ -16,6 +16,7 @@ from io import TextIOBase
 from typing import TYPE_CHECKING, TextIO, cast
 
 from emucoll.harness.board import Bar, current_board
+from emucoll.harness.escapes import printable
 
 if TYPE_CHECKING:
     from rich.progress import TaskID
@@ -94,6 +95,7 @@ class Progress:
         """Draw the bar, or write a plain line."""
         now = self._last = self._clock()
         fraction = min(1.0, max(0.0, fraction))
+        stage, detail = printable(stage), printable(detail)  # users name spans and runs
         if self._bar is not None:
             self._bar.draw(stage, fraction, left, detail)
         else:
@@ -104,8 +106,9 @@ class Progress:
 
     def note(self, text: str) -> None:
         """Write a line that stays on the screen (process ids, warnings), above the bar if there is
-        one.
+        one. Control characters other than line breaks are escaped.
         """
+        text = "\n".join(map(printable, text.split("\n")))
         if self._bar is not None:
             self._bar.note(text)
         else:

@@ -8,6 +8,7 @@ none reaches the terminal.
 
 import textwrap
 
+from emucoll.harness.escapes import printable as printable
 from emucoll.harness.results.schema import Document, RunError, RunResult
 from emucoll.harness.stuck import Stacks
 from emucoll.harness.text.stacks import stack_lines
@@ -51,18 +52,6 @@ def failure_lines(result: Document, comment: str = "# ") -> list[str]:
     elif not result.ok:
         lines.append("FAILED")
     return [f"{comment}{line}" for line in lines]
-
-
-def printable(text: str) -> str:
-    """Return `text` with control characters, and characters that UTF-8 cannot encode, written as
-    escapes.
-    """
-    return "".join(
-        character
-        if character.isprintable()
-        else character.encode("unicode_escape", errors="backslashreplace").decode("ascii")
-        for character in text
-    )
 
 
 def _wrong_block_lines(result: RunResult) -> list[str]:

@@ -37,6 +37,22 @@ def test_a_line_says_stage_share_phases_and_time_left() -> None:
     )
 
 
+def test_control_characters_in_users_text_are_escaped() -> None:
+    progress, stream, clock = plain()
+    odd = "odd\x1b[31m\nnext"
+    progress.update({odd: 8}, 8, "formation", 0.5)
+    clock.now += 5.0
+    progress.step(odd, 0.5, odd, None)
+    progress.note("one\x1b[2J\r\ntwo")
+    assert stream.getvalue().split("\n") == [
+        r"[    0.0 s] formation  50%  estimating time left, 8 ranks: odd\x1b[31m\nnext 8",
+        r"[    5.0 s] odd\x1b[31m\nnext  50%  odd\x1b[31m\nnext",
+        r"one\x1b[2J\r",
+        "two",
+        "",
+    ]
+
+
 def test_lines_come_at_most_every_five_seconds() -> None:
     progress, stream, clock = plain()
     for _ in range(1000):
