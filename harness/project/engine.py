@@ -30,7 +30,7 @@ from emucoll.harness.project.ground import Grounds, find_evidence, parts_of
 from emucoll.harness.project.groups import KindFigures
 from emucoll.harness.project.published import published_points, published_ratio
 from emucoll.harness.project.simulate import Simulators, Task, Times, simulate
-from emucoll.harness.project.spec import ProjectSpec, check, hosts_of
+from emucoll.harness.project.spec import ProjectSpec, check, hosts_of, rank_order_warnings
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.phases import NCCL_INIT_PHASES, left_out_phases
 from emucoll.harness.results.schema import RunWarning
@@ -115,6 +115,7 @@ def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> floa
     check(spec)
     find_evidence(spec)
     found = find_cluster(cluster, n)
+    found.check_room(n, found.gpus_per_host)
     setting = setting_of(found, sequential_hosts(n, found.gpus_per_host))
     return simulate(Task(spec_of(plan, n, spec, found), setting)).total_s
 
@@ -150,6 +151,7 @@ def project(
     cluster = find_cluster(spec.cluster, max(spec.n))
     grounds = find_evidence(spec)
     _check_runs(spec, cluster)
+    order_warnings = rank_order_warnings(spec)
     sizes = _sizes(spec) if explains else sorted(spec.n)
     with Simulators() as simulators:
         simulated = _Simulations(spec, cluster, simulators, progress)
@@ -175,7 +177,7 @@ def project(
         environment=read_environment(LOOP),
         seed=spec.seed,
         ok=True,
-        warnings=_warnings(spec, cluster, grounds),
+        warnings=[*order_warnings, *_warnings(spec, cluster, grounds)],
         cluster=cluster.profile.text,
         inputs=inputs_of(cluster.profile.values),
         plans=plans,

@@ -7,12 +7,13 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import UsageError
+from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
 from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.spec import INT_MAX, MAX_CHANNELS
 from emucoll.harness.values.clusters import Cluster, Hosts, sequential_hosts
-from emucoll.harness.values.rank_order import read_rank_order
+from emucoll.harness.values.rank_order import describe_surplus, read_rank_order
 from emucoll.hosts import RanksPerHost
 from emucoll.loading import find_plan
 
@@ -111,6 +112,12 @@ def hosts_of(
     if "/" not in order and not Path(order).suffix and not os.path.isfile(order):
         raise UsageError(f"--rank-order {order}: expected {', '.join(ORDERS)} or a file")
     return read_rank_order(order, nranks, cluster)
+
+
+def rank_order_warnings(spec: ProjectSpec) -> list[RunWarning]:
+    """Warn if a rank order's file does not match the largest size. Raises UsageError."""
+    text = None if spec.rank_order in ORDERS else describe_surplus(spec.rank_order, max(spec.n))
+    return [] if text is None else [RunWarning(code="rank-order", text=text)]
 
 
 def _round_robin_hosts(nranks: int, per_host: int, hosts_per_rack: int) -> Hosts:

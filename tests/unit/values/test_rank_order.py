@@ -6,7 +6,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.values.clusters import Cluster, find_cluster
-from emucoll.harness.values.rank_order import read_rank_order
+from emucoll.harness.values.rank_order import describe_surplus, read_rank_order
 
 HOSTS = [0, 0, 1, 1, 2, 2]
 
@@ -35,6 +35,13 @@ def cluster() -> Cluster:
         "rank 0=a slot=0\nrank 1=a slot=1\nrank 2=b slot=0\nrank 3=b slot=1\n"
         "rank 4=c slot=0\nrank 5=c slot=1",
         "rank;host\n0;a\n1;a\n2;b\n3;b\n4;c\n5;c",
+        "HOSTNAMES\nn1\nn1\nn2\nn2\nn3\nn3",
+        "NODELIST \nn1\nn1\nn2\nn2\nn3\nn3",
+        '"Host name"\nn1\nn1\nn2\nn2\nn3\nn3',
+        "rank_id,node_name\n0,a\n1,a\n2,b\n3,b\n4,c\n5,c\n,",
+        "rank,host\n0,0\n1,0\n2,1\n3,1\n4,2\n5,2",
+        '"host","gpu","rank",\n' + "".join(f'"n{n // 2}","{n % 2}","{n}",\n' for n in range(6)),
+        "host\nhost\nhost1\nhost1\nhost2\nhost2",
         "０ ０ １ １ ２ ２",
     ],
 )
@@ -61,6 +68,7 @@ def test_every_form_says_the_same(tmp_path: Path, cluster: Cluster, text: str) -
         ("0: a\n0: b", "expected a line for each rank from 0 to 1"),
         ("[" * 100_000, "too deeply nested"),
         ("[" + "9" * 5000 + "]", "it is no JSON: Exceeds the limit"),
+        ("rank,host\n0,\n1,", "'0,': expected a rank and its host"),
         ("# nothing\n", "it is empty"),
         ("a b c d e f g h i", "expected hosts from 0 to 7"),
     ],
@@ -72,3 +80,21 @@ def test_what_names_no_hosts(tmp_path: Path, cluster: Cluster, text: str, says: 
         read_rank_order(str(path), len(text.split()) if text.startswith("a b") else 2, cluster)
     assert str(refused.value).startswith(f"--rank-order {path}: ")
     assert says in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    "text", ["Rechner\nn1\nn2\nn3\nn4", "Job 17a\nash\nash\nelm\nelm", "Ort\nn1\nn1\nn2\nn2\nn3"]
+)
+def test_an_unknown_title_is_refused(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "order.txt"
+    path.write_text(text)
+    with pytest.raises(UsageError, match=f"it has {len(text.split())} hosts for 4 ranks.*title"):
+        describe_surplus(str(path), 4)
+
+
+@pytest.mark.parametrize("text", ["n1 n2 n3 n4 n5", "0 1 1 2 2", "ash elm fir oak yew"])
+def test_a_file_for_a_larger_job_gets_a_warning(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "order.txt"
+    path.write_text(text)
+    assert "5 hosts for 4 ranks" in (describe_surplus(str(path), 4) or "")
+    assert describe_surplus(str(path), 5) is None
