@@ -11,7 +11,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.analysis.growth import MIN_SIZES, TERMS
 from emucoll.harness.check.document import Baseline
 from emucoll.harness.check.spec import KINDS, CheckSpec, Gate, GateKind, Run
-from emucoll.harness.options.grids import RUNS_EXAMPLE, Table, commands_of, parse_tables
+from emucoll.harness.options.grids import RUNS_EXAMPLE, commands_of, parse_tables
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.metrics import expand_metric_name, is_count
 from emucoll.harness.spec.files import read_toml
@@ -46,11 +46,7 @@ def read_check(name: str) -> CheckSpec:
     repeat = content.get("repeat", CheckSpec.__struct_defaults__[-1])
     if not isinstance(repeat, int) or isinstance(repeat, bool) or not 4 <= repeat <= 1000:
         raise UsageError(f"{name}: repeat is {repeat!r}: expected a whole number from 4 to 1000")
-    runs = [
-        run
-        for table in parse_tables(name, "runs", RUNS_EXAMPLE, content.get("runs"))
-        for run in _parse_runs(name, table)
-    ]
+    runs = _parse_runs(name, content.get("runs"))
     gates = []
     for table in parse_tables(name, "gates", _GATES_EXAMPLE, content.get("gates")):
         try:
@@ -62,16 +58,21 @@ def read_check(name: str) -> CheckSpec:
 
 def read_runs(name: str) -> list[Run]:
     """Return only the runs of a check file or of a sweep's file. Raises UsageError."""
-    found = parse_tables(name, "runs", RUNS_EXAMPLE, read_toml(name, name).get("runs"))
-    return [run for table in found for run in _parse_runs(name, table)]
+    return _parse_runs(name, read_toml(name, name).get("runs"))
 
 
-def _parse_runs(file: str, table: Table) -> list[Run]:
-    """Return the runs that a `[[runs]]` table describes. Raises UsageError."""
-    name = table.content.pop("name", None)
-    if name is not None and not isinstance(name, str):
-        raise UsageError(f"{file}: {table.where}: name is {name!r}: expected a text")
-    return [Run(words=each.words, spec=each.spec, name=name) for each in commands_of(file, table)]
+def _parse_runs(file: str, found: object) -> list[Run]:
+    """Return the runs that a file's `[[runs]]` tables describe. Raises UsageError."""
+    tables = parse_tables(file, "runs", RUNS_EXAMPLE, found)
+    names = [table.content.pop("name", None) for table in tables]
+    for table, name in zip(tables, names, strict=True):
+        if name is not None and not isinstance(name, str):
+            raise UsageError(f"{file}: {table.where}: name is {name!r}: expected a text")
+    return [
+        Run(words=command.words, spec=command.spec, name=name)
+        for name, commands in zip(names, commands_of(file, tables), strict=True)
+        for command in commands
+    ]
 
 
 def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:

@@ -81,13 +81,12 @@ def sweep(
     ):
         seed, out = options["seed"], options["out"] or DEFAULT_FOLDER
         if file is None:
-            specs = make_specs(options)
+            specs = make_specs(options, repeat or 1)
         else:
             _refuse_run_options(context)
-            specs, of_file, seed_of_file = read_grids(file)
+            specs, repeat, seed_of_file = read_grids(file, repeat)
             hosts = launch.pop_launch(options)
             specs = [on_hosts(each, hosts) for each in specs]
-            repeat = of_file if repeat is None else repeat
             seed = seed if seed_of_file is None else seed_of_file
         spec = SweepSpec(
             runs=tuple(specs), repeat=1 if repeat is None else repeat, seed=seed, out=out

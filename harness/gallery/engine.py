@@ -15,7 +15,7 @@ from emucoll.harness.project.spec import check_sampling
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.spec.suggest import unknown_name_error
 from emucoll.harness.spec.units import format_size
-from emucoll.harness.values.clusters import find_cluster
+from emucoll.harness.values.clusters import check_simulated_ranks, find_cluster
 
 ALL = "all"
 
@@ -49,6 +49,7 @@ def gallery(
             )
         if story.told.kind != "measured":
             find_cluster(spec.cluster, max(sized.n))
+            check_simulated_ranks(max(sized.n))
         refuse_if_too_large(story, max(sized.n), read_machine())
     told = [_replay(story, sized, progress) for story, sized in chosen]
     return GalleryResult(

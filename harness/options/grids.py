@@ -2,7 +2,9 @@
 such options.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import product
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -23,6 +25,9 @@ from emucoll.harness.spec.spec import Spec
 from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.typed import quoted
 from emucoll.harness.spec.units import parse_size
+
+MAX_RUNS = 100_000
+"""The most runs that one command or file may ask for, a sweep's repeats included."""
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _LIST_TYPES: dict[str, ParsedType] = {
@@ -70,11 +75,26 @@ def grid_options(command: _Command) -> _Command:
     return command
 
 
-def make_specs(options: Mapping[str, Any]) -> list[Spec]:
-    """Return a spec for each combination of the options' values. Raises UsageError."""
+def check_run_count(combinations: int, repeat: int = 1) -> None:
+    """Raise UsageError for too many runs. Callers count before they make a spec of each, which
+    would take minutes for a million.
+    """
+    if combinations * repeat > MAX_RUNS:
+        repeats = f" × {repeat} repeats" if repeat > 1 else ""
+        raise UsageError(
+            f"{combinations} specs{repeats}: expected at most {MAX_RUNS} runs\nevery combination "
+            "of the lists is run: shorten them, or use a doubling series such as 128..2048"
+        )
+
+
+def make_specs(options: Mapping[str, Any], repeat: int = 1) -> list[Spec]:
+    """Return a spec for each combination of the options' values, each of which will be run `repeat`
+    times. Raises UsageError.
+    """
     if options["nranks"] is None:
         raise UsageError("-np is missing: expected numbers of ranks, as in -np 256,1024")
     lists = {name: options[name] or (None,) for name in _LIST_TYPES}
+    check_run_count(math.prod(map(len, lists.values())), repeat)
     return [
         make_spec({**options, **dict(zip(lists, values, strict=True)), "out": None})
         for values in product(*lists.values())
@@ -100,9 +120,10 @@ class RunsFile(NamedTuple):
     """The seed of the whole sweep; None: the file does not say."""
 
 
-def read_grids(name: str) -> RunsFile:
+def read_grids(name: str, repeat: int | None = None) -> RunsFile:
     """Read a TOML file: `[[runs]]` tables with the options of `run` as keys, each with a value or a
-    list, and above them `repeat` and `seed`. Raises UsageError, which names file and key.
+    list, and above them `repeat` and `seed`. A `repeat` that is given replaces the file's. Raises
+    UsageError, which names file and key.
     """
     content = read_toml(name, name)
     runs = content.pop("runs", None)
@@ -113,12 +134,10 @@ def read_grids(name: str) -> RunsFile:
             )
         if not isinstance(value, int) or isinstance(value, bool):
             raise UsageError(f"{name}: {key} is {value!r}: expected a whole number")
-    specs = [
-        each.spec
-        for table in parse_tables(name, "runs", RUNS_EXAMPLE, runs)
-        for each in commands_of(name, table)
-    ]
-    return RunsFile(specs, content.get("repeat"), content.get("seed"))
+    repeat = content.get("repeat") if repeat is None else repeat
+    tables = parse_tables(name, "runs", RUNS_EXAMPLE, runs)
+    specs = [command.spec for table in commands_of(name, tables, repeat or 1) for command in table]
+    return RunsFile(specs, repeat, content.get("seed"))
 
 
 class Table(NamedTuple):
@@ -140,19 +159,39 @@ def parse_tables(file: str, name: str, example: str, found: object) -> list[Tabl
     return [Table(f"{where} {number}", each) for number, each in enumerate(several, start=1)]
 
 
-def commands_of(file: str, table: Table) -> list[Command]:
-    """Return a command for every combination of a table's values. Raises UsageError."""
+def commands_of(file: str, tables: Sequence[Table], repeat: int = 1) -> list[list[Command]]:
+    """Return for each table a command for every combination of its values. Each will be run
+    `repeat` times. Raises UsageError.
+    """
+    grids = []
+    for table in tables:
+        with _errors_at(f"{file}: {table.where}"):
+            grids.append(_axes(table.content))
+    with _errors_at(file):
+        check_run_count(sum(math.prod(map(len, axes)) for axes in grids), repeat)
+    commands = []
+    for table, axes in zip(tables, grids, strict=True):
+        with _errors_at(f"{file}: {table.where}"):
+            combinations = map(dict, product(*axes))
+            commands.append([Command(_arguments(given), _spec_of(given)) for given in combinations])
+    return commands
+
+
+@contextmanager
+def _errors_at(place: str) -> Iterator[None]:
     try:
-        return [Command(_arguments(each), _spec_of(each)) for each in _combinations(table.content)]
+        yield
     except UsageError as error:
-        raise UsageError(f"{file}: {table.where}: {error}") from None
+        raise UsageError(f"{place}: {error}") from None
 
 
 def specs_of(options: Mapping[str, object]) -> list[Spec]:
     """Return a spec for every combination of the options' values. The keys are the options of `run`
     with underscores; each has a value or several. Raises UsageError.
     """
-    return [_spec_of(each) for each in _combinations(options)]
+    axes = _axes(options)
+    check_run_count(math.prod(map(len, axes)))
+    return [_spec_of(dict(given)) for given in product(*axes)]
 
 
 _OptionValue: TypeAlias = str | bool | tuple[str, ...]
@@ -174,8 +213,8 @@ _OPTIONS = {
 }
 
 
-def _combinations(table: Mapping[str, object]) -> Iterator[dict[str, _OptionValue]]:
-    """Yield the given options of each run, by name."""
+def _axes(table: Mapping[str, object]) -> list[list[tuple[str, _OptionValue]]]:
+    """Return the values of each given option, with its name. A run takes one from each list."""
     names = {"np": "nranks", **{name: name for name in _OPTIONS}}
     axes: list[list[tuple[str, _OptionValue]]] = []
     for key, value in table.items():
@@ -202,7 +241,7 @@ def _combinations(table: Mapping[str, object]) -> Iterator[dict[str, _OptionValu
             axes.append([(name, tuple(several) if option.multiple else ",".join(several))])
     if not any(name == "nranks" for axis in axes for name, _ in axis[:1]):
         raise UsageError("np is missing: expected numbers of ranks, as in np = [256, 1024]")
-    yield from map(dict, product(*axes))
+    return axes
 
 
 def _arguments(given: Mapping[str, _OptionValue]) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.control.abandoned import abandon_on_interrupt
 from emucoll.harness.control.controller import Placement
+from emucoll.harness.control.loops import LOOP
 from emucoll.harness.exits import INTERRUPTED
 from emucoll.harness.progress import Progress
 from emucoll.harness.results.environment import read_environment
@@ -28,6 +29,9 @@ from emucoll.harness.spec.spec import ServerKill, Spec, WorkerKill, format_injec
 from emucoll.harness.usage import cpu_s, peak_rss_bytes
 from emucoll.harness.values.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.values.file import bundled_names
+
+MIN_BYTES_PER_RANK = 2048
+"""Less than any simulated rank needs: its task and its state take more before it has started."""
 
 
 def check_virtual_options(spec: Spec) -> None:
@@ -65,10 +69,26 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
+    _check_memory(spec.nranks)
     resolved = resolve(spec)
     refuse_impossible(resolved)
     setting = cluster.setting(sequential_hosts(spec.nranks, spec.ranks_per_host))
+    # An AllGather that is simulated event by event holds one copy of every record.
+    by_events = (gather for gather in resolved.plan.gathers if not is_played(spec, setting, gather))
+    _check_memory(spec.nranks, max((gather.record_bytes for gather in by_events), default=0))
     return _simulate_without_gc(resolved, setting, progress)
+
+
+def _check_memory(nranks: int, record_bytes: int = 0) -> None:
+    """Raise UsageError if so many simulated ranks cannot fit into this machine's memory."""
+    memory_bytes = read_environment(LOOP).memory_bytes
+    needed_bytes = nranks * (MIN_BYTES_PER_RANK + record_bytes)
+    if memory_bytes is not None and needed_bytes > memory_bytes:
+        raise UsageError(
+            f"-np {nranks}: this run in virtual time needs more than {needed_bytes / 2**30:.1f} "
+            f"GiB of memory, and this machine has {memory_bytes / 2**30:.1f} GiB\nuse fewer ranks "
+            "or smaller records, or emucoll project, which needs less"
+        )
 
 
 def run_on_cluster(

@@ -8,11 +8,10 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.options.grids import check_run_count
 from emucoll.harness.spec.launch import refuse_attach
 from emucoll.harness.spec.spec import Spec
 
-MAX_POINTS = 100_000
-"""The largest number of runs in a sweep, repeats included."""
 MAX_REPEATS = 1000
 """The largest number of times that a sweep makes each run."""
 
@@ -91,10 +90,7 @@ def check_sweep(sweep: SweepSpec) -> None:
         raise UsageError(f"--repeat is {sweep.repeat}: expected 1 to {MAX_REPEATS}")
     if not 0 <= sweep.seed < 2**63:
         raise UsageError(f"--seed is {sweep.seed}: expected 0 or more")
-    if len(sweep.runs) * sweep.repeat > MAX_POINTS:
-        raise UsageError(
-            f"{len(sweep.runs)} specs × {sweep.repeat} repeats: expected at most {MAX_POINTS} runs"
-        )
+    check_run_count(len(sweep.runs), sweep.repeat)
     if len({*map(_digest, sweep.runs)}) < len(sweep.runs):
         raise UsageError("two runs of the sweep are the same: name each once, and use --repeat")
     for spec in sweep.runs:

@@ -22,6 +22,10 @@ from emucoll.sim.cost import (
 
 FOLDER = "clusters"
 """The folder of the clusters that come with emucoll."""
+MAX_SIMULATED_RANKS = 1 << 25
+"""The most ranks of one simulation or projection. Time and memory grow at least linearly with the
+ranks, and projecting a million takes most of a minute.
+"""
 MAX_BLOCKS_BY_EVENTS = 1 << 17
 """The number of delivered blocks above which an AllGather is played: simulated in rounds, for all
 ranks at once.
@@ -170,7 +174,10 @@ class Cluster:
         return _ANSWERS[word]
 
     def check_room(self, nranks: int, ranks_per_host: RanksPerHost) -> None:
-        """Raise UsageError if the hosts are too small or too few for so many ranks on each."""
+        """Raise UsageError if the hosts are too small or too few for so many ranks on each, or if
+        there are too many ranks to simulate.
+        """
+        check_simulated_ranks(nranks)
         name, most, sizes = self.profile.name, self.gpus_per_host, host_sizes(ranks_per_host)
         if max(sizes) > most:
             raise UsageError(f"--ranks-per-host is {max(sizes)}: expected at most {most} on {name}")
@@ -241,6 +248,15 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
     if "latency.within_rack" in cluster.profile.values and cluster.hosts_per_rack == 1:
         raise UsageError(f"{name}: latency.within_rack: expected hosts_per_rack too, above 1")
     return cluster
+
+
+def check_simulated_ranks(nranks: int) -> None:
+    """Raise UsageError if there are too many ranks to simulate."""
+    if nranks > MAX_SIMULATED_RANKS:
+        raise UsageError(
+            f"-np {nranks}: at most {MAX_SIMULATED_RANKS:,} ranks can be simulated or projected\n"
+            "emucoll profile --target extrapolates to more from smaller sizes"
+        )
 
 
 def sequential_hosts(nranks: int, ranks_per_host: RanksPerHost) -> Hosts:

@@ -39,7 +39,7 @@ def spec_of_command_line(words: tuple[str, ...]) -> Spec:
 
 @pytest.mark.parametrize("options", OPTIONS, ids=lambda options: "-".join(options))
 def test_the_same_spec_by_words_and_by_values(options: dict[str, object]) -> None:
-    (command,) = commands_of("file.toml", Table("run 1", options))
+    [[command]] = commands_of("file.toml", [Table("run 1", options)])
     given = {"record": False} | options  # `run` records unless told otherwise, a grid does not
     expected = spec_of_command_line((*command.words, *([] if given["record"] else ["--no-record"])))
     assert command.spec == expected
