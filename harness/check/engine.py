@@ -34,9 +34,10 @@ from emucoll.harness.check.trees import (
 from emucoll.harness.control.loops import LOOP
 from emucoll.harness.exits import USAGE
 from emucoll.harness.results.environment import environment_differences, read_environment
-from emucoll.harness.results.metrics import Metric, is_count, metrics_of
+from emucoll.harness.results.metrics import Metric, is_zero_if_absent, metrics_of
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.spec.series import series_key, series_names
+from emucoll.harness.spec.spec import Spec
 from emucoll.harness.spec.suggest import suggest_name
 from emucoll.harness.spec.typed import quoted
 from emucoll.loading import is_path
@@ -381,18 +382,27 @@ class _Checker:
                     yield self._judge_until_clear(gate, metric, of, group)
 
     def _has_base(self, gate: Gate, metric: str, of: str, group: Sequence[_RunHistory]) -> bool:
-        """Return whether the base has this metric for these runs. A count that the base lacks
-        counts as 0 there. Any other missing metric is noted for the warnings.
+        """Return whether the base has a value of this metric for these runs. If it does not, the
+        metric is noted for the warnings.
         """
         if any(history.base_failed for history in group):
             return False
-        if is_count(metric) or all(metric in history.base[0] for history in group):
+        if self._is_zero_if_absent(metric) or all(metric in history.base[0] for history in group):
             return True
         is_unmeasured = gate.kind == "time" and not self._compares_measured
         (self._not_comparable if is_unmeasured else self._missing_in_base).append(
             f"{metric} of {of}"
         )
         return False
+
+    def _is_zero_if_absent(self, metric: str) -> bool:
+        """Return whether a base that lacks this metric has done none of that work. A baseline holds
+        only the metrics that it was made for, so the absence of any other says nothing.
+        """
+        return is_zero_if_absent(metric) and (
+            self._baseline is None
+            or any(fnmatchcase(metric, pattern) for pattern in self._baseline.compared)
+        )
 
     def _judge_until_clear(
         self, gate: Gate, metric: str, of: str, group: Sequence[_RunHistory]
@@ -412,13 +422,7 @@ class _Checker:
 
     def _collect_values(self, metric: str, of: str, group: Sequence[_RunHistory]) -> MetricSeries:
         """Return the metric's values so far, by number of ranks."""
-        # A count that a run does not report is zero: a base without a store has made no requests
-        # to it. But a baseline holds only the metrics that it was made for, so the absence of any
-        # other says nothing.
-        absent_is_zero = is_count(metric) and (
-            self._baseline is None
-            or any(fnmatchcase(metric, pattern) for pattern in self._baseline.compared)
-        )
+        absent_is_zero = self._is_zero_if_absent(metric)
         sizes, unit = {}, ""
         for history in group:
             candidate = [each[metric] for each in history.candidate if metric in each]
@@ -482,10 +486,13 @@ def names_of_runs(spec: CheckSpec) -> list[str]:
     name.
     """
     series = [(run.name, series_key(run.spec)) for run in spec.runs]
+    by_name: dict[str | None, dict[Spec, None]] = {}
+    for name, own_series in series:
+        by_name.setdefault(name, {})[own_series] = None
+    differences = {name: series_names(tuple(keys)) for name, keys in by_name.items()}
     names = []
     for name, own_series in series:
-        same_name = {other: None for of_name, other in series if of_name == name}
-        difference = series_names(tuple(same_name))[own_series]
+        same_name, difference = by_name[name], differences[name][own_series]
         names.append(
             difference if name is None else name if len(same_name) == 1 else f"{name}, {difference}"
         )

@@ -68,8 +68,9 @@ def render_junit(result: CheckResult) -> bytes:
         failures=str(sum(gate.verdict == "fail" for gate in result.gates)),
         skipped=str(sum(gate.verdict == "inconclusive" for gate in result.gates)),
         errors=str(int(broken)),
-        time=f"{result.seconds or 0:.3f}",
     )
+    if result.seconds is not None:
+        suite.set("time", f"{result.seconds:.3f}")
     for gate, name in zip(result.gates, _unique_names(result.gates), strict=True):
         case = ElementTree.SubElement(
             suite, "testcase", classname=f"emucoll.{gate.kind}", name=name

@@ -67,10 +67,11 @@ class History:
             **msgspec.structs.asdict(index_entry(run, 1, result)), commit=commit, kind=result.kind
         )
         if result.repeats:
+            formed_s = [run.formation_s for run in result.repeats if run.formation_s is not None]
             entry = msgspec.structs.replace(
                 entry,
                 total_s=median(each.total_s for each in result.repeats),
-                formation_s=median(each.formation_s or 0.0 for each in result.repeats),
+                formation_s=median(formed_s) if formed_s else None,
             )
         files = {RESULT_FILE: to_json(result), ENTRY_FILE: msgspec.json.encode(entry)}
         try:

@@ -92,10 +92,15 @@ def _sum_known(values: Iterable[int | None]) -> int | None:
 
 
 def is_count(name: str) -> bool:
-    """Return whether a metric is a count, which has no noise. A count that a run does not report is
-    zero.
-    """
+    """Return whether a metric is a count, which has no noise."""
     return name.rpartition(".")[2] in (*COUNTS, *_OTHER_COUNTS)
+
+
+def is_zero_if_absent(name: str) -> bool:
+    """Return whether a run lacks this metric only if it does no such work: a run without a store
+    makes no requests to one. Any other metric that a run lacks is unknown.
+    """
+    return name.rpartition(".")[2] in (*COUNTS, "transfers", "rounds")
 
 
 def is_common_metric(name: str) -> bool:

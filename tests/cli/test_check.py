@@ -171,6 +171,21 @@ def test_work_that_there_was_not(check: Checking, repository: Path, against: str
     assert (requests["verdict"], requests["base"]) == ("fail", 0)
 
 
+def test_a_baseline_gives_no_base_value_that_it_does_not_hold(
+    check: Checking, repository: Path, tmp_path: Path
+) -> None:
+    runs = SMALL.partition("[[gates]]")[0].replace("[5, 40]", "5")
+    gate = '[[gates]]\nexact = "ranks.messages"\nat-most = 1\n'
+    (repository / "checks" / "small.toml").write_text(runs + gate)
+    assert check("--update").exit_code == 0
+    junit, markdown = tmp_path / "junit.xml", tmp_path / "check.md"
+    ended = check("--json", "--junit", junit, "--markdown", markdown)
+    failed = ended.document["gates"][0]
+    assert (failed["verdict"], failed["base"], failed["ratio"]) == ("fail", None, None)
+    assert "| ranks.messages | small | 5 | - |" in markdown.read_text()
+    assert "→" not in junit.read_text() + ended.error["evidence"]
+
+
 def test_a_phase_that_was_called_otherwise(check: Checking, repository: Path) -> None:
     """There is no comparing it, and noise has no part in that."""
     file = repository / "checks" / "small.toml"
@@ -234,6 +249,7 @@ def test_a_mistake_in_the_file(
     assert f"checks/small.toml: {what}" in told.error["what"]
     (case,) = ElementTree.parse(junit).getroot()
     assert case[0].tag == "error"
+    assert "time" not in ElementTree.parse(junit).getroot().attrib
     assert what in case[0].attrib["message"]
     assert "not checked" in markdown.read_text()
 
