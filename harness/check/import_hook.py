@@ -21,7 +21,7 @@ _VERSION_MODULES = ("_version", "__version__", "version")
 
 Event = Literal["loaded", "withheld", "ambiguous", "host"]
 """What a line of the log reports. `withheld`: the checkout lacks a module, and the file that exists
-elsewhere was not loaded in its place. `host`: emucoll's agent has started on a host.
+elsewhere, if any, was not loaded in its place. `host`: emucoll's agent has started on a host.
 """
 
 
@@ -92,7 +92,14 @@ class CheckoutFinder:
             for finder in others
             if hasattr(finder, "find_spec")
         )
-        spec = self._correct(name, path, next(filter(None, answers), None))
+        try:
+            found = next(filter(None, answers), None)
+        except ImportError:
+            # An installed finder may rely on modules that this checkout's revision does not have.
+            if not self._rules.sources.get(name):
+                raise
+            found = None
+        spec = self._correct(name, path, found)
         if (file := _file_of(spec)) is not None:
             self._log("loaded", name, file)
         return spec
@@ -105,8 +112,8 @@ class CheckoutFinder:
         sources = rules.sources.get(name) if _is_outermost(name) else None
         if file is not None and rules.is_own(file):
             # An ignored file, such as one in build/lib, may be an old copy of the source.
-            is_stale = sources and rules.top == rules.working_tree and is_inside(file, rules.ignored)
-            if not is_stale:
+            is_ignored = rules.top == rules.working_tree and is_inside(file, rules.ignored)
+            if not (sources and is_ignored):
                 return spec
         elif file is not None and rules.is_other_checkout(file):
             own = rules.top + file.removeprefix(rules.working_tree)
@@ -124,7 +131,8 @@ class CheckoutFinder:
             if name in self._namespaces:
                 return ModuleSpec(name, None, is_package=True)
             elsewhere = self._in_working_tree(name, path) or rules.copies.get(name)
-            return None if elsewhere is None else self._withhold(name, elsewhere)
+            if elsewhere is not None or sources is not None:
+                return self._withhold(name, elsewhere or "")
         if file is not None and (sources is not None or rules.copies.get(name) == file):
             if (version := self._withhold(name, file)) is not None:
                 return version

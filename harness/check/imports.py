@@ -30,6 +30,7 @@ class ImportAudit:
         """`name` is the checkout's name in messages. `named` are the modules that runs name."""
         self._name = name
         self._repository = repository
+        self._checkout = checkout
         self.rules = repository.rules(checkout)
         self._named = named
         self._read_bytes: dict[Path, int] = {}
@@ -105,7 +106,18 @@ class ImportAudit:
                 f"{self._name} imports {module}, which is not in git, so that each side cannot "
                 f"have its own: {file}\ncommit it, {_USE_BASELINE}"
             )
+        if self._is_named(module):
+            # Otherwise the run would count as new, and its gates would be left out.
+            for file_here in self._checkout.files_named(module):
+                raise UsageError(
+                    f"{self._name} cannot import {module}, although it has {file_here}\n"
+                    "put that module's folder on PYTHONPATH"
+                )
         self.missing.add(module)
+
+    def _is_named(self, module: str) -> bool:
+        """Return whether a run names this module or one inside it."""
+        return any(f"{name}.".startswith(f"{module}.") for name in self._named)
 
     def _judge_outside(self, module: str, file: str) -> None:
         """A file from outside the checkout must be third-party code."""
@@ -115,7 +127,7 @@ class ImportAudit:
                 "sides would run one file\nit is imported while Python starts: remove the .pth "
                 "file or the installation that does this"
             )
-        if any(f"{name}.".startswith(f"{module}.") for name in self._named):
+        if self._is_named(module):
             for namesake in self._repository.namesakes(module):
                 raise UsageError(
                     f"{self._name} has loaded {module} from {file}, which may be a copy of the "

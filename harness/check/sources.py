@@ -41,7 +41,8 @@ class Checkout:
         self.folder = PurePosixPath(folder.resolve().relative_to(self.top))
         self.revision = revision
         if revision is None:
-            listed = [str(file.relative_to(top)) for p in _FILES_WITHOUT_GIT for file in top.glob(p)]
+            found = (file for pattern in _FILES_WITHOUT_GIT for file in top.glob(pattern))
+            listed = [str(file.relative_to(top)) for file in found]
         else:
             patterns = "*.py", "*pyproject.toml", "*setup.cfg"
             listed = list_files(top, "--cached", "--others", "--exclude-standard", "--", *patterns)
@@ -268,7 +269,6 @@ class Repository:
         if tree.revision is None:
             return []
         listed = list_files(tree.top, "--others", "--ignored", "--exclude-standard", "--directory")
-        # git also lists a folder that is not ignored itself if it holds only ignored files.
         return [
             str(tree.top / path)
             for path in listed

@@ -72,13 +72,14 @@ def test_each_has_its_own_module(repository: Repository) -> None:
     repository.write("new")
     here = working_tree()
     assert count_changed_files(here) == 1
-    with checked_out(here, "main", ["emucoll", "harness", "mine"]) as base:
+    with checked_out(here, "main") as base:
         assert repository.worktrees() == 2
-        there = base.origins(["mine"])["mine"]
-        assert there is not None and Path(there).is_relative_to(base.top)
+        imports = SideBySide(here, [base, here]).imports
+        [there] = imports[base].rules.sources["mine"]
+        assert Path(there).is_relative_to(base.top)
         assert "'old'" in Path(there).read_text()
-        assert here.origins(["mine"]) == {"mine": str(repository.module)}
-        assert here.origins(["emucoll"]) == base.origins(["emucoll"])
+        assert imports[here].rules.sources["mine"] == [str(repository.module)]
+        assert "emucoll" not in imports[here].rules.sources | imports[base].rules.sources
         assert base.revision == here.revision
 
 
@@ -90,7 +91,7 @@ def test_what_a_killed_check_left_is_removed(repository: Repository, tmp_path: P
     left, used = (tmp_path / f"emucoll-{pid}-abc" for pid in (ended.pid, os.getpid()))
     for place in (left, used):
         repository.git("worktree", "add", "--detach", str(place / "repository"), "HEAD")
-    with checked_out(working_tree(), "HEAD", []):
+    with checked_out(working_tree(), "HEAD"):
         assert (left.exists(), used.exists()) == (False, True)
         assert repository.worktrees() == 3
     repository.git("worktree", "remove", str(used / "repository"))
@@ -102,7 +103,7 @@ def test_a_run_in_each(repository: Repository) -> None:
     words = "-np", "2", "--formation", "mine:Mine", "--world", "virtual"
     words = *words, "--cluster", "ethernet-64"
     here = working_tree()
-    with checked_out(here, "HEAD", ["mine"]) as base, SideBySide() as side_by_side:
+    with checked_out(here, "HEAD") as base, SideBySide(here, [base, here]) as side_by_side:
         repository.write("new", more="oh no")
         before, after = side_by_side.run([(base, words), (here, words)])
     assert before.ok and before.work.store is not None
@@ -117,30 +118,14 @@ def test_what_cannot_be_checked_out(
     here = working_tree()
     with (
         pytest.raises(UsageError, match="there is no revision 'nowhere' here"),
-        checked_out(here, "nowhere", []),
+        checked_out(here, "nowhere"),
     ):
         pass
     (repository.top / "later").mkdir()
     monkeypatch.chdir(repository.top / "later")
     with (
         pytest.raises(UsageError, match="HEAD has no folder later"),
-        checked_out(working_tree(), "HEAD", []),
-    ):
-        pass
-
-
-@pytest.mark.parametrize("repository", [""], indirect=True)
-def test_the_same_code_twice_is_refused(
-    repository: Repository, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A module that the revision lacks, and that is found in the working tree all the same."""
-    (repository.top / "src").mkdir()
-    (repository.top / "src" / "other.py").write_text("")
-    repository.git("add", "-A")
-    monkeypatch.setenv("PYTHONPATH", str(repository.top / "src"))
-    with (
-        pytest.raises(UsageError, match=r"other of HEAD .* would be imported from"),
-        checked_out(working_tree(), "HEAD", ["other"]),
+        checked_out(working_tree(), "HEAD"),
     ):
         pass
 
@@ -150,7 +135,7 @@ def test_outside_a_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
     here = working_tree()
     assert (here.revision, count_changed_files(here)) == (None, 0)
-    with pytest.raises(UsageError, match="is in no git repository"), checked_out(here, "HEAD", []):
+    with pytest.raises(UsageError, match="is in no git repository"), checked_out(here, "HEAD"):
         pass
 
 
@@ -168,7 +153,7 @@ def test_a_ctrl_c_counts_more_than_what_it_made_fail() -> None:
 def test_each_run_sees_its_own_cores_alone() -> None:
     """From the beginning: workers are as many as cores."""
     here, words = working_tree(), ["-np", "16"]
-    with SideBySide() as side_by_side:
+    with SideBySide(here, [here]) as side_by_side:
         for _ in range(3):
             both = side_by_side.run([(here, words), (here, words)])
             expected = len(os.sched_getaffinity(0)) // 2

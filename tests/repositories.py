@@ -1,0 +1,53 @@
+"""A user's git repository with a package `myboot`, and real installations of it by pip."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+PROJECT = """
+[build-system]
+requires = ["hatchling"]
+build-backend = "hatchling.build"
+
+[project]
+name = "{name}"
+version = "1"
+
+[tool.hatch.build]
+dev-mode-exact = {exact}
+
+[tool.hatch.build.targets.wheel]
+packages = ["{package}"]
+artifacts = ["*.py"]
+"""
+
+
+def project_file(package: str, name: str = "my-boot", finder: bool = False) -> str:
+    """With `finder`, an editable installation uses an import hook instead of a path."""
+    return PROJECT.format(name=name, package=package, exact=str(finder).lower())
+
+
+def write(top: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_text(text)
+
+
+def git(top: Path, *words: str) -> None:
+    names = "-c", "user.name=one", "-c", "user.email=one@example.org"
+    subprocess.run(["git", *names, *words], cwd=top, capture_output=True, check=True)
+
+
+def commit(top: Path, files: dict[str, str]) -> None:
+    """Write and commit the files. The repository is created if there is none."""
+    write(top, files)
+    git(top, "init", "-q", "-b", "main")
+    git(top, "add", "-A")
+    git(top, "commit", "-q", "-m", "a change")
+
+
+def pip_install(*words: object) -> None:
+    """Install without an index, with the build tools that the tests' own Python has."""
+    offline = "--quiet", "--no-deps", "--no-build-isolation", "--no-index"
+    pip = sys.executable, "-m", "pip", "--disable-pip-version-check"
+    subprocess.run([*pip, "install", *offline, *map(str, words)], check=True)
