@@ -3,10 +3,11 @@
 #   make demo          98,304 ranks: TCPStore formation, pipelined ring AllGather; result in out/demo,
 #                      with a picture to open
 #   make test          unit, conformance, agreement and command-line tests
-#   make test-scale    thousands of ranks (SCALE=ci: a bounded part)
+#   make test-scale    thousands of ranks, and more cases of what `make test` checks (SCALE=ci: a bounded part)
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P (SCALE=ci: likewise)
 #   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root (SCALE=ci: likewise)
 #   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index (SCALE=ci: likewise)
+#   make test-all      all of the above: every test, for more than an hour
 #   make lint          ruff, mypy --strict, import-linter
 #   make bench         emucoll beside C programs and beside its first release, as ratios (about 15 minutes)
 #   make clean         removes .venv and everything that was built or measured here
@@ -25,6 +26,7 @@ PIP = $(VENV)/bin/python -m pip --disable-pip-version-check --cache-dir "$(EMUCO
 INSTALL = $(PIP) install -qq -c constraints.txt
 PYTEST = $(VENV)/bin/python -m pytest
 IF_ANY = test $$? -eq 5  # pytest's exit code where the arguments leave it no test
+SMALL_TESTS := tests --ignore tests/scale --ignore tests/interop --ignore tests/cluster --ignore tests/install
 CC ?= cc
 CFLAGS ?= -O2
 WARNINGS := -std=gnu11 -Wall -Wextra
@@ -33,7 +35,7 @@ WARNINGS := -std=gnu11 -Wall -Wextra
 test test-scale test-interop test-cluster test-install bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-scale test-interop test-cluster test-install lint bench clean
+.PHONY: help demo test test-all test-scale test-interop test-cluster test-install lint bench clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -48,8 +50,13 @@ test: $(VENV)/.compiled
 	$(PYTEST) -n 5 -m "waits and not scale" tests/cli $(PYTEST_ARGS) || $(IF_ANY)
 	$(PYTEST) -m "alone and not scale" tests/cli tests/unit/net $(PYTEST_ARGS) || $(IF_ANY)
 
-test-scale: $(VENV)/.installed-dev
-	EMUCOLL_SCALE=$(SCALE) $(PYTEST) -o faulthandler_timeout=3600 -m scale $(if $(filter ci,$(SCALE)),tests/scale) $(PYTEST_ARGS)
+# The tests in tests/scale need the whole machine, so they run one at a time.
+test-scale: $(VENV)/.compiled
+ifneq ($(SCALE),ci)
+	$(PYTEST) -o faulthandler_timeout=3600 -n 3 -m "scale and not alone" $(SMALL_TESTS) $(PYTEST_ARGS) || $(IF_ANY)
+	$(PYTEST) -m "scale and alone" $(SMALL_TESTS) $(PYTEST_ARGS) || $(IF_ANY)
+endif
+	EMUCOLL_SCALE=$(SCALE) $(PYTEST) -o faulthandler_timeout=3600 -m scale tests/scale $(PYTEST_ARGS) || $(IF_ANY)
 
 # The [interop] extra stays out: the tests fetch single wheels into EMUCOLL_CACHE and load libnccl from there.
 test-interop: $(VENV)/.installed-dev
@@ -62,6 +69,12 @@ test-cluster: $(VENV)/.installed-ray
 # EMUCOLL_OTHER_PYTHON names another interpreter to install into, such as the newest release.
 test-install: $(VENV)/.installed-dev
 	EMUCOLL_SCALE=$(SCALE) $(PYTEST) -o faulthandler_timeout=3600 -m install tests/install $(PYTEST_ARGS)
+
+# One target after the other, also under -j, since some tests assert times. A failure does not hide later ones.
+test-all:
+	@failed=; for target in test test-scale test-interop test-cluster test-install; do \
+	    $(MAKE) --no-print-directory SCALE= $$target || failed="$$failed $$target"; done; \
+	test -z "$$failed" || { echo "failed:$$failed" >&2; exit 1; }
 
 lint: $(VENV)/.installed-dev
 	$(VENV)/bin/ruff check --output-format=concise .

@@ -101,7 +101,7 @@ BROAD = (
     "unit/sim/test_path.py::test_a_plan_is_blamed_alike_in_rounds_and_event_by_event[[]False-nccl*",
 )
 """What takes long and is much as others are. It counts as `broad`, as what is marked so does: `make
-test` runs the others, `make test-scale` all, when it runs everything.
+test` runs the others, and `make test-scale` and `make test-all` run these.
 """
 _is_broad = re.compile("|".join(map(translate, BROAD))).match  # each process asks it of every test
 

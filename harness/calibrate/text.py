@@ -6,7 +6,7 @@ Everything shown is in the result; nothing is calculated here.
 
 from emucoll.harness.calibrate.costs import COSTS
 from emucoll.harness.calibrate.document import CalibratedValue, CalibrateResult
-from emucoll.harness.text.failure import printable
+from emucoll.harness.escapes import printable
 from emucoll.harness.text.table import align, describe_environment, join_blocks, wrap_comment
 
 _TIME_UNITS = (("s", 1.0), ("ms", 1e-3), ("us", 1e-6), ("ns", 1e-9))

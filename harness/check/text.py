@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from xml.etree import ElementTree
 
 from emucoll.harness.check.document import CheckResult, GateResult
+from emucoll.harness.escapes import printable
 from emucoll.harness.text import markdown
-from emucoll.harness.text.failure import failure_lines, printable
+from emucoll.harness.text.failure import failure_lines
 from emucoll.harness.text.table import align, format_bytes, join_blocks, wrap_comment
 
 _HEADINGS = ("gate", "what", "ranks", "base", "candidate", "allowed", "ratio", "verdict")

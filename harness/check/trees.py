@@ -284,7 +284,9 @@ def checked_out(here: Tree, revision: str) -> Iterator[Tree]:
     _remove_stale_worktrees(here)
     with tempfile.TemporaryDirectory(prefix=f"emucoll-{os.getpid()}-") as place:
         top = Path(place).resolve() / here.top.name
-        git(here.folder, "worktree", "add", "--detach", "--force", str(top), commit)
+        # A clone may be set to check links out as text files, with which the code cannot run.
+        with_links = ("-c", "core.symlinks=true")
+        git(here.folder, *with_links, "worktree", "add", "--detach", "--force", str(top), commit)
         try:
             folder = top / here.folder.relative_to(here.top)
             if not folder.is_dir():

@@ -8,11 +8,11 @@ import click
 from emucoll.collectives.schedule import rounds_run
 from emucoll.errors import UsageError
 from emucoll.harness.cli.ending import emit, exit_on_error, finish
+from emucoll.harness.escapes import printable
 from emucoll.harness.options.options import COUNT, RANKS, SIZE
 from emucoll.harness.results.schema import ExportResult
 from emucoll.harness.results.storage import check_file_writable, save_file, save_lines
 from emucoll.harness.spec.names import refuse_unknown
-from emucoll.harness.text.failure import printable
 from emucoll.loading import find_schedule
 from emucoll.sim.goal import goal
 

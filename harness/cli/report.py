@@ -3,10 +3,10 @@
 import click
 
 from emucoll.harness.cli.ending import exit_on_error, finish
+from emucoll.harness.escapes import printable
 from emucoll.harness.page.document import ReportResult
 from emucoll.harness.profile.text import critical_path_lines
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.text.failure import printable
 from emucoll.harness.text.table import wrap_comment
 from emucoll.loading import look_in_working_folder
 

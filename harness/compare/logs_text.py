@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from statistics import median
 
 from emucoll.harness.compare.document import CompareResult, LogCommunicator, LogPhase, Row
-from emucoll.harness.text.failure import failure_lines, printable
+from emucoll.harness.escapes import printable
+from emucoll.harness.text.failure import failure_lines
 from emucoll.harness.text.table import align, wrap_comment
 
 MAX_COMMUNICATORS = 8

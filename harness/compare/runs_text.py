@@ -7,8 +7,9 @@ This module shows what the result holds and calculates nothing.
 from collections.abc import Sequence
 
 from emucoll.harness.compare.document import CompareResult, Row
+from emucoll.harness.escapes import printable
 from emucoll.harness.text import markdown
-from emucoll.harness.text.failure import failure_lines, printable
+from emucoll.harness.text.failure import failure_lines
 from emucoll.harness.text.table import align, format_bytes, join_blocks, wrap_comment
 
 _MARKS = {"worse": "+", "better": "-", "noise": "~", "same": " "}

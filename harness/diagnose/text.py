@@ -4,7 +4,7 @@ import textwrap
 from collections import Counter
 
 from emucoll.harness.diagnose.document import DiagnoseResult
-from emucoll.harness.text.failure import printable
+from emucoll.harness.escapes import printable
 from emucoll.harness.text.markdown import item
 
 _WIDTH, _LABEL_WIDTH = 100, 10

@@ -9,11 +9,14 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.spec import INT_MAX
+from emucoll.harness.values.clusters import check_simulated_ranks
 
 MAX_SIZES = 1_000
 """The highest number of sizes in one calculation."""
 MAX_FAILURES = 100_000_000
 """The highest number of failures in a Monte Carlo run, which takes about ten seconds."""
+MAX_FAILURES_IN_ALL = 100 * MAX_FAILURES
+"""The highest number of failures in the Monte Carlo runs of all sizes and plans together."""
 MAX_RATE = 1e9
 """The highest failure rate, in failures per 1,000 node-days: each node fails every 86 ms."""
 MAX_TIME_S = 1e12
@@ -80,6 +83,7 @@ def check(spec: EttSpec) -> None:
     ]
     for name, value, low, high in counts:
         _check_bounds(name, value, low, high)
+    _check_effort(spec)
     times = {
         "--checkpoint-write": spec.checkpoint_write_s,
         "--checkpoint-interval": spec.checkpoint_interval_s,
@@ -99,6 +103,18 @@ def check(spec: EttSpec) -> None:
     if spec.out is not None and "\0" in spec.out:
         raise UsageError(f"--out {spec.out!r}: expected a path")
     _check_combinations(spec)
+
+
+def _check_effort(spec: EttSpec) -> None:
+    """Raise UsageError if the lists together ask for more than can be calculated in an hour."""
+    points = max(1, len(spec.n)) * max(1, len(spec.plan))
+    if points * spec.monte_carlo > MAX_FAILURES_IN_ALL:
+        raise UsageError(
+            f"{points} sizes and plans with --monte-carlo {spec.monte_carlo} each are too many: "
+            f"expected at most {MAX_FAILURES_IN_ALL:,} failures in all"
+        )
+    if spec.plan and spec.n:
+        check_simulated_ranks(max(spec.n))
 
 
 def _check_combinations(spec: EttSpec) -> None:

@@ -6,9 +6,9 @@ This module shows what the result holds and calculates nothing.
 
 from collections.abc import Sequence
 
+from emucoll.harness.escapes import printable
 from emucoll.harness.ett.document import EttParts, EttPoint, EttResult
 from emucoll.harness.results.storage import PICTURE_FILE, RESULT_FILE
-from emucoll.harness.text.failure import printable
 from emucoll.harness.text.table import (
     align,
     format_number,

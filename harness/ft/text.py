@@ -4,6 +4,7 @@ Lines that begin with `#` are for people. Each other line is one row of data, su
 text shows what the result holds, and nothing is computed here.
 """
 
+from emucoll.harness.escapes import printable
 from emucoll.harness.ft.document import (
     FtResult,
     FuzzResult,
@@ -15,7 +16,7 @@ from emucoll.harness.ft.spec import FtSpec, format_fault
 from emucoll.harness.results.schema import Document
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.spec.units import format_time, pluralize
-from emucoll.harness.text.failure import failure_lines, printable
+from emucoll.harness.text.failure import failure_lines
 from emucoll.harness.text.short import UNKNOWN, render_short, short_seconds
 from emucoll.harness.text.table import align, format_number, join_blocks, saved_lines, wrap_comment
 

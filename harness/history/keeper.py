@@ -3,11 +3,11 @@
 from collections.abc import Callable
 
 from emucoll.errors import UsageError
+from emucoll.harness.escapes import printable
 from emucoll.harness.history.commits import find_commit
 from emucoll.harness.history.store import History, runs_to_keep
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.spec.spec import Spec
-from emucoll.harness.text.failure import printable
 
 
 class Keeper:

@@ -1,8 +1,8 @@
 """Draws a metric over commits as text: a bar for each commit."""
 
+from emucoll.harness.escapes import printable
 from emucoll.harness.history.document import HistoryResult, Point, Series
 from emucoll.harness.spec.units import pluralize
-from emucoll.harness.text.failure import printable
 from emucoll.harness.text.table import align, format_bytes, join_blocks, wrap_comment
 
 BAR_COLUMNS, SUBJECT_COLUMNS = 20, 36

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from emucoll.errors import UsageError
 from emucoll.harness.board import Board, posting_to
+from emucoll.harness.escapes import printable
 from emucoll.harness.history.store import state_folder
 from emucoll.harness.live.server import LiveServer
 from emucoll.harness.results.storage import REPORT_FILE, RESULT_FILE, check_file_writable, save_file
-from emucoll.harness.text.failure import printable
 
 LAST_REPORT_FILE = "live-report.html"
 """The file in the state folder that keeps the last report of a command without `--out`."""

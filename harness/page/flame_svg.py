@@ -9,7 +9,7 @@ from colorsys import hls_to_rgb
 from html import escape
 
 from emucoll.harness.analysis.flames import Flame
-from emucoll.harness.text.failure import printable
+from emucoll.harness.escapes import printable
 
 _WIDTH_PX, _ROW_PX, _MARGIN_PX = 1200, 17, 8
 _LETTER_PX = 6.4

@@ -10,6 +10,7 @@ from typing import TypeAlias
 import numpy as np
 
 from emucoll.errors import UsageError
+from emucoll.harness.escapes import printable
 from emucoll.harness.ett.document import EttResult
 from emucoll.harness.ft.document import FtResult
 from emucoll.harness.gallery.document import GalleryResult
@@ -30,7 +31,6 @@ from emucoll.harness.results.storage import (
 )
 from emucoll.harness.spec.spec import INT_MAX
 from emucoll.harness.sweep.document import SweepResult
-from emucoll.harness.text.failure import printable
 
 Result: TypeAlias = RunResult | ProfileResult
 MultiSizeResult: TypeAlias = ProjectResult | SweepResult | EttResult | GalleryResult

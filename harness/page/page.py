@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.escapes import printable
 from emucoll.harness.ft.spec import FtSpec
 from emucoll.harness.page import (
     counts,
@@ -33,7 +34,6 @@ from emucoll.harness.page.material import (
 from emucoll.harness.page.parts import Section, Text
 from emucoll.harness.results.storage import REPORT_FILE, check_file_writable, save_file
 from emucoll.harness.run.queues import QUEUE_WARNING
-from emucoll.harness.text.failure import printable
 
 _SECTIONS: tuple[Callable[[Material], Section | Missing], ...] = (
     verdict.section,

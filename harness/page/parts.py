@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.harness.text.failure import printable
+from emucoll.harness.escapes import printable
 from emucoll.harness.text.picture import escape_html
 
 Json: TypeAlias = dict[str, Any]

@@ -7,6 +7,7 @@ It shows what the result holds, and calculates nothing.
 from collections.abc import Sequence
 
 from emucoll.harness.analysis.growth import TERMS
+from emucoll.harness.escapes import printable
 from emucoll.harness.profile.document import (
     UNITS,
     Finding,
@@ -16,7 +17,6 @@ from emucoll.harness.profile.document import (
 )
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.storage import REPORT_FILE, RESULT_FILE
-from emucoll.harness.text.failure import printable
 from emucoll.harness.text.short import UNKNOWN, render_short, short_seconds
 from emucoll.harness.text.table import align, format_bytes, join_blocks, saved_lines, wrap_comment
 

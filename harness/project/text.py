@@ -7,11 +7,11 @@ what the result holds, and nothing is computed here.
 from collections.abc import Sequence
 
 from emucoll.harness.analysis.laws import ALL_ZERO, NOT_ENOUGH_SIZES
+from emucoll.harness.escapes import printable
 from emucoll.harness.project.document import ProjectedPhase, ProjectedPlan, ProjectResult
 from emucoll.harness.results.storage import PROJECTION_FILE, RESULT_FILE
 from emucoll.harness.spec.groups import CALLED_INITS
 from emucoll.harness.spec.layouts import Layout
-from emucoll.harness.text.failure import printable
 from emucoll.harness.text.table import (
     align,
     format_number,

@@ -5,6 +5,7 @@ are computed here.
 from collections.abc import Sequence
 from statistics import median
 
+from emucoll.harness.escapes import printable
 from emucoll.harness.project.published import BASIS_LEGEND, is_miss
 from emucoll.harness.project.validate_spec import EMULATION, LATENCY_BOUND, Regime
 from emucoll.harness.project.validation import (
@@ -15,7 +16,6 @@ from emucoll.harness.project.validation import (
     ValidatedPoint,
     ValidateResult,
 )
-from emucoll.harness.text.failure import printable
 from emucoll.harness.text.table import align, join_blocks, wrap_comment
 
 _TITLES: dict[Regime, str] = {

@@ -15,6 +15,11 @@ STARTED_SHARE, CHECKED_IN_SHARE, FORMED_SHARE = 0.4, 0.3, 0.3
 """The shares of a rank's formation that count as done when it is let in, has checked in, and has
 formed. With these the whole grows most evenly, through a store and through a root.
 """
+STAGGER, STAGGERED_WEIGHT = "bootstrap.delay", 0.5
+"""The phase in which NCCL's ranks sleep before they check in, and how much such a rank counts as
+started. It has opened its listeners but has yet to connect. Ranks reach this phase in a burst, and
+if they counted in full, the first estimates would be too short by a third or more.
+"""
 
 
 def formed_share(
@@ -32,7 +37,8 @@ def formed_share(
     """
     if together:
         return (checked_in + formed) / (2 * nranks)
-    started = sum(phases.values()) - sum(phases.get(phase, 0) for phase in NOT_STARTED)
+    started: float = sum(phases.values()) - sum(phases.get(phase, 0) for phase in NOT_STARTED)
+    started -= (1 - STAGGERED_WEIGHT) * phases.get(STAGGER, 0)
     return (
         STARTED_SHARE * started + CHECKED_IN_SHARE * checked_in + FORMED_SHARE * formed
     ) / nranks

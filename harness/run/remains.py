@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from emucoll.harness.control.controller import Outcome
 from emucoll.harness.control.lifecycle import RankFailure
 from emucoll.harness.control.ranks import ADMISSION, CRASHED, DONE, NEVER_STARTED, START_SKEW
+from emucoll.harness.escapes import printable
 from emucoll.harness.remains.logs import BOOTSTRAP_PARTS
 from emucoll.harness.remains.scene import Answer, Group, Init, Reach, Scene
 from emucoll.harness.results.schema import RunResult
@@ -19,7 +20,6 @@ from emucoll.harness.spec.network_faults import HostFault
 from emucoll.harness.spec.releases import release_of
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.spec import Spec, format_injection
-from emucoll.harness.text.failure import printable
 
 
 def scene_of(resolved: Resolved, outcome: Outcome, times: Times) -> Scene:

@@ -8,6 +8,7 @@ from datetime import datetime
 from statistics import median
 
 from emucoll.harness.analysis.growth import CONSTANT, MIN_SIZES, TERMS
+from emucoll.harness.escapes import printable
 from emucoll.harness.results.keeping import is_saved
 from emucoll.harness.results.metrics import metrics_of
 from emucoll.harness.results.schema import RunResult
@@ -16,7 +17,7 @@ from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.units import pluralize
 from emucoll.harness.sweep.document import KeptRun, Law, RunsResult, StoredRun, SweepResult
 from emucoll.harness.sweep.spec import SweepSpec, points_of
-from emucoll.harness.text.failure import failure_lines, printable
+from emucoll.harness.text.failure import failure_lines
 from emucoll.harness.text.table import align, format_bytes, format_number, join_blocks, wrap_comment
 
 _COLUMNS: dict[str, tuple[str, str, float]] = {

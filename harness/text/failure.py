@@ -8,7 +8,7 @@ none reaches the terminal.
 
 import textwrap
 
-from emucoll.harness.escapes import printable as printable
+from emucoll.harness.escapes import printable
 from emucoll.harness.results.schema import Document, RunError, RunResult
 from emucoll.harness.stuck import Stacks
 from emucoll.harness.text.stacks import stack_lines

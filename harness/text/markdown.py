@@ -5,7 +5,7 @@ character acts as markup.
 import re
 from collections.abc import Sequence
 
-from emucoll.harness.text.failure import printable
+from emucoll.harness.escapes import printable
 
 _MARKUP = re.compile(
     r"[\\`*~\[\]<>&|$]|(?<![^\W_])_|_(?![^\W_])|^[-+#](?=[-+#]*\s)|(?<=^\d)[.)](?!\S)"

@@ -10,11 +10,12 @@ from statistics import median
 
 from msgspec.structs import replace
 
+from emucoll.harness.escapes import printable
 from emucoll.harness.results.keeping import is_saved
 from emucoll.harness.results.phases import largest_phase
 from emucoll.harness.results.schema import Document, RunResult, RunWarning
 from emucoll.harness.spec.units import pluralize
-from emucoll.harness.text.failure import printable, render_failure
+from emucoll.harness.text.failure import render_failure
 from emucoll.harness.text.table import describe_spread
 from emucoll.plans.steps import REST
 

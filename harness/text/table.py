@@ -10,6 +10,7 @@ import textwrap
 from collections.abc import Iterable, Sequence
 from statistics import median, stdev
 
+from emucoll.harness.escapes import printable
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.keeping import is_saved
 from emucoll.harness.results.schema import AllGather, Document, Phase, RunResult
@@ -18,7 +19,7 @@ from emucoll.harness.spec.groups import CALLED_INITS, format_groups
 from emucoll.harness.spec.skew import format_skew
 from emucoll.harness.spec.spec import Spec, format_injection
 from emucoll.harness.spec.units import format_size
-from emucoll.harness.text.failure import failure_lines, printable
+from emucoll.harness.text.failure import failure_lines
 from emucoll.harness.work import Work
 from emucoll.hosts import host_sizes
 

@@ -84,6 +84,13 @@ def test_a_stall_of_zero_is_not_assumed_silently(emucoll: Commands) -> None:
     assert f"{given.document['points'][0]['ett']:.4f}" in emucoll(*isolated).warnings["no-stall"]
 
 
+def test_too_many_simulated_failures_are_refused(emucoll: Commands) -> None:
+    sizes = ",".join(map(str, range(1001, 2001)))
+    refused = emucoll("ett", "-n", sizes, "--monte-carlo", "1e8", "--json")
+    assert refused.exit_code == 2
+    assert "at most 10,000,000,000 failures in all" in refused.error["what"]
+
+
 def test_healing_that_outlasts_the_collective_timeout_is_named(emucoll: Commands) -> None:
     job = (
         *("--replicas", 4, "--steps", 10, "--step-time", "2s", "--state-size", "100GB"),

@@ -7,10 +7,11 @@ result holds, and nothing is computed here.
 from collections.abc import Sequence
 
 from emucoll.harness.analysis.growth import MIN_SIZES
+from emucoll.harness.escapes import printable
 from emucoll.harness.ft.coordination.document import CoordinationResult, MetricGrowth, Point
 from emucoll.harness.ft.coordination.spec import CoordinationSpec
 from emucoll.harness.spec.units import pluralize
-from emucoll.harness.text.failure import failure_lines, printable
+from emucoll.harness.text.failure import failure_lines
 from emucoll.harness.text.table import align, format_bytes, format_number, join_blocks, wrap_comment
 
 _LIMITATIONS = (

@@ -15,8 +15,8 @@ from emucoll.harness.check.text import (
     render_check_markdown,
     render_junit,
 )
+from emucoll.harness.escapes import printable
 from emucoll.harness.results.schema import RunError, RunWarning
-from emucoll.harness.text.failure import printable
 
 VERDICTS: list[CheckVerdict] = ["pass", "fail", "inconclusive"]
 

@@ -21,6 +21,12 @@ def test_workers_that_have_not_told_anything_have_not_begun() -> None:
     assert share == pytest.approx(0.35)
 
 
+def test_ranks_that_sleep_in_a_stagger_have_done_less_than_those_that_connect() -> None:
+    sleeping = formed_share(100, {"bootstrap.delay": 100}, 0, 0, together=False)
+    connecting = formed_share(100, {"bootstrap.create_store": 100}, 0, 0, together=False)
+    assert 0 < sleeping < connecting
+
+
 def test_before_a_root_that_collects_check_ins_are_half_of_it() -> None:
     phases = {"bootstrap.recv": 50, "bootstrap.delay": 50}
     assert formed_share(100, phases, 50, 0, together=True) == 0.25

@@ -6,8 +6,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
+from emucoll.harness.escapes import printable
 from emucoll.harness.text import markdown
-from emucoll.harness.text.failure import printable
 
 NASTY = st.one_of(
     st.text(),
