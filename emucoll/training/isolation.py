@@ -110,7 +110,7 @@ def split(job: Job, isolation: Isolation) -> Split:
         whole=whole,
         running=running,
         stalled=stalled * running,
-        degraded=1.0 - running - stalled * running,
+        degraded=max(0.0, 1.0 - running - stalled * running),
     )
 
 

@@ -2,6 +2,7 @@
 a call that never returns becomes a PolicyError that names the file and the line.
 """
 
+import inspect
 import signal
 import sys
 import threading
@@ -100,6 +101,9 @@ def _mistake_in(decision: object) -> str:
     """Describe what is wrong with a policy's result; empty if nothing is."""
     if isinstance(decision, str):
         return ""
+    if inspect.iscoroutine(decision):
+        decision.close()
+        return "a coroutine: write `def`, not `async def`"
     if not isinstance(decision, View):
         return f"{decision!r:.80}: expected a View, or a text that says why there is none yet"
     if not isinstance(decision.epoch, int) or decision.epoch < 0:

@@ -51,6 +51,7 @@ class _Parts(msgspec.Struct):
 
 class _Error(msgspec.Struct):
     what: str
+    cause: str | None = None
 
 
 class _Job(msgspec.Struct):
@@ -61,6 +62,7 @@ class _Job(msgspec.Struct):
     parts: _Parts
     warnings: list[RunWarning] = []
     error: _Error | None = None
+    restores: list[object] = []
 
 
 def read_recovery(directory: str) -> MeasuredJob:
@@ -85,6 +87,12 @@ def read_recovery(directory: str) -> MeasuredJob:
             f"--recovery {directory}: that job has not begun, or its result is damaged ({error})"
         ) from None
     if all(failure.out_s is None for failure in job.failures):
+        if job.error is not None:
+            cause = "" if job.error.cause is None else f": {job.error.cause}"
+            raise UsageError(
+                f"--recovery {directory}: that job failed before a lost replica worked again: "
+                f"{job.error.what}{cause}"
+            )
         raise UsageError(
             f"--recovery {directory}: no replica was lost there and came back; expected a job with "
             "--inject replica=1:kill@5s,back=3s or the like"
@@ -107,6 +115,11 @@ def _warnings(job: _Job, directory: str) -> list[RunWarning]:
     texts = {warning.code: warning.text for warning in job.warnings if warning.code in _CAVEATS}
     if job.error is not None:
         texts["job-failed"] = f"the job failed: {job.error.what}"
+    if job.restores:
+        texts["whole-job-lost"] = (
+            "the job lost all replicas at once and went back to a checkpoint, which is counted "
+            "here as several cheap failures of one replica; measure isolation with single losses"
+        )
     if any(failure.degraded_s is None for failure in job.failures):
         texts["old-accounting"] = (
             "emucoll 0.2.0 wrote this result, and counted some stalls as training; run the job "

@@ -101,11 +101,13 @@ def commit_intervals(
     heartbeat_timeout_s: float,
     step_time_s: float,
     failed_at_s: float | None = None,
+    last_view_s: float = 0.0,
 ) -> list[Interval]:
     """Return one interval for each committed step, in the order of the steps.
 
     `tried` has the attempts of all replicas. `disturbances` are in the order of time. If the job
-    ended at `failed_at_s` with steps left to do, a last interval without work reaches until then.
+    ended at `failed_at_s` with steps left to do, a last interval without work reaches until then;
+    `last_view_s`, the time of its last view, shows whether it was still waiting for one.
     """
     commits: dict[int, Attempt] = {}
     for report in sorted(tried, key=lambda report: report.attempt.voted_s):
@@ -129,7 +131,7 @@ def commit_intervals(
         )
         begin_s, previous = end_s, commit
     if failed_at_s is not None and failed_at_s > begin_s:
-        stall = ledger.stall_until_failure(begin_s, failed_at_s)
+        stall = ledger.stall_until_failure(begin_s, failed_at_s, last_view_s)
         intervals.append(Interval(None, begin_s, failed_at_s, 0, stall, cause_at(failed_at_s)))
     return intervals
 
@@ -179,14 +181,21 @@ class _Ledger:
             return known + Stall(heal=rest_s)
         return known + Stall(view=rest_s)
 
-    def stall_until_failure(self, begin_s: float, end_s: float) -> Stall:
+    def stall_until_failure(self, begin_s: float, end_s: float, last_view_s: float) -> Stall:
         """Return the stall between the last commit and the end of a job that did not complete."""
-        last_vote_s, process = max(
-            (own[-1].last.voted_s, process) for process, own in self._computations.items()
+        _, last_vote_s, process = max(
+            (
+                own[-1].last.voted_s > begin_s and not own[-1].last.heals,
+                own[-1].last.voted_s,
+                process,
+            )
+            for process, own in self._computations.items()
         )
         # Nobody reports the attempt that was under way at the end.
-        computed_s = min(end_s, max(begin_s, last_vote_s) + self._step_time_s)
-        known = self._wasted(process, begin_s, end_s) + self._view_wait(computed_s, end_s)
+        since_s = max(begin_s, last_vote_s)
+        viewed_s = min(end_s, last_view_s) if last_view_s > since_s else end_s
+        known = self._wasted(process, begin_s, end_s)
+        known += self._view_wait(since_s + self._step_time_s, viewed_s)
         return known + Stall(repeat=max(0.0, end_s - begin_s - known.total))
 
     def _exchange_of(self, attempt: Attempt) -> Exchange:

@@ -182,8 +182,10 @@ class JobTracker:
         self._carry_out(EndJob(self.history.failure))
 
     def _set_failure(self, why: str) -> None:
-        """Set the reason why the job failed, unless there already is one."""
+        """Set the reason why the job has lost too many replicas, unless it has failed already."""
         if self.history.failure is None:
+            if self.history.quorum_timeouts:  # `why` counts some that are about to end as well
+                why = "too few replicas are left to train"
             self.history.failure = why
             # Replicas that gave up waiting are the coordinator's doing, not the faults'.
             self.history.has_lost_too_many = not self.history.quorum_timeouts

@@ -11,7 +11,11 @@ from emucoll.harness.spec.units import format_time
 
 _MAX_REPLICAS_NAMED = 8
 _SLOW_HEALING_REMEDY = "a longer --collective-timeout, or more --heal-bandwidth"
-_QUORUM_REMEDY = "a --quorum-timeout longer than a step, --join-timeout and a replica's return"
+_QUORUM_REMEDY = (
+    "a --quorum-timeout above the longest wait for a view: for a step of the others, for a dead "
+    "replica's --heartbeat-timeout, for a late one's --join-timeout, or for --min-replicas to be "
+    "there"
+)
 
 
 def explain_failure(spec: FtSpec, history: History, what: str) -> RunError:
@@ -71,22 +75,25 @@ def warnings_of(
 
 
 def _healing_failed(spec: FtSpec, history: History) -> bool:
-    """Return whether healing takes too long, and a step has failed in which a replica had to."""
-    if heal_s(spec) <= spec.collective_timeout_s:
+    """Return whether a step has failed because the others did not wait for a replica to heal."""
+    if not heal_s(spec) or heal_s(spec) + spec.step_time_s <= spec.collective_timeout_s:
         return False
-    return any(
-        not report.attempt.committed
-        and (report.attempt.heals or report.attempt.reduce_s >= spec.collective_timeout_s)
-        for report in history.tried
-    )
+    failed = [report.attempt for report in history.tried if not report.attempt.committed]
+    timed_out = {a.epoch for a in failed if a.reduce_s >= 0.99 * spec.collective_timeout_s}
+    if heal_s(spec) > spec.collective_timeout_s:  # the job may have ended before the healer's vote
+        return bool(timed_out) or any(attempt.heals for attempt in failed)
+    return any(attempt.heals and attempt.epoch in timed_out for attempt in failed)
 
 
 def _slow_healing(spec: FtSpec) -> str:
-    return (
-        f"healing takes {heal_s(spec):g} s (--state-size / --heal-bandwidth), longer than "
-        f"--collective-timeout ({spec.collective_timeout_s:g} s), so the other replicas give up "
-        "every step in which one heals"
-    )
+    takes = f"healing takes {heal_s(spec):g} s (--state-size / --heal-bandwidth)"
+    timeout = f"--collective-timeout ({spec.collective_timeout_s:g} s)"
+    if heal_s(spec) > spec.collective_timeout_s:
+        return (
+            f"{takes}, longer than {timeout}, so the other replicas give up every step in which "
+            "one heals"
+        )
+    return f"{takes}, and with the step before it longer than {timeout}, so steps were given up"
 
 
 def _quorum_timeouts(spec: FtSpec, history: History) -> str:

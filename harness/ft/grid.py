@@ -20,8 +20,11 @@ from emucoll.harness.ft.result import build_result
 from emucoll.harness.ft.spec import FtSpec, heal_s, heartbeat_s, quorum_timeout_s
 from emucoll.harness.ft.virtual import simulate_whole
 from emucoll.harness.progress import Progress
+from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.keeping import lock_directory, try_save
 from emucoll.harness.results.schema import RunError, RunWarning
+from emucoll.harness.results.storage import RESULT_FILE, prepare_directory, save_file
 from emucoll.harness.values.clusters import find_cluster
 from emucoll.training.isolation import isolated_effective
 from emucoll.training.model import Job
@@ -51,8 +54,21 @@ class CostAssumptions:
 
 
 def compare(specs: Sequence[FtSpec], costs: CostAssumptions, progress: Progress) -> GridResult:
-    """Simulate the job of each choice and return what all of them cost. Raises UsageError."""
+    """Simulate the job of each choice and return what all of them cost. The result is saved if the
+    jobs name a folder. Raises UsageError.
+    """
     _check(costs)
+    out = specs[0].out
+    with lock_directory(out):
+        if out is not None:
+            prepare_directory(out)
+        result = _compare(specs, costs, progress)
+        if out is not None:
+            try_save(result, lambda: save_file(to_json(result), f"{out}/{RESULT_FILE}"))
+    return result
+
+
+def _compare(specs: Sequence[FtSpec], costs: CostAssumptions, progress: Progress) -> GridResult:
     rows, warnings, bounds = [], [], _TimeoutBounds()
     unrecovered = set()
     environment = read_environment("virtual")
@@ -66,11 +82,17 @@ def compare(specs: Sequence[FtSpec], costs: CostAssumptions, progress: Progress)
         bounds.add_job(spec, history)
         rows.append(_row(spec, result, costs, count_evictions(history)))
         for warning in result.warnings:
-            if warning.text != rows[-1].error:
+            if warning.text != rows[-1].error and warning.code != "not-recovered":
                 text = f"row {index + 1}: {warning.text}"
                 warnings.append(RunWarning(code=warning.code, text=text))
             if warning.code == "replicas-dropped":
                 unrecovered.add(index)
+        if rows[-1].ett is not None and any(loss.out_s is None for loss in result.failures):
+            text = (
+                f"row {index + 1}: the simulated job ended before a lost replica worked again, so "
+                "only a part of the cost is counted; use back= in --inject, and enough --steps"
+            )
+            warnings.append(RunWarning(code="not-recovered", text=text))
     good = [index for index, row in enumerate(rows) if row.gpu_hours is not None and not row.error]
     return GridResult(
         kind="simulated",
@@ -171,20 +193,24 @@ class _TimeoutBounds:
     def __init__(self) -> None:
         """Begin with bounds of 0 s."""
         self._late_s = self._silent_s = self._collective_s = self._view_s = 0.0
+        self._given_up_s = 0.0
+        """The longest quorum timeout that a replica ran into."""
 
     def add_job(self, spec: FtSpec, history: History) -> None:
         """Update the bounds with the history of a job."""
+        is_sound = history.failure is None and not history.quorum_timeouts
         asked: dict[tuple[int, int], list[float]] = defaultdict(list)
         for each in history.tried:
             attempt = each.attempt
-            self._view_s = max(self._view_s, attempt.viewed_s - attempt.asked_s)
+            if is_sound:
+                self._view_s = max(self._view_s, attempt.viewed_s - attempt.asked_s)
             if not attempt.heals:  # a healing replica may come at any time
                 asked[attempt.step, attempt.epoch].append(attempt.asked_s)
             if attempt.committed:
                 took_s = attempt.reconfigure_s + attempt.heal_s + attempt.reduce_s
                 self._collective_s = max(self._collective_s, took_s)
         if history.quorum_timeouts:
-            self._view_s = max(self._view_s, quorum_timeout_s(spec) or 0.0)
+            self._given_up_s = max(self._given_up_s, quorum_timeout_s(spec) or 0.0)
         if any(report.attempt.heals for report in history.tried):
             self._collective_s = max(self._collective_s, heal_s(spec))
         spreads = (max(times) - min(times) for times in asked.values())
@@ -210,11 +236,13 @@ class _TimeoutBounds:
                 timeout="--collective-timeout",
                 exceed_s=self._collective_s,
                 because="the longest healthy collective, healing included: else healthy "
-                "replicas give it up",
+                "replicas give it up. It must also exceed --heartbeat-timeout",
             ),
             TimeoutBound(
                 timeout="--quorum-timeout",
-                exceed_s=self._view_s,
-                because="the longest wait for a view: else the replica that waits ends",
+                exceed_s=self._view_s or self._given_up_s,
+                because="the longest wait for a view: else the replica that waits ends"
+                if self._view_s
+                else "and by an unknown amount: no job came through with such a timeout",
             ),
         ]

@@ -44,6 +44,7 @@ def intervals_of(spec: FtSpec, history: History) -> list[Interval]:
         spec.heartbeat_timeout_s,
         spec.step_time_s,
         failed_at_s=None if is_complete else history.ended_s,
+        last_view_s=history.views[-1].at_s if history.views else 0.0,
     )
 
 
@@ -147,13 +148,14 @@ def _failures(
     return belongs to the loss, too.
     """
     disturbances = history.disturbances
+    first_losses = _first_losses(disturbances)
     by_loss: dict[int, list[Interval]] = defaultdict(list)
     for interval in found:
         if interval.cause is not None:
-            by_loss[_loss_index(interval.cause, disturbances)].append(interval)
+            by_loss[first_losses[interval.cause]].append(interval)
     failures = []
     for index, loss in enumerate(disturbances):
-        if loss.is_loss:
+        if first_losses[index] == index:
             later = (
                 each.at_s - began_s
                 for each in disturbances[index:]
@@ -190,14 +192,19 @@ def _downtime_s(loss: Disturbance, tried: Sequence[StepAttempt]) -> float | None
     return None if first_s is None else first_s - loss.at_s
 
 
-def _loss_index(index: int, disturbances: Sequence[Disturbance]) -> int:
-    """Return the index of the loss that the disturbance at `index` belongs to: for a return the
-    loss before it, for a loss itself.
+def _first_losses(disturbances: Sequence[Disturbance]) -> list[int]:
+    """Return for each disturbance the index of the loss with which that absence began. Faults that
+    overlap on one replica, such as deafness and muteness, are one failure.
     """
-    replica = disturbances[index].replica
-    while not disturbances[index].is_loss or disturbances[index].replica != replica:
-        index -= 1
-    return index
+    began: dict[int, int] = {}
+    is_absent: dict[int, bool] = {}
+    indices = []
+    for index, event in enumerate(disturbances):
+        if event.is_loss and not is_absent.get(event.replica):
+            began[event.replica] = index
+        is_absent[event.replica] = event.is_loss
+        indices.append(began[event.replica])
+    return indices
 
 
 def _view_changes(history: History, began_s: float) -> list[ViewMembers]:

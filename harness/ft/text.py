@@ -216,8 +216,9 @@ def render_grid(result: GridResult) -> str:
     assert spec is not None and result.job_length_s is not None
     faults = " ".join(f"--inject {format_fault(fault)}" for fault in spec.inject)
     head = wrap_comment(
-        f"{len(result.rows)} choices for a job of {spec.ranks_per_replica} ranks a replica, policy "
-        f"{printable(spec.policy)}, simulated on {printable(spec.cluster)}: {faults}"
+        f"{len(result.rows)} choices for a job of {pluralize(spec.ranks_per_replica, 'rank')} per "
+        f"replica, policy {printable(spec.policy)}, simulated on {printable(spec.cluster)}: "
+        f"{faults}"
     )
     head += wrap_comment(
         f"ett and GPU-hours: {result.failures_per_1000_node_days:g} failures per 1,000 node-days, "
@@ -264,4 +265,5 @@ def render_grid(result: GridResult) -> str:
             f"{must.timeout} must exceed {format_time(must.exceed_s)}: {must.because}"
         )
     ]
-    return join_blocks([head, table, errors, _warnings(result), [*best, *musts]])
+    saved = [] if spec.out is None else saved_lines(result, spec.out, RESULT_FILE)
+    return join_blocks([head, table, errors, _warnings(result), [*best, *musts], saved])

@@ -84,6 +84,27 @@ def test_a_stall_of_zero_is_not_assumed_silently(emucoll: Commands) -> None:
     assert f"{given.document['points'][0]['ett']:.4f}" in emucoll(*isolated).warnings["no-stall"]
 
 
+def test_a_host_that_is_cut_off_in_both_directions_is_one_failure(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    cut = [f"--inject=replica=1:{what}@5.5s,back=10s" for what in ("deaf", "mute")]
+    job = (*VIRTUAL, "--replicas", 4, "--steps", 20, "--step-time", "1s", *cut)
+    lost_s = emucoll(*job).document["wall_s"] - 20
+    table = emucoll(*job, "--quorum-timeout", "50s,60s", "--out", tmp_path / "table").document
+    assert table["rows"][0]["stall_s"] == pytest.approx(lost_s, abs=0.05)
+    assert json.loads((tmp_path / "table" / "result.json").read_bytes()) == table
+
+
+def test_healing_that_only_just_times_out_is_named(emucoll: Commands) -> None:
+    """The returned replica computes for 1 s, and then heals for 59.5 s."""
+    job = (
+        *("--replicas", 4, "--min-replicas", 4, "--steps", 8, "--step-time", "1s"),
+        *("--inject", "replica=1:kill@5.5s,back=20s", "--state-size", "59.5GB"),
+    )
+    assert "healing takes 59.5 s" in emucoll(*VIRTUAL, *job).warnings["slow-healing"]
+    assert not emucoll(*VIRTUAL, *job, "--collective-timeout", "61s").warnings
+
+
 def test_too_many_simulated_failures_are_refused(emucoll: Commands) -> None:
     sizes = ",".join(map(str, range(1001, 2001)))
     refused = emucoll("ett", "-n", sizes, "--monte-carlo", "1e8", "--json")
@@ -100,6 +121,7 @@ def test_healing_that_outlasts_the_collective_timeout_is_named(emucoll: Commands
     assert failed.exit_code == 3
     assert "healing takes 100 s" in failed.error["cause"]
     assert failed.document["ett"] == pytest.approx(2 / 400, rel=0.01), "one step of 2 s was kept"
+    assert failed.document["stall"]["restart"] == 0, "three replicas ran all the time"
     table = emucoll(*VIRTUAL, *job, "--collective-timeout", "60s,120s").document
     assert [row["ett"] is None for row in table["rows"]] == [True, False]
     assert table["best"] == 1
