@@ -211,7 +211,11 @@ def test_a_state_that_crosses_the_wrong_network(emucoll: Commands) -> None:
 
 def test_what_isolation_is_worth_at_98304_gpus(emucoll: Commands, tmp_path: Path) -> None:
     """FT-HSDP (arXiv 2602.00277): with a failure every 18 minutes 44 % of the time trains, and with
-    12 replicas 80 %. A stall of three minutes and a replica that is out for ten are played here.
+    12 replicas 80 %. That is for a stall of 180 s and a replica that is out for 600 s.
+
+    In this job the step that ends at 20 s is lost, and its repetition is computed while the others
+    wait for the heartbeat timeout, which ends at 190 s. So the stall is 170 s, and then 21 steps
+    lack one replica of 12. The paper's formula gives 81 % for that.
     """
     out = tmp_path / "job"
     patience = [word for name in ("join", "heartbeat") for word in (f"--{name}-timeout", "180s")]
@@ -224,5 +228,5 @@ def test_what_isolation_is_worth_at_98304_gpus(emucoll: Commands, tmp_path: Path
     often = ("-n", 98_304, "--failures-per-1000-node-days", 6.51, "--monte-carlo", 0, "--json")
     [apart] = emucoll("ett", *often, "--recovery", out).document["points"]
     [all_stop] = emucoll("ett", *often, "--restart", "10min").document["points"]
-    assert apart["first_order"] == pytest.approx(0.80, abs=0.01)
+    assert apart["first_order"] == pytest.approx(1 - (170 + 21 * 20 / 12) / (18 * 60), abs=0.001)
     assert all_stop["first_order"] == pytest.approx(0.44, abs=0.01)

@@ -63,7 +63,9 @@ CASES = (
          ("--formation", "tcpstore", "--allgather", "ring", "--driver", "python"),
          "store", "serve", "cpu", {"n²", "n² log n"}, server="scanning-store",
          known="one store serves"),
-    Case("busy-polling", MIDDLE, formation("BusyPolling"),
+    # Below 128 ranks the loop's constant and linear costs outweigh its quadratic one. No law has
+    # three terms, so precise measurements at such sizes rightly fit none.
+    Case("busy-polling", "128,256,512,768,1024", formation("BusyPolling"),
          "rank", "bootstrap.poll", "cpu", {"n²", "n² log n"}),
     Case("connection-per-message", SMALL, formation("ConnectionPerMessage"),
          "rank", "all", "connections", {"n²"}, known="connections grow"),
