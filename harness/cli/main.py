@@ -74,9 +74,9 @@ def _main() -> None:
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
     """Handle the first Ctrl-C or SIGTERM outside a run; later ones are ignored."""
-    for each in INTERRUPT_SIGNALS:
-        if signal.getsignal(each) is _interrupt:
-            signal.signal(each, _ignore_signal)
+    for interrupt in INTERRUPT_SIGNALS:
+        if signal.getsignal(interrupt) is _interrupt:
+            signal.signal(interrupt, _ignore_signal)
     number = number if number in INTERRUPT_SIGNALS else signal.SIGINT
     _raise_after_import(number, frame, _MAX_RETRIES)
 
