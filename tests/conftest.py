@@ -17,10 +17,13 @@ from hypothesis import settings
 settings.register_profile("shared", deadline=None, derandomize="CI" in os.environ, print_blob=True)
 settings.load_profile("shared")
 
-# Started in the background (a shell's &, nohup), tests inherit that Ctrl-C is ignored, and so would
-# the commands whose answer to it they test.
+# Started in the background, tests inherit that Ctrl-C (a shell's &) or SIGHUP (nohup) is ignored,
+# and so would the commands whose reaction to these signals they test.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    # Unlike SIG_IGN, a handler is not inherited by the programs that tests start.
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 # The commands of tests neither add to the developer's history nor read it.
 os.environ.update(EMUCOLL_HISTORY="off", EMUCOLL_STATE=os.devnull)
