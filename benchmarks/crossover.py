@@ -14,7 +14,7 @@ import numpy as np
 from emucoll.collectives import ALLGATHERS
 from emucoll.collectives.rings import Ring
 from emucoll.collectives.schedule import NEXT, PREV, Exchange, Schedule, Transfer
-from emucoll.harness.values.clusters import find_cluster, sequential_hosts
+from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import play, wires
 

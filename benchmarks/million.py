@@ -4,14 +4,14 @@ python -m benchmarks.million
 """
 
 from emucoll.errors import PreflightRefused
-from emucoll.harness.control.host_messages import Facts
-from emucoll.harness.launch.shares import Distribution, distribute
-from emucoll.harness.launch.survey import read_software
-from emucoll.harness.launch.text import distribution_lines
-from emucoll.harness.preflight.machine import Machine
-from emucoll.harness.run.layout import resource_demand
+from emucoll.harness.runtime.launch.placement import Distribution, distribute
+from emucoll.harness.runtime.launch.probe import read_software
+from emucoll.harness.runtime.launch.report import distribution_lines
+from emucoll.harness.runtime.preflight.machine import Machine
+from emucoll.harness.runtime.rpc.host_messages import Facts
+from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.spec.run import Spec
 
 USUAL_PORTS, ALL_PORTS = (32768, 60999), (1024, 65535)
 

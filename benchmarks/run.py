@@ -24,7 +24,7 @@ from pathlib import Path
 import numpy as np
 
 from emucoll.collectives import ALLGATHERS
-from emucoll.harness.check.cores import rotate_cores
+from emucoll.harness.scaling.check.core_swapping import rotate_cores
 from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import Noise, play, wires
 

@@ -22,19 +22,19 @@ import msgspec
 
 from emucoll.code_cache import describe_ignored_files
 from emucoll.errors import HarnessError, Undecided, UsageError
-from emucoll.harness.check.document import CheckResult
-from emucoll.harness.check.file import baseline_path, load_baseline, read_check
-from emucoll.harness.check.spec import CheckSpec
-from emucoll.harness.compare.document import CompareResult
-from emucoll.harness.options.grids import specs_of
-from emucoll.harness.progress import Callback
+from emucoll.harness.report.progress import Callback
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
+from emucoll.harness.scaling.check.schema import CheckResult
+from emucoll.harness.scaling.check.spec import CheckSpec
+from emucoll.harness.scaling.compare.schema import CompareResult
+from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
-from emucoll.harness.spec.spec import Spec
-from emucoll.harness.sweep.document import Law, SweepResult
+from emucoll.harness.spec.options.grids import specs_of
+from emucoll.harness.spec.run import Spec
 
 if TYPE_CHECKING:
-    from emucoll.harness.compare.operands import Runs
+    from emucoll.harness.scaling.compare.operands import Runs
 
 __all__ = [
     "CheckResult",
@@ -105,7 +105,7 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     """
     _refuse_loop("run")
     _warn_of_ignored_code()
-    from emucoll.harness.run import worlds
+    from emucoll.harness.runtime import run as worlds
 
     return worlds.run(spec, Callback(progress))
 
@@ -123,8 +123,8 @@ def sweep(
     """
     _refuse_loop("sweep")
     _warn_of_ignored_code()
-    from emucoll.harness.sweep.engine import sweep as run_all
-    from emucoll.harness.sweep.spec import SweepSpec
+    from emucoll.harness.scaling.sweep.run import sweep as run_all
+    from emucoll.harness.scaling.sweep.spec import SweepSpec
 
     wanted = SweepSpec(runs=tuple(specs), repeat=repeat, seed=seed, out=str(out))
     reporter = Callback(progress)
@@ -136,7 +136,7 @@ def law(metric: str, results: Sequence[RunResult]) -> Law:
     `results` are runs of five sizes or more, one or several of each size. Raises UsageError if the
     runs have no such metric.
     """
-    from emucoll.harness.sweep.engine import law_of_runs
+    from emucoll.harness.scaling.sweep.run import law_of_runs
 
     return law_of_runs(metric, results)
 
@@ -145,8 +145,8 @@ def compare(base: Operand, candidate: Operand, force: bool = False) -> CompareRe
     """Compare two runs or two sweeps, as `emucoll compare` does. Each operand is a result or the
     path where one was saved. Raises UsageError.
     """
-    from emucoll.harness.compare.operands import Pair
-    from emucoll.harness.compare.runs import compare_runs
+    from emucoll.harness.scaling.compare.operands import Pair
+    from emucoll.harness.scaling.compare.runs import compare_runs
 
     return compare_runs(Pair(_runs(base), _runs(candidate)), force)
 
@@ -155,7 +155,7 @@ def _runs(operand: Operand) -> "Runs":
     """Return the runs that an operand of `compare` stands for. Raises UsageError if its path holds
     neither a run nor a sweep.
     """
-    from emucoll.harness.compare.operands import Runs, runs_in
+    from emucoll.harness.scaling.compare.operands import Runs, runs_in
 
     if isinstance(operand, RunResult):
         return Runs("a run", [operand], is_sweep=False)
@@ -179,7 +179,7 @@ def check(
     baseline that is stored beside the file. `hosts` are `launcher` and the options that go with it.
     Raises UsageError.
     """
-    from emucoll.harness.check.engine import check as run_check
+    from emucoll.harness.scaling.check.run import check as run_check
 
     _warn_of_ignored_code()
     wanted = file if isinstance(file, CheckSpec) else read_check(str(file))

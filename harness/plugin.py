@@ -30,7 +30,7 @@ class Emucoll:
         `emucoll.harness.api.specs`).
         """
         from emucoll.harness import api
-        from emucoll.harness.text.failure import render_failure
+        from emucoll.harness.report.failure import render_failure
 
         results = []
         for spec in api.specs(**options):

@@ -1,8 +1,8 @@
 """Synthetic series of known growth, measured as a user would: sizes, repeats, noise.
 
-A series has a kind: one of the laws of `emucoll.harness.analysis.growth`, or one that is none of
-them (a power between two laws, a step, two terms). A term's share of the whole at the largest size
-is drawn from 30 to 99 %, the rest is a constant; of two terms the larger one has it.
+A series has a kind: one of the laws of `emucoll.harness.results.analysis.growth`, or one that is
+none of them (a power between two laws, a step, two terms). A term's share of the whole at the
+largest size is drawn from 30 to 99 %, the rest is a constant; of two terms the larger one has it.
 """
 
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.harness.analysis.growth import CONSTANT, TERMS, Growth, effective_exponent
+from emucoll.harness.results.analysis.growth import CONSTANT, TERMS, Growth, effective_exponent
 
 Floats = npt.NDArray[np.float64]
 NOISE = 0.05

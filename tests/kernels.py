@@ -6,11 +6,11 @@ processes would all begin with the same work, of many seconds.
 
 import numpy as np
 
-from emucoll.harness.control.compiled import LOOPS, load_engine
-from emucoll.harness.project.engine import setting_of, spec_of
-from emucoll.harness.project.simulate import Task, simulate
-from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.values.clusters import find_cluster, sequential_hosts
+from emucoll.harness.runtime.processes.compiled_loops import LOOPS, load_engine
+from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.simulate import Task, simulate
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.plans import PLANS
 from emucoll.plans.local import compiled, split_sort
 from emucoll.plans.steps import Local

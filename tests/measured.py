@@ -3,9 +3,9 @@
 from emucoll.collectives.schedule import Traffic, both_ways
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.schema import AllGather, Formation, Phase, RunResult, WorkByRole
+from emucoll.harness.results.work import Work
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.spec import Spec
-from emucoll.harness.work import Work
+from emucoll.harness.spec.run import Spec
 
 CONNECT, ACCEPT, MESSAGE, BYTE, RANK, REQUEST, CHECK_IN = 3e-5, 2e-5, 8e-6, 3e-10, 9e-5, 2e-5, 5e-5
 CUT_THROUGH, CUT_THROUGH_BYTE = 7e-5, 2e-10

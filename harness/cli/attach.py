@@ -5,12 +5,12 @@ import socket
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.parting import start_fork_server
-from emucoll.harness.launch.host import take_part
-from emucoll.harness.launch.ticket import Ticket, keys_from_environment
-from emucoll.harness.options.options import TIME
+from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.runtime.launch.host import take_part
+from emucoll.harness.runtime.rpc.join_token import Ticket, keys_from_environment
 from emucoll.harness.spec.launch import ATTACH_TIMEOUT_S
-from emucoll.harness.spec.spec import is_endpoint
+from emucoll.harness.spec.options.run import TIME
+from emucoll.harness.spec.run import is_endpoint
 
 
 @click.command("attach")

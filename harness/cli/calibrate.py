@@ -4,12 +4,12 @@ from typing import Any
 
 import click
 
-from emucoll.harness.calibrate.document import CalibrateResult, CalibrateSpec
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.parting import start_fork_server
-from emucoll.harness.options.options import COUNT, defaults_of
-from emucoll.harness.progress import Progress
+from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.calibrate.schema import CalibrateResult, CalibrateSpec
+from emucoll.harness.spec.options.run import COUNT, defaults_of
 
 
 @click.command("calibrate")
@@ -32,8 +32,8 @@ def calibrate(as_json: bool, quiet: bool, **options: Any) -> None:
     """
     start_fork_server()
     # These take long to import, and --help does not need them.
-    from emucoll.harness.calibrate.engine import calibrate as measure
-    from emucoll.harness.calibrate.text import render_calibrate
+    from emucoll.harness.scaling.calibrate.measure import calibrate as measure
+    from emucoll.harness.scaling.calibrate.report import render_calibrate
 
     spec = CalibrateSpec(**options)
     progress = Progress(enabled=not quiet)

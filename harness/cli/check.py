@@ -8,14 +8,14 @@ from typing import Any, Literal
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.check.document import CheckResult
-from emucoll.harness.check.text import describe_gate, summary
-from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
-from emucoll.harness.exits import INTERRUPTED
-from emucoll.harness.options.options import launch_options
-from emucoll.harness.progress import Progress
+from emucoll.harness.cli.output import exit_on_error, finish, write_stderr
+from emucoll.harness.exit_codes import INTERRUPTED
+from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.schema import RunError, RunResult, failure_result
+from emucoll.harness.scaling.check.report import describe_gate, summary
+from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.spec.launch import pop_launch
+from emucoll.harness.spec.options.run import launch_options
 
 _EXIT_CODES = {"pass": 0, "fail": 1, "inconclusive": 4}
 """The exit code by verdict."""
@@ -63,13 +63,13 @@ def check(
     Exit codes: 0 ok, 1 a gate fails, 2 usage, 3 the harness failed, 4 noise leaves it open, 130
     interrupted.
     """
-    from emucoll.harness.check.engine import check as run_check
-    from emucoll.harness.check.engine import make_baseline
-    from emucoll.harness.check.file import baseline_path, load_baseline, read_check
-    from emucoll.harness.check.text import render_annotations, render_check
-    from emucoll.harness.check.trees import importing_from_working_tree
     from emucoll.harness.results.codec import to_diffable_json
     from emucoll.harness.results.storage import check_file_writable, save_file
+    from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
+    from emucoll.harness.scaling.check.report import render_annotations, render_check
+    from emucoll.harness.scaling.check.run import check as run_check
+    from emucoll.harness.scaling.check.run import make_baseline
+    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
 
     spec = None
     progress = Progress(enabled=not quiet)
@@ -127,8 +127,8 @@ def _save(result: CheckResult, junit: str | None, markdown: str | None) -> None:
     """Write the result as JUnit XML and as a Markdown table, where these are asked for. Raises
     UsageError.
     """
-    from emucoll.harness.check.text import render_check_markdown, render_junit
     from emucoll.harness.results.storage import save_file
+    from emucoll.harness.scaling.check.report import render_check_markdown, render_junit
 
     if junit is not None:
         save_file(render_junit(result), junit)

@@ -13,13 +13,13 @@ import click
 from emucoll import __version__
 from emucoll.code_cache import WARNING_CODE, describe_ignored_files
 from emucoll.errors import EmucollError
-from emucoll.harness.cli.ending import finish, is_stdout_broken, write_stderr
-from emucoll.harness.cli.parting import UnwindAfterFork
-from emucoll.harness.control.helper import defer_signals
-from emucoll.harness.exits import exit_code_of
-from emucoll.harness.options.remarks import remark
+from emucoll.harness.cli.forkserver import UnwindAfterFork
+from emucoll.harness.cli.output import finish, is_stdout_broken, write_stderr
+from emucoll.harness.exit_codes import exit_code_of
+from emucoll.harness.report.failure import render_failure
 from emucoll.harness.results.schema import Document, failure_result
-from emucoll.harness.text.failure import render_failure
+from emucoll.harness.runtime.processes.helper import defer_signals
+from emucoll.harness.spec.options.remarks import remark
 
 _MODULES = {
     **{
@@ -71,25 +71,25 @@ def commands() -> None:
 
 _DOCUMENTS = {
     "doctor": "results.schema.DoctorResult",
-    "compare": "compare.document.CompareResult",
-    "check": "check.document.CheckResult",
-    "calibrate": "calibrate.document.CalibrateResult",
-    "validate": "project.validation.ValidateResult",
-    "project": "project.document.ProjectResult",
-    "profile": "profile.document.ProfileResult",
-    "report": "page.document.ReportResult",
-    "ett": "ett.document.EttResult",
-    "gallery": "gallery.document.GalleryResult",
-    "diagnose": "diagnose.document.DiagnoseResult",
-    "lab": "lab.document.LabResult",
-    "ft": "ft.document.FtResult",
-    "ft fuzz": "ft.document.FuzzResult",
-    "ft torchft": "ft.coordination.document.CoordinationResult",
+    "compare": "scaling.compare.schema.CompareResult",
+    "check": "scaling.check.schema.CheckResult",
+    "calibrate": "scaling.calibrate.schema.CalibrateResult",
+    "validate": "scaling.validate.schema.ValidateResult",
+    "project": "scaling.project.schema.ProjectResult",
+    "profile": "scaling.profile.schema.ProfileResult",
+    "report": "cli.html_report.schema.ReportResult",
+    "ett": "resilience.ett.schema.EttResult",
+    "gallery": "scaling.gallery.schema.GalleryResult",
+    "diagnose": "diagnosis.diagnose.schema.DiagnoseResult",
+    "lab": "diagnosis.lab.schema.LabResult",
+    "ft": "resilience.ft.schema.FtResult",
+    "ft fuzz": "resilience.ft.schema.FuzzResult",
+    "ft torchft": "resilience.ft.coordination.schema.CoordinationResult",
     "export": "results.schema.ExportResult",
-    "sweep": "sweep.document.SweepResult",
+    "sweep": "scaling.sweep.schema.SweepResult",
     "stacks": "results.schema.StacksResult",
-    "history": "history.document.HistoryResult",
-    "runs": "sweep.document.RunsResult",
+    "history": "scaling.history.schema.HistoryResult",
+    "runs": "scaling.sweep.schema.RunsResult",
     **dict.fromkeys(("formations", "allgathers", "plans"), "results.schema.NamesResult"),
 }
 """The type of the JSON document that each command prints, also when it fails, and the module in

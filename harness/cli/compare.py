@@ -5,11 +5,11 @@ import sys
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
-from emucoll.harness.compare.document import CompareResult
-from emucoll.harness.options.options import COUNT
-from emucoll.harness.progress import Progress
-from emucoll.harness.text.failure import render_failure
+from emucoll.harness.cli.output import exit_on_error, finish, write_stderr
+from emucoll.harness.report.failure import render_failure
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.scaling.compare.schema import CompareResult
+from emucoll.harness.spec.options.run import COUNT
 
 UNDECIDED = 4
 """The exit code where there is nothing to compare."""
@@ -57,15 +57,15 @@ def compare(
     none of this n.
     """
     # These take long to import, and --help does not need them.
-    from emucoll.harness.check.file import read_runs
-    from emucoll.harness.check.revisions import are_revisions, run_revisions
-    from emucoll.harness.check.trees import importing_from_working_tree, is_revision
-    from emucoll.harness.compare.logs import compare as compare_operands
-    from emucoll.harness.compare.logs_text import render_compare
-    from emucoll.harness.compare.operands import LogOperands, Pair, classify_operands
-    from emucoll.harness.compare.runs import compare_runs
-    from emucoll.harness.compare.runs_text import render_differences, render_markdown
     from emucoll.harness.results.storage import save_file
+    from emucoll.harness.scaling.check.compare_revisions import are_revisions, run_revisions
+    from emucoll.harness.scaling.check.loader import read_runs
+    from emucoll.harness.scaling.check.worktrees import importing_from_working_tree, is_revision
+    from emucoll.harness.scaling.compare.logs import compare as compare_operands
+    from emucoll.harness.scaling.compare.logs_report import render_compare
+    from emucoll.harness.scaling.compare.operands import LogOperands, Pair, classify_operands
+    from emucoll.harness.scaling.compare.report import render_differences, render_markdown
+    from emucoll.harness.scaling.compare.runs import compare_runs
 
     progress = Progress()
     with exit_on_error(

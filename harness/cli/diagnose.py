@@ -2,11 +2,11 @@
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
-from emucoll.harness.diagnose.document import DiagnoseResult
-from emucoll.harness.exits import UNDECIDED, USAGE
-from emucoll.harness.progress import Progress
-from emucoll.harness.text.failure import render_failure
+from emucoll.harness.cli.output import exit_on_error, finish, write_stderr
+from emucoll.harness.diagnosis.diagnose.schema import DiagnoseResult
+from emucoll.harness.exit_codes import UNDECIDED, USAGE
+from emucoll.harness.report.failure import render_failure
+from emucoll.harness.report.progress import Progress
 
 
 @click.command("diagnose")
@@ -30,8 +30,8 @@ def diagnose(
 
     Exit codes: 0 a verdict, also of a hang; 2 usage, or nothing of a job; 4 it can't be told.
     """
-    from emucoll.harness.diagnose.engine import diagnose as examine
-    from emucoll.harness.diagnose.text import render_diagnosis, render_markdown, rows_of
+    from emucoll.harness.diagnosis.diagnose.report import render_diagnosis, render_markdown, rows_of
+    from emucoll.harness.diagnosis.diagnose.verdict import diagnose as examine
     from emucoll.harness.results.storage import save_file
 
     progress = Progress(enabled=not quiet)
@@ -41,8 +41,8 @@ def diagnose(
         if result.ok and markdown is not None:
             save_file(render_markdown(result).encode(), markdown)
         if result.ok and html is not None:
-            from emucoll.harness.page.page import render_page  # slow to import
-            from emucoll.harness.page.parts import Section, Text
+            from emucoll.harness.cli.html_report.build import render_page  # slow to import
+            from emucoll.harness.report.model import Section, Text
 
             (verdict, summary), *rows = rows_of(result)
             blocks = [Text(summary, "lead"), *(Text(f"{label}: {text}") for label, text in rows)]

@@ -6,20 +6,20 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
-from emucoll.harness.control.loops import LOOP
-from emucoll.harness.options.options import make_spec, spec_options
-from emucoll.harness.preflight import arithmetic
-from emucoll.harness.preflight.arithmetic import Layout
+from emucoll.harness.cli.help_groups import RUN_GROUPS, GroupedCommand
+from emucoll.harness.cli.output import exit_on_error, finish
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit
-from emucoll.harness.run.layout import deadline_warning, lay_out
-from emucoll.harness.run.refuse import refuse_impossible, refuse_missing_worker
+from emucoll.harness.runtime.doctor_report import render_doctor
+from emucoll.harness.runtime.preflight import choose_layout as arithmetic
+from emucoll.harness.runtime.preflight.choose_layout import Layout
+from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.runtime.report import join_blocks, wrap_comment
+from emucoll.harness.runtime.tcp.layout import deadline_warning, lay_out
+from emucoll.harness.runtime.validation import refuse_impossible, refuse_missing_worker
+from emucoll.harness.spec.options.run import make_spec, spec_options
 from emucoll.harness.spec.resolved import Resolved, resolve
-from emucoll.harness.spec.spec import Spec
-from emucoll.harness.text.doctor import render_doctor
-from emucoll.harness.text.table import join_blocks, wrap_comment
+from emucoll.harness.spec.run import Spec
 
 
 @click.command("doctor", cls=GroupedCommand, groups=RUN_GROUPS)
@@ -95,8 +95,8 @@ def _examine_hosts(resolved: Resolved) -> tuple[DoctorResult, str]:
     """Return the result and the text about a run that fits its hosts. Raises UsageError if it does
     not, and HarnessError.
     """
-    from emucoll.harness.launch.text import distribution_lines
-    from emucoll.harness.run.cluster import limit_warnings, preflight
+    from emucoll.harness.runtime.launch.report import distribution_lines
+    from emucoll.harness.runtime.launch.run import limit_warnings, preflight
 
     found = preflight(resolved)
     result = DoctorResult(

@@ -4,11 +4,12 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
-from emucoll.harness.ett.document import EttResult
-from emucoll.harness.ett.spec import EttSpec
-from emucoll.harness.options.options import (
+from emucoll.harness.cli.help_groups import OUTPUT, GroupedCommand, Groups
+from emucoll.harness.cli.output import add_remarks, exit_on_error, finish
+from emucoll.harness.resilience.ett.schema import EttResult
+from emucoll.harness.resilience.ett.spec import EttSpec
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.spec.options.run import (
     BANDWIDTH,
     COUNT,
     COUNTS,
@@ -20,8 +21,6 @@ from emucoll.harness.options.options import (
     TIME_OR_AUTO,
     defaults_of,
 )
-from emucoll.harness.options.remarks import add_remarks
-from emucoll.harness.results.schema import RunResult
 from emucoll.loading import look_in_working_folder
 
 _GROUPS: Groups = {
@@ -157,10 +156,10 @@ def ett(as_json: bool, **options: Any) -> None:
     What neither an option nor the profile gives is 0. Nothing is run.
     """
     # These take long to import, and --help does not need them.
-    from emucoll.harness.ett.engine import calculate
-    from emucoll.harness.ett.text import render_ett
-    from emucoll.harness.exits import USAGE
-    from emucoll.harness.results.keeping import lock_directory, try_save
+    from emucoll.harness.exit_codes import USAGE
+    from emucoll.harness.resilience.ett.report import render_ett
+    from emucoll.harness.resilience.ett.training_time import calculate
+    from emucoll.harness.results.saving import lock_directory, try_save
     from emucoll.harness.results.storage import save_with_picture
 
     look_in_working_folder()  # for plans of the user's own
@@ -171,7 +170,7 @@ def ett(as_json: bool, **options: Any) -> None:
             result = calculate(spec)
             add_remarks(result)
             if (out := spec.out) is not None:
-                from emucoll.harness.page.page import render_picture  # slow to import
+                from emucoll.harness.cli.html_report.build import render_picture  # slow to import
 
                 picture = render_picture(result)
                 try_save(result, lambda: save_with_picture(result, picture, out))

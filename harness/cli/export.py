@@ -7,12 +7,12 @@ import click
 
 from emucoll.collectives.schedule import rounds_run
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import emit, exit_on_error, finish
-from emucoll.harness.escapes import printable
-from emucoll.harness.options.options import COUNT, RANKS, SIZE
+from emucoll.harness.cli.output import emit, exit_on_error, finish
+from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import ExportResult
 from emucoll.harness.results.storage import check_file_writable, save_file, save_lines
 from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.options.run import COUNT, RANKS, SIZE
 from emucoll.loading import find_schedule
 from emucoll.sim.goal import goal
 
@@ -149,9 +149,9 @@ def _export_goal(
 
 def _export_run(file: str, directory: str, asked: tuple[int, ...] | None) -> ExportResult:
     """Write a run as a trace for Perfetto. Raises UsageError."""
-    from emucoll.harness.analysis.notable import name_ranks
-    from emucoll.harness.page.perfetto import build_trace
-    from emucoll.harness.results.recorded import check_ranks_recorded, load_recorded
+    from emucoll.harness.report.perfetto import build_trace
+    from emucoll.harness.results.analysis.notable_ranks import name_ranks
+    from emucoll.harness.results.saved_run import check_ranks_recorded, load_recorded
     from emucoll.harness.results.schema import ExportedRank, ExportedServer
 
     run = load_recorded(directory)

@@ -8,9 +8,8 @@ import click
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.grouped import OUTPUT, GroupedCommand, Groups
-from emucoll.harness.cli.watching import (
+from emucoll.harness.cli.help_groups import OUTPUT, GroupedCommand, Groups
+from emucoll.harness.cli.live_options import (
     live_options,
     pop_live_port,
     restore_out,
@@ -18,11 +17,14 @@ from emucoll.harness.cli.watching import (
     wants_short_answer,
     watched,
 )
-from emucoll.harness.exits import OK, WRONG
-from emucoll.harness.ft.coordination.spec import CoordinationSpec, parse_managers
-from emucoll.harness.ft.document import FtResult, FuzzResult
-from emucoll.harness.ft.spec import FtSpec, parse_fault
-from emucoll.harness.options.options import (
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.exit_codes import OK, WRONG
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.resilience.ft.coordination.spec import CoordinationSpec, parse_managers
+from emucoll.harness.resilience.ft.schema import FtResult, FuzzResult
+from emucoll.harness.resilience.ft.spec import FtSpec, parse_fault
+from emucoll.harness.results.schema import Document, RunResult
+from emucoll.harness.spec.options.run import (
     BANDWIDTH,
     COUNT,
     COUNTS,
@@ -35,8 +37,6 @@ from emucoll.harness.options.options import (
     defaults_of,
     leave_option,
 )
-from emucoll.harness.progress import Progress
-from emucoll.harness.results.schema import Document, RunResult
 from emucoll.loading import look_in_working_folder
 
 FAULT = ParsedType("what", parse_fault)
@@ -245,11 +245,11 @@ def run(
     With --world virtual, replicas, spares and timeouts may be lists; then every combination is
     simulated and compared.
     """
-    from emucoll.harness.ft.choices import specs_of  # slow to import, as the next ones
-    from emucoll.harness.ft.engine import run_job
-    from emucoll.harness.ft.remains import leave_job
-    from emucoll.harness.ft.text import render_ft, render_grid, render_short_ft
-    from emucoll.harness.remains.folder import make_empty_folder
+    from emucoll.harness.resilience.ft.artifacts import leave_job
+    from emucoll.harness.resilience.ft.choices import specs_of  # slow to import, as the next ones
+    from emucoll.harness.resilience.ft.report import render_ft, render_grid, render_short_ft
+    from emucoll.harness.resilience.ft.run import run_job
+    from emucoll.harness.runtime.artifacts.folder import make_empty_folder
 
     look_in_working_folder()  # for a policy of the user's own
     progress = Progress(enabled=not quiet)
@@ -279,7 +279,7 @@ def run(
                 leave_job(leave, specs[0], job)
             result, text = job, (render_short_ft if wants_short_answer(verbose) else render_ft)(job)
         else:
-            from emucoll.harness.ft.grid import (
+            from emucoll.harness.resilience.ft.compare_choices import (
                 FAILURES_PER_1000_NODE_DAYS,
                 CostAssumptions,
                 compare,
@@ -338,9 +338,9 @@ def fuzz(as_json: bool, quiet: bool, seeds: int, first_seed: int, **options: Any
     """Run small jobs in virtual time with one to three random faults each, and check that no step
     is lost or done twice, that states are equal, that the time adds up, and that the job ends.
     """
-    from emucoll.harness.ft.fuzz import make_fuzz_job
-    from emucoll.harness.ft.fuzz_engine import fuzz as play
-    from emucoll.harness.ft.text import render_fuzz
+    from emucoll.harness.resilience.ft.fuzz import fuzz as play
+    from emucoll.harness.resilience.ft.fuzz_case import make_fuzz_job
+    from emucoll.harness.resilience.ft.report import render_fuzz
 
     look_in_working_folder()  # for a policy of the user's own
     progress = Progress(enabled=not quiet)
@@ -384,9 +384,9 @@ def torchft(as_json: bool, quiet: bool, **options: Any) -> None:
 
     PATH is a wheel, or the folder that `pip install --no-deps --target` has filled.
     """
-    from emucoll.harness.ft.coordination.document import CoordinationResult
-    from emucoll.harness.ft.coordination.engine import measure_coordination
-    from emucoll.harness.ft.coordination.text import render_coordination
+    from emucoll.harness.resilience.ft.coordination.report import render_coordination
+    from emucoll.harness.resilience.ft.coordination.run import measure_coordination
+    from emucoll.harness.resilience.ft.coordination.schema import CoordinationResult
 
     progress = Progress(enabled=not quiet)
     with exit_on_error(

@@ -4,11 +4,11 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.exits import USAGE
-from emucoll.harness.gallery.document import GalleryResult, GallerySpec
-from emucoll.harness.options.options import COUNT, COUNTS, defaults_of
-from emucoll.harness.progress import Progress
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.exit_codes import USAGE
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.scaling.gallery.schema import GalleryResult, GallerySpec
+from emucoll.harness.spec.options.run import COUNT, COUNTS, defaults_of
 
 
 @click.command("gallery")
@@ -44,10 +44,10 @@ def gallery(as_json: bool, quiet: bool, **options: Any) -> None:
 
     Exit codes: 0 ok, also with misses; 2 usage, or too large for this machine.
     """
-    from emucoll.harness.gallery.engine import gallery as replay
-    from emucoll.harness.gallery.text import render_gallery
-    from emucoll.harness.results.keeping import lock_directory, try_save
+    from emucoll.harness.results.saving import lock_directory, try_save
     from emucoll.harness.results.storage import GALLERY_FILE, save_with_picture
+    from emucoll.harness.scaling.gallery.replay import gallery as replay
+    from emucoll.harness.scaling.gallery.report import render_gallery
 
     spec, progress = GallerySpec(**options), Progress(enabled=not quiet)
     with (
@@ -58,7 +58,7 @@ def gallery(as_json: bool, quiet: bool, **options: Any) -> None:
     ):
         result = replay(spec, lambda stage, share: progress.step(stage, share, "", None))
         if (out := spec.out) is not None:
-            from emucoll.harness.page.page import render_picture  # slow to import
+            from emucoll.harness.cli.html_report.build import render_picture  # slow to import
 
             try_save(
                 result, lambda: save_with_picture(result, render_picture(result), out, GALLERY_FILE)

@@ -4,10 +4,10 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.lab.document import LabResult, LabSpec
-from emucoll.harness.options.options import COUNT, COUNTS, NAMES, TIME, defaults_of
-from emucoll.harness.progress import Progress
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.diagnosis.lab.schema import LabResult, LabSpec
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.spec.options.run import COUNT, COUNTS, NAMES, TIME, defaults_of
 
 
 @click.command("lab")
@@ -59,8 +59,8 @@ def lab(as_json: bool, quiet: bool, **options: Any) -> None:
 
     Exit codes: 0 ok, whatever the scores; 2 usage.
     """
-    from emucoll.harness.lab.engine import run_lab
-    from emucoll.harness.lab.text import render_lab
+    from emucoll.harness.diagnosis.lab.report import render_lab
+    from emucoll.harness.diagnosis.lab.score import run_lab
 
     spec, progress = LabSpec(**options), Progress(enabled=not quiet)
     with exit_on_error(as_json, lambda run: LabResult(ok=False, error=run.error), progress):

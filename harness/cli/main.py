@@ -1,7 +1,8 @@
 """The entry point of the command line. It prepares signals and standard streams before anything
 else is imported.
 
-Whatever happens, `--json` prints one document, and the exit code is one of emucoll.harness.exits.
+Whatever happens, `--json` prints one document, and the exit code is one of
+emucoll.harness.exit_codes.
 """
 
 import atexit
@@ -13,7 +14,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import NoReturn
 
-from emucoll.harness.exits import INTERRUPT_SIGNALS, INTERRUPTED
+from emucoll.harness.exit_codes import INTERRUPT_SIGNALS, INTERRUPTED
 
 _RETRY_S, _MAX_RETRIES = 0.01, 500
 """After a Ctrl-C during an import, the seconds between two checks whether the import is over, and
@@ -30,7 +31,7 @@ def main() -> None:
     try:
         _main()
     except SystemExit as end:
-        from emucoll.harness.control import abandoned
+        from emucoll.harness.runtime.processes import skip_cleanup as abandoned
 
         if abandoned.has_abandoned():
             _end_at_once(end.code if isinstance(end.code, int) else 1)
@@ -58,8 +59,8 @@ def _main() -> None:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # more threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
-    from emucoll.harness.control.abandoned import allow_abandoning
-    from emucoll.harness.control.forking import serve
+    from emucoll.harness.runtime.processes.forkserver import serve
+    from emucoll.harness.runtime.processes.skip_cleanup import allow_abandoning
 
     allow_abandoning()
     gc.freeze()

@@ -8,7 +8,7 @@ import click
 from emucoll.collectives import ALLGATHERS
 from emucoll.formation import FORMATIONS
 from emucoll.formation.nccl import NcclRoot
-from emucoll.harness.cli.ending import finish
+from emucoll.harness.cli.output import finish
 from emucoll.harness.results.schema import Name, NamesResult
 from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT

@@ -9,10 +9,9 @@ import click
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.grouped import HOSTS_GROUP, OUTPUT, GroupedCommand, Groups
-from emucoll.harness.cli.parting import start_fork_server
-from emucoll.harness.cli.watching import (
+from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.cli.help_groups import HOSTS_GROUP, OUTPUT, GroupedCommand, Groups
+from emucoll.harness.cli.live_options import (
     live_options,
     pop_live_port,
     restore_out,
@@ -20,7 +19,12 @@ from emucoll.harness.cli.watching import (
     wants_short_answer,
     watched,
 )
-from emucoll.harness.options.options import (
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
+from emucoll.harness.scaling.profile.spec import STEPS, ProfileSpec
+from emucoll.harness.spec.launch import pop_launch
+from emucoll.harness.spec.options.run import (
     COUNT,
     COUNTS,
     SIZE,
@@ -29,10 +33,6 @@ from emucoll.harness.options.options import (
     driver_option,
     launch_options,
 )
-from emucoll.harness.profile.spec import STEPS, ProfileSpec
-from emucoll.harness.progress import Progress
-from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
-from emucoll.harness.spec.launch import pop_launch
 from emucoll.loading import look_in_working_folder
 
 _GROUPS: Groups = {
@@ -141,12 +141,12 @@ def profile(as_json: bool, quiet: bool, verbose: bool, **options: Any) -> None:
     Exit codes: 0 ok, 1 a run's rank failed, 2 usage, 3 a run failed, 4 there is no verdict.
     """
     start_fork_server()
-    from emucoll.harness.exits import INTERRUPTED, OK, UNDECIDED, USAGE
-    from emucoll.harness.page.page import write_report
-    from emucoll.harness.profile.document import ProfileResult
-    from emucoll.harness.profile.engine import profile as make
-    from emucoll.harness.profile.text import render_profile, render_short_profile
-    from emucoll.harness.results.keeping import is_saved, try_save
+    from emucoll.harness.cli.html_report.build import write_report
+    from emucoll.harness.exit_codes import INTERRUPTED, OK, UNDECIDED, USAGE
+    from emucoll.harness.results.saving import is_saved, try_save
+    from emucoll.harness.scaling.profile.report import render_profile, render_short_profile
+    from emucoll.harness.scaling.profile.run import profile as make
+    from emucoll.harness.scaling.profile.schema import ProfileResult
 
     look_in_working_folder()
     result = ProfileResult(ok=False)

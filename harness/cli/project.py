@@ -4,19 +4,18 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.grouped import OUTPUT, PROCESS_GROUPS, GroupedCommand, Groups
-from emucoll.harness.options.options import (
+from emucoll.harness.cli.help_groups import OUTPUT, PROCESS_GROUPS, GroupedCommand, Groups
+from emucoll.harness.cli.output import add_remarks, exit_on_error, finish
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.spec.options.run import (
     COUNT,
     COUNTS,
     NAMES,
     defaults_of,
     group_and_host_options,
 )
-from emucoll.harness.options.remarks import add_remarks
-from emucoll.harness.progress import Progress
-from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.results.schema import RunResult
 from emucoll.loading import look_in_working_folder
 
 _GROUPS: Groups = {
@@ -83,12 +82,12 @@ def project(as_json: bool, quiet: bool, **options: Any) -> None:
 
     Exit codes: 0 ok, 2 usage, 4 the model of a part was never checked against a run.
     """
-    from emucoll.harness.exits import USAGE
-    from emucoll.harness.project.document import ProjectResult
-    from emucoll.harness.project.engine import project as make
-    from emucoll.harness.project.text import render_project
-    from emucoll.harness.results.keeping import lock_directory, try_save
+    from emucoll.harness.exit_codes import USAGE
+    from emucoll.harness.results.saving import lock_directory, try_save
     from emucoll.harness.results.storage import PROJECTION_FILE, save_with_picture
+    from emucoll.harness.scaling.project.projection import project as make
+    from emucoll.harness.scaling.project.report import render_project
+    from emucoll.harness.scaling.project.schema import ProjectResult
 
     look_in_working_folder()
     spec: ProjectSpec | None = None
@@ -105,7 +104,7 @@ def project(as_json: bool, quiet: bool, **options: Any) -> None:
             result = make(spec, lambda stage, share: progress.step(stage, share, "", None))
             add_remarks(result)
             if (out := spec.out) is not None:
-                from emucoll.harness.page.page import render_picture  # slow to import
+                from emucoll.harness.cli.html_report.build import render_picture  # slow to import
 
                 picture = render_picture(result)
                 try_save(result, lambda: save_with_picture(result, picture, out, PROJECTION_FILE))

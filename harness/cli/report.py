@@ -2,12 +2,12 @@
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.escapes import printable
-from emucoll.harness.page.document import ReportResult
-from emucoll.harness.profile.text import critical_path_lines
+from emucoll.harness.cli.html_report.schema import ReportResult
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.text.table import wrap_comment
+from emucoll.harness.runtime.report import wrap_comment
+from emucoll.harness.scaling.profile.report import critical_path_lines
 from emucoll.loading import look_in_working_folder
 
 _MAX_STRETCHES = 40
@@ -36,9 +36,9 @@ def report(directory: str, other: str | None, out: str | None, as_json: bool) ->
 
     Exit codes: 0 ok, 2 DIR has no results.
     """
-    from emucoll.harness.history.store import History
-    from emucoll.harness.page.page import write_report
-    from emucoll.harness.page.pair import write_pair_report
+    from emucoll.harness.cli.html_report.build import write_report
+    from emucoll.harness.cli.html_report.two_runs import write_pair_report
+    from emucoll.harness.scaling.history.store import History
 
     look_in_working_folder()  # for plans of the user's own
     with exit_on_error(as_json, lambda failed: ReportResult(ok=False, error=failed.error)):

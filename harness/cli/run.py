@@ -8,10 +8,9 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
-from emucoll.harness.cli.ending import exit_on_error, finish, write_stderr
-from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
-from emucoll.harness.cli.parting import start_fork_server
-from emucoll.harness.cli.watching import (
+from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.cli.help_groups import RUN_GROUPS, GroupedCommand
+from emucoll.harness.cli.live_options import (
     live_options,
     pop_live_port,
     restore_out,
@@ -19,11 +18,12 @@ from emucoll.harness.cli.watching import (
     wants_short_answer,
     watched,
 )
-from emucoll.harness.options.options import COUNT, leave_option, make_spec, spec_options
-from emucoll.harness.progress import Progress
+from emucoll.harness.cli.output import exit_on_error, finish, write_stderr
+from emucoll.harness.report.failure import render_failure, render_stacks
+from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.spec.spec import Spec
-from emucoll.harness.text.failure import render_failure, render_stacks
+from emucoll.harness.spec.options.run import COUNT, leave_option, make_spec, spec_options
+from emucoll.harness.spec.run import Spec
 
 
 @click.command("run", cls=GroupedCommand, groups={**RUN_GROUPS, "Repeats": ("repeat", "warmup")})
@@ -58,11 +58,11 @@ def run(
     """
     if options["world"] == "loopback":
         start_fork_server()
-    from emucoll.harness.history.keeper import Keeper
-    from emucoll.harness.remains.folder import make_empty_folder
-    from emucoll.harness.run.repeated import check_repeats, run_repeatedly
-    from emucoll.harness.text.short import render_short_run
-    from emucoll.harness.text.table import render
+    from emucoll.harness.runtime.artifacts.folder import make_empty_folder
+    from emucoll.harness.runtime.repeat import check_repeats, run_repeatedly
+    from emucoll.harness.runtime.report import render
+    from emucoll.harness.runtime.short_report import render_short_run
+    from emucoll.harness.scaling.history.recorder import Keeper
 
     spec: Spec | None = None
     live_port = pop_live_port(options)

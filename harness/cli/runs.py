@@ -7,13 +7,13 @@ from typing import Any
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.history.engine import metric_over_commits, select
-from emucoll.harness.history.store import History
-from emucoll.harness.options.options import COUNTS, NAMES, Command
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.report.failure import render_stacks
 from emucoll.harness.results.storage import check_file_writable, save_file
-from emucoll.harness.sweep.library import DEFAULT_FOLDER, INDEX_FILE, RunLibrary
-from emucoll.harness.text.failure import render_stacks
+from emucoll.harness.scaling.history.query import metric_over_commits, select
+from emucoll.harness.scaling.history.store import History
+from emucoll.harness.scaling.sweep.store import DEFAULT_FOLDER, INDEX_FILE, RunLibrary
+from emucoll.harness.spec.options.run import COUNTS, NAMES, Command
 
 _IN_OPTION = click.option(
     "--in",
@@ -60,8 +60,8 @@ def runs(directory: str | None, failed: bool, as_json: bool, **wanted: Any) -> N
 
     Exit codes: 0 ok, 2 there are none.
     """
-    from emucoll.harness.sweep.document import RunsResult
-    from emucoll.harness.sweep.text import render_runs
+    from emucoll.harness.scaling.sweep.report import render_runs
+    from emucoll.harness.scaling.sweep.schema import RunsResult
 
     with exit_on_error(as_json, lambda run: RunsResult(ok=False, error=run.error)):
         columns = {name: values for name, values in wanted.items() if values}
@@ -89,7 +89,7 @@ def show(run: str, directory: str | None, as_json: bool) -> None:
 
     Exit codes: 0 ok, also for a run that failed; 2 there is no such run.
     """
-    from emucoll.harness.text.table import render
+    from emucoll.harness.runtime.report import render
 
     with exit_on_error(as_json, lambda failed: failed):
         library, run = _find_run(run, directory)
@@ -127,13 +127,13 @@ def history(metric: str, out: str | None, as_json: bool, **wanted: Any) -> None:
 
     Exit codes: 0 ok, 2 no kept run has it.
     """
-    from emucoll.harness.history.document import HistoryResult
-    from emucoll.harness.history.text import render_history
+    from emucoll.harness.scaling.history.report import render_history
+    from emucoll.harness.scaling.history.schema import HistoryResult
 
     with exit_on_error(as_json, lambda failed: HistoryResult(ok=False, error=failed.error)):
         result = metric_over_commits(metric, {name: of for name, of in wanted.items() if of})
         if out is not None:
-            from emucoll.harness.page.history import render_history_page
+            from emucoll.harness.cli.html_report.history import render_history_page
 
             check_file_writable(out)
             save_file(render_history_page(result).encode(errors="backslashreplace"), out)

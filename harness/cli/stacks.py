@@ -6,10 +6,10 @@ import click
 import psutil
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.ending import exit_on_error, finish
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.report.failure import render_stacks
 from emucoll.harness.results.schema import StacksResult
-from emucoll.harness.run.inquiry import ask, running_commands
-from emucoll.harness.text.failure import render_stacks
+from emucoll.harness.runtime.ranks.stack_dump import ask, running_commands
 
 
 @click.command("stacks")

@@ -4,21 +4,20 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.grouped import RUN_GROUPS, GroupedCommand
-from emucoll.harness.cli.parting import start_fork_server
-from emucoll.harness.cli.watching import (
+from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.cli.help_groups import RUN_GROUPS, GroupedCommand
+from emucoll.harness.cli.live_options import (
     live_options,
     pop_live_port,
     watched,
 )
-from emucoll.harness.options.grids import grid_options, make_specs, read_grids
-from emucoll.harness.options.options import COUNT
-from emucoll.harness.options.remarks import add_remarks
-from emucoll.harness.progress import Progress
+from emucoll.harness.cli.output import add_remarks, exit_on_error, finish
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.scaling.sweep.store import DEFAULT_FOLDER
 from emucoll.harness.spec import launch
-from emucoll.harness.spec.spec import on_hosts
-from emucoll.harness.sweep.library import DEFAULT_FOLDER
+from emucoll.harness.spec.options.grids import grid_options, make_specs, read_grids
+from emucoll.harness.spec.options.run import COUNT
+from emucoll.harness.spec.run import on_hosts
 
 
 @click.command(
@@ -60,18 +59,18 @@ def sweep(
     """
     if options["world"] == "loopback":
         start_fork_server()
-    from emucoll.harness.exits import OK, USAGE, WRONG
-    from emucoll.harness.page.page import render_picture
-    from emucoll.harness.results.keeping import try_save
+    from emucoll.harness.cli.html_report.build import render_picture
+    from emucoll.harness.exit_codes import OK, USAGE, WRONG
+    from emucoll.harness.results.saving import try_save
     from emucoll.harness.results.storage import (
         SWEEP_PICTURE_FILE,
         check_writable,
         save_with_picture,
     )
-    from emucoll.harness.sweep.document import SweepResult
-    from emucoll.harness.sweep.engine import sweep as run_all
-    from emucoll.harness.sweep.spec import SweepSpec
-    from emucoll.harness.sweep.text import render_sweep
+    from emucoll.harness.scaling.sweep.report import render_sweep
+    from emucoll.harness.scaling.sweep.run import sweep as run_all
+    from emucoll.harness.scaling.sweep.schema import SweepResult
+    from emucoll.harness.scaling.sweep.spec import SweepSpec
 
     spec: SweepSpec | None = None
     live_port = pop_live_port(options)

@@ -4,11 +4,11 @@ from typing import Any
 
 import click
 
-from emucoll.harness.cli.ending import exit_on_error, finish
-from emucoll.harness.cli.parting import start_fork_server
-from emucoll.harness.options.options import COUNT, NAMES, defaults_of
-from emucoll.harness.progress import Progress
-from emucoll.harness.project.validate_spec import ValidateSpec
+from emucoll.harness.cli.forkserver import start_fork_server
+from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.scaling.validate.spec import ValidateSpec
+from emucoll.harness.spec.options.run import COUNT, NAMES, defaults_of
 from emucoll.loading import look_in_working_folder
 
 
@@ -50,13 +50,13 @@ def validate(as_json: bool, quiet: bool, **options: Any) -> None:
     """
     if not options["published"]:
         start_fork_server()
-    from emucoll.harness.exits import OK, UNDECIDED, USAGE
-    from emucoll.harness.project.validate import validate as check_model
-    from emucoll.harness.project.validate_text import render_validate
-    from emucoll.harness.project.validation import ValidateResult
+    from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE
     from emucoll.harness.results.codec import to_json
-    from emucoll.harness.results.keeping import try_save
+    from emucoll.harness.results.saving import try_save
     from emucoll.harness.results.storage import check_file_writable, save_file
+    from emucoll.harness.scaling.validate.report import render_validate
+    from emucoll.harness.scaling.validate.run import validate as check_model
+    from emucoll.harness.scaling.validate.schema import ValidateResult
 
     look_in_working_folder()
     spec: ValidateSpec | None = None

@@ -9,9 +9,9 @@ from typing import TypeVar
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.newer import decode_newer
+from emucoll.harness.results.forward_compatibility import decode_newer
 from emucoll.harness.results.schema import Document, RunResult
-from emucoll.harness.spec.files import to_utf8
+from emucoll.harness.spec.text_files import to_utf8
 
 AnyDocument = TypeVar("AnyDocument", bound=Document)
 

@@ -10,9 +10,9 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.spec.suggest import suggest_name
-from emucoll.harness.spec.typed import quoted
-from emucoll.harness.work import Work
+from emucoll.harness.results.work import Work
+from emucoll.harness.spec.suggestions import suggest_name
+from emucoll.harness.spec.user_text import quoted
 
 Kind: TypeAlias = Literal["exact", "cpu", "memory", "time"]
 COUNTS = ("messages", "bytes", "connections", "requests")

@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.storage import RECORDING_FILE
-from emucoll.harness.spec.files import is_file
+from emucoll.harness.spec.text_files import is_file
 
 _SERIES, _SERVED = "series.", "served."
 _COLUMNS = ("rank", "phase", "peer", "begin", "end")

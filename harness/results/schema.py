@@ -11,11 +11,11 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.errors import EmucollError
-from emucoll.harness.exits import USAGE
+from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.results.environment import Environment
-from emucoll.harness.spec.spec import Spec
-from emucoll.harness.stuck import Stacks
-from emucoll.harness.work import Work
+from emucoll.harness.results.stacks import Stacks
+from emucoll.harness.results.work import Work
+from emucoll.harness.spec.run import Spec
 
 Kind: TypeAlias = Literal["measured", "charged", "simulated", "projected"]
 

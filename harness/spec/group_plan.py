@@ -13,7 +13,7 @@ from emucoll.formation.base import Formation, count_roots
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.spec.groups import CALLED_INITS, PYTORCH_INITS, GroupInit, GroupKind
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.spec.run import Spec
 from emucoll.hosts import shortest_form
 from emucoll.loading import find_plan
 from emucoll.plans.local import Extent

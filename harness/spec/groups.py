@@ -15,9 +15,9 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.files import parse_json, read_text
 from emucoll.harness.spec.numbers import first_repeated, parse_count, strip_thousands_commas
-from emucoll.harness.spec.typed import quoted
+from emucoll.harness.spec.text_files import parse_json, read_text
+from emucoll.harness.spec.user_text import quoted
 
 Callers: TypeAlias = Literal["all", "members"]
 StoreBarrier: TypeAlias = Literal["off", "on", "polling"]

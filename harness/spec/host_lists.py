@@ -8,9 +8,9 @@ import re
 from collections.abc import Iterable, Iterator
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.files import is_file, read_text
 from emucoll.harness.spec.numbers import refuse_repeated
-from emucoll.harness.spec.typed import quoted
+from emucoll.harness.spec.text_files import is_file, read_text
+from emucoll.harness.spec.user_text import quoted
 
 MAX_HOSTS = 1000
 """The most hosts of one run. Each checks that it reaches every other."""

@@ -9,7 +9,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.host_lists import MAX_HOSTS, parse_hosts
-from emucoll.harness.spec.typed import quoted
+from emucoll.harness.spec.user_text import quoted
 
 TIMEOUT_S, ATTACH_TIMEOUT_S = 60.0, 600.0
 """The seconds within which all hosts must register: if emucoll starts them, and if others do."""

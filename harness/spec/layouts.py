@@ -14,8 +14,8 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.groups import Axis, Grid, GroupKind, Mesh, grid_of, parse_groups
-from emucoll.harness.spec.suggest import suggest_name
-from emucoll.harness.spec.typed import quoted
+from emucoll.harness.spec.suggestions import suggest_name
+from emucoll.harness.spec.user_text import quoted
 
 GRID = "grid"
 _DIMENSIONS = {

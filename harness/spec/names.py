@@ -5,7 +5,7 @@ from typing import Literal
 from emucoll.collectives import ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
-from emucoll.harness.spec.suggest import unknown_name_error
+from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.loading import is_path
 from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT

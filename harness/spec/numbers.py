@@ -14,7 +14,7 @@ from itertools import chain, pairwise
 from typing import NamedTuple, TypeVar
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.typed import normalize_text, quoted
+from emucoll.harness.spec.user_text import normalize_text, quoted
 
 _Value = TypeVar("_Value", bound=Hashable)
 

@@ -11,7 +11,7 @@ import numpy.typing as npt
 from emucoll.formation.base import count_roots
 from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
-from emucoll.harness.spec.spec import NO_ALLGATHER, Spec
+from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 from emucoll.loading import find_formation, find_plan, find_schedule
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.spec.run import Spec
 
 
 def series_key(spec: Spec) -> Spec:

@@ -1,7 +1,7 @@
 """The skew of ranks: how much later than others they start, because of schedulers, image pulls and
 slow hosts.
 
-This module has data only. `emucoll.harness.spec.late` draws the times.
+This module has data only. `emucoll.harness.spec.start_times` draws the times.
 """
 
 import msgspec

@@ -19,7 +19,7 @@ from emucoll.harness.spec.numbers import (
     strip_thousands_commas,
 )
 from emucoll.harness.spec.skew import LateRanks, NormalSkew, StartSkew, UniformSkew
-from emucoll.harness.spec.typed import normalize_text, quoted
+from emucoll.harness.spec.user_text import normalize_text, quoted
 
 TIME_UNITS: dict[str, Fraction] = {
     "ns": Fraction(1, 10**9),
@@ -182,17 +182,6 @@ def parse_sizes(text: str) -> tuple[int, ...]:
     return sizes
 
 
-def format_size(size_bytes: float, digits: int = 1) -> str:
-    """Return a size in binary units, such as `2.5 GiB`, with at most `digits` decimals."""
-    units = ("bytes", "KiB", "MiB", "GiB", "TiB")
-    power = 0
-    while abs(size_bytes) >= 1024 and power < len(units) - 1:
-        size_bytes /= 1024
-        power += 1
-    text = f"{size_bytes:,.{digits}f}"
-    return f"{text.rstrip('0').rstrip('.') if digits else text} {units[power]}"
-
-
 def parse_bandwidth(text: str) -> int:
     """Return the bytes per second in a text such as `2TB/s` or `500GB/s`. Raises UsageError."""
     size, slash, per = normalize_text(text).rpartition("/")
@@ -215,8 +204,3 @@ def parse_times(text: str) -> tuple[float, ...]:
 def parse_time_or_auto(text: str) -> float | str:
     """Return a time in seconds, or "auto". Raises UsageError."""
     return "auto" if text.strip().lower() == "auto" else parse_time(text)
-
-
-def pluralize(count: int, noun: str) -> str:
-    """Return a count with its noun, such as `1 rank` or `2,048 ranks`."""
-    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

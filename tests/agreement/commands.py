@@ -6,9 +6,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from emucoll.harness.check.forks import ForkedCommand
 from emucoll.harness.results.codec import from_json
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.check.forkserver_client import ForkedCommand
 from tests.forked import forks
 
 CHECKOUT = Path(__file__).resolve().parents[2]

@@ -11,17 +11,17 @@ import pytest
 from emucoll.collectives import RING
 from emucoll.collectives.rings import Ring
 from emucoll.collectives.schedule import Exchange
-from emucoll.harness.project.engine import setting_of, spec_of
-from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.run import played
-from emucoll.harness.run.assemble import OUTSIDE
-from emucoll.harness.run.barriers import PlayedBarriers
-from emucoll.harness.run.simulated import run_on_cluster
-from emucoll.harness.run.virtual import VirtualRun
+from emucoll.harness.runtime.result.assemble import OUTSIDE
+from emucoll.harness.runtime.simulation import plan as played
+from emucoll.harness.runtime.simulation.run import run_on_cluster
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.simulation.vectorized_barriers import PlayedBarriers
+from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.skew import UniformSkew
-from emucoll.harness.values.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.plans import PLANS
 from emucoll.plans.steps import Gather
 

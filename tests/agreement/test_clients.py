@@ -7,11 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from emucoll.harness.project.engine import setting_of, spec_of
-from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.run.virtual import VirtualRun
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.values.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.plans import PLANS
 from emucoll.plans.pytorch import PyTorchStart
 from emucoll.trace import IDLE

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from benchmarks.crossover import RECORD_BYTES, break_even_us, ratio
-from emucoll.harness.values.clusters import find_cluster
+from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.sim.cost import Costs
 from tests.agreement.test_rounds import by_events
 

@@ -13,15 +13,15 @@ import pytest
 from emucoll import api
 from emucoll.formation.nccl import NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
-from emucoll.harness.project.engine import setting_of, spec_of
-from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.run import formations
-from emucoll.harness.run.virtual import VirtualRun
+from emucoll.harness.runtime.simulation import vectorized_formations as formations
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
+from emucoll.harness.spec.profiles.jitter import Jitter
 from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import UniformSkew
-from emucoll.harness.spec.spec import Spec
-from emucoll.harness.values.clusters import Setting, find_cluster, sequential_hosts
-from emucoll.harness.values.jitter import Jitter
 from emucoll.plans import PLANS
 from emucoll.sim.cost import Costs
 from emucoll.trace import IDLE

@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from emucoll.harness.ft.course import History
-from emucoll.harness.ft.loopback import JobController
-from emucoll.harness.ft.spec import FtSpec, parse_fault
-from emucoll.harness.ft.virtual import VirtualJob
-from emucoll.harness.progress import Silent
-from emucoll.harness.values.clusters import find_cluster
+from emucoll.harness.report.progress import Silent
+from emucoll.harness.resilience.ft.controller import JobController
+from emucoll.harness.resilience.ft.simulator import VirtualJob
+from emucoll.harness.resilience.ft.spec import FtSpec, parse_fault
+from emucoll.harness.resilience.ft.tracker import History
+from emucoll.harness.spec.profiles.clusters import find_cluster
 
 PLAIN = FtSpec(
     replicas=4,

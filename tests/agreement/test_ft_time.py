@@ -7,11 +7,11 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from emucoll.harness.ft.command import command_of
-from emucoll.harness.ft.document import FtResult
-from emucoll.harness.ft.engine import run_job
-from emucoll.harness.ft.spec import FtSpec, ReplicaFault, parse_fault
-from emucoll.harness.progress import Silent
+from emucoll.harness.report.progress import Silent
+from emucoll.harness.resilience.ft.command_line import command_of
+from emucoll.harness.resilience.ft.run import run_job
+from emucoll.harness.resilience.ft.schema import FtResult
+from emucoll.harness.resilience.ft.spec import FtSpec, ReplicaFault, parse_fault
 
 SEEDS_PER_TEST = 50
 

@@ -11,9 +11,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from emucoll.harness.ft.command import command_of
-from emucoll.harness.ft.fuzz import first_violation, make_fuzz_job, shrink, with_random_faults
-from emucoll.harness.ft.spec import FtSpec
+from emucoll.harness.resilience.ft.command_line import command_of
+from emucoll.harness.resilience.ft.fuzz_case import (
+    first_violation,
+    make_fuzz_job,
+    shrink,
+    with_random_faults,
+)
+from emucoll.harness.resilience.ft.spec import FtSpec
 from tests.planted.jobs import PLANTS
 
 JOB = make_fuzz_job({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.gallery.replays import three_pairings
-from emucoll.harness.options.grids import specs_of
-from emucoll.harness.project.engine import setting_of
-from emucoll.harness.project.simulate import Task, simulate
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.run.simulated import run, run_on_cluster
+from emucoll.harness.runtime.simulation.run import run, run_on_cluster
+from emucoll.harness.scaling.gallery.scenarios import three_pairings
+from emucoll.harness.scaling.project.projection import setting_of
+from emucoll.harness.scaling.project.simulate import Task, simulate
+from emucoll.harness.spec.options.grids import specs_of
+from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.values.clusters import find_cluster, sequential_hosts
 from tests.agreement.commands import emucoll_run
 
 CLUSTER = "h100-roce-16k"

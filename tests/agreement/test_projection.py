@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from emucoll.collectives.rings import Ring
-from emucoll.harness.project import engine
-from emucoll.harness.project.engine import (
+from emucoll.harness.scaling.project import projection as engine
+from emucoll.harness.scaling.project.projection import (
     exclusive_times,
     factors_of,
     project,
@@ -18,9 +18,9 @@ from emucoll.harness.project.engine import (
     spec_of,
     total_time_per_draw,
 )
-from emucoll.harness.project.simulate import Simulators, Task, simulate
-from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.values.clusters import find_cluster, sequential_hosts
+from emucoll.harness.scaling.project.simulate import Simulators, Task, simulate
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 
 CLUSTER = "h100-roce-98k"
 
@@ -49,7 +49,7 @@ def test_draws_at_few_ranks_say_what_draws_at_many_do(plan: str) -> None:
 
 
 def test_processes_say_what_one_alone_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("emucoll.harness.project.simulate.MAX_RANKS_IN_PROCESS", 0)
+    monkeypatch.setattr("emucoll.harness.scaling.project.simulate.MAX_RANKS_IN_PROCESS", 0)
     spec = ProjectSpec(plan=("ncclx",), n=(16,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, 16)
     tasks = [

@@ -11,8 +11,8 @@ from emucoll.formation import FORMATIONS
 from emucoll.formation.base import accept_bootstrap, connect_bootstrap
 from emucoll.formation.store_client import StoreClient
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
-from emucoll.harness.control.link import Link
-from emucoll.harness.control.messages import (
+from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.messages import (
     AnyMessage,
     Begin,
     Finished,
@@ -24,8 +24,8 @@ from emucoll.harness.control.messages import (
     Setup,
     Start,
 )
-from emucoll.harness.control.worker import Worker
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.runtime.tcp.worker import Worker
+from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Address, Channel, Listener, drive
 from emucoll.rank import Job, Rank, Ring
 from emucoll.servers.store import StoreServer

@@ -6,9 +6,9 @@ import click
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.run import run
-from emucoll.harness.options.options import make_spec
-from emucoll.harness.run.refuse import refuse_impossible
-from emucoll.harness.run.simulated import check_virtual_options
+from emucoll.harness.runtime.simulation.run import check_virtual_options
+from emucoll.harness.runtime.validation import refuse_impossible
+from emucoll.harness.spec.options.run import make_spec
 from emucoll.harness.spec.resolved import resolve
 
 NOT_IN_A_SPEC = {"as_json", "quiet", "verbose", "live", "live_port", "repeat", "warmup"}

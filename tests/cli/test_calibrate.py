@@ -10,18 +10,18 @@ import msgspec
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.calibrate import engine
-from emucoll.harness.calibrate.costs import COSTS
-from emucoll.harness.calibrate.document import CalibrateResult, CalibrateSpec
-from emucoll.harness.calibrate.engine import Sizes, calibrate, specs_of
-from emucoll.harness.calibrate.hosts import find_host
-from emucoll.harness.calibrate.text import render_calibrate
 from emucoll.harness.cli.calibrate import calibrate as command
-from emucoll.harness.progress import Progress
+from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.scaling.calibrate import measure as engine
+from emucoll.harness.scaling.calibrate.costs import COSTS
+from emucoll.harness.scaling.calibrate.host_profile import find_host
+from emucoll.harness.scaling.calibrate.measure import Sizes, calibrate, specs_of
+from emucoll.harness.scaling.calibrate.report import render_calibrate
+from emucoll.harness.scaling.calibrate.schema import CalibrateResult, CalibrateSpec
+from emucoll.harness.spec.run import Spec
 from tests import measured as known
 from tests.cli.command import Commands, Running, send
 from tests.cli.test_usage import allow_files
@@ -106,7 +106,9 @@ def names(pid: int) -> bytes:
         return b""
 
 
-@pytest.mark.parametrize("process", [b"emucoll.harness.control.connections", b"worker 0"])
+@pytest.mark.parametrize(
+    "process", [b"emucoll.harness.scaling.calibrate.connection_cost", b"worker 0"]
+)
 def test_interrupted(emucoll: Commands, tmp_path: Path, process: bytes) -> None:
     """While a helper of its own runs, and while a run does."""
     with emucoll.start("calibrate", "--json", "--quiet", cwd=tmp_path) as running:

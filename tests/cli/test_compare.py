@@ -8,7 +8,7 @@ import pytest
 
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.schema import NamesResult
-from emucoll.harness.sweep.document import SweepResult
+from emucoll.harness.scaling.sweep.schema import SweepResult
 from tests.cli.command import CHECKOUT, Commands
 
 EXAMPLE = CHECKOUT / "examples" / "logs" / "late-node"

@@ -13,11 +13,11 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.ett import ett, make_ett_spec
-from emucoll.harness.ett import engine
-from emucoll.harness.ett.document import EttPoint, EttResult
-from emucoll.harness.ett.engine import calculate, curves_of
-from emucoll.harness.ett.spec import MAX_SIZES
-from emucoll.harness.ett.text import render_ett
+from emucoll.harness.resilience.ett import training_time as engine
+from emucoll.harness.resilience.ett.report import render_ett
+from emucoll.harness.resilience.ett.schema import EttPoint, EttResult
+from emucoll.harness.resilience.ett.spec import MAX_SIZES
+from emucoll.harness.resilience.ett.training_time import calculate, curves_of
 from emucoll.harness.results.codec import decode, to_json
 from tests.cli.command import CHECKOUT, Commands
 
@@ -140,7 +140,8 @@ def test_profiles_are_found_where_the_packages_are_installed(tmp_path: Path) -> 
     shutil.copytree(CHECKOUT / "emucoll", installed / "emucoll", ignore=leave)
     elsewhere.mkdir()
     code = (
-        "from emucoll import profiles; from emucoll.harness.ett.profile import load_profile;"
+        "from emucoll import profiles;"
+        "from emucoll.harness.resilience.ett.job_profile import load_profile;"
         "print(profiles.__file__, load_profile('h100-98k').text)"
     )
     environment = {**os.environ, "PYTHONPATH": str(installed)}

@@ -9,7 +9,7 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.cli.export import choose_format, export
 from tests.cli.command import Commands
-from tests.unit.page.traces import Loaded
+from tests.unit.report.html.traces import Loaded
 
 
 @pytest.fixture(scope="module")

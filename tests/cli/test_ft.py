@@ -9,7 +9,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.ft import run
-from emucoll.harness.ft.choices import specs_of
+from emucoll.harness.resilience.ft.choices import specs_of
 from tests.cli.command import Commands, send
 from tests.cli.refusals import NOT_IN_A_SPEC
 

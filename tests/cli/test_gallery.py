@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import PreflightRefused
-from emucoll.harness.gallery.document import GallerySpec, Point
-from emucoll.harness.gallery.engine import gallery, own_point, refuse_if_too_large
-from emucoll.harness.gallery.replays import Figure
-from emucoll.harness.gallery.stories import STORIES
-from emucoll.harness.gallery.text import rows_of
-from emucoll.harness.preflight.machine import Machine
+from emucoll.harness.runtime.preflight.machine import Machine
+from emucoll.harness.scaling.gallery.replay import gallery, own_point, refuse_if_too_large
+from emucoll.harness.scaling.gallery.report import rows_of
+from emucoll.harness.scaling.gallery.scenarios import Figure
+from emucoll.harness.scaling.gallery.schema import GallerySpec, Point
+from emucoll.harness.scaling.gallery.stories import STORIES
 from tests.cli.command import Commands
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from emucoll.harness.cli.commands import commands
 from emucoll.harness.cli.ft import ft
-from emucoll.harness.cli.grouped import GroupedCommand, name_in_help
+from emucoll.harness.cli.help_groups import GroupedCommand, name_in_help
 
 
 def command_of(words: str) -> click.Command:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from emucoll import api
-from emucoll.harness.history import store
+from emucoll.harness.scaling.history import store
 from tests.cli.command import CHECKOUT, Commands
 
 RUN = ("run", "-np", 4, "--world", "virtual", "--cluster", "h100-roce-98k")

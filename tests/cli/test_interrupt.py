@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.harness import api
-from emucoll.harness.control.controller import Controller
+from emucoll.harness.runtime.tcp.controller import Controller
 from tests.cli.command import Commands, Running, send
 from tests.cli.test_faults import GATHERING, LONG_ALLGATHER, LONG_FORMATION, forming, gathering
 

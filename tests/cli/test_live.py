@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from emucoll.harness.board import MAX_MOMENTS, Board
-from emucoll.harness.vitals import Vitals
+from emucoll.harness.report.live.board import MAX_MOMENTS, Board
+from emucoll.harness.results.vitals import Vitals
 from tests.browser import CHROMIUM, browser
 from tests.cli.command import Commands, Running, listeners, send
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli.command import CHECKOUT, Commands, send
-from tests.unit.page.test_page import run_in
-from tests.unit.text.results import whole_run
+from tests.unit.report.html.test_page import run_in
+from tests.unit.report.text.results import whole_run
 
 SIZES = "-np", "16,32,64,128,256"
 FLAGS = *SIZES, "--repeat", 1, "--steps", 4, "--no-sample", "--json"

@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
-from emucoll.harness.calibrate.hosts import find_host
-from emucoll.harness.check.document import Baseline
-from emucoll.harness.ett.document import EttResult
-from emucoll.harness.profile.document import ProfileResult
-from emucoll.harness.project.document import ProjectResult
+from emucoll.harness.resilience.ett.schema import EttResult
 from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.results.schema import Document, RunResult
 from emucoll.harness.results.storage import load
+from emucoll.harness.scaling.calibrate.host_profile import find_host
+from emucoll.harness.scaling.check.schema import Baseline
+from emucoll.harness.scaling.profile.schema import ProfileResult
+from emucoll.harness.scaling.project.schema import ProjectResult
+from emucoll.harness.scaling.sweep.schema import SweepResult
 from emucoll.harness.spec.units import parse_time
-from emucoll.harness.sweep.document import SweepResult
 from tests.cli.command import CHECKOUT, Commands
 
 RELEASED = CHECKOUT / "tests" / "released" / "98e21c2"

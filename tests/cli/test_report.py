@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from emucoll.harness.page.document import ReportResult
+from emucoll.harness.cli.html_report.schema import ReportResult
 from emucoll.harness.results.codec import decode
 from tests import browser
 from tests.cli.command import CHECKOUT, Commands
-from tests.unit.page.test_job import job_in
-from tests.unit.page.test_page import profile_in, run_in
-from tests.unit.text.results import whole_run
+from tests.unit.report.html.test_job import job_in
+from tests.unit.report.html.test_page import profile_in, run_in
+from tests.unit.report.text.results import whole_run
 
 needs_chromium = pytest.mark.skipif(browser.CHROMIUM is None, reason="Chromium is not installed")
 DRAWN = """
@@ -159,7 +159,7 @@ def test_templates_are_found_where_the_packages_are_installed(tmp_path: Path) ->
 @needs_chromium
 @pytest.mark.parametrize("of", ["run", "profile", "job"])
 def test_a_browser_draws_it_in_light_and_in_dark(tmp_path: Path, of: str) -> None:
-    from emucoll.harness.page.page import write_report
+    from emucoll.harness.cli.html_report.build import write_report
 
     directory = tmp_path / "kept"
     if of == "job":

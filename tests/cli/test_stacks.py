@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from emucoll.harness.run.deadlock import find_cycle
-from emucoll.harness.run.inquiry import ask, running_commands
+from emucoll.harness.runtime.failure.deadlock import find_cycle
+from emucoll.harness.runtime.ranks.stack_dump import ask, running_commands
 from tests.cli.command import CHECKOUT, Commands
 
 pytestmark = pytest.mark.waits

@@ -2,8 +2,8 @@
 
 import pytest
 
-from emucoll.harness.spec.late import skew_s
 from emucoll.harness.spec.skew import NormalSkew, UniformSkew
+from emucoll.harness.spec.start_times import skew_s
 from tests.cli.command import Commands
 
 pytestmark = pytest.mark.alone

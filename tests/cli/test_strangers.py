@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from emucoll.harness.control import messages as m
+from emucoll.harness.runtime.rpc import messages as m
 from emucoll.wire.tcpstore import ping, validate
 from tests.cli.command import Commands, Running, listeners, send, sockets
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from emucoll.harness.results.schema import failure_result
-from emucoll.harness.spec.spec import Spec
-from emucoll.harness.sweep.library import RunLibrary
+from emucoll.harness.scaling.sweep.store import RunLibrary
+from emucoll.harness.spec.run import Spec
 from tests.cli.command import Commands, Ended
 from tests.noise import least
 

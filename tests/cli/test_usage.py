@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import PreflightRefused, UsageError
-from emucoll.harness.external.libnccl import find_library
-from emucoll.harness.preflight.machine import read_machine
-from emucoll.harness.progress import Progress
-from emucoll.harness.run import loopback
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.runtime.external.libnccl import find_library
+from emucoll.harness.runtime.preflight.machine import read_machine
+from emucoll.harness.runtime.tcp import loopback
+from emucoll.harness.spec.run import Spec
 from tests.cli.command import Commands
 
 

@@ -6,13 +6,13 @@ import click
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.calibrate.hosts import as_toml, machine_of
 from emucoll.harness.cli.validate import validate
-from emucoll.harness.project.validate_spec import ValidateSpec, check
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.values.file import Value
+from emucoll.harness.scaling.calibrate.host_profile import as_toml, machine_of
+from emucoll.harness.scaling.validate.spec import ValidateSpec, check
+from emucoll.harness.spec.profiles.loader import Value
 from tests.cli.command import Commands
-from tests.unit.project.test_model import COSTS
+from tests.unit.scaling.validate.test_predict import COSTS
 
 POINT = {
     *("regime", "formation", "allgather", "n", "phase", "predicted_s", "measured_s"),

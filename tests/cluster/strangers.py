@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import zmq
 
-from emucoll.harness.control.messages import Hello, encode
+from emucoll.harness.runtime.rpc.messages import Hello, encode
 
 
 def main(host: str, port: int) -> None:

@@ -24,7 +24,13 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.analysis.growth import CONSTANT, TERMS, Growth, effective_exponent, fit_growth
+from emucoll.harness.results.analysis.growth import (
+    CONSTANT,
+    TERMS,
+    Growth,
+    effective_exponent,
+    fit_growth,
+)
 from tests.growing import (
     KINDS,
     POWER,

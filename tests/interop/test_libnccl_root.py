@@ -43,7 +43,7 @@ CHECKOUT = Path(__file__).parents[2]
 
 ROOTS = """
 import json, os, sys
-from emucoll.harness.external.libnccl import LibncclRoot, find_library
+from emucoll.harness.runtime.external.libnccl import LibncclRoot, find_library
 out = os.fdopen(os.dup(1), "w", buffering=1)
 os.dup2(2, 1)  # for the library's own talk
 nccl = LibncclRoot(find_library(sys.argv[1]))

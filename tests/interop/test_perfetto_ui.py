@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from emucoll.harness.results.recorded import load_recorded
+from emucoll.harness.results.saved_run import load_recorded
 from tests import browser
 from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_perfetto_ui

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.profile.tools import Perf
+from emucoll.harness.scaling.profile.samplers import Perf
 from tests.cli.command import Commands
 from tests.interop.fetch import FetchError, fetch_nccl, fetch_torch
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.diagnose.engine import diagnose
+from emucoll.harness.diagnosis.diagnose.verdict import diagnose
 from tests.cli.command import Commands
 from tests.interop.test_torch import torch_path as torch_path
 

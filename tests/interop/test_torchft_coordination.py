@@ -6,9 +6,13 @@ from typing import Any
 
 import pytest
 
-from emucoll.harness.control.members import LARGEST_REPLY_BYTES, fake_member, view_bytes
-from emucoll.harness.control.torchft import run_torchft_server
-from emucoll.harness.external.torchft import Lighthouse
+from emucoll.harness.resilience.ft.coordination.members import (
+    LARGEST_REPLY_BYTES,
+    fake_member,
+    view_bytes,
+)
+from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
+from emucoll.harness.runtime.external.torchft import Lighthouse
 from emucoll.net.base import Network
 from emucoll.net.grpc import GrpcClient
 from emucoll.wire.torchft import LIGHTHOUSE_QUORUM

@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import pytest
 
-from emucoll.harness.control.torchft import run_torchft_server
-from emucoll.harness.external.torchft import Lighthouse
+from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
+from emucoll.harness.runtime.external.torchft import Lighthouse
 from tests.cli.command import Commands
 from tests.interop.fetch import TORCHFT, FetchError, fetch_importable_torchft, fetch_torchft
 

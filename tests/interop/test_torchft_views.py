@@ -13,8 +13,8 @@ from typing import NamedTuple
 import pytest
 
 from emucoll.faulttolerance.views import Limits
-from emucoll.harness.control.torchft import TorchftProcess, run_torchft_server
-from emucoll.harness.external.torchft import Lighthouse
+from emucoll.harness.resilience.ft.torchft_process import TorchftProcess, run_torchft_server
+from emucoll.harness.runtime.external.torchft import Lighthouse
 from tests.interop.fetch import TORCHFT, FetchError, fetch_torchft
 from tests.interop.lighthouse_play import Deed, Issued, Move, Played, agrees, decide, play
 from tests.worlds import default_world

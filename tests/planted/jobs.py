@@ -14,7 +14,7 @@ from emucoll.faulttolerance.manager import Manager
 from emucoll.faulttolerance.peers import Peers
 from emucoll.faulttolerance.trainer import Trainer
 from emucoll.faulttolerance.views import Limits, Member, Situation, View
-from emucoll.harness.ft.account import Stall, _Ledger
+from emucoll.harness.resilience.ft.time_accounting import Stall, _Ledger
 from emucoll.wire.replicas import Issued, Plan
 
 Plant = Callable[[pytest.MonkeyPatch], None]

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.lab.document import LabSpec
-from emucoll.harness.lab.engine import run_lab
+from emucoll.harness.diagnosis.lab.schema import LabSpec
+from emucoll.harness.diagnosis.lab.score import run_lab
 from tests.agreement.commands import emucoll_run
 
 pytestmark = [pytest.mark.scale, pytest.mark.timeout(3000)]

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 import tests.planted
-from emucoll.harness.profile.document import Finding
-from emucoll.harness.profile.engine import profile, simulated_evidence
-from emucoll.harness.profile.findings import ranked_findings
-from emucoll.harness.profile.spec import ProfileSpec
-from emucoll.harness.values.clusters import find_cluster
+from emucoll.harness.scaling.profile.findings import ranked_findings
+from emucoll.harness.scaling.profile.run import profile, simulated_evidence
+from emucoll.harness.scaling.profile.schema import Finding
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.plans.local import Extent, compiled
 from tests.planted.draws import MEASURED, OWN, TARGET, Drawn, drawn, loop_of
 

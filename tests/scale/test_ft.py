@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from emucoll.harness.ft.course import History
-from emucoll.harness.ft.fuzz import make_fuzz_job
-from emucoll.harness.ft.fuzz_engine import fuzz
-from emucoll.harness.ft.invariants import find_violations
-from emucoll.harness.ft.spec import FtSpec, ReplicaFault, min_view_size
-from emucoll.harness.ft.virtual import VirtualJob
-from emucoll.harness.progress import Silent
-from emucoll.harness.values.clusters import find_cluster
+from emucoll.harness.report.progress import Silent
+from emucoll.harness.resilience.ft.fuzz import fuzz
+from emucoll.harness.resilience.ft.fuzz_case import make_fuzz_job
+from emucoll.harness.resilience.ft.invariants import find_violations
+from emucoll.harness.resilience.ft.simulator import VirtualJob
+from emucoll.harness.resilience.ft.spec import FtSpec, ReplicaFault, min_view_size
+from emucoll.harness.resilience.ft.tracker import History
+from emucoll.harness.spec.profiles.clusters import find_cluster
 from tests.cli.command import Commands
 
 pytestmark = [pytest.mark.scale, pytest.mark.broad, pytest.mark.timeout(3600)]

@@ -13,16 +13,17 @@ from contextlib import aclosing
 import pytest
 import zmq.asyncio
 
-from emucoll.harness.control import host_messages as h
-from emucoll.harness.control import messages as m
-from emucoll.harness.control.controller import Controller, Placement
-from emucoll.harness.control.lifecycle import Stage, UsageMistake
-from emucoll.harness.control.loops import raise_descriptor_limit
-from emucoll.harness.launch.fleet import Fleet
-from emucoll.harness.launch.ticket import keys_from_environment
+from emucoll.harness.runtime.launch.hosts import Fleet
+from emucoll.harness.runtime.outcome import Placement
+from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
+from emucoll.harness.runtime.rpc import host_messages as h
+from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc.join_token import keys_from_environment
+from emucoll.harness.runtime.state_machine import Stage, UsageMistake
+from emucoll.harness.runtime.tcp.controller import Controller
 from emucoll.harness.spec.launch import Launch
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.spec.run import Spec
 
 pytestmark = [pytest.mark.scale, pytest.mark.alone]
 

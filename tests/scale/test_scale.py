@@ -10,14 +10,14 @@ from statistics import median
 import pytest
 
 from emucoll.formation import FORMATIONS
-from emucoll.harness.control.sample import sample
-from emucoll.harness.project.engine import project
-from emucoll.harness.project.spec import ProjectSpec
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.run.local import measure_charges
+from emucoll.harness.runtime.tcp.local_work import measure_charges
+from emucoll.harness.runtime.tcp.time_local_work import sample
+from emucoll.harness.scaling.project.projection import project
+from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.groups import GROUP_INITS
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.spec import Spec
+from emucoll.harness.spec.run import Spec
 from emucoll.plans import PLANS
 from tests.agreement.commands import emucoll_run
 from tests.interop.fetch import FetchError, fetch_nccl

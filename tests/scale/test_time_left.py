@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from emucoll.api import spec
-from emucoll.harness.progress import Silent
-from emucoll.harness.run import worlds
+from emucoll.harness.report.progress import Silent
+from emucoll.harness.runtime import run as worlds
 
 pytestmark = [pytest.mark.scale, pytest.mark.alone, pytest.mark.timeout(1800)]
 

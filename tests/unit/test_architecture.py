@@ -30,7 +30,7 @@ def test_style(repository: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "module", ["emucoll.harness.control.worker", "emucoll.harness.control.server"]
+    "module", ["emucoll.harness.runtime.tcp.worker", "emucoll.harness.runtime.tcp.server"]
 )
 def test_loaded_worker_is_light(repository: Path, module: str) -> None:
     """What is really loaded: import-linter does not follow third parties' own imports."""

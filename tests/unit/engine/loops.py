@@ -5,7 +5,7 @@ import platform
 import pytest
 
 from emucoll.engine.calling import CompiledLoop
-from emucoll.harness.control.compiled import load_engine
+from emucoll.harness.runtime.processes.compiled_loops import load_engine
 
 
 def compiled_loop(role: str) -> CompiledLoop:

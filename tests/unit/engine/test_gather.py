@@ -17,7 +17,7 @@ from emucoll.collectives.table import RecordTable
 from emucoll.engine.gather import Engine
 from emucoll.engine.program import translate
 from emucoll.errors import ConnectionClosed
-from emucoll.harness.control.inject import _CorruptingChannel, _SentCount
+from emucoll.harness.runtime.ranks.fault_injection import _CorruptingChannel, _SentCount
 from emucoll.net.base import Channel
 from emucoll.net.clock import TcpClock
 from emucoll.net.tcp import TcpNetwork

@@ -3,7 +3,7 @@
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.options.grids import specs_of
+from emucoll.harness.spec.options.grids import specs_of
 from emucoll.harness.spec.resolved import resolve
 from emucoll.loading import find_plan
 from emucoll.plans.releases import substitution_text

@@ -7,17 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.errors import UsageError
-from emucoll.harness.calibrate.document import CalibratedValue, CalibrateResult
-from emucoll.harness.compare.document import (
-    CompareResult,
+from emucoll.harness.diagnosis.init_analysis.schema import (
     LateRank,
     LogCommunicator,
     LogFile,
     LogPhase,
-    Operand,
-    Row,
 )
-from emucoll.harness.ett.document import EttPoint, EttResult
+from emucoll.harness.resilience.ett.schema import EttPoint, EttResult
 from emucoll.harness.results.codec import decode, from_json, to_json
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.schema import (
@@ -41,7 +37,9 @@ from emucoll.harness.results.schema import (
     bandwidth,
     failure_result,
 )
-from emucoll.harness.spec.spec import RankFault, ServerKill, Spec, WorkerKill
+from emucoll.harness.scaling.calibrate.schema import CalibratedValue, CalibrateResult
+from emucoll.harness.scaling.compare.schema import CompareResult, Operand, Row
+from emucoll.harness.spec.run import RankFault, ServerKill, Spec, WorkerKill
 
 EVERYWHERE = {"schema", "kind", "spec", "environment", "seed", "ok", "warnings", "error"}
 """CONTRACT.md, "Everywhere"."""

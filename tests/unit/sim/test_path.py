@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from emucoll.formation import FORMATIONS
-from emucoll.harness.project.engine import setting_of, spec_of
-from emucoll.harness.project.spec import ProjectSpec
-from emucoll.harness.run.virtual import VirtualRun
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.spec import Spec
-from emucoll.harness.values.clusters import find_cluster, sequential_hosts
+from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Channel
 from emucoll.sim.cost import Costs
 from emucoll.sim.loop import VirtualLoop

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.files import is_file, is_folder, read_text
+from emucoll.harness.spec.text_files import is_file, is_folder, read_text
 
 
 def test_what_is_there(tmp_path: Path) -> None:

@@ -3,9 +3,9 @@
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.options.grids import specs_of
+from emucoll.harness.report.rank_ranges import name_ranks
 from emucoll.harness.spec.layouts import kinds_of, parse_grouping
-from emucoll.harness.text.together import name_ranks
+from emucoll.harness.spec.options.grids import specs_of
 from emucoll.hosts import HostMap
 from emucoll.plans.local import NODE_NUMBERING, Extent
 

@@ -10,7 +10,7 @@ from emucoll.harness.spec.network_faults import (
     parse_network_fault,
     rule_of,
 )
-from emucoll.harness.spec.spec import Spec, check, format_injection, parse_injection
+from emucoll.harness.spec.run import Spec, check, format_injection, parse_injection
 from emucoll.sim.faults import RTO_S, Link, Links
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from emucoll.harness.spec.releases import nearest_release, release_of
-from emucoll.harness.spec.suggest import suggest_name
+from emucoll.harness.spec.suggestions import suggest_name
 
 NAMES = ["lib-1.9.4", "lib-1.10.2", "lib-1.30.2", "other-1.28.1", "ring"]
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.spec import (
+from emucoll.harness.spec.run import (
     Injection,
     RankFault,
     ServerKill,
@@ -173,7 +173,7 @@ def imported_by(module: str) -> set[str]:
 
 
 def test_a_spec_costs_a_worker_little() -> None:
-    third_party = imported_by("emucoll.harness.spec.spec") - set(sys.stdlib_module_names)
+    third_party = imported_by("emucoll.harness.spec.run") - set(sys.stdlib_module_names)
     assert third_party & {"click", "rich", "numpy", "zmq", "psutil", "scipy"} == set()
     assert "msgspec" in third_party
 

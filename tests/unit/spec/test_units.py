@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.suggest import suggest_name, unknown_name_error
+from emucoll.harness.spec.suggestions import suggest_name, unknown_name_error
 from emucoll.harness.spec.units import (
     SIZE_UNITS,
     TIME_UNITS,

@@ -1,0 +1,52 @@
+"""Reads pickles of plain data. Nothing that a pickle names is imported or called."""
+
+import io
+import pickle
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NoReturn
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.user_text import quoted
+
+PICKLE_BEGINNINGS = tuple(pickle.PROTO + bytes((protocol,)) for protocol in range(2, 6))
+PICKLE_BEGINNINGS += (b"(dp0\n", b"}q\0")  # of a dict in the protocols 0 and 1
+_MAX_GROWTH, _SPARE_BYTES = 64, 256 << 20
+
+
+class _PlainUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> NoReturn:
+        raise UsageError(
+            f"refused: the pickle names {quoted(f'{module}.{name}')}, and a dump has only plain "
+            "data; nothing was run"
+        )
+
+
+@contextmanager
+def memory_bounded_by(size: int) -> Iterator[None]:
+    """Let the block fail with MemoryError if it takes far more than a file of `size` bytes can
+    need. One wrong index in a pickle asks for gigabytes.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+    pages = int(Path("/proc/self/statm").read_bytes().split()[0])
+    bound = pages * resource.getpagesize() + _MAX_GROWTH * size + _SPARE_BYTES
+    if soft == resource.RLIM_INFINITY or bound < soft:
+        resource.setrlimit(resource.RLIMIT_AS, (bound, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_AS, (soft, hard))
+
+
+def load_plain(data: bytes) -> object:
+    """Return a pickle's content. Raises UsageError if it is broken, or names a class or
+    function.
+    """
+    try:
+        return _PlainUnpickler(io.BytesIO(data)).load()
+    except UsageError:
+        raise
+    except Exception as error:  # pickle's documentation promises no list of them
+        raise UsageError(f"a torn or broken pickle: {str(error) or type(error).__name__}") from None

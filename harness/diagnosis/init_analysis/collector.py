@@ -1,0 +1,77 @@
+"""Reads all logs of a job, and combines them into its communicators and problems."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex
+from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, Process
+from emucoll.harness.diagnosis.init_analysis.match_ranks import InitLog
+from emucoll.harness.diagnosis.init_analysis.nccl_warnings import format_warnings
+from emucoll.harness.diagnosis.init_analysis.phases import describe
+from emucoll.harness.diagnosis.init_analysis.problems import troubles_of
+from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogFile, Trouble
+from emucoll.harness.diagnosis.nccl_logs.parser import LogReader
+
+
+@dataclass(slots=True)
+class Logs:
+    """What was read from all logs."""
+
+    files: list[LogFile] = field(default_factory=list)
+    communicators: list[LogCommunicator] = field(default_factory=list)
+    versions: dict[str, int] = field(default_factory=dict)
+    """The number of processes that wrote each NCCL version."""
+    troubles: list[Trouble] = field(default_factory=list)
+    findings: list[str] = field(default_factory=list)
+    shared_threads: int = 0
+    """The number of thread names that threads of several processes have."""
+    left_out: list[str] = field(default_factory=list)
+    """Files of directories that could not be read, with the reason."""
+    joined: list[Communicator] = field(default_factory=list)
+    """The communicators with all their ranks, in the order of `communicators`."""
+    processes: list[Process] = field(default_factory=list)
+    first_sources: dict[Path, int] = field(default_factory=dict)
+    """The index in `files` at which each path begins. An archive has many."""
+
+
+class LogCollector:
+    """Reads a job's logs one after another, for `compare` and `diagnose`."""
+
+    def __init__(self) -> None:
+        """Begin without a log."""
+        self.files: list[LogFile] = []
+        self._log = InitLog()
+
+    def add(self, name: str, lines: Iterable[str]) -> LogFile:
+        """Read one log, and return how many lines of each kind it has."""
+        reader = LogReader()
+        for line in lines:
+            reader.feed(line)
+        for record in reader.records():
+            self._log.add(len(self.files), record)
+        self.files.append(LogFile(name=name, **msgspec.to_builtins(reader.counts)))
+        return self.files[-1]
+
+    def finish(self) -> Logs:
+        """Return what the logs tell together."""
+        log = self._log
+        joined = log.finish()
+        process_index = ProcessIndex(log.processes)
+        folded = any(file.folded for file in self.files)
+        communicators = describe(joined, process_index, folded)
+        findings = format_warnings(log.complaints)
+        if (more := log.complaint_count - sum(each.times for each in log.complaints)) > 0:
+            findings.append(f"{more} more WARN lines")
+        return Logs(
+            files=self.files,
+            communicators=communicators,
+            versions=log.versions(),
+            troubles=troubles_of(joined, communicators, log.complaints, process_index, folded),
+            findings=findings,
+            shared_threads=log.shared_threads,
+            joined=joined,
+            processes=log.processes,
+        )

@@ -1,0 +1,67 @@
+"""Finds initializations that began and did not end: how far they came, and which ranks they wait
+for.
+
+NCCL's ranks meet three times during an initialization. For example, no rank leaves the bootstrap
+before all have begun it, and none knows the topology before all have reported theirs. So the lines
+of one rank also show how far the others came at least, even if their own lines are lost.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from emucoll.harness.diagnosis.init_analysis.absent_ranks import AbsentProcesses, ProcessIndex
+from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, InitProgress
+
+STUCK_AT_TEXTS = {
+    InitProgress.BEGUN: "in the bootstrap",
+    InitProgress.BOOTSTRAPPED: "past the bootstrap, and stuck while exchanging the topology",
+    InitProgress.MAPPED: "past the bootstrap, and stuck while connecting",
+    InitProgress.CONNECTED: "connected, and stuck in the barrier at the end",
+}
+"""How a sentence describes where ranks are stuck."""
+
+
+@dataclass(frozen=True, slots=True)
+class StuckRanks:
+    """The ranks of a communicator that began its initialization and did not complete it."""
+
+    at: InitProgress
+    """The step at which the ranks are stuck that came least far."""
+    ranks: Sequence[int]
+    """The ranks that are stuck at this step."""
+    ahead: Sequence[int]
+    """The ranks that are stuck at a later step."""
+    absent: AbsentProcesses
+    """The processes that are in the logs, but not in this initialization."""
+    missing: Sequence[int]
+    """The ranks that no process in this initialization has."""
+    unseen: Sequence[int]
+    """The missing ranks that belong to none of the absent processes."""
+
+
+def find_stuck_ranks(
+    communicator: Communicator, process_index: ProcessIndex | None
+) -> StuckRanks | None:
+    """Return the stuck ranks of `communicator`, or None if there are none. Without a
+    `process_index` of all processes, no process is reported as absent.
+    """
+    members = communicator.members
+    pending = sorted(rank for rank, member in members.items() if member.is_pending)
+    if not pending:
+        return None
+    at_least = min(InitProgress.MAPPED, max(member.reach for member in members.values()))
+    reach = {rank: max(at_least, members[rank].reach) for rank in pending}
+    last = min(reach.values())
+    absent = (
+        AbsentProcesses([]) if process_index is None else process_index.absent_from(communicator)
+    )
+    missing = sorted(set(range(communicator.nranks or 0)) - members.keys())
+    all_known = len(absent.processes) == len(missing)
+    return StuckRanks(
+        at=last,
+        ranks=[rank for rank in pending if reach[rank] == last],
+        ahead=[rank for rank in pending if reach[rank] > last],
+        absent=absent,
+        missing=missing,
+        unseen=[] if all_known else [rank for rank in missing if rank not in absent.rank_of],
+    )

@@ -1,0 +1,86 @@
+"""Formats numbers with their units, and makes text from users and peers safe to show."""
+
+NO_VALUE = "-"
+
+
+def printable(text: str) -> str:
+    """Return `text` with control characters, and characters that UTF-8 cannot encode, written as
+    escapes.
+    """
+    return "".join(
+        character
+        if character.isprintable()
+        else character.encode("unicode_escape", errors="backslashreplace").decode("ascii")
+        for character in text
+    )
+
+
+def escape_html(text: str) -> str:
+    """Return `text` with the characters escaped that HTML would take for markup."""
+    return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
+
+
+def format_size(size_bytes: float, digits: int = 1) -> str:
+    """Return a size in binary units, such as `2.5 GiB`, with at most `digits` decimals."""
+    units = ("bytes", "KiB", "MiB", "GiB", "TiB")
+    power = 0
+    while abs(size_bytes) >= 1024 and power < len(units) - 1:
+        size_bytes /= 1024
+        power += 1
+    text = f"{size_bytes:,.{digits}f}"
+    return f"{text.rstrip('0').rstrip('.') if digits else text} {units[power]}"
+
+
+def pluralize(count: int, noun: str) -> str:
+    """Return a count with its noun, such as `1 rank` or `2,048 ranks`."""
+    ending = "" if count == 1 else "es" if noun.endswith("s") else "s"
+    return f"{count:,} {noun}{ending}"
+
+
+def format_number(value: float | None) -> str:
+    """Return the number with six significant digits, or `-` for None."""
+    return NO_VALUE if value is None else f"{value:.6g}"
+
+
+def format_bytes(value: float | None) -> str:
+    """Return a number of bytes with its unit, or `-` for None."""
+    return NO_VALUE if value is None else format_size(value, 2)
+
+
+def format_seconds(value: float | None) -> str:
+    """Format seconds with four significant digits, in s, ms or µs; None becomes "-"."""
+    if value is None:
+        return NO_VALUE
+    for unit, size in (("s", 1.0), ("ms", 1e-3)):
+        if abs(value) >= size or value == 0:
+            return f"{value / size:.4g} {unit}"
+    return f"{value / 1e-6:.3g} µs"
+
+
+def format_count(value: float | None) -> str:
+    """Format a whole number with commas between thousands; None becomes "-"."""
+    return NO_VALUE if value is None else f"{value:,.0f}"
+
+
+def short_seconds(seconds: float) -> str:
+    """Return seconds with three digits, and never with an exponent."""
+    if seconds < 0.01:
+        return f"{seconds * 1000:.3f} ms"
+    return f"{seconds:.3g} s" if seconds < 100 else f"{seconds:,.0f} s"
+
+
+def format_quantity(
+    value: float | None, unit: str, digits: int = 3, *, decimals: int = 2, exact: bool = False
+) -> str:
+    """Return a value with its unit, rounded to `digits` significant digits.
+
+    Bytes ("B") are given in KiB, MiB and so on, with at most `decimals` decimals. With `exact`, a
+    whole number without a unit keeps all its digits.
+    """
+    if value is None:
+        return NO_VALUE
+    if unit == "B":
+        return format_size(value, decimals)
+    if exact and not unit and value == int(value):
+        return f"{value:.0f}"
+    return f"{value:.{digits}g} {unit}".rstrip()

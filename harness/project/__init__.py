@@ -1,3 +1,0 @@
-"""The commands `emucoll project`, which predicts how long plans take on modelled clusters, and
-`emucoll validate`, which checks the model against real runs.
-"""

@@ -1,0 +1,1 @@
+"""Writes sections as one HTML file that is readable without a network."""

@@ -1,0 +1,92 @@
+"""Draws a tree of calls as a static SVG without a script; every bar's tooltip has its whole text.
+
+It is drawn here because no maintained package on PyPI draws merged stacks without bringing a
+profiler of its own.
+"""
+
+import zlib
+from colorsys import hls_to_rgb
+from html import escape
+
+from emucoll.harness.formatting import printable
+from emucoll.harness.results.analysis.call_tree import Flame
+
+_WIDTH_PX, _ROW_PX, _MARGIN_PX = 1200, 17, 8
+_LETTER_PX = 6.4
+_MIN_WIDTH_PX = 0.3
+"""The width in pixels below which a bar is left out, together with everything that it called."""
+_STYLE = """
+text { font: 11px ui-monospace, monospace; fill: #1c2330; pointer-events: none }
+.title { font: 600 14px system-ui, sans-serif }
+rect { stroke: #ffffff; stroke-width: .5 }
+rect:hover { stroke: #000000; stroke-width: 1.5 }
+.page { fill: #ffffff; stroke: none }
+@media (prefers-color-scheme: dark) {
+.page { fill: #14171c } .title { fill: #e6e9ee } rect { stroke: #14171c }
+rect:hover { stroke: #ffffff }
+}
+"""
+
+
+def flame_svg(flame: Flame, title: str) -> str:
+    """Return the SVG: the root of the tree at the top, and below each function what it called."""
+    whole_s = flame.total_s[0] or 1.0
+    left = _left_edges(flame)
+    top = 2 * _MARGIN_PX + 18
+    bars, deepest = [], 0
+    for at, name in enumerate(flame.names):
+        width = flame.total_s[at] / whole_s * _WIDTH_PX
+        if width < _MIN_WIDTH_PX:
+            continue
+        deepest = max(deepest, flame.depths[at])
+        y = top + flame.depths[at] * _ROW_PX
+        bars.append(_bar(name, left[at] * _WIDTH_PX, y, width, flame.total_s[at], whole_s))
+    width, height = _WIDTH_PX + 2 * _MARGIN_PX, top + (deepest + 1) * _ROW_PX + _MARGIN_PX
+    head = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
+        f'viewBox="{-_MARGIN_PX} 0 {width} {height}">\n<style>{_STYLE}</style>\n'
+        f'<rect class="page" x="{-_MARGIN_PX}" width="{width}" height="{height}"/>\n'
+        f'<text class="title" x="0" y="{_MARGIN_PX + 14}">{_escape_text(title)}</text>\n'
+    )
+    return head + "".join(bars) + "</svg>\n"
+
+
+def _left_edges(flame: Flame) -> list[float]:
+    """Return each bar's left edge as a share of the whole width. Children begin at their parent's
+    edge.
+    """
+    whole_s = flame.total_s[0] or 1.0
+    left = [0.0] * len(flame.names)
+    used = [0.0] * len(flame.names)
+    for at in range(1, len(flame.names)):
+        parent = flame.parents[at]
+        left[at] = left[parent] + used[parent]
+        used[parent] += flame.total_s[at] / whole_s
+    return left
+
+
+def _bar(name: str, x: float, y: int, width: float, seconds: float, whole_s: float) -> str:
+    """Return the SVG of one function's bar, with as much of its name as there is room for."""
+    letters = int((width - 6) / _LETTER_PX)
+    shown = ""
+    if letters >= 3:
+        short = name if len(name) <= letters else f"{name[: letters - 1]}…"
+        shown = f'<text x="{x + 3:.1f}" y="{y + 12}">{_escape_text(short)}</text>'
+    tip = f"{name}: {seconds:.4g} s, {seconds / whole_s:.1%}"
+    return (
+        f'<g><title>{_escape_text(tip)}</title><rect x="{x:.2f}" y="{y}" width="{width:.2f}" '
+        f'height="{_ROW_PX - 1}" fill="{_colour(name)}"/>{shown}</g>\n'
+    )
+
+
+def _colour(name: str) -> str:
+    """Return a colour that is always the same for a function, light enough for dark text."""
+    number = zlib.crc32(name.encode(errors="backslashreplace"))
+    hue, lightness = (15 + number % 40) / 360, (62 + number // 64 % 16) / 100
+    shade = hls_to_rgb(hue, lightness, 0.9)
+    return "#" + "".join(f"{round(255 * each):02x}" for each in shade)  # every viewer reads hex
+
+
+def _escape_text(text: str) -> str:
+    """Return `text` escaped for SVG, without control characters."""
+    return escape(printable(text), quote=True)

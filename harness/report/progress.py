@@ -1,0 +1,304 @@
+"""Shows on stderr how far a run is: as a bar on a terminal, else as a plain line every few seconds.
+
+Progress never writes to stdout and never fails a run: if stderr is closed or full, only the
+progress ends. It takes almost none of the CPU that the run is measured on: it has no thread and
+draws at most twice a second. It knows nothing of messages and sockets; the controller calls
+`update`.
+"""
+
+import contextlib
+import os
+import select
+import sys
+import time
+from collections.abc import Callable, Mapping
+from io import TextIOBase
+from typing import TYPE_CHECKING, TextIO, cast
+
+from emucoll.harness.formatting import printable
+from emucoll.harness.report.live.board import Bar, current_board
+
+if TYPE_CHECKING:
+    from rich.progress import TaskID
+
+PLAIN_INTERVAL_S = 5.0
+"""The least number of seconds between two plain lines."""
+DRAW_INTERVAL_S = 0.5
+"""The least number of seconds between two drawings of the bar."""
+MIN_COLUMNS_FOR_DETAIL = 60
+"""The least width of a terminal, in columns, at which elapsed time and detail are shown besides the
+bar and the time left.
+"""
+ESTIMATING = "estimating time left"
+"""The text that stands in place of the time left while too little is done for an estimate."""
+
+
+class Progress:
+    """The progress of one run. With `enabled` False only notes are written."""
+
+    def __init__(
+        self,
+        enabled: bool = True,
+        stream: TextIO | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._out = _Stderr(sys.stderr if stream is None else stream)
+        self._clock = clock
+        self._started = clock()
+        self._last = float("-inf")
+        self._enabled = enabled
+        self.expects_more_runs = False
+        """True if the command goes on after a run, so that a Ctrl-C at its very end still
+        counts.
+        """
+        self._bar = _Bar(self._out) if enabled and self._out.can_redraw() else None
+
+    def update(
+        self,
+        phase_counts: Mapping[str, int],
+        nranks: int,
+        stage: str,
+        fraction: float,
+        time_left_s: float | None = None,
+    ) -> None:
+        """Show how many ranks are in each phase, the share of `stage` that is done (0 to 1), and
+        the seconds that the stage will still take (None: not known yet).
+
+        This may be called at any rate; a call that comes too soon after the last drawing is
+        ignored.
+        """
+        if (board := current_board()) is not None:
+            board.post_phases(Bar(stage, fraction, time_left_s), phase_counts)
+        if self._is_due():
+            left = ESTIMATING if time_left_s is None else _time_left_text(time_left_s)
+            self._show(stage, fraction, left, _ranks_text(phase_counts, nranks))
+
+    def step(self, stage: str, fraction: float, detail: str, time_left_s: float | None) -> None:
+        """Show progress of work that is not counted in ranks; `detail` says what is being done.
+        With `time_left_s` None nothing is said about the time left.
+        """
+        if (board := current_board()) is not None:
+            board.whole = Bar(detail, fraction, time_left_s)
+        if self._is_due():
+            self._show(
+                stage, fraction, "" if time_left_s is None else _time_left_text(time_left_s), detail
+            )
+
+    def _is_due(self) -> bool:
+        """Return whether progress is shown at all and enough time has passed since the last
+        drawing.
+        """
+        interval = PLAIN_INTERVAL_S if self._bar is None else DRAW_INTERVAL_S
+        return self._enabled and self._clock() - self._last >= interval
+
+    def _show(self, stage: str, fraction: float, left: str, detail: str) -> None:
+        """Draw the bar, or write a plain line."""
+        now = self._last = self._clock()
+        fraction = min(1.0, max(0.0, fraction))
+        stage, detail = printable(stage), printable(detail)  # users name spans and runs
+        if self._bar is not None:
+            self._bar.draw(stage, fraction, left, detail)
+        else:
+            elapsed = now - self._started
+            text = _join_texts(left, detail)
+            self._out.write(f"[{elapsed:7.1f} s] {stage} {fraction:4.0%}  {text}\n")
+            self._out.flush()
+
+    def note(self, text: str) -> None:
+        """Write a line that stays on the screen (process ids, warnings), above the bar if there is
+        one. Control characters other than line breaks are escaped.
+        """
+        text = "\n".join(map(printable, text.split("\n")))
+        if self._bar is not None:
+            self._bar.note(text)
+        else:
+            self._out.write(f"{text}\n")
+            self._out.flush()
+
+    def close(self) -> None:
+        """Remove the bar and show nothing more. It may be called twice."""
+        if self._bar is not None:
+            self._bar.close()
+            self._bar = None
+        self._enabled = False
+
+
+class Silent(Progress):
+    """A progress that shows nothing, for runs within a command that shows a progress of its own."""
+
+    def __init__(self) -> None:
+        """Create a disabled progress."""
+        super().__init__(enabled=False)
+        self.expects_more_runs = True
+
+    def note(self, text: str) -> None:
+        """Drop the note."""
+
+
+class Callback(Silent):
+    """A progress that is passed to a function instead of stderr. At most twice a second the
+    function receives the stage, the share of it that is done (0 to 1) and what is being done.
+    """
+
+    def __init__(self, call: Callable[[str, float, str], None] | None) -> None:
+        """Pass progress to `call`, or to nobody if it is None."""
+        super().__init__()
+        self._call = call
+
+    def _is_due(self) -> bool:
+        return self._call is not None and self._clock() - self._last >= DRAW_INTERVAL_S
+
+    def _show(self, stage: str, fraction: float, left: str, detail: str) -> None:
+        self._last = self._clock()
+        if self._call is not None:
+            self._call(stage, min(1.0, max(0.0, fraction)), _join_texts(left, detail))
+
+
+class _Bar:
+    """A bar drawn by rich, only when `draw` is called: without rich's own thread, and without its
+    redirection of stdout.
+
+    On a narrow terminal the bar and the detail shrink first; below MIN_COLUMNS_FOR_DETAIL columns
+    only the stage, the bar, the percentage and the time left remain.
+    """
+
+    def __init__(self, out: "_Stderr") -> None:
+        # Imported here: where stderr is no terminal, rich's import would only cost time.
+        from rich.console import Console
+        from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
+        from rich.progress import Progress as RichProgress
+        from rich.table import Column
+
+        def column(share_of_the_rest: int | None = None) -> Column:
+            return Column(no_wrap=True, overflow="ellipsis", ratio=share_of_the_rest)
+
+        self._console = Console(file=cast(TextIO, out), highlight=False, markup=False)
+        has_room = self._console.width >= MIN_COLUMNS_FOR_DETAIL
+        self._progress = RichProgress(
+            TextColumn("{task.description}", markup=False, table_column=column()),
+            BarColumn(bar_width=None, table_column=column(1)),
+            TaskProgressColumn(table_column=column()),
+            *([TimeElapsedColumn(table_column=column())] if has_room else []),
+            TextColumn("{task.fields[left]}", markup=False, table_column=column()),
+            *(
+                [TextColumn("{task.fields[detail]}", markup=False, table_column=column(2))]
+                if has_room
+                else []
+            ),
+            expand=True,
+            console=self._console,
+            auto_refresh=False,
+            transient=True,
+            redirect_stdout=False,
+            redirect_stderr=False,
+        )
+        self._task: TaskID = self._progress.add_task("starting", total=1.0, left="", detail="")
+        self._progress.start()
+
+    def draw(self, stage: str, fraction: float, left: str, detail: str) -> None:
+        self._progress.update(
+            self._task, description=stage, completed=fraction, left=left, detail=detail
+        )
+        self._progress.refresh()
+
+    def note(self, text: str) -> None:
+        self._console.print(text, soft_wrap=True)
+
+    def close(self) -> None:
+        self._progress.stop()
+
+
+class _Stderr(TextIOBase):
+    """A wrapper of a stream that may fail: after the first failure everything that is written is
+    dropped.
+
+    Without it rich would react to a broken pipe by pointing stdout at /dev/null and ending the
+    process.
+    """
+
+    def __init__(self, stream: TextIO | None) -> None:
+        self._stream = stream
+
+    @property
+    def encoding(self) -> str:  # type: ignore[override]
+        return getattr(self._stream, "encoding", None) or "utf-8"
+
+    def isatty(self) -> bool:
+        try:
+            return self._stream is not None and self._stream.isatty()
+        except ValueError:  # closed
+            return False
+
+    def can_redraw(self) -> bool:
+        """Return whether a bar can be redrawn in place on this stream."""
+        return self.isatty() and os.environ.get("TERM", "") not in ("", "dumb", "unknown")
+
+    def fileno(self) -> int:
+        if self._stream is None:
+            raise OSError("no stderr")
+        return self._stream.fileno()
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, text: str) -> int:
+        """Write the text, unless that would block or the stream was given up."""
+        if self._stream is not None and is_ready_to_write(self._stream):
+            try:
+                self._stream.write(text)
+            except (OSError, ValueError):
+                self._give_up()
+        return len(text)
+
+    def flush(self) -> None:
+        if self._stream is not None:
+            try:
+                self._stream.flush()
+            except (OSError, ValueError):
+                self._give_up()
+
+    def _give_up(self) -> None:
+        """Give the stream up, because it is closed, full or its reader is gone.
+
+        Its descriptor is redirected to /dev/null, with what is still buffered: Python flushes
+        stderr at exit, and a second failure there would change the exit code to 120.
+        """
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            with contextlib.suppress(OSError, ValueError):
+                nowhere = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+                try:
+                    os.dup2(nowhere, stream.fileno())
+                finally:
+                    os.close(nowhere)
+
+
+def is_ready_to_write(stream: TextIO, patience_s: float = 0.0) -> bool:
+    """Return whether a few lines can be written to `stream` within `patience_s` seconds without
+    blocking. A pipe may be full, and a terminal may be stopped.
+    """
+    try:
+        return bool(select.select([], [stream.fileno()], [], patience_s)[1])
+    except (OSError, ValueError):  # no descriptor, or closed: the write itself will show it
+        return True
+
+
+def _ranks_text(phase_counts: Mapping[str, int], nranks: int) -> str:
+    """Return the number of ranks in each phase as text:
+    `98304 ranks: bootstrap 30000, allgathers 68304`.
+    """
+    phases = ", ".join(f"{phase} {count}" for phase, count in phase_counts.items() if count)
+    return f"{nranks} ranks: {phases}" if phases else f"{nranks} ranks"
+
+
+def _join_texts(left: str, detail: str) -> str:
+    """Join both texts, the time left first, so that it survives when the line is cut at its end."""
+    return ", ".join(text for text in (left, detail) if text)
+
+
+def _time_left_text(seconds: float) -> str:
+    """Return the time left as text: `about 1 min 20 s left`."""
+    if not 0 <= seconds < 1e6:
+        return "an unknown time left"
+    minutes, rest = divmod(round(seconds), 60)
+    return f"about {minutes} min {rest} s left" if minutes else f"about {rest} s left"

@@ -1,0 +1,1 @@
+"""Fault-tolerant jobs (`emucoll ft`), and effective training time (`emucoll ett`)."""

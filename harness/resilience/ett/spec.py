@@ -1,0 +1,151 @@
+"""The options of `emucoll ett`, with None for each option that was not given.
+
+This module knows no profiles: `emucoll.harness.resilience.ett.inputs` fills in what was not given.
+"""
+
+import math
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.profiles.clusters import check_simulated_ranks
+from emucoll.harness.spec.run import INT_MAX
+
+MAX_SIZES = 1_000
+"""The highest number of sizes in one calculation."""
+MAX_FAILURES = 100_000_000
+"""The highest number of failures in a Monte Carlo run, which takes about ten seconds."""
+MAX_FAILURES_IN_ALL = 100 * MAX_FAILURES
+"""The highest number of failures in the Monte Carlo runs of all sizes and plans together."""
+MAX_RATE = 1e9
+"""The highest failure rate, in failures per 1,000 node-days: each node fails every 86 ms."""
+MAX_TIME_S = 1e12
+"""The longest time that an option may give, in seconds: about 30,000 years."""
+
+
+class EttSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """What `emucoll ett` is to calculate. Times are in seconds and sizes in bytes unless a name
+    says otherwise.
+    """
+
+    n: tuple[int, ...] = ()
+    """The numbers of GPUs; empty to use the profile's."""
+    profile: str | None = None
+    """The name of a profile, or the path of a file."""
+    failures_per_1000_node_days: float | None = None
+    gpus_per_node: int | None = None
+    checkpoint_write_s: float | None = None
+    checkpoint_size_bytes: int | None = None
+    storage_bandwidth: int | None = None
+    """The sustained bandwidth of the storage, in bytes per second."""
+    checkpoint_interval_s: float | None = None
+    """Work between two checkpoint writes; None to use the profile's, or else the best interval."""
+    best_interval: bool = False
+    """True if the interval `auto` was asked for: the best one, whatever the profile says."""
+    detection_s: float | None = None
+    restart_s: float | None = None
+    init_s: float | None = None
+    plan: tuple[str, ...] = ()
+    """The plans whose projected initialization time replaces `init_s`."""
+    cluster: str | None = None
+    """The cluster profile that the plans are projected on."""
+    validation: tuple[str, ...] = ()
+    """Further result files of `emucoll validate`, for parts of the plans."""
+    isolation: int | None = None
+    """The number of replicas that fail independently; None if every failure stops the whole job."""
+    stall_s: float | None = None
+    confined_share: float | None = None
+    recovery: str | None = None
+    """The folder with the result of a fault-tolerant job that measured its stalls and recoveries.
+    """
+    job_length_s: float | None = None
+    monte_carlo: int = 100_000
+    """The number of failures to simulate; 0 to skip the Monte Carlo run."""
+    seed: int = 1
+    out: str | None = None
+
+
+def check(spec: EttSpec) -> None:
+    """Raise UsageError for options that are invalid whatever the profile says."""
+    if not spec.n and spec.profile is None:
+        raise UsageError("-n is missing: expected numbers of GPUs, as in -n 16384,98304")
+    if len(spec.n) > MAX_SIZES:
+        raise UsageError(f"-n names {len(spec.n)} sizes: expected at most {MAX_SIZES}")
+    counts: list[tuple[str, float | None, float, float]] = [
+        *(("-n", n, 1, INT_MAX) for n in spec.n),
+        ("--gpus-per-node", spec.gpus_per_node, 1, INT_MAX),
+        ("--failures-per-1000-node-days", spec.failures_per_1000_node_days, 0, MAX_RATE),
+        ("--isolation", spec.isolation, 2, INT_MAX),
+        ("--confined-share", spec.confined_share, 0, 1),
+        ("--monte-carlo", spec.monte_carlo, 0, MAX_FAILURES),
+        ("--seed", spec.seed, 0, 2**63 - 1),
+        ("--storage-bandwidth", spec.storage_bandwidth, 1, 2**63 - 1),
+    ]
+    for name, value, low, high in counts:
+        _check_bounds(name, value, low, high)
+    _check_effort(spec)
+    times = {
+        "--checkpoint-write": spec.checkpoint_write_s,
+        "--checkpoint-interval": spec.checkpoint_interval_s,
+        "--detection": spec.detection_s,
+        "--restart": spec.restart_s,
+        "--init": spec.init_s,
+        "--stall": spec.stall_s,
+        "--job-length": spec.job_length_s,
+    }
+    for name, value in times.items():
+        if value is not None and value > MAX_TIME_S:
+            raise UsageError(f"{name} is {value:g} s: expected at most {MAX_TIME_S:g} s")
+    if spec.job_length_s == 0:
+        raise UsageError("--job-length is 0: expected how long the job runs, as in 1296h")
+    if spec.out == "":
+        raise UsageError("--out is empty: expected a directory ('.' for this one)")
+    if spec.out is not None and "\0" in spec.out:
+        raise UsageError(f"--out {spec.out!r}: expected a path")
+    _check_combinations(spec)
+
+
+def _check_effort(spec: EttSpec) -> None:
+    """Raise UsageError if the lists together ask for more than can be calculated in an hour."""
+    points = max(1, len(spec.n)) * max(1, len(spec.plan))
+    if points * spec.monte_carlo > MAX_FAILURES_IN_ALL:
+        raise UsageError(
+            f"{points} sizes and plans with --monte-carlo {spec.monte_carlo} each are too many: "
+            f"expected at most {MAX_FAILURES_IN_ALL:,} failures in all"
+        )
+    if spec.plan and spec.n:
+        check_simulated_ranks(max(spec.n))
+
+
+def _check_combinations(spec: EttSpec) -> None:
+    """Raise UsageError for options that exclude or need each other."""
+    by_size = spec.checkpoint_size_bytes is not None or spec.storage_bandwidth is not None
+    if by_size and spec.checkpoint_write_s is not None:
+        raise UsageError(
+            "--checkpoint-write and --checkpoint-size or --storage-bandwidth: the write time "
+            "follows from those two; leave one of them out"
+        )
+    if bool(spec.plan) != (spec.cluster is not None):
+        raise UsageError("--plan and --cluster belong together: give both, or leave both out")
+    if spec.validation and not spec.plan:
+        raise UsageError("--validation applies only to plans; give --plan and --cluster too")
+    if spec.plan and spec.init_s is not None:
+        raise UsageError(
+            "--init and --plan: a plan says how long init takes; leave one of them out"
+        )
+    if spec.isolation is None and spec.recovery is None:
+        for flag, value in (("--stall", spec.stall_s), ("--confined-share", spec.confined_share)):
+            if value is not None and spec.profile is None:
+                raise UsageError(
+                    f"{flag} applies only with isolation; give --isolation REPLICAS too"
+                )
+
+
+def _check_bounds(name: str, value: float | None, low: float, high: float) -> None:
+    """Raise UsageError unless `value` is None or between `low` and `high`."""
+    if value is None:
+        return
+    if math.isnan(value) or value < low:
+        raise UsageError(f"{name} is {value:g}: expected at least {low:g}")
+    if value > high:
+        raise UsageError(f"{name} is {value:.10g}: expected at most {high:.10g}")

@@ -1,0 +1,203 @@
+"""Emulate the ranks of a torchft manager, or managers that ask torchft's lighthouse. Each process
+has one role: `python -m emucoll.harness.resilience.ft.coordination.clients`.
+
+Each rank and each manager has a connection of its own, as real ones do. The first line on stdin
+describes the process (`Assignment`); it answers when all are connected. Each further line starts a
+round. The answer to it comes when the round is over, or when another line ends it.
+"""
+
+import asyncio
+import os
+import sys
+import time
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+from emucoll.errors import EmucollError
+from emucoll.harness.resilience.ft.coordination.members import (
+    LARGEST_REPLY_BYTES,
+    fake_handle,
+    fake_member,
+    fake_replica_id,
+)
+from emucoll.harness.runtime.processes.event_loop import WORKER_NICENESS, run_loop
+from emucoll.harness.runtime.processes.helper import init_helper, send_to_parent
+from emucoll.net.base import Address
+from emucoll.net.grpc import GrpcClient
+from emucoll.net.tcp import TcpNetwork
+from emucoll.wire.torchft import (
+    LIGHTHOUSE_HEARTBEAT,
+    LIGHTHOUSE_QUORUM,
+    MANAGER_QUORUM,
+    MANAGER_SHOULD_COMMIT,
+    Heartbeat,
+    RankQuorum,
+    Vote,
+)
+
+HEARTBEAT_INTERVAL_S = 0.1
+"""The seconds that a real manager waits between an answer and its next heartbeat."""
+_MAX_PARALLEL_CONNECTS = 64
+"""How many connections are opened at once. More would overflow the accept queue of a
+busy server.
+"""
+
+Role = Literal["ranks", "managers", "heartbeats"]
+
+
+class Assignment(msgspec.Struct, frozen=True, kw_only=True):
+    """The role of one process, and its share of the ranks or managers."""
+
+    role: Role
+    source: str
+    """The address from which the connections are opened."""
+    server: Address
+    """The address of the manager for `ranks`, of the lighthouse for the other roles."""
+    first: int
+    """The number of the first replica. For `ranks` and `heartbeats` it is the only one."""
+    count: int
+    """How many ranks or managers this process emulates."""
+    ranks: int
+    """The number of ranks of each replica."""
+    has_handles: bool
+    """True if the handles of ranks are sent with each view."""
+    deadline_s: float
+    """The seconds that each connection and each call may take."""
+
+
+class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one round in one process. Times are those of the monotonic clock, which all
+    processes share.
+    """
+
+    began_s: float
+    ended_s: float
+    slowest_s: float = 0.0
+    """The seconds of the slowest answer to a heartbeat, one that is still awaited included."""
+    error: str | None = None
+
+
+class EmulatedClients:
+    """The ranks or managers that one process emulates, with their connections."""
+
+    def __init__(self, share: Assignment, clients: Sequence[GrpcClient]) -> None:
+        """`clients` are the connections, one for each rank or manager."""
+        self._share = share
+        self._clients = clients
+        managers = range(share.first, share.first + share.count if share.role == "managers" else 0)
+        self._members = [fake_member(each, share.ranks, 0, share.has_handles) for each in managers]
+        self._step = 0
+        self._slowest_s = 0.0
+        self._asked_s: float | None = None
+        """The time at which the unanswered heartbeat was sent; None if there is none."""
+
+    async def run_round(self) -> None:
+        """Run one round of all ranks or managers. Raises the EmucollError of the first
+        that fails.
+        """
+        self._step += 1
+        self._slowest_s = 0.0
+        if self._share.role == "heartbeats":
+            await self._send_heartbeats(self._clients[0])
+            return
+        ask = self._run_rank if self._share.role == "ranks" else self._run_manager
+        try:
+            async with asyncio.TaskGroup() as group:
+                for index, client in enumerate(self._clients):
+                    group.create_task(ask(client, index))
+        except* EmucollError as failed:
+            raise failed.exceptions[0] from None
+
+    async def _run_rank(self, client: GrpcClient, rank: int) -> None:
+        """Ask the manager for the next view as one rank, then vote for the step."""
+        share = self._share
+        handle = fake_handle(share.first, rank, share.ranks) if share.has_handles else ""
+        asked = RankQuorum(rank, self._step, init_sync=True, reconfigure_handle=handle)
+        await client.call(MANAGER_QUORUM, asked, share.deadline_s)
+        vote = Vote(True, rank, self._step)
+        await client.call(MANAGER_SHOULD_COMMIT, vote, share.deadline_s)
+
+    async def _run_manager(self, client: GrpcClient, index: int) -> None:
+        """Ask the lighthouse for the next view as one manager, as if all ranks of its replica had
+        asked.
+        """
+        member = self._members[index]._replace(step=self._step)
+        await client.call(LIGHTHOUSE_QUORUM, member, self._share.deadline_s)
+
+    async def _send_heartbeats(self, client: GrpcClient) -> None:
+        """Send heartbeats as a manager does, until cancelled. Each heartbeat waits for the answer
+        to the one before.
+        """
+        name = fake_replica_id(self._share.first)
+        while True:
+            self._asked_s = time.monotonic()
+            await client.call(LIGHTHOUSE_HEARTBEAT, Heartbeat(name), self._share.deadline_s)
+            self._slowest_s = self.slowest_heartbeat_s()
+            self._asked_s = None
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
+
+    def slowest_heartbeat_s(self) -> float:
+        """Return the seconds of this round's slowest answer to a heartbeat so far."""
+        waited_s = 0.0 if self._asked_s is None else time.monotonic() - self._asked_s
+        return max(self._slowest_s, waited_s)
+
+
+async def _connect(network: TcpNetwork, share: Assignment) -> list[GrpcClient]:
+    """Open all connections, `_MAX_PARALLEL_CONNECTS` at a time."""
+    free = asyncio.Semaphore(_MAX_PARALLEL_CONNECTS)
+
+    async def one() -> GrpcClient:
+        async with free:
+            channel = await network.connect(share.server, share.deadline_s)
+            return GrpcClient(channel, share.server, LARGEST_REPLY_BYTES)
+
+    return await asyncio.gather(*(one() for _ in range(share.count)))
+
+
+async def _main(_loop_name: str) -> None:
+    """Run the process until its stdin is closed."""
+    os.nice(WORKER_NICENESS)  # the real server goes first: in a cluster it has its own cores
+    share = msgspec.json.decode(sys.stdin.readline(), type=Assignment)
+    network = TcpNetwork(share.source)
+    try:
+        askers = EmulatedClients(share, await _connect(network, share))
+    except EmucollError as error:
+        send_to_parent(str(error))
+        return
+    send_to_parent(None)
+    reading = _next_line()
+    while await reading:
+        reading = _next_line()
+        played = await _measure_round(askers, reading)
+        if reading.done() and reading.result():  # it only ended the round: the next line begins one
+            reading = _next_line()
+        send_to_parent(msgspec.to_builtins(played))
+    network.close()
+
+
+def _next_line() -> asyncio.Task[str]:
+    """Start to read a line from stdin. The line is empty at the end of stdin."""
+    return asyncio.create_task(asyncio.to_thread(sys.stdin.readline))
+
+
+async def _measure_round(askers: EmulatedClients, reading: asyncio.Task[str]) -> RoundResult:
+    """Run a round until it is over or the next line has come, and return its result."""
+    began_s = time.monotonic()
+    round_ = asyncio.create_task(askers.run_round())
+    await asyncio.wait({round_, reading}, return_when=asyncio.FIRST_COMPLETED)
+    ended_s = time.monotonic()
+    slowest_s = askers.slowest_heartbeat_s()
+    error = None
+    if not round_.done():
+        round_.cancel()
+        await asyncio.wait([round_])
+    elif failed := round_.exception():
+        error = str(failed)
+    return RoundResult(began_s=began_s, ended_s=ended_s, slowest_s=slowest_s, error=error)
+
+
+if __name__ == "__main__":
+    init_helper()
+    run_loop(_main, is_server=False)

@@ -1,0 +1,155 @@
+"""Explain why a fault-tolerant job failed, and warn of what makes its figures mislead. Pure."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from emucoll.harness.resilience.ft.schema import Divergence, Evictions, ReplicaFailure
+from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, heal_s, quorum_timeout_s
+from emucoll.harness.resilience.ft.tracker import History
+from emucoll.harness.results.schema import RunError, RunWarning
+from emucoll.harness.spec.units import format_time
+
+_MAX_REPLICAS_NAMED = 8
+_SLOW_HEALING_REMEDY = "a longer --collective-timeout, or more --heal-bandwidth"
+_QUORUM_REMEDY = (
+    "a --quorum-timeout above the longest wait for a view: for a step of the others, for a dead "
+    "replica's --heartbeat-timeout, for a late one's --join-timeout, or for --min-replicas to be "
+    "there"
+)
+
+
+def explain_failure(spec: FtSpec, history: History, what: str) -> RunError:
+    """Return the error of a job that did not complete, with the cause where the history has one."""
+    if _healing_failed(spec, history):
+        return RunError(what=what, cause=_slow_healing(spec), next=_SLOW_HEALING_REMEDY)
+    if history.quorum_timeouts:
+        return RunError(what=what, cause=_quorum_timeouts(spec, history), next=_QUORUM_REMEDY)
+    return RunError(what=what)
+
+
+def explain_divergence(divergence: Divergence) -> RunError:
+    """Explain how replicas came to train together from different states, and how to prevent it."""
+    groups = " and ".join(", ".join(map(str, group)) for group in divergence.replicas)
+    what = (
+        f"replicas {groups} trained together from different states: view {divergence.epoch}, after "
+        f"{divergence.step} steps, and nobody was told"
+    )
+    if divergence.disjoint_epoch is None:
+        return RunError(
+            what=what,
+            cause="a replica committed a step that the others had to repeat without it. After that "
+            "all had committed equally many, and so no replica took the state of another",
+            next="use --policy strict: replicas that were not in the last view then take its state",
+        )
+    return RunError(
+        what=what,
+        evidence=f"view {divergence.disjoint_epoch} shares no member with the one before",
+        cause="replicas that were only late were left out, and trained on by themselves",
+        next="a --join-timeout longer than a step, more --min-replicas than half of them, or "
+        "--policy strict",
+    )
+
+
+def advance_warning(spec: FtSpec) -> str | None:
+    """Return a warning that can be given before the job starts, or None."""
+    if heal_s(spec) > spec.collective_timeout_s and any(f.back_s is not None for f in spec.inject):
+        return f"{_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
+    return None
+
+
+def warnings_of(
+    spec: FtSpec, history: History, failures: Sequence[ReplicaFailure], evictions: Evictions | None
+) -> list[RunWarning]:
+    """Return the warnings about a job. The cause of a failed job is in its error instead."""
+    is_complete = history.failure is None and not history.interrupted
+    texts = {"fault-missed": _missed_faults(spec, history)}
+    if evictions is not None and evictions.lasting_from_step is not None:
+        texts["replicas-dropped"] = _lasting_evictions(spec, evictions)
+    if is_complete:
+        texts["not-recovered"] = _unfinished_recoveries(spec, failures)
+        if history.quorum_timeouts:
+            texts["quorum-timeout"] = f"{_quorum_timeouts(spec, history)}; use {_QUORUM_REMEDY}"
+        if _healing_failed(spec, history):
+            texts["slow-healing"] = f"{_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
+    return [RunWarning(code=code, text=text) for code, text in texts.items() if text]
+
+
+def _healing_failed(spec: FtSpec, history: History) -> bool:
+    """Return whether a step has failed because the others did not wait for a replica to heal."""
+    if not heal_s(spec) or heal_s(spec) + spec.step_time_s <= spec.collective_timeout_s:
+        return False
+    failed = [report.attempt for report in history.tried if not report.attempt.committed]
+    timed_out = {a.epoch for a in failed if a.reduce_s >= 0.99 * spec.collective_timeout_s}
+    if heal_s(spec) > spec.collective_timeout_s:  # the job may have ended before the healer's vote
+        return bool(timed_out) or any(attempt.heals for attempt in failed)
+    return any(attempt.heals and attempt.epoch in timed_out for attempt in failed)
+
+
+def _slow_healing(spec: FtSpec) -> str:
+    takes = f"healing takes {heal_s(spec):g} s (--state-size / --heal-bandwidth)"
+    timeout = f"--collective-timeout ({spec.collective_timeout_s:g} s)"
+    if heal_s(spec) > spec.collective_timeout_s:
+        return (
+            f"{takes}, longer than {timeout}, so the other replicas give up every step in which "
+            "one heals"
+        )
+    return f"{takes}, and with the step before it longer than {timeout}, so steps were given up"
+
+
+def _quorum_timeouts(spec: FtSpec, history: History) -> str:
+    replicas = _name_replicas([loss.replica for loss in history.quorum_timeouts])
+    return (
+        f"{replicas} got no view within --quorum-timeout ({quorum_timeout_s(spec):g} s) and ended, "
+        "as torchft's manager raises then"
+    )
+
+
+def _missed_faults(spec: FtSpec, history: History) -> str:
+    lost = Counter(event.replica for event in history.disturbances if event.is_loss)
+    asked = Counter(fault.replica for fault in spec.inject)
+    missed = [str(replica) for replica, count in sorted(asked.items()) if lost[replica] < count]
+    if not missed:
+        return ""
+    return (
+        "not all faults of --inject have happened, because the job was over or the replica was "
+        f"down: replica {', '.join(missed)}; use more --steps, or other times"
+    )
+
+
+def _lasting_evictions(spec: FtSpec, evictions: Evictions) -> str:
+    text = (
+        f"the job drops {evictions.lasting_replicas} of {len(all_replicas(spec))} replicas in "
+        f"every step from step {evictions.lasting_from_step} on, though they are healthy, and does "
+        "not recover. A longer job would train less than any figure here says"
+    )
+    if spec.join_timeout_s <= spec.step_time_s:
+        text += (
+            f". Replicas wait for each other for --join-timeout "
+            f"({format_time(spec.join_timeout_s)}), which should exceed a step "
+            f"({format_time(spec.step_time_s)})"
+        )
+    return text
+
+
+def _unfinished_recoveries(spec: FtSpec, failures: Sequence[ReplicaFailure]) -> str:
+    returning = {fault.replica for fault in spec.inject if fault.back_s is not None}
+    late = [
+        failure.replica
+        for failure in failures
+        if failure.out_s is None and failure.replica in returning
+    ]
+    if not late:
+        return ""
+    return (
+        f"the job ended before {_name_replicas(late)} worked again, so only a part of the "
+        "failure's cost is counted; use more --steps"
+    )
+
+
+def _name_replicas(replicas: Sequence[int]) -> str:
+    """Return `replica 1` or `replicas 1, 2`, with a count in place of very many numbers."""
+    numbers = sorted(set(replicas))
+    named = ", ".join(map(str, numbers[:_MAX_REPLICAS_NAMED]))
+    if len(numbers) > _MAX_REPLICAS_NAMED:
+        named += f" and {len(numbers) - _MAX_REPLICAS_NAMED} more"
+    return f"replicas {named}" if len(numbers) > 1 else f"replica {named}"

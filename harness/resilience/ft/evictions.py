@@ -1,0 +1,55 @@
+"""Find healthy replicas that views left out, usually because the join timeout is shorter than a
+step. Pure.
+"""
+
+from collections.abc import Sequence
+from itertools import pairwise, takewhile
+from statistics import median_low
+
+from emucoll.harness.resilience.ft.exchanges import Process, absences, was_absent
+from emucoll.harness.resilience.ft.schema import Evictions
+from emucoll.harness.resilience.ft.time_accounting import Interval
+from emucoll.harness.resilience.ft.tracker import History
+
+MIN_LASTING_STEPS = 2
+"""The fewest steps at a job's end that must leave replicas out for that to count as lasting."""
+
+
+def count_evictions(history: History) -> int:
+    """Count how often a healthy replica was a member of one view and missing from the next."""
+    absent = absences(history.disturbances)
+    return sum(
+        not was_absent(absent, replica, before.at_s, view.at_s)
+        for before, view in pairwise(history.views)
+        for replica in set(before.replicas) - set(view.replicas)
+    )
+
+
+def evictions_of(intervals: Sequence[Interval], history: History) -> Evictions | None:
+    """Return how many committed steps left out healthy replicas, or None if no step did.
+
+    A replica counts as healthy from a step that it took part in until its next loss, so one that
+    returns and waits to be taken in is not counted.
+    """
+    absent = absences(history.disturbances)
+    member_since_s: dict[Process, float] = {}
+    left_out = []
+    for interval in intervals:
+        if interval.step is None:
+            break
+        member_since_s.update(dict.fromkeys(interval.members, interval.begin_s))
+        missing = member_since_s.keys() - set(interval.members)
+        for process in missing:
+            if was_absent(absent, process[0], member_since_s[process], interval.end_s):
+                del member_since_s[process]
+        left_out.append(len(missing & member_since_s.keys()))
+    if not any(left_out):
+        return None
+    lasting = list(takewhile(bool, reversed(left_out)))
+    is_lasting = len(lasting) >= MIN_LASTING_STEPS
+    return Evictions(
+        steps=sum(map(bool, left_out)),
+        most=max(left_out),
+        lasting_from_step=len(left_out) - len(lasting) if is_lasting else None,
+        lasting_replicas=median_low(lasting) if is_lasting else None,
+    )

@@ -1,0 +1,111 @@
+"""Test fault tolerance with random faults: simulate a job, check its history, and reduce a failing
+job to the fewest faults that still violate an invariant.
+"""
+
+import random
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from emucoll.harness.resilience.ft.result import intervals_of, violations_of
+from emucoll.harness.resilience.ft.simulator import simulate_whole
+from emucoll.harness.resilience.ft.spec import Fault, FtSpec, ReplicaFault
+from emucoll.harness.spec.profiles.clusters import find_cluster
+
+MAX_FAULTS = 3
+"""The largest number of faults in one job."""
+_KINDS: tuple[Fault, ...] = ("kill", "kill", "kill", "pause", "deaf", "mute")
+"""The kinds of faults to choose from. Half of all faults are kills."""
+_EXCHANGE_S = 0.002
+"""Approximate seconds per step in which ranks exchange messages."""
+
+
+def with_random_faults(job: FtSpec, seed: int) -> FtSpec:
+    """Return `job` with one to MAX_FAULTS random faults.
+
+    Half of the faults happen while ranks exchange something: a view, a state, gradients or votes.
+    Times drawn evenly would nearly always fall into the computation.
+    """
+    draws = random.Random(f"fuzz {seed}")
+    length_s = job.steps * job.step_time_s
+    faults = []
+    for _ in range(draws.randint(1, MAX_FAULTS)):
+        at_s = draws.uniform(0.0, length_s)
+        if draws.random() < 0.5:
+            at_s = at_s // job.step_time_s * job.step_time_s + draws.uniform(0.0, _EXCHANGE_S)
+        what = draws.choice(_KINDS)
+        stays = what == "kill" and draws.random() < 0.2
+        faults.append(
+            ReplicaFault(
+                replica=draws.randrange(job.replicas),
+                what=what,
+                at_s=round(at_s, 6),
+                back_s=None if stays else round(draws.uniform(0.0, length_s / 2), 6),
+            )
+        )
+    faults.sort(key=lambda fault: fault.at_s or 0.0)
+    return replace(job, inject=tuple(faults), seed=seed)
+
+
+def make_fuzz_job(options: dict[str, Any]) -> FtSpec:
+    """Return a small job with short timeouts, so that thousands of such jobs can be simulated.
+    `options` are further fields of the spec.
+    """
+    return FtSpec(
+        step_time_s=0.2,
+        join_timeout_s=2.0,
+        heartbeat_timeout_s=1.0,
+        collective_timeout_s=3.0,
+        gradient_elements=7,
+        world="virtual",
+        cluster="ethernet-64",
+        deadline_s=120.0,
+        **options,
+    )
+
+
+class Finding(NamedTuple):
+    """The first invariant that a job violates."""
+
+    what: str
+    policy_hung: bool
+    """True if the user's policy did not return. Each further job would wait for it as long."""
+
+
+def first_finding(spec: FtSpec) -> Finding | None:
+    """Simulate the job and return the first invariant that it violates, or None."""
+    ranks = spec.replicas * spec.ranks_per_replica
+    history = simulate_whole(spec, find_cluster(spec.cluster, ranks))
+    found = violations_of(spec, history, intervals_of(spec, history))
+    return Finding(found[0], history.policy_hung) if found else None
+
+
+def first_violation(spec: FtSpec) -> str | None:
+    """Simulate the job and return the first violated invariant in words, or None."""
+    finding = first_finding(spec)
+    return None if finding is None else finding.what
+
+
+def shrink(spec: FtSpec, fails: Callable[[FtSpec], bool]) -> FtSpec:
+    """Return the job with the fewest faults, and with times rounded as far as possible, for which
+    `fails` still returns True.
+    """
+    smaller = True
+    while smaller:
+        smaller = False
+        for index in range(len(spec.inject)):
+            fewer = replace(spec, inject=spec.inject[:index] + spec.inject[index + 1 :])
+            if fails(fewer):
+                spec, smaller = fewer, True
+                break
+    for digits in (1, 2, 3):
+        for index, fault in enumerate(spec.inject):
+            times = (None if s is None else round(s, digits) for s in (fault.at_s, fault.back_s))
+            at_s, back_s = times
+            rounded = replace(fault, at_s=at_s, back_s=back_s)
+            faults = (*spec.inject[:index], rounded, *spec.inject[index + 1 :])
+            candidate = replace(spec, inject=faults)
+            if rounded != fault and fails(candidate):
+                spec = candidate
+    return spec

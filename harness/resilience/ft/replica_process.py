@@ -1,0 +1,190 @@
+"""Run one replica of a fault-tolerant job, its manager and all its ranks, in a process of its own.
+
+This module never imports the command line or the reports.
+"""
+
+import asyncio
+import os
+import random
+import signal
+from collections.abc import Coroutine, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+
+from emucoll.errors import EmucollError
+from emucoll.faulttolerance.attempt import Attempt
+from emucoll.faulttolerance.checkpoint import Checkpoint, is_due
+from emucoll.faulttolerance.manager import Manager, QuorumTimeout
+from emucoll.faulttolerance.replica import Replica
+from emucoll.faulttolerance.trainer import Trainer, Training
+from emucoll.harness.resilience.ft.heartbeat import HeartbeatThread
+from emucoll.harness.results.work import Work
+from emucoll.harness.runtime.processes.child_main import run_process
+from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
+from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.messages import (
+    Attempted,
+    Begin,
+    Broken,
+    Prepared,
+    QuorumTimedOut,
+    ReplicaSetup,
+    Stop,
+    Trained,
+    WrongSum,
+)
+from emucoll.net.clock import TcpClock
+from emucoll.net.tcp import TcpNetwork
+from emucoll.net.waits import DirectTask
+from emucoll.rank import Rank
+from emucoll.trace import Unmetered
+from emucoll.wire.address import unpack_address
+
+T = TypeVar("T")
+
+
+async def _run_replica(link: Link, setup: ReplicaSetup) -> None:
+    """Send heartbeats, and train from the controller's `Begin` until its `Stop`."""
+    checkpoint = _checkpoint_of(setup)
+    replica = Replica(
+        number=setup.number,
+        incarnation=setup.incarnation,
+        ranks=setup.ranks,
+        magic=setup.magic,
+        coordinator=unpack_address(setup.coordinator),
+        deadline_s=setup.collective_s,
+        lighthouse=setup.lighthouse,
+        epoch=0 if checkpoint is None else checkpoint.epoch,
+        contributors=setup.contributors,
+        quorum_timeout_s=setup.quorum_timeout_s,
+    )
+    loop = asyncio.get_running_loop()
+    heart = HeartbeatThread(
+        setup.source,
+        replica,
+        setup.heartbeat_s,
+        lambda: loop.call_soon_threadsafe(link.send, Prepared()),
+    )
+    training: asyncio.Task[None] | None = None
+    while not isinstance(message := await link.receive(), Stop):
+        if isinstance(message, Begin):
+            training = asyncio.create_task(_train(link, setup, replica, checkpoint))
+    if training is not None:
+        training.cancel()
+        await asyncio.gather(training, return_exceptions=True)
+    heart.stop()
+
+
+def _checkpoint_of(setup: ReplicaSetup) -> Checkpoint | None:
+    """Return the job's latest checkpoint, or None if none was written."""
+    if setup.checkpoint is None or not os.path.exists(setup.checkpoint):
+        return None
+    return Checkpoint.read(Path(setup.checkpoint))
+
+
+async def _train(
+    link: Link,
+    setup: ReplicaSetup,
+    replica: Replica,
+    checkpoint: Checkpoint | None,
+) -> None:
+    """Start the replica's manager and ranks, and report the result of each step until
+    the last one.
+    """
+    before_s = cpu_s()
+    # CPU time is reported for the whole process. Reading it at each turn of a rank took a sixth.
+    clock, trace = TcpClock(), Unmetered(setup.ranks)
+    network = TcpNetwork(setup.source)
+    training = Training(
+        magic=setup.magic,
+        seed=setup.seed,
+        steps=setup.steps,
+        step_s=setup.step_s,
+        elements=setup.elements,
+        collective_s=setup.collective_s,
+        heal_s=setup.heal_s,
+    )
+
+    def tell(attempt: Attempt) -> None:
+        link.send(Attempted(attempt=attempt))
+
+    def complain(position: int, step: int) -> None:
+        link.send(WrongSum(position=position, step=step))
+
+    trainers: list[Trainer] = []
+
+    def ready(step: int) -> None:
+        if step == setup.kill_at_step:
+            loop = asyncio.get_running_loop()
+            loop.call_later(setup.kill_delay_s, os.kill, os.getpid(), signal.SIGKILL)
+            return
+        path = setup.checkpoint
+        if path is not None and is_due(setup.checkpoint_every, step) and manager.is_first:
+            states = np.stack([trainer.state for trainer in trainers])
+            Checkpoint(step, manager.epoch, states).write(Path(path))
+
+    tasks: list[asyncio.Future[Any]] = []
+    try:
+        manager = Manager(network, clock, replica, tell, ready)
+        tasks.append(DirectTask(manager.serve()))
+        draws = random.Random(setup.seed)
+        for position in range(setup.ranks):
+            rank = Rank(position, position, network, clock, trace, draws)
+            trainer = Trainer(rank, training, complain, checkpoint)
+            trainers.append(trainer)
+            tasks.append(DirectTask(trainer.run(manager.address)))
+        digest = await run_unless_failed(manager.run(setup.steps), tasks)
+        counters = network.counters
+        work = Work(
+            messages=counters.messages,
+            bytes=counters.bytes_sent,
+            connections=counters.connects,
+            syscalls=counters.syscalls,
+            cpu_s=cpu_s() - before_s,
+            peak_rss_bytes=peak_rss_bytes(),
+        )
+        link.send(Trained(digest=digest, work=work))
+        await asyncio.get_running_loop().create_future()  # other replicas may still need its state
+    except QuorumTimeout:
+        link.send(QuorumTimedOut())
+    except Exception as error:  # bugs included: the job must not wait for this replica
+        what = str(error) if isinstance(error, EmucollError) else repr(error)
+        link.send(Broken(kind="harness", what=f"{link.process} could not go on: {what}"))
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        network.close()
+
+
+async def run_unless_failed(
+    leading: Coroutine[Any, Any, T], helpers: Sequence[asyncio.Future[Any]]
+) -> T:
+    """Return the result of the coroutine `leading`, unless one of the tasks `helpers`, on which it
+    depends, fails before. Then raise that task's error.
+    """
+    running = asyncio.ensure_future(leading)
+    failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def look_at(task: asyncio.Future[Any]) -> None:
+        if not task.cancelled() and task.exception() is not None and not failed.done():
+            failed.set_result(None)
+
+    for task in helpers:
+        task.add_done_callback(look_at)
+    try:
+        await asyncio.wait((running, failed), return_when=asyncio.FIRST_COMPLETED)
+        for task in helpers:
+            if task.done():
+                task.result()  # raises the cause, not its consequences
+        return await running
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+
+
+def main(controller: str, process: str) -> None:
+    """Run a replica's process from its start to its end."""
+    run_process(controller, process, ReplicaSetup, _run_replica, is_server=False)

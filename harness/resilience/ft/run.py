@@ -1,0 +1,82 @@
+"""Run a fault-tolerant job: from its spec to its result."""
+
+import asyncio
+
+from msgspec.structs import replace
+
+from emucoll.harness.exit_codes import USAGE
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.resilience.ft.errors import advance_warning
+from emucoll.harness.resilience.ft.result import build_result
+from emucoll.harness.resilience.ft.schema import FtResult
+from emucoll.harness.resilience.ft.spec import FtSpec, check, lighthouse_of, min_view_size
+from emucoll.harness.resilience.ft.tracker import History
+from emucoll.harness.results.codec import to_json
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.saving import lock_directory, try_save
+from emucoll.harness.results.storage import RESULT_FILE, prepare_directory, save_file
+from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.spec.profiles.clusters import find_cluster
+
+
+def run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
+    """Run the job and save its result if `spec.out` is set. Return the result and the exit code.
+    Raises UsageError.
+    """
+    check(spec)
+    with lock_directory(spec.out):
+        return _run_job(spec, progress)
+
+
+def _run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
+    """Run a valid job whose output folder is reserved for it. Return the result and the
+    exit code.
+    """
+    if spec.out is not None:
+        prepare_directory(spec.out)
+    environment = read_environment(LOOP if spec.world == "loopback" else "virtual")
+    spec = with_init_time(spec)
+    if spec.world == "loopback" and (warning := advance_warning(spec)):
+        progress.note(f"warning: {warning}")  # the job would repeat one step until its deadline
+    history = _train(spec, progress)
+    result, exit_code = build_result(spec, history, environment)
+    if spec.out is not None:
+        file, was_ok = f"{spec.out}/{RESULT_FILE}", result.ok
+        if not try_save(result, lambda: save_file(to_json(result), file)) and was_ok:
+            exit_code = USAGE
+    return result, exit_code
+
+
+def with_init_time(spec: FtSpec) -> FtSpec:
+    """Return the job with `init_s` set to the seconds that its plan takes to initialize a replica;
+    a job without a plan stays as it is. Raises UsageError, and Undecided where the model of the
+    plan was never checked.
+    """
+    if spec.plan is None:
+        return spec
+    from emucoll.harness.scaling.project.projection import (
+        init_s,  # imports scipy and the simulation, which take long
+    )
+
+    return replace(spec, init_s=init_s(spec.plan, spec.cluster, spec.ranks_per_replica, ()))
+
+
+def _train(spec: FtSpec, progress: Progress) -> History:
+    """Train in the world that the spec names. Only that world's modules are imported."""
+    if spec.world == "virtual":
+        from emucoll.harness.resilience.ft.simulator import VirtualJob
+
+        ranks = spec.replicas * spec.ranks_per_replica
+        cluster = find_cluster(spec.cluster, ranks, "--replicas × --ranks-per-replica")
+        return VirtualJob(spec, cluster).run()
+    from emucoll.harness.resilience.ft.controller import JobController
+    from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
+    from emucoll.harness.runtime.external.torchft import Lighthouse
+
+    path = lighthouse_of(spec)
+    if path is not None:
+        asked = Lighthouse(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
+        with run_torchft_server(path, asked) as lighthouse:
+            progress.note(f"the coordinator is the lighthouse of {lighthouse.release.name}")
+            return asyncio.run(JobController(spec, progress, lighthouse).run())
+    return asyncio.run(JobController(spec, progress).run())

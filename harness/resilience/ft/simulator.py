@@ -1,0 +1,401 @@
+"""Run a fault-tolerant job in virtual time: the same coordinator, managers and ranks as over real
+sockets, on a modelled cluster and in this process.
+
+Every rank, every manager and the sender of a replica's heartbeats is a simulated process of its
+own. When a replica is killed, its connections are reset. A paused replica reads and writes nothing
+until it resumes. A deaf or mute one loses all packets in one direction, which TCP sends again at
+growing intervals. No process is notified of these three.
+"""
+
+import asyncio
+import math
+import random
+from collections.abc import Coroutine
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from emucoll.errors import EmucollError
+from emucoll.faulttolerance.checkpoint import Checkpoint, is_due
+from emucoll.faulttolerance.coordinator import Coordinator
+from emucoll.faulttolerance.leader import run_heartbeats
+from emucoll.faulttolerance.manager import Manager, QuorumTimeout
+from emucoll.faulttolerance.replica import Replica
+from emucoll.faulttolerance.rounds import QuorumState
+from emucoll.faulttolerance.trainer import Trainer, Training
+from emucoll.faulttolerance.views import BEGINNING, Limits, Policy
+from emucoll.harness.resilience.ft.invariants import communication_limit_s
+from emucoll.harness.resilience.ft.policy_guard import PolicyHung, guarded_policy
+from emucoll.harness.resilience.ft.spec import (
+    MAX_TIME_S,
+    FtSpec,
+    ReplicaFault,
+    all_replicas,
+    heal_s,
+    heartbeat_s,
+    kill_delay_s,
+    kill_step,
+    min_view_size,
+    quorum_timeout_s,
+)
+from emucoll.harness.resilience.ft.state_machine import (
+    EndJob,
+    Instruction,
+    Launch,
+    Signal,
+    Started,
+    Wait,
+)
+from emucoll.harness.resilience.ft.tracker import History, IssuedView, JobTracker, WrongSum
+from emucoll.harness.results.work import Work
+from emucoll.harness.runtime.processes.signals import interrupt_between_events
+from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
+from emucoll.harness.spec.profiles.clusters import Cluster
+from emucoll.harness.spec.start_times import skew_s
+from emucoll.net.base import Address
+from emucoll.net.waits import DirectTask
+from emucoll.rank import Rank
+from emucoll.sim.faults import Link, Links
+from emucoll.sim.loop import VirtualLoop
+from emucoll.sim.network import VirtualClock, VirtualNetwork, VirtualWorld
+from emucoll.trace import Unmetered
+from emucoll.wire.replicas import Issued
+
+COORDINATOR_HOST = -1
+"""The number of the coordinator's host. Replicas' hosts are numbered from 0."""
+
+
+class _PausableClock(VirtualClock):
+    """A clock on which a sleep does not end while its process is paused."""
+
+    paused_until_s = 0.0
+
+    async def sleep(self, s: float) -> None:
+        """Suspend for `s` virtual seconds, and then for as long as the process is paused."""
+        await super().sleep(s)
+        while (left_s := self.paused_until_s - self.now()) > 0:
+            await super().sleep(min(left_s, MAX_TIME_S))
+
+
+@dataclass(slots=True)
+class _Incarnation:
+    """The simulated processes of one incarnation of a replica."""
+
+    heartbeat_clock: _PausableClock
+    """A paused replica makes no heartbeats. If they were only held back like its other messages,
+    they would still arrive when it is killed.
+    """
+    networks: list[VirtualNetwork] = field(default_factory=list)
+    """The network access of each process. The first one sends the heartbeats."""
+    tasks: list[DirectTask] = field(default_factory=list)
+
+    def end(self) -> None:
+        """End the processes. Their connections are reset, as the kernel does for a killed
+        process.
+        """
+        for task in self.tasks:
+            task.cancel()
+        for network in self.networks:
+            network.close()
+
+
+class VirtualJob:
+    """The simulation of one job."""
+
+    def __init__(self, spec: FtSpec, cluster: Cluster) -> None:
+        """Prepare the simulation of `spec` on `cluster`."""
+        self.spec = spec
+        self.loop = VirtualLoop()
+        self._hosts = -(-spec.ranks_per_replica // cluster.gpus_per_host)
+        """The number of hosts per replica."""
+        self._ranks_per_host = cluster.gpus_per_host
+        draws = random.Random(f"job {spec.seed}")
+        jitter = partial(cluster.jitter.draw, draws) if cluster.jitter else None
+        cuts = [fault for fault in spec.inject if fault.what in ("deaf", "mute")]
+        rules = [rule for fault in cuts for rule in self._links_cut_by(fault)]
+        needs_links = any(fault.what != "kill" for fault in spec.inject)
+        links = Links(rules, draws.random) if needs_links else None
+        self.world = VirtualWorld(self.loop, cluster.costs(), jitter, links)
+        self._course = JobTracker(spec, self.loop.time, self._carry_out)
+        self._course.history.communication_limit_s = communication_limit_s(
+            spec, self.world.costs, cluster.jitter.mean_s
+        )
+        self._magic = draws.randbytes(8)
+        self._incarnations: dict[int, _Incarnation] = {}
+        """The running incarnation of each replica."""
+        self._done: asyncio.Future[None] | None = None
+        """The future that ends the simulation when it is resolved. None: the simulation has not
+        begun.
+        """
+        self._coordinator: Address | None = None
+        self._checkpoint: Checkpoint | None = None
+        """The job's latest checkpoint. None: there is none yet."""
+
+    def _hosts_of(self, replica: int) -> range:
+        return range(replica * self._hosts, (replica + 1) * self._hosts)
+
+    def _all_hosts(self) -> range:
+        return range(COORDINATOR_HOST, len(all_replicas(self.spec)) * self._hosts)
+
+    def _links_cut_by(self, fault: ReplicaFault) -> list[Link]:
+        """Return the links that deafness or muteness cuts between a replica's hosts and all
+        others.
+        """
+        assert fault.at_s is not None, "what is no kill begins at a time"
+        own, hosts = self._hosts_of(fault.replica), self._all_hosts()
+        to_s = None if fault.back_s is None else fault.at_s + fault.back_s
+        return [
+            Link(
+                hosts=others if fault.what == "deaf" else own,
+                others=own if fault.what == "deaf" else others,
+                cut_from_s=fault.at_s,
+                cut_to_s=to_s,
+                one_way=True,
+            )
+            for others in (range(hosts.start, own.start), range(own.stop, hosts.stop))
+        ]
+
+    def run(self) -> History:
+        """Simulate the job until it completes, fails, times out or is interrupted by Ctrl-C or
+        SIGTERM, and return its history.
+        """
+        with (
+            pause_gc(),
+            guarded_policy(self.spec.policy) as policy,
+            interrupt_between_events(self.loop, self._interrupt),
+            asyncio.Runner(loop_factory=lambda: self.loop) as runner,
+        ):
+            try:
+                runner.run(self._run(policy))
+            except KeyboardInterrupt:  # raised within an event that would have taken too long
+                self._interrupt()
+        return self._course.history
+
+    async def _run(self, policy: Policy) -> None:
+        """Start the coordinator and the replicas, wait until the job ends, and record the work
+        done.
+        """
+        spec = self.spec
+        self._done = self.loop.create_future()
+        network = self.world.network(COORDINATOR_HOST)
+        limits = Limits(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
+        coordinator = Coordinator(
+            self.world.clock,
+            QuorumState(policy, limits, BEGINNING),
+            self._magic,
+            self._record_view,
+            fresh_ids=spec.policy == "torchft",
+            on_state_lost=None if spec.checkpoint_every else self._course.record_state_loss,
+        )
+        listener = network.listen()
+        self._coordinator = listener.address
+        serving = DirectTask(self._fail_on_error("the coordinator", coordinator.serve(listener)))
+        self.loop.end_at(spec.deadline_s, self._on_deadline)
+        self._course.launch()
+        self._course.handle_event(Started())
+        try:
+            await self._done
+        finally:
+            history = self._course.history
+            history.ended_s = self.loop.time()
+            training = [each for life in self._incarnations.values() for each in life.networks[1:]]
+            history.ranks = _work(training, sum(each.counters.connects for each in training))
+            history.coordinator = _work([network], coordinator.connections)
+            tasks = [
+                serving,
+                *(task for life in self._incarnations.values() for task in life.tasks),
+            ]
+            for life in self._incarnations.values():
+                life.end()
+            serving.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _record_view(self, at_s: float, issued: Issued) -> None:
+        """Record a view that the coordinator issued."""
+        members = tuple((member.replica, member.incarnation) for member in issued.members)
+        self._course.history.views.append(IssuedView(at_s, issued.epoch, members))
+
+    def _interrupt(self) -> None:
+        """End the job because the user interrupted it."""
+        self._course.history.interrupted = True
+        self._conclude()
+
+    def _on_deadline(self) -> None:
+        """Fail the job because it has reached its deadline."""
+        history = self._course.history
+        history.failure = f"the job was not through after {self.spec.deadline_s:g} s (--deadline)"
+        self._conclude()
+
+    def _conclude(self) -> None:
+        """End the simulation, unless it has ended already."""
+        if self._done is not None and not self._done.done():
+            self._done.set_result(None)
+
+    # -- instructions
+
+    def _carry_out(self, instruction: Instruction) -> None:
+        """Carry out an instruction of the state machine."""
+        match instruction:
+            case Launch(replica, incarnation):
+                if incarnation:
+                    self._course.record_return(replica)
+                skew = None if incarnation else self.spec.start_skew
+                late_s = skew_s(skew, replica, self.spec.seed)
+                self.loop.call_later(late_s, self._launch, replica, incarnation)
+            case Wait(seconds, event):
+                self.loop.call_later(seconds, self._course.handle_event, event)
+            case Signal(replica, what):
+                if what == "kill":
+                    self._kill(replica)
+                elif what == "pause":  # the links know when it ends, and all about other faults
+                    self._pause(self._course.survival.silences[-1])
+            case EndJob():
+                self._conclude()
+
+    def _kill(self, replica: int) -> None:
+        """End a replica's processes, and report the loss in the next turn of the event loop."""
+        if replica in self._incarnations:  # else it was killed this moment, or has yet to start
+            self._incarnations.pop(replica).end()
+        incarnation = self._course.survival.incarnations[replica]
+        self.loop.call_soon(self._course.record_loss, replica, incarnation)
+
+    def _pause(self, pause: ReplicaFault) -> None:
+        """Stop a replica's processes until they resume or are killed."""
+        now = self.loop.time()
+        ends_s = [] if pause.back_s is None else [now + pause.back_s]
+        ends_s += [
+            fault.at_s
+            for fault in self.spec.inject
+            if (fault.replica, fault.what) == (pause.replica, "kill")
+            and fault.at_s is not None
+            and fault.at_s >= now
+        ]
+        assert self.world.links is not None, "a job with a pause has links"
+        hosts = self._hosts_of(pause.replica)
+        self.world.links.add_pause(hosts, self._all_hosts(), now, min(ends_s, default=None))
+        if (life := self._incarnations.get(pause.replica)) is not None:
+            clock = life.heartbeat_clock
+            clock.paused_until_s = max(clock.paused_until_s, min(ends_s, default=math.inf))
+
+    def _kill_at_step(self, replica: int, life: _Incarnation) -> None:
+        """Kill a replica that has committed its last step, unless it was lost in the meantime."""
+        if self._incarnations.get(replica) is life:
+            self._kill(replica)
+
+    def _launch(self, number: int, incarnation: int) -> None:
+        """Start all processes of one incarnation of a replica."""
+        spec = self.spec
+        assert self._coordinator is not None
+        survival = self._course.survival
+        if number not in survival.living or incarnation != survival.incarnations[number]:
+            return  # it was to start late, and was killed before
+        replica = Replica(
+            number=number,
+            incarnation=incarnation,
+            ranks=spec.ranks_per_replica,
+            magic=self._magic,
+            coordinator=self._coordinator,
+            deadline_s=spec.collective_timeout_s,
+            epoch=0 if self._checkpoint is None else self._checkpoint.epoch,
+            contributors=spec.replicas if spec.spares else None,
+            quorum_timeout_s=quorum_timeout_s(spec),
+        )
+        life = self._incarnations[number] = _Incarnation(_PausableClock(self.loop))
+        first_host = number * self._hosts
+
+        def network(host: int) -> VirtualNetwork:
+            """Return the network access of a new process on the replica's host number `host`."""
+            made = self.world.network(first_host + host)
+            life.networks.append(made)
+            return made
+
+        def start(coroutine: Coroutine[Any, Any, Any]) -> None:
+            """Run a coroutine as a process of this replica."""
+            life.tasks.append(DirectTask(self._fail_on_error(f"replica {number}", coroutine)))
+
+        clock = self.world.clock
+        start(run_heartbeats(network(0), life.heartbeat_clock, replica, heartbeat_s(spec)))
+        last_step = kill_step(spec, number, incarnation)
+
+        trainers: list[Trainer] = []
+
+        def ready(step: int) -> None:
+            """Kill the replica if a fault is due at this step, or else save a checkpoint if one is
+            due.
+            """
+            if step == last_step:
+                self.loop.call_later(kill_delay_s(spec, step), self._kill_at_step, number, life)
+            elif is_due(spec.checkpoint_every, step) and manager.is_first:
+                states = np.stack([trainer.state for trainer in trainers])
+                self._checkpoint = Checkpoint(step, manager.epoch, states)
+
+        attempted = partial(self._course.record_attempt, number, incarnation)
+        manager = Manager(network(0), clock, replica, attempted, ready)
+        start(manager.serve())
+        training = Training(
+            magic=self._magic,
+            seed=spec.seed,
+            steps=spec.steps,
+            step_s=spec.step_time_s,
+            elements=spec.gradient_elements,
+            collective_s=spec.collective_timeout_s,
+            heal_s=heal_s(spec),
+        )
+        trace = Unmetered(spec.ranks_per_replica, self.loop.time)
+        draws = random.Random(spec.seed)
+        for position in range(spec.ranks_per_replica):
+            own = network(position // self._ranks_per_host)
+            rank = Rank(position, position, own, clock, trace, draws)
+            wrong = partial(self._record_wrong_sum, number)
+            trainer = Trainer(rank, training, wrong, self._checkpoint)
+            trainers.append(trainer)
+            start(trainer.run(manager.address))
+        start(self._run_manager(replica, manager))
+
+    async def _run_manager(self, replica: Replica, manager: Manager) -> None:
+        """Run a replica's manager for all steps, and report the final state."""
+        try:
+            digest = await manager.run(self.spec.steps)
+        except QuorumTimeout:
+            self.loop.call_soon(self._course.record_quorum_timeout, *replica.key)
+        else:
+            self._course.record_completion(replica.number, digest)
+
+    async def _fail_on_error(self, who: str, coroutine: Coroutine[Any, Any, Any]) -> None:
+        """Await the coroutine, and fail the job if it raises an exception. `who` names the process
+        in the message.
+        """
+        try:
+            await coroutine
+        except Exception as error:  # bugs included: the job must not wait for this process
+            history = self._course.history
+            history.policy_hung |= isinstance(error, PolicyHung)
+            what = str(error) if isinstance(error, EmucollError) else repr(error)
+            history.failure = history.failure or f"{who} could not go on: {what}"
+            self._conclude()
+
+    def _record_wrong_sum(self, replica: int, position: int, step: int) -> None:
+        """Record that the rank at `position` got a wrong sum."""
+        self._course.history.wrong.append(WrongSum(replica, position, step))
+
+
+def simulate_whole(spec: FtSpec, cluster: Cluster) -> History:
+    """Simulate one of a command's many jobs, and return its history. Raises KeyboardInterrupt if
+    the user interrupts it, since a part of a job must not be judged as if it were all.
+    """
+    history = VirtualJob(spec, cluster).run()
+    if history.interrupted:
+        raise KeyboardInterrupt
+    return history
+
+
+def _work(networks: list[VirtualNetwork], connections: int) -> Work:
+    """Return the work of the processes that used these networks."""
+    counters = [network.counters for network in networks]
+    return Work(
+        messages=sum(each.messages for each in counters),
+        bytes=sum(each.bytes_sent for each in counters),
+        connections=connections,
+    )

@@ -1,0 +1,308 @@
+"""The specification of a job for `emucoll ft run`, and the text format of replica faults."""
+
+import re
+from typing import Literal, TypeAlias, get_args
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.faulttolerance.views import POLICIES
+from emucoll.harness.spec.skew import LateRanks, StartSkew
+from emucoll.harness.spec.suggestions import unknown_name_error
+from emucoll.harness.spec.units import format_time, parse_time
+from emucoll.loading import find_policy, is_path
+
+MAX_REPLICAS, MAX_RANKS, MAX_STEPS = 1000, 2**20, 10**6
+"""The largest accepted numbers of replicas, of ranks per replica and of steps."""
+MAX_ELEMENTS = 2**20
+"""The largest accepted number of gradient elements per rank."""
+MAX_TIME_S = 1e6
+"""The longest time that any option accepts, in seconds."""
+TORCHFT_QUORUM_TIMEOUT_S = 60.0
+"""The default `quorum_timeout` of torchft's Manager (torchft/manager.py)."""
+DEFAULT_CLUSTER = "h100-roce-98k"
+"""The modelled cluster of jobs in virtual time, unless `--cluster` names another."""
+
+
+Fault: TypeAlias = Literal["kill", "pause", "deaf", "mute"]
+"""The kinds of replica faults, explained at `ReplicaFault.what`."""
+FAULTS: tuple[Fault, ...] = get_args(Fault)
+
+
+class ReplicaFault(msgspec.Struct, frozen=True, kw_only=True):
+    """A fault that takes one replica away, and perhaps its return."""
+
+    replica: int
+    """The number of the replica."""
+    what: Fault
+    """kill: the replica's processes end. pause: they stand still, and no other process is notified;
+    their kernel still acknowledges what is sent to them.
+    Two more exist in virtual time: deaf, nothing reaches the replica; mute, nothing that it sends
+    arrives.
+    """
+    at_s: float | None = None
+    """Seconds from the start of the first step until the fault happens. None: `at_step` says when
+    it does.
+    """
+    at_step: int | None = None
+    """The number of committed steps after which the replica is killed, when all of its ranks are
+    ready for the next one.
+    """
+    back_s: float | None = None
+    """Seconds from the fault until the replica is started again, or resumes. None: it never
+    returns.
+    """
+
+
+_FAULT = re.compile(
+    r"replica=(?P<replica>\d{1,9}):(?P<what>[a-z]+)@(?P<at>[^,]+)(?:,back=(?P<back>[^,]+))?",
+    re.ASCII,
+)
+"""The format of a fault, with its time still unparsed."""
+_STEP = re.compile(r"step(\d{1,9})", re.ASCII)
+"""The format of a fault's time that is given in steps."""
+_EXAMPLES = (
+    "expected one as in replica=1:kill@5s,back=3s, replica=1:kill@step20 or replica=1:pause@5s "
+    "(in virtual time deaf and mute, too)"
+)
+"""The end of the message about a fault that cannot be parsed."""
+
+
+def parse_fault(text: str) -> ReplicaFault:
+    """Parse a fault such as `replica=1:kill@5s,back=3s`. Raises UsageError."""
+    found = _FAULT.fullmatch(text.replace(" ", ""))
+    what = next((each for each in FAULTS if found is not None and each == found["what"]), None)
+    if found is None or what is None:
+        raise UsageError(f"--inject {text!r}: {_EXAMPLES}")
+    step = _STEP.fullmatch(found["at"])
+    if step is not None and what != "kill":
+        raise UsageError(f"--inject {text!r}: {what} begins at a time, as in {what}@5s")
+    return ReplicaFault(
+        replica=int(found["replica"]),
+        what=what,
+        at_s=None if step else parse_time(found["at"]),
+        at_step=int(step[1]) if step else None,
+        back_s=None if found["back"] is None else parse_time(found["back"]),
+    )
+
+
+def format_fault(fault: ReplicaFault) -> str:
+    """Return the text from which `parse_fault` reads this fault."""
+    back = "" if fault.back_s is None else f",back={format_time(fault.back_s)}"
+    at = f"step{fault.at_step}" if fault.at_s is None else format_time(fault.at_s)
+    return f"replica={fault.replica}:{fault.what}@{at}{back}"
+
+
+class FtSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """A fault-tolerant job. Times are in seconds."""
+
+    replicas: int
+    ranks_per_replica: int
+    steps: int
+    """The number of steps to commit."""
+    step_time_s: float = 0.2
+    """How long a rank computes in each step before its gradients are reduced."""
+    inject: tuple[ReplicaFault, ...] = ()
+    """The faults that are injected into the job."""
+    spares: int = 0
+    """Additional replicas that keep the state up to date, and contribute gradients only while
+    another replica is lost.
+    """
+    start_skew: StartSkew | None = None
+    """How late replicas start. The numbers in a `LateRanks` mean replicas here, not ranks."""
+    policy: str = "torchft"
+    """The rules by which the coordinator forms views: a built-in name, or `module:name`."""
+    min_replicas: int | None = None
+    """The fewest members that a view may have. None: half of the replicas, rounded up."""
+    join_timeout_s: float = 60.0
+    """How long the coordinator waits for living replicas that have not asked for the next view."""
+    heartbeat_timeout_s: float = 5.0
+    """How long a replica may send no heartbeat before it counts as dead."""
+    collective_timeout_s: float = 60.0
+    """How long a rank waits for another replica before the collective fails."""
+    quorum_timeout_s: float | None = None
+    """How long a replica waits for a view before it ends. None: as long as torchft's managers under
+    the policy `torchft`, and without a limit under any other.
+    """
+    coordinator: str = "builtin"
+    """`builtin`, or `torchft:PATH` for the lighthouse of a torchft installation."""
+    state_size: int = 0
+    """Bytes of model state that a rank sends to a replica that returns, beside the gradient
+    elements.
+    """
+    heal_bandwidth: int = 10**9
+    """Bytes per second at which a rank's state is sent."""
+    init_s: float = 0.0
+    """How long a replica that is started again initializes before it asks for a view."""
+    plan: str | None = None
+    """The plan by which a restarted replica initializes, in virtual time only. It takes as long as
+    `emucoll project` says.
+    """
+    checkpoint_every: int = 0
+    """The number of steps between two checkpoints. 0: no checkpoints."""
+    gradient_elements: int = 64
+    """The number of 64-bit numbers that each rank reduces in a step, and keeps as its state."""
+    world: Literal["loopback", "virtual"] = "loopback"
+    """`loopback`: real processes and sockets on this machine. `virtual`: a simulation in virtual
+    time.
+    """
+    cluster: str = DEFAULT_CLUSTER
+    """The modelled cluster whose costs apply in virtual time."""
+    seed: int = 1
+    """The seed of everything random in the job."""
+    deadline_s: float = 3600.0
+    """The time after which the job is ended, whatever it waits for."""
+    out: str | None = None
+    """The folder in which the result is saved. None: it is not saved."""
+
+
+def all_replicas(spec: FtSpec) -> range:
+    """Return the numbers of all replicas. The spares come last."""
+    return range(spec.replicas + spec.spares)
+
+
+def heal_s(spec: FtSpec) -> float:
+    """Return how long it takes to send one rank's state, in seconds."""
+    return spec.state_size / spec.heal_bandwidth
+
+
+def quorum_timeout_s(spec: FtSpec) -> float | None:
+    """Return how long a replica waits for a view before it ends; None if it waits for ever."""
+    if spec.quorum_timeout_s is None and spec.policy == "torchft":
+        return TORCHFT_QUORUM_TIMEOUT_S
+    return spec.quorum_timeout_s
+
+
+def lighthouse_of(spec: FtSpec) -> str | None:
+    """Return the path to the torchft installation whose lighthouse coordinates the job; None if
+    emucoll's own coordinator does.
+    """
+    kind, _, path = spec.coordinator.partition(":")
+    return path if kind == "torchft" else None
+
+
+def min_view_size(spec: FtSpec) -> int:
+    """Return the fewest members that a view may have."""
+    return (spec.replicas + 1) // 2 if spec.min_replicas is None else spec.min_replicas
+
+
+def kill_step(spec: FtSpec, replica: int, incarnation: int) -> int | None:
+    """Return the number of committed steps after which this incarnation of a replica kills itself;
+    None if no fault given in steps applies to it. An incarnation is the number of times that the
+    replica was started before.
+    """
+    steps = [each.at_step for each in spec.inject if each.replica == replica and each.at_s is None]
+    return steps[incarnation] if incarnation < len(steps) else None
+
+
+def kill_delay_s(spec: FtSpec, step: int) -> float:
+    """Return the seconds that a replica waits after `step` steps before it kills itself.
+
+    The delay is a quarter of the next step, so that the other replicas have committed the same step
+    even on a busy machine.
+    """
+    return 0.0 if step == spec.steps else spec.step_time_s / 4
+
+
+HEARTBEATS_PER_TIMEOUT = 10
+"""The number of heartbeats sent within one heartbeat timeout."""
+
+
+def heartbeat_s(spec: FtSpec) -> float:
+    """Return the seconds between two heartbeats of a replica: at most 0.1 s, which is torchft's
+    interval.
+    """
+    return min(0.1, spec.heartbeat_timeout_s / HEARTBEATS_PER_TIMEOUT)
+
+
+def check(spec: FtSpec) -> None:
+    """Raise UsageError if the job is invalid."""
+    for name, value, low, high in (
+        ("--replicas", spec.replicas, 1, MAX_REPLICAS),
+        ("--ranks-per-replica", spec.ranks_per_replica, 1, MAX_RANKS),
+        ("--steps", spec.steps, 1, MAX_STEPS),
+        ("--min-replicas", min_view_size(spec), 1, MAX_REPLICAS),
+        ("--spares", spec.spares, 0, MAX_REPLICAS),
+        ("--checkpoint-every", spec.checkpoint_every, 0, MAX_STEPS),
+        ("--state-size", spec.state_size, 0, 2**63 - 1),
+        ("--heal-bandwidth", spec.heal_bandwidth, 1, 2**63 - 1),
+        ("--gradient-elements", spec.gradient_elements, 1, MAX_ELEMENTS),
+        ("--seed", spec.seed, 0, 2**63 - 1),
+    ):
+        if not low <= value <= high:
+            raise UsageError(f"{name} is {value}: expected {low} to {high}")
+    for name, seconds in _duration_options(spec).items():
+        if seconds is not None and not 0 < seconds <= MAX_TIME_S:
+            raise UsageError(f"{name} is {seconds:g} s: expected more than 0 s, at most 1e6 s")
+    for name, seconds in (("--step-time", spec.step_time_s), ("--init", spec.init_s)):
+        if not 0 <= seconds <= MAX_TIME_S:
+            raise UsageError(f"{name} is {seconds:g} s: expected 0 s to 1e6 s")
+    _check_coordinator(spec)
+    if spec.cluster != DEFAULT_CLUSTER and spec.world == "loopback":
+        raise UsageError(f"--cluster {spec.cluster} is modelled: it needs --world virtual")
+    if spec.plan is not None and spec.world == "loopback":
+        raise UsageError(
+            f"--plan {spec.plan}: what it takes on a cluster is simulated, and here the clock is "
+            "real: use --world virtual, or --init with a time"
+        )
+    if spec.plan is not None and spec.init_s:
+        raise UsageError(f"--plan {spec.plan} or --init {format_time(spec.init_s)}: not both")
+    if min_view_size(spec) > spec.replicas:
+        raise UsageError(
+            f"--min-replicas is {spec.min_replicas}, and there are {spec.replicas} replicas "
+            "(--replicas): no view could ever have so many members"
+        )
+    if spec.heartbeat_timeout_s >= spec.collective_timeout_s:
+        raise UsageError(
+            f"--heartbeat-timeout is {format_time(spec.heartbeat_timeout_s)} and "
+            f"--collective-timeout {format_time(spec.collective_timeout_s)}: the first must be "
+            "shorter, or replicas that gave up a collective try again with the dead replica"
+        )
+    for fault in spec.inject:
+        if fault.replica not in all_replicas(spec):
+            raise UsageError(
+                f"--inject {format_fault(fault)}: there is no replica {fault.replica}, only 0 to "
+                f"{all_replicas(spec)[-1]}"
+            )
+        if spec.world == "loopback" and fault.what in ("deaf", "mute"):
+            raise UsageError(
+                f"--inject {format_fault(fault)}: real sockets lose nothing here: use --world "
+                "virtual, or pause, which does both"
+            )
+    if isinstance(spec.start_skew, LateRanks) and max(spec.start_skew.late_s) >= spec.replicas:
+        raise UsageError(
+            f"--start-skew names replica {max(spec.start_skew.late_s)}: there are only 0 to "
+            f"{spec.replicas - 1}"
+        )
+    if not is_path(spec.policy) and spec.policy not in POLICIES:
+        raise UsageError(
+            f"{unknown_name_error('policy', spec.policy, POLICIES)}; module:name is your own"
+        )
+    find_policy(spec.policy)
+
+
+def _check_coordinator(spec: FtSpec) -> None:
+    """Raise UsageError if the coordinator is invalid, or does not go with the world or the
+    policy.
+    """
+    kind, _, path = spec.coordinator.partition(":")
+    if spec.coordinator != "builtin" and (kind != "torchft" or not path):
+        raise UsageError(f"--coordinator {spec.coordinator}: expected builtin or torchft:PATH")
+    if lighthouse_of(spec) is not None and spec.world == "virtual":
+        raise UsageError(
+            f"--coordinator {spec.coordinator} is a real process: leave it out, or --world "
+            "virtual; --policy torchft has its rules"
+        )
+    if lighthouse_of(spec) is not None and spec.policy != "torchft":
+        raise UsageError(f"--policy {spec.policy}: torchft's own coordinator has its own rules")
+
+
+def _duration_options(spec: FtSpec) -> dict[str, float | None]:
+    """Return the options that must be longer than 0 s, with their values in seconds."""
+    return {
+        "--join-timeout": spec.join_timeout_s,
+        "--heartbeat-timeout": spec.heartbeat_timeout_s,
+        "--collective-timeout": spec.collective_timeout_s,
+        "--quorum-timeout": spec.quorum_timeout_s,
+        "--deadline": spec.deadline_s,
+    }

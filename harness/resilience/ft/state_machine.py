@@ -1,0 +1,260 @@
+"""The life of a fault-tolerant job as a pure state machine: events in, instructions out.
+
+The loss of a replica is an event here and does not end the job, which continues as long as enough
+replicas are left. The state machine knows replicas by number and incarnation (the number of times
+that each was started before). It knows no socket, no clock and no process handle.
+"""
+
+from dataclasses import dataclass, field
+from typing import TypeAlias, assert_never
+
+from emucoll.harness.resilience.ft.spec import ReplicaFault
+
+# -- events
+
+
+@dataclass(frozen=True, slots=True)
+class Started:
+    """The first step of the job has begun."""
+
+
+@dataclass(frozen=True, slots=True)
+class FaultDue:
+    """The time of an injected fault has come."""
+
+    fault: ReplicaFault
+
+
+@dataclass(frozen=True, slots=True)
+class ReturnDue:
+    """The time has come for a lost replica to return."""
+
+    fault: ReplicaFault
+
+
+@dataclass(frozen=True, slots=True)
+class Lost:
+    """A replica's process has ended."""
+
+    replica: int
+    incarnation: int
+
+
+@dataclass(frozen=True, slots=True)
+class LastStep:
+    """A replica has attempted the job's last step."""
+
+    replica: int
+    committed: bool
+    """True if the replica committed the step."""
+    members: tuple[int, ...]
+    """The replicas in the view of the attempt."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingDone:
+    """A replica has completed training and reported its state."""
+
+    replica: int
+
+
+Event: TypeAlias = Started | FaultDue | ReturnDue | Lost | LastStep | TrainingDone
+
+# -- instructions
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """Start a replica's process."""
+
+    replica: int
+    incarnation: int
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Pass `event` to the state machine after a delay."""
+
+    seconds: float
+    event: FaultDue | ReturnDue
+
+
+@dataclass(frozen=True, slots=True)
+class Signal:
+    """Apply a fault to a replica's processes, or let them resume."""
+
+    replica: int
+    what: str
+    """`kill`, `pause`, `resume`, or in virtual time `deaf` or `mute`."""
+
+
+@dataclass(frozen=True, slots=True)
+class EndJob:
+    """End the job."""
+
+    failure: str | None = None
+    """The reason why it failed. None: it has completed."""
+
+
+Instruction: TypeAlias = Launch | Wait | Signal | EndJob
+
+
+@dataclass(slots=True)
+class JobStateMachine:
+    """The state of one job."""
+
+    replicas: int
+    """The number of replicas, spares included."""
+    required: int
+    """The fewest replicas that can train."""
+    faults: tuple[ReplicaFault, ...]
+    init_s: float = 0.0
+    """Seconds for which a replica that is started again initializes."""
+    has_checkpoints: bool = False
+    """True if the job can continue from a checkpoint after every replica that had its state is
+    lost.
+    """
+    incarnations: list[int] = field(init=False)
+    """The number of times that each replica was started again."""
+    living: set[int] = field(init=False)
+    """The replicas whose processes run."""
+    returning: set[int] = field(init=False)
+    """The lost replicas that will be started again."""
+    silences: list[ReplicaFault] = field(init=False)
+    """The faults other than kills that are in effect, in the order in which they began. A pause
+    ends with the process; deafness and muteness are faults of the network, and outlast it.
+    """
+    trained: set[int] = field(init=False)
+    """The replicas that have completed training."""
+    _last_members: set[int] = field(init=False)
+    """The living members of the view in which the last step was committed. The job ends when all of
+    them have completed training.
+    """
+    is_over: bool = False
+    """True once the job has been told to end. Later events change nothing."""
+
+    def __post_init__(self) -> None:
+        self.incarnations = [0] * self.replicas
+        self.living = set(range(self.replicas))
+        self.returning, self.trained, self._last_members = set(), set(), set()
+        self.silences = []
+
+    def is_present(self, replica: int) -> bool:
+        """Return whether a replica runs, and no fault is in effect for it."""
+        return replica in self.living and all(fault.replica != replica for fault in self.silences)
+
+    def begin(self) -> list[Instruction]:
+        """Return the instructions that start all replicas."""
+        return [Launch(replica, 0) for replica in range(self.replicas)]
+
+    def handle(self, event: Event) -> list[Instruction]:
+        """Update the state with an event, and return what to do about it, in order."""
+        if self.is_over:
+            return []
+        match event:
+            case Started():
+                return [
+                    Wait(fault.at_s, FaultDue(fault))
+                    for fault in self.faults
+                    if fault.at_s is not None  # else the replica kills itself at a step
+                ]
+            case FaultDue(fault):
+                return self._on_fault_due(fault)
+            case ReturnDue(fault):
+                return self._on_return_due(fault)
+            case Lost(replica, incarnation):
+                return self._on_lost(replica, incarnation)
+            case LastStep():
+                return self._note_last_step(event)
+            case TrainingDone(replica):
+                self.trained.add(replica)
+                return self._conclude_if_done()
+            case _:
+                assert_never(event)
+
+    def _on_fault_due(self, fault: ReplicaFault) -> list[Instruction]:
+        """Apply a fault that is due, and schedule its end. A replica without a process can be
+        neither killed nor paused.
+        """
+        if fault.replica not in self.living and fault.what in ("kill", "pause"):
+            return []
+        if fault.what != "kill":
+            self.silences.append(fault)
+        back: list[Instruction] = []
+        if fault.back_s is not None:
+            back = [Wait(fault.back_s, ReturnDue(fault))]
+            if fault.what == "kill":
+                back = [Wait(fault.back_s + self.init_s, ReturnDue(fault))]
+                self.returning.add(fault.replica)
+        return [Signal(fault.replica, fault.what), *back]
+
+    def _on_return_due(self, fault: ReplicaFault) -> list[Instruction]:
+        """Start a killed replica again, or let a paused one resume."""
+        if fault.what != "kill":
+            if fault not in self.silences:
+                return []
+            self.silences.remove(fault)
+            return [Signal(fault.replica, "resume")] if self.is_present(fault.replica) else []
+        self.returning.discard(fault.replica)
+        if fault.replica in self.living:  # two kills at one moment have one return
+            return []
+        self.living.add(fault.replica)
+        self.incarnations[fault.replica] += 1
+        return [Launch(fault.replica, self.incarnations[fault.replica])]
+
+    def _on_lost(self, replica: int, incarnation: int) -> list[Instruction]:
+        """Record the loss of a replica's process, and fail the job if too few replicas are left.
+        Reports about earlier incarnations are ignored.
+        """
+        if incarnation != self.incarnations[replica] or replica not in self.living:
+            return []
+        self.living.discard(replica)
+        self._last_members.discard(replica)
+        self.silences = [
+            fault for fault in self.silences if (fault.replica, fault.what) != (replica, "pause")
+        ]
+        back = self._schedule_restart(replica, incarnation)
+        if not self.living and not (self.has_checkpoints and self.returning):
+            what = "all replicas are lost, and there is no checkpoint to go back to"
+            if self.has_checkpoints:
+                what = "all replicas are lost, and none comes back"
+            return self._conclude(what)
+        if len(self.living | self.returning) < self.required:
+            left = len(self.living)
+            what = f"{left} of {self.required} required replicas are left, and none comes back"
+            return self._conclude(what)
+        return [*back, *self._conclude_if_done()]
+
+    def _schedule_restart(self, replica: int, incarnation: int) -> list[Instruction]:
+        """Return the instruction that later restarts a replica which has killed itself after a
+        given number of steps. Empty if it does not return.
+        """
+        faults = [each for each in self.faults if each.replica == replica and each.at_s is None]
+        if incarnation >= len(faults) or faults[incarnation].back_s is None:
+            return []
+        fault = faults[incarnation]
+        self.returning.add(replica)
+        return [Wait((fault.back_s or 0.0) + self.init_s, ReturnDue(fault))]
+
+    def _note_last_step(self, event: LastStep) -> list[Instruction]:
+        """Record which replicas committed the last step. One that did not commit it cannot complete
+        training, since no replica is left to train with.
+        """
+        if event.committed and not self._last_members:
+            self._last_members = set(event.members) & self.living
+        elif not event.committed:
+            self._last_members.discard(event.replica)
+        return self._conclude_if_done()
+
+    def _conclude_if_done(self) -> list[Instruction]:
+        """End the job if every replica that committed the last step has completed training. A
+        replica that returned too late for that step is not waited for.
+        """
+        if self.trained and self._last_members <= self.trained:
+            return self._conclude()
+        return []
+
+    def _conclude(self, failure: str | None = None) -> list[Instruction]:
+        """End the job. `failure` is the reason if it failed."""
+        self.is_over = True
+        return [EndJob(failure)]

@@ -1,0 +1,83 @@
+"""Run a real torchft lighthouse or manager in a process of its own, `python -m
+emucoll.harness.resilience.ft.torchft_process`.
+
+The process ends with the `with` block in which it was started.
+"""
+
+import json
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from emucoll.errors import EmucollError, HarnessError, UsageError
+from emucoll.harness.runtime.external.torchft import Lighthouse, Manager, Release, Torchft
+from emucoll.harness.runtime.processes.helper import Helper, init_helper, send_to_parent
+from emucoll.wire.address import Address
+
+_START_TIMEOUT_S = 30.0
+"""The seconds in which Python must start, load the extension, and let a manager find its
+lighthouse.
+"""
+
+
+class TorchftProcess(NamedTuple):
+    """A process in which a torchft server listens."""
+
+    address: Address
+    release: Release
+    process: Helper
+
+
+@contextmanager
+def run_torchft_server(
+    path: str, server: Lighthouse | Manager, log_level: str | None = None
+) -> Iterator[TorchftProcess]:
+    """Start a server of the torchft at `path` (see `Torchft`), and end it with the block.
+
+    The server's log is that of its process. It holds warnings, unless RUST_LOG or `log_level` say
+    otherwise; `info` has every decision and call.
+
+    Raises UsageError if `path` has no torchft that emucoll knows, HarnessError if the server does
+    not start.
+    """
+    with Helper(__name__) as process:
+        process.send([path, log_level, type(server).__name__, server])
+        told = process.receive(_START_TIMEOUT_S)
+        if "unusable" in told:
+            raise UsageError(told["unusable"])
+        if "failed" in told:
+            raise HarnessError(told["failed"])
+        yield TorchftProcess(Address(*told["address"]), Release(*told["release"]), process)
+
+
+def _main() -> None:
+    """Run the process until its stdin is closed."""
+    init_helper()
+    path, log_level, kind, settings = json.loads(sys.stdin.readline())
+    if log_level is None:
+        os.environ.setdefault("RUST_LOG", "warn")
+    else:
+        os.environ["RUST_LOG"] = log_level
+    server: Lighthouse | Manager
+    if kind == Lighthouse.__name__:
+        server = Lighthouse(*settings)
+    else:
+        server = Manager(*settings)
+        server = server._replace(lighthouse=Address(*server.lighthouse))
+    try:
+        torchft = Torchft(path)
+        running = torchft.start(server)
+    except UsageError as error:
+        send_to_parent({"unusable": str(error)})
+    except EmucollError as error:
+        send_to_parent({"failed": str(error)})
+    else:
+        send_to_parent({"address": running.address, "release": torchft.release})
+        sys.stdin.read()
+        running.close()
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,196 @@
+"""The progress of one fault-tolerant job, in real or in virtual time.
+
+A `JobTracker` records the job's history and passes events to the state machine in `survival`. The
+world in which the job trains carries out the instructions that come back.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from emucoll.faulttolerance.attempt import Attempt
+from emucoll.harness.report.live.board import current_board
+from emucoll.harness.resilience.ft.exchanges import Disturbance, StepAttempt
+from emucoll.harness.resilience.ft.live import JobWatch
+from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, lighthouse_of, min_view_size
+from emucoll.harness.resilience.ft.state_machine import (
+    EndJob,
+    Event,
+    Instruction,
+    JobStateMachine,
+    LastStep,
+    Lost,
+    Signal,
+    TrainingDone,
+)
+from emucoll.harness.results.work import Work
+
+
+@dataclass(frozen=True, slots=True)
+class IssuedView:
+    """A view as the coordinator issued it."""
+
+    at_s: float
+    """The time at which it was issued, in seconds."""
+    epoch: int
+    members: tuple[tuple[int, int], ...]
+    """The members, each as its replica number and incarnation."""
+
+    @property
+    def replicas(self) -> tuple[int, ...]:
+        """The replica numbers of the members."""
+        return tuple(replica for replica, _ in self.members)
+
+
+@dataclass(frozen=True, slots=True)
+class WrongSum:
+    """A reduction in which a rank got something else than the sum of the gradients."""
+
+    replica: int
+    position: int
+    """The rank's position within its replica."""
+    step: int
+
+
+@dataclass(slots=True)
+class History:
+    """Everything that happened in a job. Times are in seconds of one clock."""
+
+    failure: str | None = None
+    """The reason why the job did not complete. None: it has not failed."""
+    has_lost_too_many: bool = False
+    """True if `failure` is a loss of too many replicas, after which no coordinator could continue
+    the job.
+    """
+    policy_hung: bool = False
+    """True if `failure` is that a user's policy did not return."""
+    interrupted: bool = False
+    """True if the user interrupted the job."""
+    ended_s: float | None = None
+    """The time at which the job ended. None: it still runs."""
+    tried: list[StepAttempt] = field(default_factory=list)
+    """Every attempt at a step, in the order in which replicas reported them."""
+    views: list[IssuedView] = field(default_factory=list)
+    """The views that the coordinator issued, in order."""
+    disturbances: list[Disturbance] = field(default_factory=list)
+    """Losses and returns of replicas, in order of time."""
+    quorum_timeouts: list[Disturbance] = field(default_factory=list)
+    """The losses that no fault caused: the replica had waited too long for a view."""
+    wrong: list[WrongSum] = field(default_factory=list)
+    """The reductions that did not yield the sum of the gradients."""
+    digests: dict[int, bytes] = field(default_factory=dict)
+    """The digest of the final state of each replica that has completed training."""
+    ranks: Work | None = None
+    """The work of the replicas that were present at the end. None: unknown."""
+    coordinator: Work | None = None
+    """The work of the coordinator. None: unknown."""
+    communication_limit_s: float | None = None
+    """The longest that the messages of one step can take by the cluster's model. None: the job ran
+    over real sockets.
+    """
+
+
+class JobTracker:
+    """The history and the state machine of one job."""
+
+    def __init__(
+        self, spec: FtSpec, now: Callable[[], float], carry_out: Callable[[Instruction], None]
+    ) -> None:
+        """Prepare the job. `now` returns the world's time in seconds, and `carry_out` does in that
+        world what an instruction says.
+        """
+        self.history = History()
+        self.survival = JobStateMachine(
+            len(all_replicas(spec)),
+            min_view_size(spec),
+            spec.inject,
+            spec.init_s,
+            has_checkpoints=spec.checkpoint_every > 0,
+        )
+        self._derives_views = lighthouse_of(spec) is not None
+        self._steps = spec.steps
+        self._now = now
+        board = current_board()
+        self.watch = None if board is None else JobWatch(board, spec)
+        self._carry_out = carry_out
+
+    def handle_event(self, event: Event) -> None:
+        """Pass an event to the state machine and carry out its instructions."""
+        self._execute(self.survival.handle(event))
+
+    def launch(self) -> None:
+        """Start all replicas."""
+        self._execute(self.survival.begin())
+
+    def _execute(self, instructions: list[Instruction]) -> None:
+        """Carry out instructions, and record the faults and failures among them."""
+        for instruction in instructions:
+            if isinstance(instruction, Signal):
+                self._record_disturbance(instruction.replica, is_loss=instruction.what != "resume")
+            elif isinstance(instruction, EndJob) and instruction.failure is not None:
+                self._set_failure(instruction.failure)
+            self._carry_out(instruction)
+
+    def record_return(self, replica: int) -> None:
+        """Record that a lost replica has been started again."""
+        if self.survival.is_present(replica):
+            self._record_disturbance(replica, is_loss=False)
+
+    def record_quorum_timeout(self, replica: int, incarnation: int) -> None:
+        """End a replica whose manager has given up waiting for a view."""
+        survival = self.survival
+        is_current = replica in survival.living and incarnation == survival.incarnations[replica]
+        if is_current and not survival.is_over:
+            self.history.quorum_timeouts.append(Disturbance(replica, self._now(), is_loss=True))
+            self._carry_out(Signal(replica, "kill"))
+
+    def record_loss(self, replica: int, incarnation: int) -> None:
+        """Record that a replica's process has ended, whether a fault killed it or not."""
+        own = [each for each in self.history.disturbances if each.replica == replica]
+        if not own or not own[-1].is_loss:
+            self._record_disturbance(replica, is_loss=True)
+        self.handle_event(Lost(replica, incarnation))
+
+    def _record_disturbance(self, replica: int, is_loss: bool) -> None:
+        """Record the loss or the return of a replica."""
+        self.history.disturbances.append(Disturbance(replica, self._now(), is_loss))
+        if self.watch is not None:
+            self.watch.note(replica, "out" if is_loss else "returning", self._now())
+
+    def record_attempt(self, replica: int, incarnation: int, attempt: Attempt) -> None:
+        """Record a replica's attempt at a step."""
+        self.history.tried.append(StepAttempt(replica, incarnation, attempt))
+        if self.watch is not None:
+            doing = "in a step" if attempt.committed else "repeating a step"
+            self.watch.note(replica, doing, self._now(), attempt)
+        if self._derives_views:
+            self._record_view(attempt)
+        if attempt.step == self._steps - 1:
+            self.handle_event(LastStep(replica, attempt.committed, attempt.replicas))
+
+    def _record_view(self, attempt: Attempt) -> None:
+        """Derive a view from an attempt made in it: torchft's coordinator does not report the views
+        that it issues.
+        """
+        views = self.history.views
+        if all(view.epoch != attempt.epoch for view in views[-2 * len(attempt.members) :]):
+            views.append(IssuedView(attempt.viewed_s, attempt.epoch, attempt.members))
+            views.sort(key=lambda view: view.epoch)
+
+    def record_state_loss(self, why: str) -> None:
+        """Fail the job: the coordinator found that no remaining replica has its state."""
+        self._set_failure(f"{why}, and there is no checkpoint")
+        self._carry_out(EndJob(self.history.failure))
+
+    def _set_failure(self, why: str) -> None:
+        """Set the reason why the job has lost too many replicas, unless it has failed already."""
+        if self.history.failure is None:
+            if self.history.quorum_timeouts:  # `why` counts some that are about to end as well
+                why = "too few replicas are left to train"
+            self.history.failure = why
+            # Replicas that gave up waiting are the coordinator's doing, not the faults'.
+            self.history.has_lost_too_many = not self.history.quorum_timeouts
+
+    def record_completion(self, replica: int, digest: bytes) -> None:
+        """Record that a replica has completed training, with the digest of its final state."""
+        self.history.digests[replica] = digest
+        self.handle_event(TrainingDone(replica))

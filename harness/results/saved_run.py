@@ -1,0 +1,89 @@
+"""Loads a saved run with all its spans, for the commands that examine a run afterwards.
+
+Missing files, and files that do not belong together, raise a UsageError that says what to do.
+Nothing is calculated here.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from emucoll.errors import UsageError
+from emucoll.harness.results.recording import Recording, load_recording
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, load
+from emucoll.harness.spec.run import Spec
+from emucoll.harness.spec.text_files import is_file, is_folder
+
+_EXPECTED_DIRECTORY = "expected the directory that emucoll run --out wrote"
+
+
+@dataclass(frozen=True)
+class RecordedRun:
+    """A run with all its spans."""
+
+    result: RunResult
+    spec: Spec
+    recording: Recording
+    ranks: list[int]
+    """The ranks that ran in this run, ascending: all except external ranks."""
+    totals: npt.NDArray[np.float64]
+    """The total time of each of `ranks`, in seconds."""
+
+
+def load_recorded(directory: str) -> RecordedRun:
+    """Load the run that `emucoll run --out DIR` saved in `directory`. Raises UsageError."""
+    if not is_folder(directory):
+        raise UsageError(f"--from {directory}: there is no such directory; {_EXPECTED_DIRECTORY}")
+    try:
+        result, times = load(directory)
+    except UsageError as error:
+        largest = Path(directory) / RUN_FOLDER
+        if is_file(largest / RESULT_FILE):
+            raise UsageError(
+                f"--from {directory}: that is a profile's directory; its largest run: {largest}"
+            ) from error
+        raise UsageError(f"--from {directory}: {error}; {_EXPECTED_DIRECTORY}") from error
+    recording = load_recording(directory)
+    if recording is None:
+        raise UsageError(
+            f"--from {directory}: the run has no recording: {explain_no_recording(result)}"
+        )
+    spec = result.spec
+    external = () if spec is None else spec.external_ranks
+    nranks = 0 if spec is None else spec.nranks
+    ranks = np.delete(np.arange(nranks), list(external)).tolist()
+    totals = times.get("total", np.empty(0))
+    if spec is None or len(totals) != nranks or not ranks:
+        raise UsageError(
+            f"--from {directory}: its files do not belong together; run again with --out"
+        )
+    return RecordedRun(result, spec, recording, ranks, totals[ranks])
+
+
+def check_ranks_recorded(run: RecordedRun, asked: Sequence[int]) -> None:
+    """Raise UsageError if one of the ranks `asked` for does not exist or was an external
+    program.
+    """
+    for rank in asked:
+        if rank >= run.spec.nranks:
+            raise UsageError(
+                f"--ranks: there is no rank {rank}, expected 0 to {run.spec.nranks - 1}"
+            )
+        if rank in run.spec.external_ranks:
+            raise UsageError(
+                f"--ranks: rank {rank} was another program, which tells nobody what it did; leave "
+                "it out"
+            )
+
+
+def explain_no_recording(result: RunResult) -> str:
+    """Return the reason why a run has no recording, and how to get one."""
+    if result.spec is not None and not result.spec.record:
+        return "it was made with --no-record; run again without"
+    if result.error is not None:
+        return "it failed before its end, and such a run keeps no recording"
+    return "it is missing, or of a version that kept none; run again with --out"

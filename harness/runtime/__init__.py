@@ -1,0 +1,1 @@
+"""Executes one run, over real sockets or in virtual time, and returns its result."""

@@ -1,0 +1,76 @@
+"""Writes a process's flight-recorder dump as PyTorch 2.13 does for NCCL."""
+
+import pickle
+from functools import lru_cache
+
+from emucoll.harness.runtime.artifacts.snapshot import EPOCH_S, Call, Group, Process, Scene
+
+DUMP_PREFIX = "comm_lib_trace_rank_"
+MAX_LISTED_RANKS = 4096
+"""A larger group's ranks are not listed: 98,304 dumps with all of them would take 66 GB."""
+
+
+@lru_cache(maxsize=1024)
+def _config(group: Group) -> dict[str, str]:
+    listed = list(group.members) if len(group.members) <= MAX_LISTED_RANKS else []
+    return {"name": group.name, "desc": group.description, "ranks": str(listed)}
+
+
+def dump_of(process: Process, scene: Scene) -> bytes:
+    """Return the pickle of a process."""
+    groups = list(dict.fromkeys((scene.world, *(init.group for init in process.inits))))
+    status = {}
+    for number, group in enumerate(groups):
+        calls = [call for call in process.calls if call.group is group]
+        completed = [call.number for call in calls if call.completed_s is not None]
+        status[str(number)] = {
+            "last_enqueued_collective": calls[-1].number if calls else -1,
+            "last_started_collective": -1,
+            "last_completed_collective": max(completed, default=-1),
+        }
+    content = {
+        "version": "2.10",
+        "comm_lib_version": scene.version,
+        "pg_config": {group.name: _config(group) for group in groups},
+        "pg_status": status,
+        "entries": [
+            _entry(call, number, groups.index(call.group))
+            for number, call in enumerate(process.calls)
+        ],
+    }
+    return pickle.dumps(content, protocol=2)
+
+
+def _entry(call: Call, record_id: int, pg_id: int) -> dict[str, object]:
+    size, completed_s = len(call.group.members), call.completed_s
+    outputs = {
+        "_all_gather_base": call.elements * size,
+        "_reduce_scatter_base": call.elements // size,
+    }
+    return {
+        "record_id": record_id,
+        "pg_id": pg_id,
+        "process_group": (call.group.name, call.group.description),
+        "thread_name": "python",
+        "thread_id": "1",
+        "collective_seq_id": call.number,
+        "p2p_seq_id": 0,
+        "op_id": call.number,
+        "profiling_name": f"nccl:{call.operation}",
+        "time_created_ns": _nanoseconds(call.created_s),
+        "input_sizes": [[call.elements]],
+        "input_dtypes": [call.dtype],
+        "output_sizes": [[outputs.get(call.operation, call.elements)]],
+        "output_dtypes": [call.dtype],
+        "state": "scheduled" if completed_s is None else "completed",
+        "time_discovered_started_ns": None,
+        "time_discovered_completed_ns": None if completed_s is None else _nanoseconds(completed_s),
+        "retired": completed_s is not None,
+        "timeout_ms": 600_000,
+        "is_p2p": False,
+        "frames": [],
+    }
+
+
+def _nanoseconds(since_start_s: float) -> int:
+    return EPOCH_S * 10**9 + round(since_start_s * 1e9)

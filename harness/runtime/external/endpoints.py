@@ -1,0 +1,125 @@
+"""Find the servers that the user has started already, at the addresses given by `--root` and
+`--store`.
+
+Ranks have loopback addresses, and so must the servers that they connect to.
+"""
+
+import ipaddress
+import socket
+from pathlib import Path
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.run import Spec, is_endpoint
+from emucoll.wire.address import Address
+from emucoll.wire.nccl import DEFAULT_COMM_MAGIC, UNIQUE_ID_BYTES, UniqueId
+
+_LISTEN_STATE = "0A"
+"""The state of a listening socket in /proc/net/tcp."""
+
+
+def external_store(spec: Spec) -> Address | None:
+    """Return the store's address if `--store` gives one, else None. Raises UsageError."""
+    return _resolve_address("--store", spec.store) if is_endpoint(spec.store) else None
+
+
+def external_root(spec: Spec) -> UniqueId | None:
+    """Return the root's unique id if `--root` gives its address, else None.
+
+    Its magic is that of the `--unique-id` file. Without such a file it is the one that NCCL uses
+    where NCCL_COMM_ID names the root. Raises UsageError.
+    """
+    if not is_endpoint(spec.root):
+        return None
+    address = _resolve_address("--root", spec.root)
+    if spec.unique_id is None:
+        return UniqueId(DEFAULT_COMM_MAGIC, address)
+    return UniqueId(_read_id(spec.unique_id).magic, address)
+
+
+def check_servers_listen(spec: Spec) -> None:
+    """Raise UsageError if nothing listens at the address of a server that should be running
+    already.
+
+    The kernel is asked, not the server: up to NCCL 2.23.4 a root does not survive a peer that
+    connects and leaves.
+    """
+    for flag, server in (("--root", spec.root), ("--store", spec.store)):
+        if is_endpoint(server) and not _is_listening(_resolve_address(flag, server)):
+            raise UsageError(f"{flag} {server}: nobody listens there: start it first")
+
+
+def _is_listening(address: Address) -> bool:
+    """Return whether a socket listens at the address, according to the kernel's tables; True if
+    they cannot be read.
+    """
+    port = f"{address.port:04X}"
+    ours = {f"{format_proc_ip(ip)}:{port}" for ip in (address.host, "0.0.0.0", "::")}
+    if not address.is_ipv6:  # a listener for both families is listed so
+        ours.add(f"{format_proc_ip(f'::ffff:{address.host}')}:{port}")
+    try:
+        for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+            with open(table) as lines:
+                next(lines)
+                for line in lines:
+                    words = line.split()
+                    if words[3] != _LISTEN_STATE:  # listeners come first, then only connections
+                        break
+                    if words[1] in ours:
+                        return True
+    except (OSError, StopIteration):
+        return True
+    return False
+
+
+def format_proc_ip(ip: str) -> str:
+    """Return the IP address as /proc/net/tcp and tcp6 write it: in words of the host's
+    byte order.
+    """
+    packed = ipaddress.ip_address(ip).packed
+    return "".join(packed[at : at + 4][::-1].hex().upper() for at in range(0, len(packed), 4))
+
+
+def external_servers(spec: Spec) -> set[str]:
+    """Return which of "root" and "store" the user has started already."""
+    return {name for name in ("root", "store") if is_endpoint(getattr(spec, name))}
+
+
+def _read_id(path: str) -> UniqueId:
+    """Read a unique id from a file that holds it as bytes or in hexadecimal. Raises UsageError."""
+    try:
+        data = Path(path).read_bytes()
+    except OSError as error:
+        raise UsageError(f"--unique-id {path}: {error.strerror}") from None
+    if len(data) != UNIQUE_ID_BYTES:
+        try:
+            data = bytes.fromhex(data.decode())
+        except ValueError:
+            pass
+    if len(data) != UNIQUE_ID_BYTES:
+        raise UsageError(
+            f"--unique-id {path}: {len(data)} bytes, and a unique id has {UNIQUE_ID_BYTES}: as "
+            "they are, or in hexadecimal"
+        )
+    return UniqueId.unpack(data)
+
+
+def _resolve_address(flag: str, text: str) -> Address:
+    """Return the loopback address that the value of an option names, looked up if it is a name.
+
+    Raises UsageError if there is none.
+    """
+    host, _, port = text.rpartition(":")
+    number = int(port)
+    if not 0 < number < 65_536:
+        raise UsageError(f"{flag} {text}: there is no port {number}")
+    try:
+        found = socket.getaddrinfo(host.strip("[]"), number, type=socket.SOCK_STREAM)
+    except socket.gaierror as error:
+        raise UsageError(f"{flag} {text}: {error.strerror}") from None
+    ip = ipaddress.ip_address(found[0][4][0])
+    if not ip.is_loopback:
+        raise UsageError(
+            f"{flag} {text}: ranks have loopback addresses and reach no other: give one of this "
+            "machine's, such as 127.0.0.1"
+        )
+    return Address(str(ip), number)

@@ -1,0 +1,217 @@
+"""Run a real torchft coordinator (its "lighthouse") or manager, without PyTorch.
+
+Both are in torchft's extension module. It is loaded by its path, since the package around it
+imports torch.
+
+This belongs in a process of its own (`emucoll.harness.resilience.ft.torchft_process` starts one):
+the servers' threads live as long as their objects, and a manager that receives `Kill` ends its
+process.
+
+The extension has no version, so its release is recognized by the fields of its messages. An
+extension with other messages is refused: each side would ignore the fields that it doesn't know,
+and the consequences would look like a fault of the job.
+"""
+
+import importlib.util
+import re
+import tempfile
+import zipfile
+from datetime import timedelta
+from importlib.machinery import EXTENSION_SUFFIXES
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from emucoll.errors import HarnessError, UsageError
+from emucoll.harness.spec.text_files import is_file
+from emucoll.wire.address import Address
+
+HOST = "127.0.0.1"
+"""The address on which the servers listen."""
+
+_MODULE = "_torchft"
+_EXTENSION = f"{_MODULE}*.so"
+_REMEDY = "`pip install --no-deps --target DIR torchft==0.2.0` gets one, and DIR is then its path"
+_MESSAGES = {
+    "QuorumMember": "replica_id address store_address step world_size shrink_only data",
+    "QuorumResult": "quorum_id replica_rank replica_world_size recover_src_manager_address "
+    "recover_src_replica_rank recover_dst_replica_ranks store_address max_step max_replica_rank "
+    "max_world_size heal replica_ids",
+}
+"""The fields of torchft's messages that Python sees in 0.2.0."""
+_HANDLES = "reconfigure_handles"
+"""The field that the nightly's QuorumResult has in addition."""
+_DIST_INFO = re.compile(r"(torchft(?:_nightly)?)-([^-]+)\.dist-info")
+
+
+class Release(NamedTuple):
+    """A release of torchft, with what its clients must know of it."""
+
+    name: str
+    """The name for people, such as `torchft 0.2.0`."""
+    has_handles: bool
+    """True if the handles of all ranks are sent with each view, as since the nightlies of 2026."""
+
+
+class Lighthouse(NamedTuple):
+    """The settings of a coordinator to be started. The defaults are those of torchft's
+    own command.
+    """
+
+    required: int
+    """The fewest members of a view."""
+    join_timeout_s: float = 60.0
+    heartbeat_timeout_s: float = 5.0
+    tick_s: float = 0.1
+    """The seconds between two decisions when no manager asks for one."""
+
+
+class Manager(NamedTuple):
+    """The settings of a replica's manager to be started."""
+
+    replica: str
+    lighthouse: Address
+    store: str
+    """The address of the replica's store. The manager passes it on to other replicas without using
+    it.
+    """
+    ranks: int
+    heartbeat_interval_s: float = 0.1
+    connect_timeout_s: float = 10.0
+
+
+class RunningServer:
+    """A lighthouse or a manager that runs in this process."""
+
+    def __init__(self, server: Any) -> None:
+        """`server` is torchft's object, which listens already."""
+        self._server = server
+        port = server.address().rpartition(":")[2]  # before it stands this machine's name
+        self.address = Address(HOST, int(port))
+
+    def close(self) -> None:
+        """Shut the server down."""
+        self._server.shutdown()
+
+
+class Torchft:
+    """torchft's extension module, loaded into this process."""
+
+    def __init__(self, path: str) -> None:
+        """`path` is the extension itself, a wheel, or the folder that `pip install --target` has
+        filled.
+
+        Raises UsageError if it has no lighthouse, or one whose messages emucoll does not know.
+        """
+        with tempfile.TemporaryDirectory() as scratch:  # the file isn't needed once it is loaded
+            extension = _find_extension(path, Path(scratch))
+            self._module = _load(path, extension)
+            self.release = _detect_release(path, self._module, extension.parent.parent)
+
+    def start(self, server: Lighthouse | Manager) -> RunningServer:
+        """Start a server in this process and return it.
+
+        Raises HarnessError if it fails, also if a manager finds no lighthouse.
+        """
+        try:
+            if isinstance(server, Lighthouse):
+                return RunningServer(self._start_lighthouse(server))
+            return RunningServer(self._start_manager(server))
+        except (RuntimeError, OverflowError, TimeoutError) as error:
+            raise HarnessError(f"torchft's {type(server).__name__} fails: {error}") from None
+
+    def _start_lighthouse(self, asked: Lighthouse) -> Any:
+        return self._module.LighthouseServer(
+            bind=f"{HOST}:0",
+            min_replicas=asked.required,
+            join_timeout_ms=round(asked.join_timeout_s * 1000),
+            quorum_tick_ms=round(asked.tick_s * 1000),
+            heartbeat_timeout_ms=round(asked.heartbeat_timeout_s * 1000),
+        )
+
+    def _start_manager(self, asked: Manager) -> Any:
+        return self._module.ManagerServer(
+            replica_id=asked.replica,
+            lighthouse_addr=f"http://{asked.lighthouse}",
+            hostname=HOST,
+            bind=f"{HOST}:0",
+            store_addr=asked.store,
+            world_size=asked.ranks,
+            heartbeat_interval=timedelta(seconds=asked.heartbeat_interval_s),
+            connect_timeout=timedelta(seconds=asked.connect_timeout_s),
+            quorum_retries=0,
+        )
+
+
+def _find_extension(path: str, scratch: Path) -> Path:
+    """Return the extension at `path` that this Python can load. The extension of a wheel is
+    unpacked into `scratch`. Raises UsageError.
+    """
+    given = Path(path)
+    if is_file(given) and given.suffix != ".whl":
+        found = [given] if given.match(_EXTENSION) else []
+    elif given.exists():
+        folder = _unpack(given, scratch) if given.is_file() else given
+        found = [*folder.glob(f"torchft/{_EXTENSION}"), *folder.glob(_EXTENSION)]
+    else:
+        raise UsageError(f"there is no torchft at {path}: no such file or folder. {_REMEDY}")
+    if not found:
+        raise UsageError(f"{path} has no {_EXTENSION}, where torchft's lighthouse is. {_REMEDY}")
+    for extension in found:
+        if extension.name.removeprefix(_MODULE) in EXTENSION_SUFFIXES:
+            return extension
+    raise UsageError(
+        f"{path}: {found[0].name} is for another Python; this one loads "
+        f"{_MODULE}{EXTENSION_SUFFIXES[0]}. {_REMEDY}, with the pip of this Python"
+    )
+
+
+def _unpack(wheel: Path, scratch: Path) -> Path:
+    """Unpack a wheel's extension, and the metadata that names its release, into `scratch`, and
+    return that folder. Raises UsageError.
+    """
+    try:
+        with zipfile.ZipFile(wheel) as archive:
+            for name in archive.namelist():
+                if Path(name).match(_EXTENSION) or Path(name).match("*.dist-info/METADATA"):
+                    archive.extract(name, scratch)
+    except (OSError, zipfile.BadZipFile) as error:
+        raise UsageError(f"{wheel} can't be read as a wheel: {error}. {_REMEDY}") from None
+    return scratch
+
+
+def _load(path: str, extension: Path) -> Any:
+    """Load the extension into this process and return its module. Raises UsageError."""
+    spec = importlib.util.spec_from_file_location(_MODULE, extension)
+    assert spec is not None and spec.loader is not None
+    try:
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+    except ImportError as error:
+        raise UsageError(f"{path} can't be loaded: {error}. {_REMEDY}") from None
+    if not hasattr(module, "LighthouseServer"):
+        raise UsageError(f"{path} has no lighthouse: its module lacks LighthouseServer. {_REMEDY}")
+    return module
+
+
+def _detect_release(path: str, module: Any, installed: Path) -> Release:
+    """Return the release of the module. Its messages tell whether emucoll knows it; its name is
+    taken from the folder `installed`, if one release alone is installed there.
+
+    Raises UsageError if the messages differ from those that emucoll knows.
+    """
+    has_handles = hasattr(getattr(module, "QuorumResult", None), _HANDLES)
+    known = _MESSAGES["QuorumResult"] + (f" {_HANDLES}" if has_handles else "")
+    for message, names in {**_MESSAGES, "QuorumResult": known}.items():
+        fields = {name for name in dir(getattr(module, message, None)) if not name.startswith("_")}
+        if differs := sorted(fields ^ set(names.split())):
+            raise UsageError(
+                f"{path} is a torchft that emucoll can't speak with: {message} differs in "
+                f"{', '.join(differs)} from those of 0.2.0 and the nightly of 2026.10.26. {_REMEDY}"
+            )
+    releases = [_DIST_INFO.fullmatch(each.name) for each in installed.glob("torchft*.dist-info")]
+    match releases:
+        case [re.Match() as only]:
+            name = f"{only[1].replace('_', '-')} {only[2]}"
+        case _:  # none, or several that were installed one over the other
+            name = f"torchft with the messages of {'the nightly' if has_handles else '0.2.0'}"
+    return Release(name, has_handles)

@@ -1,0 +1,1 @@
+"""Explains why a run failed or hung. Nothing here starts a process or waits."""

@@ -1,0 +1,93 @@
+"""Accept queues that were full while ranks connected: how many requests they dropped, as the kernel
+or a simulation counts them, and what the reader of a result is advised to do.
+
+A client that finds the queue full gets no answer and asks again after a second or more, so a queue
+that is too short looks like a slow server.
+"""
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from emucoll.harness.results.schema import FullQueue, RunResult, RunWarning
+from emucoll.harness.runtime.preflight.choose_layout import Limit
+from emucoll.net.base import LISTEN_BACKLOG
+
+QUEUE_WARNING = "accept-queue-full"
+"""The code of the warning that names such a queue."""
+MAX_QUEUES_LISTED = 16
+"""The largest number of queues that a result lists."""
+
+
+def fullest_queues(queues: Iterable[FullQueue]) -> list[FullQueue]:
+    """Return the queues that dropped the most requests, the worst first."""
+    return sorted(queues, key=lambda queue: -queue.dropped_syns)[:MAX_QUEUES_LISTED]
+
+
+def add_full_queues(result: RunResult, queues: list[FullQueue]) -> None:
+    """Add the full queues to the result of their run, with a warning if there are any."""
+    result.full_queues = queues
+    if queues:
+        result.warnings = [*result.warnings, _warning_of(queues, result.nranks or 0)]
+
+
+def blame_full_queue(result: RunResult) -> None:
+    """Name a full accept queue as the cause of a simulated run's failure, if a rank waited in vain
+    for the server that the queue belongs to. A real server's queue may be full because the server
+    hangs, and a run with injected faults may have failed because of those.
+    """
+    error = result.error
+    injected = result.spec is not None and result.spec.inject
+    if error is None or injected:
+        return
+    for queue in result.full_queues:
+        if error.peer in queue.who.split():
+            what, remedy = _explain_queue(queue, result.nranks or 0)
+            result.error = msgspec.structs.replace(error, cause=what, next=remedy)
+            return
+
+
+def _warning_of(queues: Sequence[FullQueue], nranks: int) -> RunWarning:
+    """Return a warning that names the fullest queue, what limits its length, and what helps."""
+    what, remedy = _explain_queue(queues[0], nranks)
+    others = f"; {len(queues) - 1} other queues were full, too" if len(queues) > 1 else ""
+    return RunWarning(code=QUEUE_WARNING, text=f"{what}{others}; {remedy}")
+
+
+def _explain_queue(worst: FullQueue, nranks: int) -> tuple[str, str]:
+    """Return what happened at a queue, and what helps in a run of `nranks` ranks."""
+    whose = worst.who if worst.who[-1].isdigit() else f"the {worst.who}"
+    if worst.backlog < LISTEN_BACKLOG:
+        bound = "net.core.somaxconn"
+        enough = max(worst.backlog + 1, min(nranks, LISTEN_BACKLOG))
+        remedy = f"on its host: sysctl -w net.core.somaxconn={enough}"
+    else:
+        bound = "as many as NCCL and PyTorch ask for"
+        remedy = (
+            "a larger net.core.somaxconn does not help: let fewer ranks start at once, or use "
+            "several roots"
+        )
+    what = (
+        f"the accept queue of {whose} is {worst.backlog:,} long ({bound}) and was "
+        f"full: {worst.dropped_syns:,} SYNs were dropped, and sent again a second or more later"
+    )
+    return what, remedy
+
+
+def find_full_queue(
+    exceeded: Iterable[Limit], before: int | None, after: int | None
+) -> list[FullQueue]:
+    """Return which server's queue was full in a run that has `exceeded` these limits. `before` and
+    `after` are the kernel's counts before and after the run.
+
+    The kernel does not say whose queue it was. It is taken for that of the server whose queue is
+    too short for the ranks that may connect at once; if there is no such server, the queue was
+    another program's.
+    """
+    dropped = 0 if before is None or after is None else after - before
+    short = [limit for limit in exceeded if limit.name in ("backlog_root", "backlog_store")]
+    if dropped <= 0 or not short:
+        return []
+    have = min(LISTEN_BACKLOG if limit.have is None else limit.have for limit in short)
+    names = " or ".join(limit.name.removeprefix("backlog_") for limit in short)
+    return [FullQueue(who=names, backlog=min(int(have), LISTEN_BACKLOG), dropped_syns=dropped)]

@@ -1,0 +1,52 @@
+"""Texts that the errors of all failed runs share: what the run was doing, how far it had come, and
+which faults were injected. This module is pure.
+"""
+
+from emucoll.harness.runtime.outcome import Outcome
+from emucoll.harness.runtime.state_machine import Stage
+from emucoll.harness.spec.network_faults import HostFault, LinkFault
+from emucoll.harness.spec.run import RankFault, Spec, format_injection
+from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE
+
+PEERS: dict[int, int | str | None] = {
+    NO_PEER: None,
+    PEER_ROOT: "root",
+    PEER_STORE: "store",
+    PEER_ALL: "all ranks",
+}
+"""The names that errors use for a peer that is not a single rank."""
+_ALL_FORMED = (Stage.RECORDS, Stage.GATHERING, Stage.CLOSING)
+
+
+def describe_activity(outcome: Outcome) -> str:
+    """Return what was going on when the run failed, as a clause that follows `while`."""
+    return {
+        Stage.LAUNCHING: "the processes were starting",
+        Stage.PREPARING: "the processes were preparing",
+        Stage.FORMING: "the ring was forming",
+        Stage.RECORDS: "the records were handed out",
+        Stage.GATHERING: "the AllGather was running",
+        Stage.CLOSING: "the run was closing",
+    }.get(outcome.stage, outcome.stage.value)
+
+
+def describe_progress(spec: Spec, outcome: Outcome) -> str:
+    """Return how many ranks had formed and how many had finished, as text."""
+    formed = sum(each.formed for each in outcome.progress.values())
+    if outcome.stage in _ALL_FORMED:  # the workers' last reports may be older
+        formed = spec.nranks
+    gathered = sum(each.gathered for each in outcome.progress.values())
+    return f"{formed} of {spec.nranks} ranks had formed, {gathered} were done"
+
+
+def describe_injected_faults(spec: Spec) -> str | None:
+    """Return a text that lists the injected faults of hosts and links and the injected crashes, or
+    None without any. The ranks that suffer from such faults are not named in them.
+    """
+    faults = [
+        format_injection(fault)
+        for fault in spec.inject
+        if isinstance(fault, HostFault | LinkFault)
+        or (isinstance(fault, RankFault) and fault.what == "crash")
+    ]
+    return f"injected: --inject {' --inject '.join(faults)}" if faults else None

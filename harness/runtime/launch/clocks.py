@@ -1,0 +1,118 @@
+"""Brings the times of several hosts onto the controller's clock. This module is pure.
+
+A host's clock is read between the two ends of a round trip, so its offset is known to half of that
+trip. It is measured before and after the run, and half of the difference is uncertain, too.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+from msgspec.structs import replace
+
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.outcome import Outcome
+from emucoll.harness.runtime.rpc import messages as m
+
+_Report = TypeVar("_Report", m.Finished, m.ServerReport)
+
+
+class Offset(NamedTuple):
+    """The seconds by which a host's two clocks are ahead of the controller's monotonic one."""
+
+    monotonic_s: float
+    time_of_day_s: float
+    uncertainty_s: float
+
+
+def combine(before: Offset, after: Offset) -> Offset:
+    """Return the offset for all the time between two measurements."""
+    drift_s = abs(after.monotonic_s - before.monotonic_s)
+    return Offset(
+        (before.monotonic_s + after.monotonic_s) / 2,
+        (before.time_of_day_s + after.time_of_day_s) / 2,
+        max(before.uncertainty_s, after.uncertainty_s) + drift_s / 2,
+    )
+
+
+def align(outcome: Outcome, offsets: Mapping[str, Offset]) -> None:
+    """Count all times of a completed run from the start of its first worker. `offsets` are by
+    process.
+    """
+    began = {
+        name: each.began - offsets[name].monotonic_s for name, each in outcome.finished.items()
+    }
+    first = min(began.values())
+    late = {name: at - first for name, at in began.items()}
+    outcome.formation_s = max(seconds + late[name] for name, seconds in outcome.formed_s.items())
+    for name, report in outcome.finished.items():
+        outcome.finished[name] = replace(
+            _shift_recording(report, offsets[name]),
+            started_at=report.started_at - offsets[name].time_of_day_s,
+            total_s=report.total_s + late[name],
+            gathers=[_delay(each, late[name]) for each in report.gathers],
+            groups=[_delay_groups(each, late[name]) for each in report.groups],
+        )
+    for name, served in outcome.servers.items():
+        outcome.servers[name] = _shift_recording(served, offsets[name])
+
+
+def _delay_groups(groups: m.GroupsUp, late_s: float) -> m.GroupsUp:
+    """Return the report of a kind of groups with its times `late_s` later."""
+    stages_s = [(began + late_s, ended + late_s) for began, ended in groups.stages_s]
+    return replace(groups, stages_s=stages_s)
+
+
+def _delay(part: m.Gathered, by_s: float) -> m.Gathered:
+    """Return an AllGather that begins and ends so much later."""
+    if part.began_s is None:
+        return part
+    return replace(part, began_s=part.began_s + by_s, ended_s=part.ended_s + by_s)
+
+
+def _shift_recording(report: _Report, offset: Offset) -> _Report:
+    """Return a report whose spans and samples are on the controller's clock."""
+    spans, series = report.spans, dict(report.series)
+    if spans is not None:
+        begins, ends = (
+            np.frombuffer(each) - offset.monotonic_s for each in (spans.begins, spans.ends)
+        )
+        spans = replace(
+            spans,
+            began=spans.began - offset.monotonic_s,
+            begins=begins.tobytes(),
+            ends=ends.tobytes(),
+        )
+    if "t" in series:
+        series["t"] = [each - offset.time_of_day_s for each in series["t"]]
+    return replace(report, spans=spans, series=series)
+
+
+def resolution_of(uncertainty_s: float) -> float:
+    """Return the least of 1, 2, 5, 10, 20 … µs that is not below the uncertainty, in seconds."""
+    power = math.floor(math.log10(max(uncertainty_s, 1e-6)))
+    steps = (float(f"{digit}e{power}") for digit in (1, 2, 5, 10))
+    return next(step for step in steps if step >= uncertainty_s)
+
+
+def coarsen(result: RunResult, resolution_s: float) -> None:
+    """Round the wall times of a completed run to multiples of `resolution_s`. The phases still add
+    up, and the run and its stages keep at least one step, since rates are calculated from them.
+    """
+
+    def rounded(seconds: float | None, least: int = 0) -> float | None:
+        return seconds and round(max(least, round(seconds / resolution_s)) * resolution_s, 9)
+
+    times = ("mean_s", "p50_s", "p99_s", "max_s")
+    result.phases = [
+        replace(p, **{name: rounded(getattr(p, name)) for name in times}) for p in result.phases
+    ]
+    result.mean_total_s = rounded(sum(p.mean_s or 0.0 for p in result.phases if p.within is None))
+    result.total_s, result.resolution_s = rounded(result.total_s, 1), resolution_s
+    if result.formation is not None:
+        result.formation = replace(result.formation, seconds=rounded(result.formation.seconds, 1))
+    result.allgathers = [
+        replace(each, seconds=rounded(each.seconds, 1)) for each in result.allgathers
+    ]
+    result.groups = [replace(each, seconds=rounded(each.seconds, 1)) for each in result.groups]

@@ -1,0 +1,219 @@
+"""Starts the same command on every host: by a template, by Slurm, by Ray, or leaves it to others.
+
+A launcher's exit code decides nothing once a host has registered: srun may end with 0 after a node
+has failed. Before that it tells why a host does not come.
+"""
+
+import asyncio
+import importlib.util
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+import emucoll
+from emucoll.errors import UsageError
+from emucoll.harness.runtime.launch import slurm
+from emucoll.harness.runtime.processes.helper import log_tail
+from emucoll.harness.runtime.rpc.join_token import Ticket
+from emucoll.harness.spec.launch import Launch
+
+POLL_S = 0.02
+"""The seconds between two looks at whether a launcher has ended."""
+
+
+class Child:
+    """A launcher's process on this machine, in a session of its own: Ctrl-C is for the controller,
+    and ssh must fail instead of asking for a password.
+    """
+
+    def __init__(
+        self,
+        words: Sequence[str],
+        line: bytes,
+        stdout: int | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        """Start the command with one line on its stdin, which stays open. Raises UsageError."""
+        self.log = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `end`
+        try:
+            self.process = subprocess.Popen(
+                words,
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=stdout or self.log,
+                stderr=self.log,
+                env=environment,
+                start_new_session=True,
+            )
+        except OSError as error:
+            self.log.close()
+            raise UsageError(f"--launcher: cannot start {words[0]}: {error.strerror}") from None
+        assert self.process.stdin is not None
+        with suppress(OSError):  # it has failed already, and its log says why
+            self.process.stdin.write(line + b"\n")
+
+    async def end(self, patience_s: float) -> None:
+        """Give the command some seconds to end by itself, then ask it to, then kill it."""
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+        for wait_s, number in ((patience_s, signal.SIGTERM), (0.5, signal.SIGKILL)):
+            for _ in range(round(wait_s / POLL_S)):
+                if self.process.poll() is None:
+                    await asyncio.sleep(POLL_S)
+            if self.process.poll() is None:
+                with suppress(PermissionError):  # as under sudo
+                    os.killpg(self.process.pid, number)
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(1.0)
+        if self.process.stdout is not None:
+            self.process.stdout.close()
+        self.log.close()
+
+
+class HostLauncher:
+    """A launcher that starts nothing, for hosts that attach; the base of the others."""
+
+    def __init__(self) -> None:
+        """Begin without hosts."""
+        self.names: list[str] = []
+        """The hosts in their order, as far as they are known before they register."""
+        self.count: int | None = None
+        """The number of hosts; None while it is not known."""
+        self._children: list[Child] = []
+
+    def start(self, ticket: Ticket) -> None:
+        """Start the hosts' processes, each with `ticket` in its own name. Raises UsageError."""
+
+    def failures(self) -> dict[str, str]:
+        """Return what was said last of each host whose command has ended. Raises UsageError if the
+        launcher as a whole has.
+        """
+        return {}
+
+    async def end(self, patience_s: float) -> None:
+        """Leave no process on this machine."""
+        await asyncio.gather(*(child.end(patience_s) for child in self._children))
+
+
+class TemplateLauncher(HostLauncher):
+    """Runs a command for each host."""
+
+    def __init__(
+        self,
+        templates: Mapping[str, str],
+        command: list[str],
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        """`templates` has a command with `{host}` and `{command}` in it for each host. They run in
+        `environment`, or in this process's own.
+        """
+        super().__init__()
+        self.names, self.count = list(templates), len(templates)
+        self._templates, self._command, self._environment = templates, command, environment
+
+    def start(self, ticket: Ticket) -> None:
+        """See HostLauncher.start."""
+        for name, template in self._templates.items():
+            line = msgspec.json.encode(msgspec.structs.replace(ticket, name=name))
+            words = fill_template(template, name, self._command)
+            self._children.append(Child(words, line, environment=self._environment))
+
+    def failures(self) -> dict[str, str]:
+        """See HostLauncher.failures."""
+        return {
+            name: log_tail(child.log) or f"it ended with exit code {child.process.returncode}"
+            for name, child in zip(self.names, self._children, strict=False)
+            if child.process.poll() is not None
+        }
+
+
+class RayLauncher(HostLauncher):
+    """Has `ray_driver` start an actor on each node. Ray's threads and signal handlers stay in that
+    process, and Ray removes its actors when it ends.
+    """
+
+    def __init__(self, launch: Launch, command: list[str]) -> None:
+        """Raises UsageError if Ray is not installed."""
+        super().__init__()
+        if importlib.util.find_spec("ray") is None:
+            raise UsageError("--launcher ray needs Ray: pip install 'ray>=2.52'")
+        self._order = {"hosts": launch.hosts, "command": command}
+        self._unread = b""
+        self._failures: dict[str, str] = {}
+
+    def start(self, ticket: Ticket) -> None:
+        """See HostLauncher.start."""
+        order = msgspec.json.encode({**self._order, "ticket": ticket})
+        words = [sys.executable, "-P", str(Path(__file__).with_name("ray_driver.py"))]
+        self._children.append(Child(words, order, subprocess.PIPE))
+
+    def failures(self) -> dict[str, str]:
+        """Read what the driver has told since the last call; see HostLauncher.failures."""
+        [driver] = self._children
+        assert driver.process.stdout is not None
+        os.set_blocking(driver.process.stdout.fileno(), False)
+        has_ended = driver.process.poll() is not None
+        *lines, self._unread = (self._unread + (driver.process.stdout.read() or b"")).split(b"\n")
+        for news in map(json.loads, lines):
+            if "hosts" in news:
+                self.names, self.count = news["hosts"], len(news["hosts"])
+            elif "refusal" in news:
+                raise UsageError(f"--launcher ray: {news['refusal']}")
+            else:
+                self._failures[news["host"]] = news["failure"]
+        if has_ended:
+            raise UsageError(f"--launcher ray: Ray's driver has ended\n{log_tail(driver.log)}")
+        return self._failures
+
+
+def choose_launcher(launch: Launch) -> HostLauncher:
+    """Return the launcher that the user has asked for. Raises UsageError."""
+    command = host_command(launch)
+    match launch.kind:
+        case "slurm":
+            templates = slurm.step_templates(launch.hosts)
+            return TemplateLauncher(templates, command, slurm.step_environment())
+        case "ray":
+            return RayLauncher(launch, command)
+        case "command":
+            return TemplateLauncher(dict.fromkeys(launch.hosts, launch.launcher), command)
+    launcher = HostLauncher()
+    launcher.count = int(launch.launcher.removeprefix("attach:"))
+    return launcher
+
+
+def host_command(launch: Launch) -> list[str]:
+    """Return the command that each host runs. It finds its modules where the controller does."""
+    paths = [os.path.abspath(p) for p in os.environ.get("PYTHONPATH", "").split(os.pathsep) if p]
+    if Path(emucoll.__file__).parents[1] == Path.cwd():  # a checkout, as `emucoll check` runs them
+        paths.insert(0, os.getcwd())
+    variables = ["env", f"PYTHONPATH={os.pathsep.join(paths)}"] if paths else []
+    return [
+        *variables,
+        launch.remote_python or sys.executable,
+        "-P",
+        "-m",
+        "emucoll.harness.runtime.launch.host",
+    ]
+
+
+def fill_template(template: str, host: str, command: Sequence[str]) -> list[str]:
+    """Return the words of a template for one host. `{command}` by itself becomes the command's
+    words; within a longer word, as that of `sh -c`, they are quoted for a shell. So they are
+    after `ssh`, which hands them to one.
+    """
+    words: list[str] = []
+    for word in shlex.split(template):
+        filled = word.replace("{host}", host).replace("{command}", shlex.join(command))
+        is_after_ssh = any(os.path.basename(each) == "ssh" for each in words)
+        words += command if word == "{command}" and not is_after_ssh else [filled]
+    return words

@@ -1,0 +1,199 @@
+"""Reads what a host has, and refuses hosts that cannot work together."""
+
+import ast
+import hashlib
+import importlib.util
+import ipaddress
+import os
+import platform
+import socket
+import sys
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from types import ModuleType
+
+import psutil
+
+import emucoll
+from emucoll.errors import UsageError
+from emucoll.harness.runtime.external.endpoints import format_proc_ip
+from emucoll.harness.runtime.rpc.host_messages import Facts, Software
+from emucoll.loading import is_users_file
+
+MAX_ADDRESSES = 16
+"""The most addresses of one host that ranks use."""
+
+
+def own_addresses() -> dict[str, str]:
+    """Return the addresses at which others may reach this host, each with its interface."""
+    is_up = {name for name, state in psutil.net_if_stats().items() if state.isup}
+    return {
+        each.address: name
+        for name, of_interface in psutil.net_if_addrs().items()
+        for each in of_interface
+        if each.family in (socket.AF_INET, socket.AF_INET6) and name.partition(":")[0] in is_up
+        if not ((ip := ipaddress.ip_address(each.address)).is_loopback or ip.is_link_local)
+    }
+
+
+def addresses_in(network: str) -> list[str]:
+    """Return this host's addresses in a network."""
+    wanted = ipaddress.ip_network(network)
+    return [each for each in own_addresses() if ipaddress.ip_address(each) in wanted]
+
+
+def controller_address(network: str | None) -> str:
+    """Return where a controller on this host listens: in the ranks' network if it is in it, else on
+    the interface of the default route, and by IPv4 before IPv6.
+    """
+    if network is not None and (within := addresses_in(network)):
+        return within[0]
+    routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()]
+    default = [route[0] for route in routes if route[1] == "00000000"]
+    own = own_addresses()
+    return min(own, key=lambda ip: (own[ip] not in default, ":" in ip), default="127.0.0.1")
+
+
+def rank_addresses(network: str | None, ipv6: bool, controller: str) -> list[str]:
+    """Return the addresses for this host's ranks: those in `network`, else the one from which it
+    reaches the endpoint `controller`.
+    """
+    if network is not None:
+        # Connections over IPv6 are not bound to an address, so a second one would not be used.
+        return addresses_in(network)[: 1 if ipv6 else MAX_ADDRESSES]
+    host, _, port = controller.removeprefix("tcp://").rpartition(":")
+    with (
+        suppress(OSError),
+        socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as asking,
+    ):
+        asking.connect((host.strip("[]"), int(port)))  # chooses a route, and sends nothing
+        return [asking.getsockname()[0]]
+    return [each for each in own_addresses() if (":" in each) == ipv6][:1]
+
+
+def count_ports_in_use(addresses: Sequence[str], low: int, high: int) -> int:
+    """Return the most ports that one of the addresses has in use, TIME_WAIT included, of those from
+    `low` to `high` that the kernel gives to listeners: every second one.
+    """
+    for_listeners = range(low + 1, high + 1, 2)
+    used: dict[str, set[int]] = defaultdict(set)
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with suppress(OSError), open(table) as lines:
+            next(lines)
+            for line in lines:
+                ip, _, port = line.split(None, 2)[1].partition(":")
+                if int(port, 16) in for_listeners:
+                    used[ip].add(int(port, 16))
+    return max((len(used[format_proc_ip(each)]) for each in addresses), default=0)
+
+
+def kernel_id() -> str:
+    """Return a text that all containers on this machine share."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return socket.gethostname()
+
+
+def with_own_imports(modules: Sequence[str]) -> list[str]:
+    """Return the user's modules, which this process has imported, and those of the user's that they
+    import in turn. Installed packages other than their own are left out.
+    """
+    found, packages = list(modules), {name.partition(".")[0] for name in modules}
+    for importer in found:  # which grows meanwhile
+        for name in _names_imported_by(sys.modules[importer]):
+            file = getattr(sys.modules.get(name), "__file__", None)
+            if name in found or file is None or not is_users_file(file):
+                continue
+            if "-packages/" not in file or name.partition(".")[0] in packages:
+                found.append(name)
+    return found
+
+
+def _names_imported_by(module: ModuleType) -> Iterator[str]:
+    """Yield all names in a module's import statements that may be modules; none without source."""
+    with suppress(OSError, SyntaxError, ValueError, ImportError):
+        for node in ast.walk(ast.parse(Path(module.__file__ or "").read_bytes())):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                written = "." * node.level + (node.module or "")
+                origin = importlib.util.resolve_name(written, module.__package__)
+                yield from (origin, *(f"{origin}.{alias.name}" for alias in node.names))
+
+
+def read_software(modules: Sequence[str]) -> Software:
+    """Return this process's Python and emucoll, and which code the user's `modules` have here."""
+    return Software(
+        python=f"{platform.python_implementation()} {sys.version_info[0]}.{sys.version_info[1]}",
+        version=emucoll.__version__,
+        source=_source_digest(),
+        modules={name: _module_digest(name) for name in modules},
+    )
+
+
+@cache
+def _source_digest() -> str:
+    """Return a digest of all of emucoll's Python files."""
+    digest = hashlib.blake2s(digest_size=4)
+    for folder, _, names in sorted(os.walk(Path(emucoll.__file__).parent, followlinks=True)):
+        for name in sorted(names):
+            if name.endswith(".py"):
+                digest.update(Path(folder, name).read_bytes())
+    return digest.hexdigest()
+
+
+def _module_digest(name: str) -> str | None:
+    """Return a digest of a module's file; None if there is none."""
+    try:
+        found = importlib.util.find_spec(name)
+        if found is None or found.origin is None:
+            return None
+        return hashlib.blake2s(Path(found.origin).read_bytes(), digest_size=4).hexdigest()
+    except (ImportError, OSError, ValueError):
+        return None
+
+
+def refuse_other_software(host: str, theirs: Software, ours: Software) -> None:
+    """Raise UsageError if a host would run other code than the controller."""
+    same = "install the same on all hosts, or name an interpreter that has it with --remote-python"
+    if theirs.python != ours.python:
+        raise UsageError(
+            f"host {host} has {theirs.python}, and the controller {ours.python}: {same}"
+        )
+    if theirs.source != ours.source:
+        raise UsageError(
+            f"host {host} has emucoll {theirs.version} (source {theirs.source}), and the "
+            f"controller {ours.version} ({ours.source}): {same}"
+        )
+    for name, digest in ours.modules.items():
+        if theirs.modules.get(name) != digest:
+            how = "does not find" if theirs.modules.get(name) is None else "has another version of"
+            raise UsageError(
+                f"host {host} {how} your module {name}: work in a folder that all hosts share (for "
+                "check --base, TMPDIR must be one, too), or install it on each"
+            )
+
+
+def refuse_bad_addresses(hosts: Mapping[str, Facts], network: str | None) -> None:
+    """Raise UsageError unless each host has addresses of its own."""
+    owners: dict[str, str] = {}
+    for host, facts in hosts.items():
+        if not facts.addresses:
+            is_alone = any(each.addresses for each in hosts.values())
+            raise UsageError(
+                f"{f'host {host} has no' if is_alone else 'no host has an'} address "
+                f"{f'in --network {network}' if network else 'of this --ip version'}: choose a "
+                f"--network that all are in; {host} has "
+                f"{', '.join(facts.all_addresses[:8]) or 'none'}"
+            )
+        for address in facts.addresses:
+            if owners.setdefault(address, host) != host:
+                raise UsageError(
+                    f"hosts {owners[address]} and {host} both have the address {address}: "
+                    "name each "
+                    "machine once, or choose with --network one in which they differ"
+                )

@@ -1,0 +1,62 @@
+"""The raw outcome of a run: where its ranks were placed, and what its processes reported."""
+
+from dataclasses import dataclass, field
+
+from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.state_machine import Stage, Trouble
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """How the ranks are divided among the workers: each worker has one contiguous range."""
+
+    shares: tuple[range, ...]
+    window: int | None
+    """How many ranks of a worker may be in formation at once; None if all form together."""
+    windows: tuple[int | None, ...] = ()
+    """The window of each worker where hosts differ; `window` is then the largest."""
+
+
+@dataclass(frozen=True, slots=True)
+class BringUp:
+    """The results of one bring-up of all ranks that was followed by a restart."""
+
+    formation_s: float | None
+    finished: list[m.Finished]
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The results of a run, as its processes reported them. With restarts, they are those of the
+    last bring-up.
+    """
+
+    stage: Stage = Stage.LAUNCHING
+    """The stage in which the run ended or failed."""
+    trouble: Trouble | None = None
+    formation_s: float | None = None
+    formed_s: dict[str, float] = field(default_factory=dict)
+    """The seconds that each worker's ranks took to form, from its own start."""
+    finished: dict[str, m.Finished] = field(default_factory=dict)
+    servers: dict[str, m.ServerReport] = field(default_factory=dict)
+    server_versions: dict[str, str] = field(default_factory=dict)
+    check_in_bytes: int | None = None
+    """The size of the check-in message that the root expects."""
+    waiting: dict[str, m.WaitingRanks] = field(default_factory=dict)
+    stacks: dict[str, m.RankStacks] = field(default_factory=dict)
+    stuck_keys: list[tuple[bytes, int]] = field(default_factory=list)
+    """The keys of emucoll's own store that clients wait for, each with the number of these clients.
+    Asked for when a run hangs.
+    """
+    held_up: m.HeldUp | None = None
+    """What keeps emucoll's own root from serving its ranks. Asked for when a run hangs."""
+    progress: dict[str, m.Progress] = field(default_factory=dict)
+    pids: dict[str, int] = field(default_factory=dict)
+    loop: str | None = None
+    strangers: int = 0
+    turned_away: int = 0
+    """The number of connections to the controller without the run's keys."""
+    earlier: list[BringUp] = field(default_factory=list)
+    """The bring-ups before the last one, in their order."""
+    killed: list[str] = field(default_factory=list)
+    """The names of processes that did not stop by themselves and were killed."""

@@ -1,0 +1,328 @@
+"""Choose the number of workers and the start window with which a run fits a machine, or say why
+none does.
+
+`choose_layout` turns a `Demand` (what the formation, the AllGathers and the flags ask for) and a
+`Machine` into a `Layout`.
+
+The functions are pure: equal arguments give equal answers. What fits, fits with fewer ranks too. A
+number that the machine doesn't tell refuses nothing. All ranks start together unless descriptors
+forbid it (the store's, or a worker's where there can't be more workers).
+
+This module must not know how the machine was read, nor formations and AllGathers by name.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from emucoll.errors import UsageError
+from emucoll.harness.runtime.preflight.limits import Limit, Severity, limits_of
+from emucoll.harness.runtime.preflight.machine import Machine
+from emucoll.harness.runtime.preflight.resource_usage import (
+    Case,
+    Costs,
+    Demand,
+    Server,
+    ceil_div,
+    whole_cores,
+)
+from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
+
+__all__ = [
+    "Costs",
+    "Demand",
+    "Estimates",
+    "Layout",
+    "Limit",
+    "Server",
+    "Severity",
+    "choose_layout",
+    "fits",
+    "refusal_message",
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Estimates:
+    """Rough estimates of a run's time and memory, for a user who decides whether to wait."""
+
+    transfers: int
+    """The number of blocks that the AllGathers deliver, summed over all ranks."""
+    moved_bytes: int
+    """The bytes of all delivered records, without headers."""
+    start_s: float
+    formation_s: float
+    allgather_s: float
+    low_s: float
+    high_s: float
+    """`low_s` and `high_s` bound the sum of `start_s`, `formation_s` and `allgather_s`."""
+    worker_memory_bytes: int
+    """The memory of all workers, their verification tables included."""
+    server_memory_bytes: int
+    """The memory of the root, the store and the controller."""
+    kernel_memory_bytes: int
+    """The kernel's memory for all sockets: slabs and buffers."""
+    memory_bytes: int
+    """The sum of the workers', the servers' and the kernel's memory."""
+
+    @property
+    def seconds(self) -> float:
+        """The seconds that the whole run is expected to take."""
+        return self.start_s + self.formation_s + self.allgather_s
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layout:
+    """How a run would be laid out on a machine, and whether it fits."""
+
+    nranks: int
+    workers: int
+    window: int | None
+    """How many ranks of one worker may form at once; None if all start together."""
+    estimates: Estimates
+    limits: tuple[Limit, ...]
+    base: Case
+    """The case as it was asked for, before workers and a window were chosen."""
+
+    @property
+    def largest_that_fits(self) -> int:
+        """The most ranks that this machine has room for, all else being equal; 0 if not even one
+        fits.
+
+        Calculated only when it is read, since the search takes longer than all other checks.
+        """
+        return _most_ranks_that_fit(self.base, self.fits)
+
+    @property
+    def fits(self) -> bool:
+        """True if no limit refuses the run."""
+        return not self.refusals
+
+    @property
+    def refusals(self) -> tuple[Limit, ...]:
+        """The limits that refuse the run."""
+        return tuple(limit for limit in self.limits if limit.refuses)
+
+    @property
+    def warnings(self) -> tuple[Limit, ...]:
+        """The limits that are exceeded without refusing the run, which a result should mention."""
+        return tuple(limit for limit in self.limits if not limit.ok and limit.severity == "warn")
+
+    @property
+    def ranks_per_worker(self) -> tuple[int, ...]:
+        """The number of ranks of each worker. Workers have contiguous shares in rank order, and the
+        first n mod w of them have one rank more.
+        """
+        share, rest = divmod(self.nranks, self.workers)
+        return tuple(share + (worker < rest) for worker in range(self.workers))
+
+
+def choose_layout(demand: Demand, machine: Machine, costs: Costs | None = None) -> Layout:
+    """Return the layout of `demand` on `machine`. If no layout fits, return the least demanding
+    one, with the limits that refuse it.
+
+    Raises UsageError for counts below 1.
+    """
+    base = _base_case(demand, machine, costs)
+    case, limits = _first_that_fits(base)
+    return Layout(
+        nranks=case.nranks,
+        workers=case.workers,
+        window=case.window,
+        estimates=_estimates(case),
+        limits=limits,
+        base=base,
+    )
+
+
+def fits(demand: Demand, machine: Machine, costs: Costs | None = None) -> bool:
+    """Return whether any layout of `demand` fits `machine`: the same as `choose_layout(...).fits`,
+    without the estimates.
+
+    Raises UsageError for counts below 1.
+    """
+    return _is_within_limits(_first_that_fits(_base_case(demand, machine, costs))[1])
+
+
+def refusal_message(layout: Layout) -> str:
+    """Return the message with which a refused run ends: the limits in the way, their arithmetic and
+    remedies, and the most ranks that would fit.
+    """
+    lines = [f"{layout.nranks:,} ranks don't fit this machine."]
+    for limit in layout.refusals:
+        lines += [f"  {limit.name}: {limit.because}", f"    remedy: {limit.remedy}"]
+    if layout.base.demand.has_groups:
+        lines.append("Take fewer ranks or groups; emucoll project takes --groups at any size.")
+    elif largest := layout.largest_that_fits:
+        lines.append(f"With the same flags -np {largest} is the most that fits.")
+    else:
+        lines.append("With these flags not even one rank fits.")
+    return "\n".join(lines)
+
+
+# --- Workers and window --------------------------------------------------------------------------
+
+
+def _base_case(demand: Demand, machine: Machine, costs: Costs | None) -> Case:
+    """Return the case before workers and a window are chosen. Raises UsageError for
+    counts below 1.
+    """
+    for flag, value in (("-np", demand.nranks), ("--workers", demand.workers)):
+        if value is not None and value < 1:
+            raise UsageError(f"{flag} is {value}: expected at least 1")
+    return Case(demand=demand, machine=machine, costs=costs or Costs())
+
+
+def _is_within_limits(limits: tuple[Limit, ...]) -> bool:
+    return not any(limit.refuses for limit in limits)
+
+
+def _first_that_fits(base: Case) -> tuple[Case, tuple[Limit, ...]]:
+    """Return the first candidate that fits, with its limits. If none fits, return the last
+    candidate, which demands the least.
+    """
+    tried = ((case, limits_of(case)) for case in _candidates(base))
+    case, limits = next(tried)
+    while not _is_within_limits(limits):
+        following = next(tried, None)
+        if following is None:
+            break
+        case, limits = following
+    return case, limits
+
+
+def _candidates(base: Case) -> Iterator[Case]:
+    """Yield the layouts to try, the preferred ones first: layouts without a window come before
+    those with one, and as many workers as are useful before as few as possible.
+    """
+    for workers in _worker_counts(base, base.demand.window):
+        yield replace(base, workers=workers, window=base.demand.window)
+    demand, known = base.demand, base.free_descriptors is not None
+    saves = known and (base.extra_descriptors > 0 or base.store_descriptors > 0)
+    if saves and demand.windowable and demand.window is None:
+        for workers in _worker_counts(base, MIN_START_WINDOW, _workers_to_fill_store(base)):
+            yield replace(base, workers=workers, window=_widest_window(base, workers))
+
+
+def _worker_counts(base: Case, window: int | None, wanted: int = 1) -> list[int]:
+    """Return the numbers of workers to try: first the most that descriptors, ports and cores ask
+    for, as far as memory allows; then the fewest that are possible.
+
+    `wanted` is a number of workers that is useful for another reason.
+    """
+    if base.demand.workers is not None:
+        return [min(base.demand.workers, base.nranks)]
+    fewest = max(base.min_workers_for_fds(window), _min_workers_for_ports(base))
+    cores = whole_cores(base)
+    useful = max(fewest, wanted, cores)
+    if useful > cores:
+        useful = ceil_div(useful, cores) * cores
+    useful = max(fewest, min(useful, _max_workers_for_memory(base)))
+    return [min(useful, base.nranks), min(fewest, base.nranks)]
+
+
+def _min_workers_for_ports(base: Case) -> int:
+    """Return the fewest workers whose source addresses hold all listeners in the half of the port
+    range that the kernel gives to listeners. The other half is then left for connections.
+    """
+    if not base.half_port_range or base.demand.ipv6:
+        return 1
+    return ceil_div(base.nranks * max(1, base.demand.listeners_per_rank), base.half_port_range)
+
+
+def _max_workers_for_memory(base: Case) -> int:
+    """Return the most workers that there is memory for."""
+    machine = base.machine
+    haves = [] if machine.memory_available_bytes is None else [machine.memory_available_bytes]
+    if machine.cgroup_memory_limit_bytes is not None:
+        haves.append(machine.cgroup_memory_limit_bytes - (machine.cgroup_memory_used_bytes or 0))
+    if not haves:
+        return base.nranks
+    one = base.memory_bytes
+    another = max(1, replace(base, workers=2).memory_bytes - one)
+    return 1 + max(0, min(haves) - one) // another
+
+
+def _workers_to_fill_store(base: Case) -> int:
+    """Return how many workers it takes so that their own descriptors allow as many ranks in
+    formation as the store's descriptors do. With fewer workers the window would be smaller than
+    necessary.
+    """
+    if not base.free_descriptors:
+        return 1
+    held = base.nranks * base.demand.formed_descriptors
+    return ceil_div(held + base.store_capacity * base.extra_descriptors, base.free_descriptors)
+
+
+def _widest_window(base: Case, workers: int) -> int | None:
+    """Return the largest window that the descriptors of the workers and of the store allow, or None
+    if that is all ranks of each worker.
+
+    The window is never smaller than MIN_START_WINDOW, below which ranks would wait for each other
+    forever.
+    """
+    most_ranks = ceil_div(base.nranks, workers)
+    bounds = [most_ranks]
+    if base.free_descriptors is not None:
+        free = base.free_descriptors
+        if base.extra_descriptors:
+            held = most_ranks * base.demand.formed_descriptors
+            bounds.append((free - held) // base.extra_descriptors)
+        if base.store_descriptors:
+            usable = int(free * base.costs.store_share)
+            bounds.append(usable // (workers * base.store_descriptors))
+    window = max(MIN_START_WINDOW, min(bounds))
+    return window if window < most_ranks else None
+
+
+def _most_ranks_that_fit(base: Case, it_fits: bool) -> int:
+    """Return the most ranks that fit, by bisection. That is sound because what fits, fits with
+    fewer ranks too. `it_fits` says whether `base` itself fits.
+    """
+    low, high = (base.nranks, INT_MAX + 1) if it_fits else (0, base.nranks)
+    while high - low > 1:
+        middle = (low + high) // 2
+        if fits(replace(base.demand, nranks=middle), base.machine, base.costs):
+            low = middle
+        else:
+            high = middle
+    return low
+
+
+# --- Estimates -----------------------------------------------------------------------------------
+
+
+def _estimates(case: Case) -> Estimates:
+    """Estimate the time and the memory of a run with this layout."""
+    demand, costs = case.demand, case.costs
+    busy = min(case.cores, case.workers)
+    start_s = costs.import_s + case.processes * costs.process_start_s / case.cores
+    formation_s = case.nranks * costs.cpu_per_formed_rank_s / busy + demand.stagger_s
+    formation_s += demand.skew_s
+    transfers, moved_bytes, messages = 0, 0, 0.0
+    for gather in demand.gathers:
+        delivered = case.nranks * case.blocks(gather)
+        transfers += delivered
+        moved_bytes += delivered * gather.record_bytes
+        messages += 0.0 if gather.cut_through else delivered * gather.messages_per_block
+    bytes_s = moved_bytes / (costs.bytes_per_s_per_core * busy)
+    messages_s = messages / (costs.lockstep_messages_per_s_per_core * busy)
+    allgather_s = max(messages_s + bytes_s, demand.latency_s) + demand.local_s
+    formation_s *= demand.bring_ups
+    allgather_s *= demand.bring_ups
+    total_s = start_s + formation_s + allgather_s
+    return Estimates(
+        transfers=transfers * demand.bring_ups,
+        moved_bytes=moved_bytes * demand.bring_ups,
+        start_s=start_s,
+        formation_s=formation_s,
+        allgather_s=allgather_s,
+        low_s=max(
+            total_s * costs.low_factor,
+            (demand.latency_s + demand.least_skew_s) * demand.bring_ups,
+        ),
+        high_s=total_s * costs.high_factor,
+        worker_memory_bytes=case.worker_memory_bytes,
+        server_memory_bytes=case.server_memory_bytes,
+        kernel_memory_bytes=case.kernel_memory_bytes,
+        memory_bytes=case.memory_bytes,
+    )

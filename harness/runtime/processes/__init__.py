@@ -1,0 +1,1 @@
+"""Starts, watches and stops child processes, and sets them up from the inside."""

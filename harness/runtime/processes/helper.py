@@ -1,0 +1,189 @@
+"""Start small processes for measurements outside of a run, and talk to them line by line.
+
+Each line is one JSON value. Whatever happens, Ctrl-C included, no helper outlives the `with` block
+in which it was started.
+"""
+
+import contextlib
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from types import TracebackType
+from typing import IO, Any
+
+from emucoll.errors import HarnessError
+from emucoll.harness.exit_codes import INTERRUPT_SIGNALS
+
+_LOG_TAIL_BYTES = 4096
+"""How much of the end of a log is read for its last lines."""
+EXIT_TIMEOUT_S = 5.0
+"""The seconds that a helper may take to end by itself."""
+
+
+def init_helper() -> None:
+    """Prepare a helper's process; to be called first. Ctrl-C is ignored, since the process that
+    started the helper handles it. Signals, which that process held back during the start, are let
+    through.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)
+
+
+def send_to_parent(value: object) -> None:
+    """Send one value from a helper to the process that started it."""
+    sys.stdout.write(json.dumps(value) + "\n")
+    sys.stdout.flush()
+
+
+class Helper:
+    """A process `python -m MODULE ARGUMENTS`, with pipes to its stdin and stdout."""
+
+    def __init__(self, module: str, *arguments: object) -> None:
+        """Start the process. Raises HarnessError."""
+        self._module = module
+        self._read = b""
+        with contextlib.ExitStack() as stack:
+            self._said = stack.enter_context(tempfile.TemporaryFile())
+            try:
+                with defer_signals():  # or a signal could leave the new process behind
+                    self._process = subprocess.Popen(
+                        [sys.executable, "-P", "-m", module, *map(str, arguments)],
+                        stdin=subprocess.PIPE,
+                        stdout=subprocess.PIPE,
+                        stderr=self._said,
+                        process_group=0,
+                    )
+                    stack.callback(self._end)
+            except OSError as error:
+                raise HarnessError(f"{module} could not be started: {error.strerror}") from None
+            stack.pop_all()
+
+    def __enter__(self) -> "Helper":
+        """Return the helper itself."""
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        """End the process by closing its stdin, or with SIGKILL if it does not end within
+        EXIT_TIMEOUT_S seconds.
+        """
+        try:
+            self.close_stdin()
+            if kind is None:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self._process.wait(EXIT_TIMEOUT_S)
+        finally:
+            self._end()
+            self._said.close()
+
+    def is_alive(self) -> bool:
+        """Return whether the process is still running."""
+        return self._process.poll() is None
+
+    @property
+    def pid(self) -> int:
+        """The id of the process."""
+        return self._process.pid
+
+    def kill(self) -> None:
+        """Kill the process at once. A thread that waits for its answer gets a HarnessError."""
+        self._process.kill()
+
+    def _end(self) -> None:
+        """Kill the process if it still runs, and close its pipes."""
+        self._process.kill()
+        self._process.wait()
+        self.close_stdin()
+        assert self._process.stdout is not None
+        self._process.stdout.close()
+
+    def send(self, value: object) -> None:
+        """Send one value to the process. Raises HarnessError if the process has ended."""
+        assert self._process.stdin is not None
+        try:
+            self._process.stdin.write(json.dumps(value).encode() + b"\n")
+            self._process.stdin.flush()
+        except BrokenPipeError:
+            raise self._exit_error() from None
+
+    def close_stdin(self) -> None:
+        """Close the process's stdin, since there is nothing more to send."""
+        assert self._process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):
+            self._process.stdin.close()
+
+    def has_output_within(self, patience_s: float) -> bool:
+        """Wait up to `patience_s` seconds for output or for the process's end, and return whether
+        either came.
+        """
+        assert self._process.stdout is not None
+        return b"\n" in self._read or bool(
+            select.select([self._process.stdout], [], [], patience_s)[0]
+        )
+
+    def log(self, start: int) -> bytes:
+        """Return what the process has written to stderr, from the byte `start` on."""
+        descriptor = self._said.fileno()
+        return os.pread(descriptor, os.fstat(descriptor).st_size - start, start)
+
+    def receive(self, patience_s: float) -> Any:
+        """Return the next value that the process sends. Raises HarnessError if it ends, or sends
+        nothing for `patience_s` seconds.
+        """
+        assert self._process.stdout is not None
+        descriptor = self._process.stdout.fileno()
+        deadline = time.monotonic() + patience_s
+        while b"\n" not in self._read:
+            left_s = max(0.0, deadline - time.monotonic())
+            if not select.select([descriptor], [], [], left_s)[0]:
+                raise HarnessError(f"{self._module} said nothing for {patience_s:g} s")
+            more = os.read(descriptor, 1 << 16)
+            if not more:
+                raise self._exit_error()
+            self._read += more
+        line, _, self._read = self._read.partition(b"\n")
+        return json.loads(line)
+
+    def _exit_error(self) -> HarnessError:
+        """Return the error that says why the process has ended."""
+        why = log_tail(self._said, lines=1) or self._describe_exit()
+        return HarnessError(f"{self._module} ended early: {why}")
+
+    def _describe_exit(self) -> str:
+        """Describe the exit of a process that left no error message."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            code = self._process.wait(EXIT_TIMEOUT_S)
+            if code == -signal.SIGKILL:
+                return "killed by SIGKILL, as the kernel does when memory runs out"
+            if code < 0:
+                return f"killed by {signal.Signals(-code).name}"
+        return "no word why"
+
+
+def log_tail(log: IO[bytes], lines: int = 3) -> str:
+    """Return the last lines that a process has written to its log."""
+    # The process shares the file's offset, so reading must not move it.
+    descriptor = log.fileno()
+    start = max(0, os.fstat(descriptor).st_size - _LOG_TAIL_BYTES)
+    said = os.pread(descriptor, _LOG_TAIL_BYTES, start).decode(errors="replace")
+    return "\n".join(said.strip().splitlines()[-lines:])
+
+
+@contextlib.contextmanager
+def defer_signals() -> Iterator[None]:
+    """Hold Ctrl-C and SIGTERM back until the block is over."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPT_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -1,0 +1,297 @@
+"""Bring up process groups for the ranks of one worker: all groups of one kind, then those of the
+next.
+
+A rank joins a group as the same object, under its number in the group. Until the group is up, its
+spans, counters and connections are counted for the group's kind.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import accumulate
+
+import numpy as np
+
+from emucoll.collectives.driver import Collective, Engine, run
+from emucoll.collectives.schedule import NEXT, PREV
+from emucoll.collectives.table import RecordTable, derived_records
+from emucoll.formation.split import SPLIT_INFO_BYTES, form_split, split_magic
+from emucoll.formation.store_client import StoreClient, pytorch_pauses
+from emucoll.harness.runtime.rpc.messages import GroupsUp
+from emucoll.harness.spec.group_plan import phase_of
+from emucoll.harness.spec.groups import GroupKind, Membership
+from emucoll.harness.spec.resolved import Resolved, split_colors
+from emucoll.net.base import Address, Channel, Listener
+from emucoll.net.counters import Counters, Counting
+from emucoll.p2p import PointToPoint, barrier
+from emucoll.plans.new_group import Calls, OwnGroup
+from emucoll.plans.steps import Barrier, Gather, Local, Step
+from emucoll.rank import Job, Rank, Ring
+from emucoll.trace import Trace
+from emucoll.wire.nccl import UniqueId
+from emucoll.wrong import Wrong
+
+_FIRST_CALL_NUMBER = 1000
+"""The first call number of the groups' AllGathers. Records are derived from such a number, and
+other AllGathers have lower ones.
+"""
+_CALLS_PER_KIND = 100
+"""The number of call numbers that are set aside for each kind of group."""
+_MAX_NAMED_BLOCKS = 16
+"""The most wrong blocks that the report of one kind names."""
+_FIRST_BARRIER_TAG = 1 << 28
+"""The tag of the first kind's barriers: above those of all ranks, below that of a split."""
+_COLORS = "colors"
+
+PlayGather = Callable[[Rank, Gather, Sequence[int]], Awaitable[None] | None]
+"""Lets a rank take part in an AllGather of these members that sends no block. It returns None if
+the AllGather is to be run.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Parent:
+    """What a rank has of the communicator of all ranks, from which groups are made."""
+
+    job: Job
+    ring: Ring
+    p2p: PointToPoint
+    addresses: Callable[[int], Address]
+    """Returns the address at which a given rank takes point-to-point connections."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Communicator:
+    """What the members of one group in this worker share."""
+
+    job: Job
+    id_keys: tuple[bytes, ...]
+    steps: tuple[Step, ...]
+    members_by_host: dict[int, list[int]]
+
+
+@dataclass(slots=True)
+class _KindState:
+    """One kind of group, with what this worker's ranks have done in it."""
+
+    kind: GroupKind
+    number: int
+    trace: Trace
+    places: dict[int, Membership]
+    calls: Calls
+    first_ids: list[int]
+    """The index of each group's first unique id among those of all kinds, and of the next."""
+    counters: Counters = field(default_factory=Counters)
+    """What the ranks' networks did for these groups, counted together."""
+    communicators: dict[int, _Communicator] = field(default_factory=dict)
+    collectives: dict[tuple[int, str], tuple[Collective, Sequence[int]]] = field(
+        default_factory=dict
+    )
+    """The AllGathers and their members, by the group's number and the phase."""
+    kept: list[Channel | Listener] = field(default_factory=list)
+    is_played: bool = False
+    stages_s: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """When the first rank began and the last one ended the calls, and the first use."""
+
+    def report(self) -> GroupsUp:
+        """Return the results of this kind for the worker's ranks."""
+        named = [
+            Wrong(members[each.rank], members[each.block], each.what, members[each.peer], each.step)
+            for collective, members in self.collectives.values()
+            for each in collective.wrong.named
+        ]
+        return GroupsUp(
+            stages_s=list(self.stages_s.values()),
+            connections=self.counters.connects,
+            requests=self.trace.requests,
+            retries=self.trace.retries,
+            descriptors=len(self.kept),
+            wrong=sum(collective.wrong.count for collective, _ in self.collectives.values()),
+            wrong_blocks=named[:_MAX_NAMED_BLOCKS],
+            is_played=self.is_played,
+        )
+
+
+class Groups:
+    """All kinds of process groups of one spec, for the ranks of one worker."""
+
+    def __init__(
+        self,
+        resolved: Resolved,
+        ranks: list[Rank],
+        since_start_s: Callable[[], float],
+        work: Callable[[Rank, Local], Awaitable[None]],
+        engine: Engine | None,
+        charges: Mapping[str, float],
+        attempt: int,
+    ) -> None:
+        """`work` runs a rank's local work. In virtual time `charges` has the time of a call."""
+        self.play: PlayGather | None = None
+        self._spec, self._plan, self._groups = resolved.spec, resolved.plan, resolved.groups
+        self._hosts = resolved.extent.host_map
+        self._knows_host = self._plan.has_addresses(resolved.extent, self._spec.steps)
+        self._loops = {local.phase: local for local in resolved.local_work}
+        self._since_start_s = since_start_s
+        self._work, self._engine = work, engine
+        self._ids: tuple[UniqueId, ...] = ()
+        self._kinds: list[_KindState] = []
+        here, first_ids = range(ranks[0].rank, ranks[-1].rank + 1), [0]
+        for number, kind in enumerate(self._spec.groups):
+            nroots = (self._groups.nroots(kind, size) for size in kind.sizes)
+            first_ids = list(accumulate(nroots, initial=first_ids[-1]))
+            calls = self._groups.calls(kind, charges.get(phase_of(kind, "calls"), 0.0), attempt)
+            trace = ranks[0].trace.within(phase_of(kind, ""))
+            self._kinds.append(_KindState(kind, number, trace, kind.places(here), calls, first_ids))
+
+    def start(self, ids: tuple[UniqueId, ...]) -> None:
+        """Take the unique ids of all groups' roots, kind by kind."""
+        self._ids = ids
+
+    async def bring_up(self, rank: Rank, parent: Parent) -> None:
+        """Bring up all groups of one rank."""
+        store = await self._store_of(rank, parent.job) if self._groups.is_called else None
+        in_call = self._spec.group_init == "new_group"
+        if store is not None:
+            for state in self._kinds:
+                own = None
+                if (place := state.places.get(rank.rank)) is not None:
+                    initialize = partial(self._initialize, rank, parent, state, store)
+                    own = OwnGroup(place.group, len(place.members), initialize if in_call else None)
+                with self._counted_for(rank, state, "calls"):
+                    await state.calls.make(rank, store, own)
+        if not in_call:
+            for state in self._kinds:
+                with self._counted_for(rank, state, "use"):
+                    await self._initialize(rank, parent, state, store)
+
+    async def _store_of(self, rank: Rank, job: Job) -> StoreClient:
+        """Return the rank's connection to the store. A plan without PyTorch has none so far."""
+        for each in rank.kept:
+            if isinstance(each, StoreClient):
+                return each
+        with rank.span("groups._store", peer="store"):  # no kind can have this name
+            store = await StoreClient.open(rank, job, pytorch_pauses)
+        rank.kept = (*rank.kept, store)
+        return store
+
+    @contextmanager
+    def _counted_for(self, rank: Rank, state: _KindState, stage: str) -> Iterator[None]:
+        """Count what the rank does in the block for this kind."""
+        began_s, _ = state.stages_s.setdefault(stage, (self._since_start_s(), 0.0))
+        network = Counting(rank.network, state.counters)
+        with (
+            rank.span(f"groups.{state.kind.name}"),
+            rank.member(rank.rank, range(self._spec.nranks), state.trace, network),
+        ):
+            yield
+        state.stages_s[stage] = began_s, self._since_start_s()
+
+    async def _initialize(
+        self, rank: Rank, parent: Parent, state: _KindState, store: StoreClient | None
+    ) -> None:
+        """Make the communicator of the rank's group. In the first AllGather of a split, ranks that
+        join no group take part too.
+        """
+        kind, formation = state.kind, self._groups.formation
+        if (sort := self._loops.get(phase_of(kind, "sort"))) is not None:
+            colors = Gather(
+                _COLORS, self._plan.gathers[0].schedule, SPLIT_INFO_BYTES, limited=False
+            )
+            of_all = Membership(0, rank.rank, range(self._spec.nranks))
+            await self._gather(rank, parent.ring, state, of_all, colors)
+            await self._work(rank, sort)
+        place = state.places.get(rank.rank)
+        if place is None or not self._groups.has_communicator(kind, len(place.members)):
+            return
+        communicator = self._communicator(state, place, parent.job)
+        job = communicator.job
+        with rank.member(place.position, place.members, rank.trace, rank.network):
+            if store is not None and job.roots:
+                await self._groups.pytorch.learn_ids(rank, store, job, communicator.id_keys)
+            if formation is not None:
+                ring = await formation.form(rank, job)
+            else:
+                ring = await form_split(rank, job, place.members, parent.p2p, parent.addresses)
+            with rank.span("listen"):
+                state.kept += (*ring, *(rank.network.listen() for _ in self._plan.listeners))
+            for step in communicator.steps:
+                match step:
+                    case Gather():
+                        await self._gather(rank, ring, state, place, step)
+                    case Local():
+                        await self._work(rank, self._loops[phase_of(kind, step.phase)])
+                    case Barrier() if self._knows_host:
+                        await self._meet_on_host(rank, parent, state, place, step)
+
+    async def _gather(
+        self, rank: Rank, ring: Ring, state: _KindState, place: Membership, gather: Gather
+    ) -> None:
+        """Run one AllGather on one rank."""
+        for channel in (ring.next, ring.prev):
+            channel.bound = max(channel.bound, gather.record_bytes)
+        with rank.span(gather.phase, peer=(rank.rank - 1) % len(place.members)):
+            if self.play is not None and (played := self.play(rank, gather, place.members)):
+                state.is_played = True
+                await played
+                return
+            key = place.group, gather.phase
+            if key not in state.collectives:
+                state.collectives[key] = self._collective(state, place, gather), place.members
+            collective, _ = state.collectives[key]
+            await run(rank, {NEXT: ring.next, PREV: ring.prev}, collective, engine=self._engine)
+
+    async def _meet_on_host(
+        self, rank: Rank, parent: Parent, state: _KindState, place: Membership, step: Barrier
+    ) -> None:
+        """Pass the barrier of the group's ranks on this host. Its connections go to the parent's
+        listeners, since the groups' records have no addresses.
+        """
+        in_job = place.members[place.position]
+        here = state.communicators[place.group].members_by_host[self._hosts.host_of(in_job)]
+        with (
+            rank.member(in_job, range(self._spec.nranks), rank.trace, rank.network),
+            rank.span(step.phase),
+        ):
+            await barrier(
+                rank, parent.p2p, here, parent.addresses, _FIRST_BARRIER_TAG + state.number
+            )
+
+    def _communicator(self, state: _KindState, place: Membership, parent: Job) -> _Communicator:
+        """Return what the members of a group share."""
+        group, members = place.group, place.members
+        if group not in state.communicators:
+            roots = self._ids[state.first_ids[group] : state.first_ids[group + 1]]
+            job = replace(
+                parent,
+                nranks=len(members),
+                magic=roots[0].magic if roots else split_magic(parent.magic, state.number),
+                comm=f"{parent.comm}-{state.kind.name}-{group}",
+                roots=roots,
+            )
+            by_host: dict[int, list[int]] = {}
+            for member in members:
+                by_host.setdefault(self._hosts.host_of(member), []).append(member)
+            keys = self._groups.pytorch.id_keys(job.attempt, state.calls.names[group], len(roots))
+            steps = self._groups.steps_of(self._groups.extent_of(members))
+            state.communicators[group] = _Communicator(job, keys, steps, by_host)
+        return state.communicators[group]
+
+    def _collective(self, state: _KindState, place: Membership, gather: Gather) -> Collective:
+        """Return an AllGather of a split's colors, or of records that are derived from the ranks'
+        numbers in the whole job.
+        """
+        n = len(place.members)
+        if gather.phase == _COLORS:
+            rows = split_colors(state.kind, n)[::-1].tobytes()
+        else:
+            call = _FIRST_CALL_NUMBER + _CALLS_PER_KIND * state.number
+            call += self._plan.gathers.index(gather)
+            ranks = np.array(place.members, dtype=np.int64)[::-1]
+            rows = derived_records(ranks, self._spec.seed, call, gather.record_bytes).tobytes()
+        table = RecordTable(n, gather.record_bytes, bytearray(rows))
+        return Collective(gather.schedule, n, gather.rounds(n, self._spec.steps), table)
+
+    def report(self) -> list[GroupsUp]:
+        """Return the results of each kind, in the spec's order."""
+        return [state.report() for state in self._kinds]

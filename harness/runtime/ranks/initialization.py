@@ -1,0 +1,395 @@
+"""Run a plan on the ranks of one worker: front, formation, AllGathers, local work, barrier and
+groups. Each is timed under its own phase, and every record is verified.
+
+The coroutine `run` is what one rank does. What the worker's ranks share (tables, loops, addresses)
+exists once. This module must not know the controller, nor when ranks are admitted.
+"""
+
+import contextlib
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+
+import numpy as np
+
+from emucoll.collectives.driver import Collective, Engine, run
+from emucoll.collectives.schedule import NEXT, PREV, Traffic
+from emucoll.collectives.table import RecordTable
+from emucoll.errors import UsageError
+from emucoll.harness.runtime.ranks.allgather_progress import gathered_share
+from emucoll.harness.runtime.ranks.fault_injection import InjectedFault, RankFaults
+from emucoll.harness.runtime.ranks.groups import Groups, Parent
+from emucoll.harness.runtime.rpc.messages import Gathered, GroupsUp, Setup
+from emucoll.harness.spec.resolved import Resolved
+from emucoll.net.base import Address, Listener
+from emucoll.net.delay import LateChannel
+from emucoll.p2p import PointToPoint, RingPeers, barrier
+from emucoll.plans.steps import (
+    REST,
+    RING,
+    Barrier,
+    Gather,
+    Local,
+    Step,
+    host_of,
+    under_timers,
+)
+from emucoll.rank import Job, Rank, Ring
+from emucoll.wire.address import ADDRESS_BYTES, pack_address, unpack_address
+from emucoll.wire.nccl import UniqueId
+
+BOOTSTRAP = "bootstrap"
+"""The name of NCCL's timer for the formation and for the AllGathers that belong to it."""
+
+
+@dataclass(slots=True)
+class GatherCall:
+    """One AllGather of the plan, with its progress on all ranks of the worker."""
+
+    gather: Gather
+    collective: Collective
+    left: int
+    """The number of ranks that have not finished it."""
+    began_s: float | None = None
+    ended_s: float = 0.0
+
+    def traffic(self) -> Traffic:
+        """Return what each rank sends in this AllGather."""
+        collective = self.collective
+        return self.gather.schedule.traffic(
+            collective.n, collective.rounds, self.gather.record_bytes
+        )
+
+    def report(self, ranks: int) -> Gathered:
+        """Return the results of this AllGather, in which `ranks` ranks of the worker took part."""
+        wrong = self.collective.wrong
+        return Gathered(
+            began_s=self.began_s,
+            ended_s=self.ended_s,
+            wrong=wrong.count,
+            wrong_blocks=wrong.named,
+            blocks=ranks * self.traffic().blocks,
+            learned=self.collective.table.learned,
+            compiled_ranks=self.collective.compiled_ranks,
+        )
+
+
+class Initialization:
+    """The run of one plan on the ranks of one worker."""
+
+    def __init__(
+        self,
+        setup: Setup,
+        resolved: Resolved,
+        ranks: list[Rank],
+        faults: RankFaults,
+        since_start_s: Callable[[], float],
+        formed: Callable[[Rank], Awaitable[None]],
+        engine: Engine | None = None,
+    ) -> None:
+        """`formed` is awaited by each rank that has formed, and returns when all ranks of the run
+        have.
+
+        Raises UsageError for local work that cannot be compiled.
+        """
+        self._setup = setup
+        self._resolved = resolved
+        self._spec = resolved.spec
+        self.plan = resolved.plan
+        self._extent = resolved.extent
+        self._gathers = self.plan.gathers
+        self._largest_record = max((gather.record_bytes for gather in self._gathers), default=0)
+        self._timers = list(under_timers(self.plan.steps))
+        self._bootstrap: list[Step] = []
+        """The steps after the formation that NCCL counts under its bootstrap timer."""
+        if self._timers and self._timers[0][0] == BOOTSTRAP:
+            self._bootstrap = self._timers.pop(0)[1]
+        self._has_barrier = self.plan.has_addresses(self._extent, setup.spec.steps)
+        self._tagged_apart = any(
+            step.tagged_apart for step in self.plan.steps if isinstance(step, Barrier)
+        )
+        self._faults, self._engine = faults, engine
+        self._since_start_s = since_start_s
+        self._when_formed = formed
+        self._loops = self._compile()
+        self._calls: dict[str, GatherCall] = {}
+        self._p2p: dict[tuple[int, str], PointToPoint] = {}
+        """The point-to-point connections by the rank's slot and the listener's name. There is one
+        object for each, since it keeps the connections that come before they are expected.
+        """
+        self._listeners: list[tuple[Listener, ...]] = [()] * len(ranks)
+        """The listeners of each rank by its slot, in the order of `Plan.published`; empty until the
+        rank has formed.
+        """
+        self._groups = Groups(
+            resolved,
+            ranks,
+            since_start_s,
+            self._run_local_work,
+            engine,
+            setup.charges,
+            setup.attempt,
+        )
+        self.rings: list[Ring | None] = [None] * len(ranks)
+        self._job: Job | None = None
+
+    def start(self, job: Job, group_ids: tuple[UniqueId, ...]) -> None:
+        """Take the communicator of all ranks and the unique ids of groups' roots. Ranks may run
+        from then on.
+        """
+        self._job = job
+        self._groups.start(group_ids)
+
+    @property
+    def job(self) -> Job:
+        """The communicator of all ranks. It exists once `start` was called."""
+        assert self._job is not None
+        return self._job
+
+    # -- what all ranks share
+
+    def _compile(self) -> dict[str, Callable[[int], None]]:
+        """Compile the loops that ranks run themselves. Return them by phase, as functions of the
+        rank.
+        """
+        extent = self._extent
+        return {
+            local.phase: local.work.on(local.work.data(local.extent or extent), extent)
+            for local in self._resolved.local_work
+            if local.phase not in self._setup.charges
+        }
+
+    def published_addresses(self) -> bytes:
+        """Return the addresses of all ranks' listeners, 28 bytes each; zeros for external ranks."""
+        nothing = bytes(ADDRESS_BYTES * len(self.plan.published))
+        return b"".join(
+            b"".join(pack_address(listener.address) for listener in listeners) or nothing
+            for listeners in self._listeners
+        )
+
+    def make_tables(self, addresses: bytes | None, ranks: int) -> None:
+        """Prepare the records against which the AllGathers are verified.
+
+        `addresses` are those that the ranks of all workers have published, or None if no record
+        holds any. `ranks` is the number of this worker's ranks that take part.
+        """
+        spec, plan, n = self._spec, self.plan, self._spec.nranks
+        here = range(self._setup.first, self._setup.first + self._setup.count)
+        for index, gather in enumerate(plan.gathers):
+            rounds = gather.rounds(n, spec.steps)
+            reach = gather.schedule.reach(n, rounds)
+            table = RecordTable.derived(n, gather.record_bytes, spec.seed, index, here, reach)
+            for listener, at in gather.addresses:
+                assert addresses is not None, "the controller has everybody's address"
+                columns = np.frombuffer(addresses, dtype=np.uint8)
+                columns = columns.reshape(n, len(plan.published), ADDRESS_BYTES)
+                table.lay_over(columns[:, plan.published.index(listener)], at)
+            table.unknown.update(spec.external_ranks)
+            collective = Collective(gather.schedule, n, rounds, table)
+            self._calls[gather.phase] = GatherCall(gather, collective, ranks)
+
+    def gathered_share(self, sent_bytes: float) -> float:
+        """Return the share of its AllGathers that a rank has done once it has sent `sent_bytes` in
+        them.
+        """
+        calls = self._calls.values()
+        return gathered_share(
+            sent_bytes, ((each.gather.schedule, each.traffic()) for each in calls)
+        )
+
+    def gather_results(self, ranks: int) -> list[Gathered]:
+        """Return the results of the AllGathers, in the plan's order."""
+        return [call.report(ranks) for call in self._calls.values()]
+
+    def first_wrong(self) -> str | None:
+        """Return a description of the first wrong block, or None if there was none."""
+        for call in self._calls.values():
+            for each in call.collective.wrong.named[:1]:
+                return f"rank {each.rank} got block {each.block} from {each.peer}: {each.what}"
+        return None
+
+    def group_results(self) -> list[GroupsUp]:
+        """Return the results of each kind of process group."""
+        return self._groups.report()
+
+    # -- what one rank does
+
+    async def run(self, rank: Rank) -> None:
+        """Run the whole plan on one rank.
+
+        Each step is timed under the timer to which NCCL counts it. NCCL's bootstrap timer begins
+        with the formation.
+        """
+        await self._start_front(rank)
+        with rank.span(BOOTSTRAP):
+            if self._faults.raises(rank.rank):
+                raise InjectedFault(f"injected: rank {rank.rank} raises")
+            ring = await self.plan.formation.form(rank, self.job)
+            await self._finish_formation(rank, ring)
+            for step in self._bootstrap:
+                with self._span(rank, step):
+                    await self._start_step(rank, ring, step)
+                self._note_step_done(step)
+        for timer, steps in self._timers:
+            with contextlib.nullcontext() if timer == REST else rank.span(timer):
+                for step in steps:
+                    with self._span(rank, step):
+                        await self._start_step(rank, ring, step)
+                    self._note_step_done(step)
+        await self._bring_up_groups(rank, ring)
+
+    async def _start_front(self, rank: Rank) -> None:
+        """Run the plan's front, if it has one."""
+        if self.plan.front is not None:
+            with rank.span(self.plan.front.name):
+                await self.plan.front.start(rank, self.job)
+
+    async def _bring_up_groups(self, rank: Rank, ring: Ring) -> None:
+        """Bring up the rank's process groups, if the spec has any."""
+        if self._spec.groups:
+            with rank.span("groups"):
+                p2p = self.plan.p2p
+                ends = self._point_to_point(rank, p2p)
+                parent = Parent(self.job, ring, ends, lambda peer: self._address(p2p, peer))
+                await self._groups.bring_up(rank, parent)
+
+    async def _finish_formation(self, rank: Rank, ring: Ring) -> None:
+        """Complete a rank's formation: open its remaining listeners, then wait until all ranks have
+        formed.
+        """
+        if not isinstance(ring, Ring):
+            name = self._resolved.formation_name
+            raise UsageError(f"formation {name} returned {ring!r}: expected a Ring")
+        self.rings[rank.slot] = ring
+        self._listeners[rank.slot] = (ring.listener,)
+        if self.plan.listeners:
+            with rank.span("bootstrap.listen"):
+                more = tuple(rank.network.listen() for _ in self.plan.listeners)
+            self._listeners[rank.slot] += more
+        self._set_intra_host_delay(rank.rank, ring)
+        if not self._setup.keep_store:
+            for connection in rank.kept:
+                connection.close()
+            rank.kept = ()
+        await self._when_formed(rank)
+        for channel in (ring.next, ring.prev):
+            channel.bound = max(channel.bound, self._largest_record)
+
+    def _set_intra_host_delay(self, rank: int, ring: Ring) -> None:
+        """Shorten the delay between neighbours that are on the same emulated host."""
+        spec = self._spec
+        if spec.intra_host_delay_s is None:
+            return
+        for channel, peer in ((ring.next, rank + 1), (ring.prev, rank - 1)):
+            same = peer % spec.nranks in host_of(rank, self._extent)
+            if same and isinstance(channel, LateChannel):
+                channel.delay_s = spec.intra_host_delay_s
+
+    def _span(self, rank: Rank, step: Step) -> AbstractContextManager[None]:
+        """Return the context that times a step."""
+        if isinstance(step, Local) or (isinstance(step, Barrier) and not self._has_barrier):
+            return contextlib.nullcontext()  # local work times itself; this barrier is skipped
+        peer = (rank.rank - 1) % self._spec.nranks if isinstance(step, Gather) else None
+        return rank.span(step.phase, peer)
+
+    def _start_step(self, rank: Rank, ring: Ring, step: Step) -> Awaitable[object]:
+        """Start a step, and return what is to be awaited at once.
+
+        This is no coroutine itself: all ranks wait here while an AllGather runs, and each would
+        hold one more coroutine.
+        """
+        match step:
+            case Gather():
+                return self._gather(rank, ring, self._calls[step.phase])
+            case Local():
+                return self._run_local_work(rank, step)
+            case Barrier():
+                return self._barrier(rank)
+
+    def _note_step_done(self, step: Step) -> None:
+        """Record that one rank has finished a step."""
+        if isinstance(step, Gather):
+            call = self._calls[step.phase]
+            call.left -= 1
+            if not call.left:
+                call.ended_s = self._since_start_s()
+
+    async def _barrier(self, rank: Rank) -> None:
+        """Wait for the other ranks of the same host, if the rank has learned their addresses."""
+        if not self._has_barrier:
+            return
+        p2p, members = self.plan.p2p, host_of(rank.rank, self._extent)
+        ends = self._point_to_point(rank, p2p)
+        await barrier(rank, ends, members, lambda peer: self._address(p2p, peer))
+
+    def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
+        """Start an AllGather on one rank, with the faults that are injected into it. Return what is
+        to be awaited.
+        """
+        if call.began_s is None:
+            call.began_s = self._since_start_s()
+        lines = {NEXT: ring.next, PREV: ring.prev}
+        peers: RingPeers | None = None
+        is_last = call.gather is self._gathers[-1]
+        flips = self._faults.corrupting_wrapper(rank.rank) if is_last else None
+        if call.gather.schedule.peers(self._spec.nranks):
+            peers = RingPeers(
+                rank.rank,
+                self._spec.nranks,
+                self._point_to_point(rank, RING),
+                lambda peer: self._address(RING, peer),
+                self._gathers.index(call.gather),
+                flips,
+            )
+        elif flips is not None:
+            lines[NEXT] = flips(ring.next)
+        if self._setup.kill_at_first_block:
+            lines[PREV] = self._faults.kill_on_receive(ring.prev)
+        return run(rank, lines, call.collective, peers, self._engine)
+
+    async def _run_local_work(self, rank: Rank, local: Local) -> None:
+        """Run a rank's own loops, or wait for the time that is charged for them."""
+        charged_s = self._setup.charges.get(local.phase)
+        if charged_s is None:
+            with rank.span(local.phase):
+                self._loops[local.phase](rank.rank)
+            return
+        charged_s *= self._slowdown_factor(rank)
+        wall = rank.trace.wall[rank.trace.phase(local.phase)]
+        before = wall[rank.slot]
+        with rank.span(local.phase):
+            await rank.clock.sleep(charged_s)
+        # A busy process wakes the rank late. That delay is no part of the work, so it is taken out
+        # of this phase and of all spans around it.
+        late_s = wall[rank.slot] - before - charged_s
+        wall[rank.slot] = before + charged_s
+        rank.excused_s += late_s
+        span = rank.youngest
+        while span is not None:
+            span.excuse(late_s)
+            span = span.outer
+
+    def _slowdown_factor(self, rank: Rank) -> float:
+        """Return the factor by which this rank's own work takes longer than usual."""
+        return rank.slow
+
+    def _point_to_point(self, rank: Rank, name: str) -> PointToPoint:
+        """Return the rank's point-to-point connections on its listener `name`, in the communicator
+        of all ranks.
+        """
+        ends = self._p2p.get((rank.slot, name))
+        if ends is None:
+            listener = self._listeners[rank.slot][self.plan.published.index(name)]
+            ends = PointToPoint(rank, self.job, listener, self._tagged_apart)
+            self._p2p[rank.slot, name] = ends
+        return ends
+
+    def _address(self, listener: str, rank: int) -> Address:
+        """Return the address of a rank's listener, read from the record that an AllGather has
+        delivered.
+        """
+        book = self.plan.address_book(listener)
+        assert book is not None, "an AllGather before has brought the addresses"
+        index, at = book
+        record = self._calls[self.plan.gathers[index].phase].collective.table.record(rank)
+        return unpack_address(record[at : at + ADDRESS_BYTES])

@@ -1,0 +1,73 @@
+"""Summarize what the ranks of one process did. This serves real processes and virtual
+time alike.
+"""
+
+from array import array
+from collections.abc import Mapping
+
+import msgspec
+
+from emucoll.harness.results.work import Work
+from emucoll.harness.runtime.ranks.initialization import Initialization
+from emucoll.harness.runtime.ranks.state import EXTERNAL, NEVER_STARTED, START_SKEW
+from emucoll.harness.runtime.rpc.messages import Finished, Spans
+from emucoll.trace import IDLE, Trace
+
+_NO_PHASES = frozenset({IDLE, "loop", NEVER_STARTED, EXTERNAL})
+"""The entries of a trace that are no phase of a rank's initialization."""
+
+
+def report_ranks(
+    trace: Trace,
+    initialization: Initialization,
+    totals: "array[float]",
+    work: Work,
+    *,
+    ranks: int,
+    skewed: bool,
+    began: float,
+    ended: float,
+    cpu_s: Mapping[str, float],
+    peak_descriptors: int,
+    held_descriptors: int,
+    core_wait_s: float = 0.0,
+    reads: int = 0,
+    writes: int = 0,
+    series: dict[str, list[float]] | None = None,
+    started_at: float = 0.0,
+) -> Finished:
+    """Return the results of the `ranks` ranks that ran. `work` comes without retries and requests,
+    which are added from the trace. `skewed` says whether some ranks were started late on purpose.
+    """
+    groups = initialization.group_results()
+    skip = _NO_PHASES if skewed else _NO_PHASES | {START_SKEW}
+    return Finished(
+        total_s=ended - began,
+        core_wait_s=core_wait_s,
+        gathers=initialization.gather_results(ranks),
+        groups=groups,
+        phases={
+            name: wall.tobytes()
+            for name, wall in zip(trace.names, trace.wall, strict=True)
+            if name not in skip
+        },
+        totals=totals.tobytes(),
+        cpu_s=dict(cpu_s),
+        work=msgspec.structs.replace(
+            work,
+            retries=trace.retries + sum(each.retries for each in groups),
+            requests=trace.requests + sum(each.requests for each in groups),
+        ),
+        reads=reads,
+        writes=writes,
+        peak_descriptors=peak_descriptors,
+        held_descriptors=held_descriptors,
+        dropped=list(trace.dropped),
+        dropped_count=trace.dropped.in_all,
+        spans=None
+        if trace.spans is None
+        else Spans(names=trace.names, began=began, **trace.spans.packed()),
+        series=series or {},
+        started_at=started_at,
+        began=began,
+    )

@@ -1,0 +1,44 @@
+"""Summarize what the roots or the store of one process did. This serves real processes and virtual
+time alike.
+"""
+
+from collections.abc import Sequence
+
+import msgspec
+
+from emucoll.harness.results.work import Work
+from emucoll.harness.runtime.rpc.messages import ServerReport, Spans
+from emucoll.servers.root import RootServer
+from emucoll.servers.store import StoreServer
+from emucoll.spans import SERVED, SpanLog
+from emucoll.trace import Strangers
+
+
+def report_servers(
+    served: Sequence[RootServer | StoreServer],
+    work: Work,
+    spans: SpanLog | None = None,
+    series: dict[str, list[float]] | None = None,
+) -> ServerReport:
+    """Return the report of the roots or the store of one process.
+
+    `work` comes without what these count themselves (connections, retries, requests). For a foreign
+    program `served` is empty, and these counts stay unknown.
+    """
+    roots = [each for each in served if isinstance(each, RootServer)]
+    stores = [each for each in served if isinstance(each, StoreServer)]
+    return ServerReport(
+        work=msgspec.structs.replace(
+            work,
+            connections=sum(each.connections for each in served) if served else None,
+            retries=sum(root.retries for root in roots) if roots else work.retries,
+            requests=sum(store.state.requests for store in stores) if stores else None,
+        ),
+        dropped=[reason for each in served for reason in each.dropped][: Strangers.KEPT],
+        dropped_count=sum(each.dropped.in_all for each in served),
+        series=series or {},
+        spans=None
+        if spans is None or not served
+        else Spans(names=list(SERVED), began=0.0, **spans.packed()),
+        hot_keys=[key for store in stores for key in store.state.hottest()],
+    )

@@ -1,0 +1,129 @@
+"""Lets the user ask a running command where its ranks wait: by SIGQUIT, or with `emucoll stacks`.
+
+The command listens on an abstract Unix socket, which leaves no file. Whoever asks connects and
+sends SIGURG, since a simulation watches no socket; a process that does not expect that signal
+ignores it. Only the same user gets an answer.
+"""
+
+import os
+import re
+import signal
+import socket
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import TypeAlias
+
+import msgspec
+
+from emucoll.errors import HarnessError, UsageError
+from emucoll.harness.results.stacks import Stacks
+
+Answer: TypeAlias = Callable[[Stacks], object]
+Collector: TypeAlias = Callable[[Answer], object]
+"""A function that has the stacks collected, and passed to its argument soon. It is called in a
+signal handler.
+"""
+ANSWER_TIMEOUT_S = 60.0
+"""The seconds that `ask` waits."""
+SEND_TIMEOUT_S = 2.0
+"""The seconds that a run waits for the asker to read."""
+_NAME = "emucoll-stacks"
+
+_collectors: list[Collector] = []
+"""The collector of the run that is under way, if there is one."""
+
+
+@contextmanager
+def offer_stacks(collect: Collector) -> Iterator[None]:
+    """Answer inquiries with `collect` within the block."""
+    _collectors.append(collect)
+    try:
+        yield
+    finally:
+        _collectors.remove(collect)
+
+
+@contextmanager
+def accept_inquiries(show: Answer) -> Iterator[None]:
+    """Answer `emucoll stacks` within the block, and pass the stacks to `show` at each SIGQUIT."""
+    with ExitStack() as stack:
+
+        def handle(number: signal.Signals, act: Callable[[], None]) -> None:
+            stack.callback(signal.signal, number, signal.signal(number, lambda *_: act()))
+
+        handle(signal.SIGQUIT, partial(_collect, show))
+        with suppress(OSError):  # the name is taken, from another pid namespace; SIGQUIT remains
+            listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+            listener.setblocking(False)
+            handle(signal.SIGURG, partial(_accept_all, listener))
+            listener.bind(f"\0{_NAME}/{os.getuid()}/{os.getpid()}")
+            listener.listen()
+        yield
+
+
+def _collect(answer: Answer) -> None:
+    """Pass the stacks of the present run to `answer`; between two runs there are none."""
+    if _collectors:
+        _collectors[-1](answer)
+    else:
+        answer(Stacks())
+
+
+def _accept_all(listener: socket.socket) -> None:
+    """Answer everybody who has connected and may ask."""
+    with suppress(OSError):  # nobody else waits
+        while True:
+            asker, _ = listener.accept()
+            if _credentials(asker)[1] == os.getuid():
+                _collect(partial(_send, asker))
+            else:
+                asker.close()
+
+
+def _send(asker: socket.socket, stacks: Stacks) -> None:
+    """Send the stacks, unless the asker has gone."""
+    with asker, suppress(OSError):
+        asker.settimeout(SEND_TIMEOUT_S)
+        asker.sendall(msgspec.json.encode(stacks))
+
+
+def _credentials(connection: socket.socket) -> tuple[int, int]:
+    """Return the process id and user id of the other end, as the kernel knows them."""
+    pid, uid, _ = struct.unpack(
+        "iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    )
+    return pid, uid
+
+
+def running_commands() -> list[int]:
+    """Return the process ids of this user's commands that can be asked."""
+    sockets = Path("/proc/net/unix").read_text(errors="replace")
+    return sorted(set(map(int, re.findall(rf"@{_NAME}/{os.getuid()}/(\d+)$", sockets, re.M))))
+
+
+def ask(pid: int) -> Stacks:
+    """Return where the ranks of the command with this process id wait. Raises UsageError if there
+    is no such command, and HarnessError if it does not answer.
+    """
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(ANSWER_TIMEOUT_S)
+        try:
+            connection.connect(f"\0{_NAME}/{os.getuid()}/{pid}")
+            is_that_process = _credentials(connection)[0] == pid
+        except OSError:
+            is_that_process = False
+        if not is_that_process:
+            raise UsageError(f"process {pid} is no emucoll run, sweep or profile of yours")
+        try:
+            os.kill(pid, signal.SIGURG)
+            with connection.makefile("rb") as answer:
+                return msgspec.json.decode(answer.read(), type=Stacks)
+        except TimeoutError:
+            raise HarnessError(
+                f"process {pid} did not answer within {ANSWER_TIMEOUT_S:g} s: is it stopped?"
+            ) from None
+        except (OSError, msgspec.DecodeError):
+            raise HarnessError(f"process {pid} ended before it had answered") from None

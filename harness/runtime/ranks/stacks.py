@@ -1,0 +1,183 @@
+"""Reports where each rank of a process waits, and what shows whom it waits for.
+
+All of it is read from the ranks' frames when it is asked for, so it costs a run nothing until then.
+In the user's code no span need name the peer: the connection or the store's key that a rank waits
+on leads to it.
+"""
+
+import linecache
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from types import FrameType
+
+from emucoll.formation.store_client import StoreClient
+from emucoll.harness.results.stacks import Place
+from emucoll.harness.runtime.ranks.frames import (
+    call_name,
+    index_of_place,
+    is_users,
+    short_file_name,
+    waiting_frames,
+)
+from emucoll.harness.runtime.rpc.messages import RankStacks
+from emucoll.net.tcp import TcpChannel, TcpListener
+from emucoll.rank import Job, Rank
+from emucoll.sim.channel import VirtualChannel
+
+MAX_VARIABLES = 8
+"""The most local variables that are shown of a place."""
+MAX_RANKS_WITH_VARIABLES = 16_384
+"""The largest run in which every rank reports its variables, in case it is part of a cycle."""
+MAX_SEARCH_DEPTH, MAX_ITEMS_SEARCHED = 3, 64
+"""How deep, and through how many items of each container, a rank's sockets are looked for."""
+
+
+def report_stacks(
+    ranks: Sequence[Rank],
+    first: int,
+    tasks: Mapping[int, object],
+    totals: Sequence[float],
+    job: Job,
+    running: FrameType | None = None,
+) -> RankStacks:
+    """Return the places of the ranks whose `totals` are still 0. `first` is the number of the
+    first rank, and `tasks` has the task of each started rank by its slot. `running` is the frame
+    that a signal has interrupted, if the event loop is blocked.
+    """
+    report = RankStacks()
+    places: dict[object, Place] = {}
+    called = _callers(running)
+    for rank in ranks:
+        if totals[rank.slot]:
+            continue
+        number, frames = first + rank.slot, waiting_frames(tasks.get(rank.slot))
+        blocks = bool(frames) and frames[-1] in called
+        if blocks:
+            frames += called[called.index(frames[-1]) + 1 :]
+            if blocks := any(map(is_users, frames)):
+                del frames[index_of_place(frames) + 1 :]  # the signal's handler is among the rest
+            else:  # emucoll's own code does not block: the signal happened to come during it
+                frames = []
+        key = (rank.phase, blocks, *((id(frame.f_code), frame.f_lasti) for frame in frames))
+        place = places.get(key)
+        if place is None:
+            place = places[key] = _describe(frames, rank.trace.names[rank.phase], blocks)
+        place.ranks.append(number)
+        if place.is_users:
+            _note_peer(report, number, rank, frames, job)
+    report.places.extend(places.values())
+    return report
+
+
+def _callers(frame: FrameType | None) -> list[FrameType]:
+    """Return a running frame and its callers, the outermost first."""
+    frames = []
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back
+    return frames[::-1]
+
+
+def _describe(frames: list[FrameType], phase: str, blocks: bool) -> Place:
+    """Return the place, as yet without ranks, of a rank with these frames."""
+    if not frames:
+        return Place(phase=phase)
+    index = index_of_place(frames)
+    frame = frames[index]
+    return Place(
+        phase=phase,
+        file=short_file_name(frame),
+        line=frame.f_lineno,
+        function=frame.f_code.co_qualname,
+        code=linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip() or None,
+        call=call_name(frames[index + 1]) if index + 1 < len(frames) else None,
+        callers=tuple(
+            f"{short_file_name(each)}:{each.f_lineno} in {each.f_code.co_qualname}"
+            for each in reversed(frames[:index])
+            if is_users(each)
+        ),
+        variables=_numbers_in(frame) if is_users(frame) else {},
+        is_users=is_users(frame),
+        blocks_worker=blocks,
+    )
+
+
+def _numbers_in(frame: FrameType) -> dict[str, str]:
+    """Return the local variables that may be ranks: whole numbers, and short lists of them."""
+
+    def is_shown(value: object) -> bool:
+        items = value if isinstance(value, list | tuple) else [value]
+        return len(items) <= MAX_VARIABLES and all(type(x) is int and abs(x) < 2**31 for x in items)
+
+    shown = ((name, repr(value)) for name, value in frame.f_locals.items() if is_shown(value))
+    return dict(islice(shown, MAX_VARIABLES))
+
+
+def _note_peer(
+    report: RankStacks, number: int, rank: Rank, frames: list[FrameType], job: Job
+) -> None:
+    """Add to `report` which sockets rank `number` holds, and whom or what it waits for."""
+    for frame in filter(is_users, frames):
+        for held in _sockets_in(frame.f_locals, MAX_SEARCH_DEPTH):
+            with suppress(OSError):  # it is closed
+                name = _name_of(held)
+                # What several ranks can reach, through an object that they share, tells nothing.
+                is_shared = report.owners.get(name, number) != number
+                report.owners[name] = None if is_shared else number
+    place = index_of_place(frames)
+    if job.nranks <= MAX_RANKS_WITH_VARIABLES:
+        report.variables[number] = _numbers_in(frames[place])
+    for frame in frames[place + 1 :]:
+        waited_on = frame.f_locals.get("self")
+        if isinstance(rank.peer, int) and frame.f_code.co_name == "accept":
+            report.accepting[number] = rank.peer
+            return
+        if isinstance(rank.peer, int) and isinstance(waited_on, StoreClient):
+            report.peers[number] = rank.peer
+            return
+        if isinstance(waited_on, StoreClient):
+            peer = rank_in_key(frame.f_locals.get("key", b""), job)
+            if peer is not None and peer != number:
+                report.peers_by_key[number] = peer
+            return
+        if isinstance(waited_on, VirtualChannel):
+            if (process := waited_on.peer.network.number) < job.nranks:
+                report.connected[number] = process
+            return
+        if isinstance(waited_on, TcpChannel):
+            with suppress(OSError):
+                report.far_ends[number] = f"{waited_on.peer_address()} {waited_on.own_address()}"
+            return
+
+
+def rank_in_key(key: bytes, job: Job) -> int | None:
+    """Return the rank that probably sets a key of the store: the last number in it, the
+    communicator's name aside. None if that is no rank.
+    """
+    numbers = re.findall(rb"\d{1,12}", key.replace(job.comm.encode(), b" "))
+    return int(numbers[-1]) if numbers and int(numbers[-1]) < job.nranks else None
+
+
+def _name_of(held: TcpChannel | TcpListener) -> str:
+    """Return the name of a socket in `RankStacks.owners`. Raises OSError if it is closed."""
+    if isinstance(held, TcpListener):
+        return str(held.address)
+    return f"{held.own_address()} {held.peer_address()}"
+
+
+def _sockets_in(value: object, depth: int) -> Iterator[TcpChannel | TcpListener]:
+    """Yield the connections and listeners in a value, in its items, and in the attributes of the
+    user's objects.
+    """
+    if isinstance(value, TcpChannel | TcpListener):
+        yield value
+        return
+    if not depth or type(value).__module__.startswith("emucoll.net"):
+        return
+    if not isinstance(value, Mapping | list | tuple | set):
+        value = getattr(value, "__dict__", {})
+    assert isinstance(value, Mapping | list | tuple | set)
+    for item in islice(value.values() if isinstance(value, Mapping) else value, MAX_ITEMS_SEARCHED):
+        yield from _sockets_in(item, depth - 1)

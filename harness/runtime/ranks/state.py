@@ -1,0 +1,134 @@
+"""Describe the state of ranks, on real processes and in virtual time: which peer a rank waits for,
+how it failed, and the phases outside of its initialization.
+"""
+
+import heapq
+import traceback
+from array import array
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from itertools import compress
+from operator import attrgetter, not_
+
+from emucoll.errors import (
+    ConnectionClosed,
+    DeadlineExceeded,
+    EmucollError,
+    NetworkError,
+    RemoteProtocolError,
+)
+from emucoll.harness.results.vitals import MAX_SLOWEST, Slow
+from emucoll.harness.runtime.rpc.messages import RankFailed, WaitingRanks
+from emucoll.loading import told
+from emucoll.plans.steps import Front
+from emucoll.rank import Rank
+from emucoll.spans import peer_number
+from emucoll.trace import IDLE, Trace
+
+NEVER_STARTED = "never-started"
+"""The phase of a rank that an injected fault keeps from starting."""
+EXTERNAL = "external"
+"""The phase of a rank that is another program."""
+ADMISSION = "admission"
+"""The phase in which a rank waits for its place in the start window."""
+START_SKEW = "start-skew"
+"""The phase in which a rank is made to start late on purpose."""
+CRASHED = "crashed"
+"""The phase of a rank that an injected fault has ended."""
+DONE = "done"
+"""The phase of a rank that has finished."""
+BEFORE_CHECK_IN = (
+    "bootstrap",
+    "bootstrap.create",
+    "bootstrap.create_store",
+    "bootstrap.delay",
+    IDLE,
+    ADMISSION,
+    START_SKEW,
+    NEVER_STARTED,
+    EXTERNAL,
+)
+"""The phases of ranks that have not contacted a server of the formation yet. The phases of a plan's
+front are such phases too.
+"""
+
+
+def count_phases(
+    ranks: Sequence[Rank], totals: Sequence[float], names: Sequence[str]
+) -> Counter[str]:
+    """Return the number of ranks in each phase. `totals` has 0 for ranks that have not finished."""
+    # Without a loop in Python: a worker counts thousands of ranks up to 20 times a second.
+    numbers = Counter(map(attrgetter("phase"), compress(ranks, map(not_, totals))))
+    counts = Counter({names[phase]: count for phase, count in numbers.items()})
+    return counts + Counter({DONE: len(ranks) - counts.total()})
+
+
+def count_checked_in(phases: Mapping[str, int], front: Front | None) -> int:
+    """Return the number of ranks that have contacted a server of the formation."""
+    return sum(
+        count
+        for phase, count in phases.items()
+        if phase not in BEFORE_CHECK_IN and not (front and phase.startswith(front.name))
+    )
+
+
+def slowest_ranks(ranks: Sequence[Rank], first: int, trace: Trace) -> list[Slow]:
+    """Return the ranks that have been in their present span for longest, but for those that have
+    formed and wait for the others. `first` is the number of the first of `ranks`.
+    """
+    begun = (
+        (rank.youngest.since, rank.slot, trace.names[rank.phase])
+        for rank in ranks
+        if rank.youngest is not None and trace.names[rank.phase] != "bootstrap.barrier"
+    )
+    return [
+        Slow(f"rank {first + slot}", phase, trace.now() - since)
+        for since, slot, phase in heapq.nsmallest(MAX_SLOWEST, begun)
+    ]
+
+
+def waiting_ranks(ranks: Sequence[Rank], trace: Trace, totals: Sequence[float]) -> WaitingRanks:
+    """Return each rank's phase and the peer that it waits for. `totals` has 0 for ranks that have
+    not finished.
+    """
+    done = len(trace.names)
+    phases = (done if total else rank.phase for rank, total in zip(ranks, totals, strict=True))
+    return WaitingRanks(
+        first=ranks[0].rank,
+        names=[*trace.names, DONE],
+        phases=array("H", phases).tobytes(),
+        peers=array("q", (peer_number(rank.peer) for rank in ranks)).tobytes(),
+    )
+
+
+def rank_failure_report(rank: Rank, error: BaseException) -> RankFailed:
+    """Return how a rank failed, in which phase, and which peer it was waiting for."""
+    kind = (
+        "closed"
+        if isinstance(error, ConnectionClosed)
+        else "network"
+        if isinstance(error, NetworkError)
+        else "silent"
+        if isinstance(error, DeadlineExceeded)
+        else "protocol"
+        if isinstance(error, RemoteProtocolError)
+        else "raised"
+    )
+    return RankFailed(
+        rank=rank.rank,
+        phase=rank.trace.names[rank.phase],
+        peer=peer_number(rank.peer),
+        kind=kind,
+        what=str(error) if isinstance(error, EmucollError) else _describe_exception(error),
+    )
+
+
+def _describe_exception(error: BaseException) -> str:
+    """Describe an exception that is not emucoll's own: its type and text, where it was raised, and
+    the line of the user's code that led to it, if that is another one.
+    """
+    frames = traceback.extract_tb(error.__traceback__)
+    last = f" at {frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""
+    theirs = told(error).partition(": ")[0].removeprefix(" at ")
+    by = f", called at {theirs}" if theirs and theirs not in last else ""
+    return f"{type(error).__name__}: {error}{last}{by}"

@@ -1,0 +1,1 @@
+"""Turns what the processes of a run reported into its result."""

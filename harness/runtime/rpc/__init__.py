@@ -1,0 +1,1 @@
+"""The control plane: messages between a controller and its processes, over ZeroMQ."""

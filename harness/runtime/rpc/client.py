@@ -1,0 +1,152 @@
+"""Connect a worker or server to the controller, over one ZeroMQ DEALER socket.
+
+The process exits when the controller is gone, since its work has no use then. This module knows
+nothing of what the messages mean.
+"""
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import Awaitable
+from contextlib import suppress
+
+import msgspec
+import zmq
+import zmq.asyncio
+from zmq.utils.monitor import recv_monitor_message
+
+from emucoll.errors import HarnessError
+from emucoll.harness.runtime.rpc import zmq_auth as curve
+from emucoll.harness.runtime.rpc.messages import PROTOCOL, AnyMessage, Hello, decode, encode
+
+TOKEN_VARIABLE = "EMUCOLL_TOKEN"
+"""The environment variable that gives a started process the run's token, and on other hosts the
+keys behind it (`Keys.credentials`).
+"""
+REGISTRATION_TIMEOUT_S = 60.0
+"""The seconds that the controller may take to answer the Hello."""
+CONNECT_TRIES = 20
+"""After how many refused connects, 0.1 s apart, a controller that was never reached
+counts as gone.
+"""
+LAST_MESSAGE_S = 0.5
+"""The seconds that a process on another host has to read a `Stop` that came just before the end of
+its connection.
+"""
+KEEPALIVE_S = 60
+"""The seconds of silence after which TCP probes a connection between hosts, lest a firewall forget
+it.
+"""
+EXIT_CONTROLLER_LOST = 3
+"""The exit code of a process that has lost its controller."""
+
+
+class Link:
+    """The connection of the process `process` to the controller at `endpoint`
+    ("tcp://127.0.0.1:4711").
+    """
+
+    def __init__(
+        self,
+        endpoint: str,
+        process: str,
+        loop_name: str,
+        credentials: str | None = None,
+        patience_s: float | None = None,
+    ) -> None:
+        """Connect, and send the first message, `Hello`. Without `credentials` those in the
+        environment are taken. With `patience_s` a controller that does not listen yet is waited for
+        so long.
+        """
+        token, *keys = (credentials or os.environ.pop(TOKEN_VARIABLE, "")).split(" ")
+        self.heard_at = time.monotonic()
+        """When the last frame came from the controller."""
+        self._endpoint, self._patience_s = endpoint, patience_s
+        self._is_encrypted, self._unfinished = bool(keys), bytearray()
+        self.process = process
+        self._context = zmq.asyncio.Context()
+        self._socket = self._context.socket(zmq.DEALER)
+        self._socket.linger = 1000
+        self._socket.sndhwm = self._socket.rcvhwm = 0
+        self._socket.maxmsgsize = curve.MAX_FRAME_BYTES if keys else curve.MAX_MESSAGE_BYTES
+        if keys:
+            self._socket.curve_serverkey, secret = (key.encode() for key in keys)
+            self._socket.curve_secretkey, self._socket.curve_publickey = (
+                secret,
+                zmq.curve_public(secret),
+            )
+            self._socket.tcp_keepalive, self._socket.tcp_keepalive_idle = 1, KEEPALIVE_S
+        self._socket.ipv6 = "[" in endpoint
+        self._monitor = self._socket.get_monitor_socket(
+            zmq.EVENT_DISCONNECTED | (zmq.EVENT_CONNECT_RETRIED if patience_s is None else 0)
+        )
+        self._watch = asyncio.create_task(self._exit_when_disconnected())
+        self._socket.connect(endpoint)
+        self._last_sent: Awaitable[object]
+        self._registered = False
+        host = socket.gethostname()
+        self.send(
+            Hello(
+                protocol=PROTOCOL,
+                token=token,
+                process=process,
+                host=host,
+                loop=loop_name,
+            )
+        )
+
+    def send(self, message: AnyMessage) -> None:
+        """Hand a message to ZeroMQ, whose own thread sends it however busy the event loop is."""
+        data = encode(message)
+        for frame in curve.split(data) if self._is_encrypted else [data]:
+            self._last_sent = self._socket.send(frame)
+
+    async def receive(self) -> AnyMessage:
+        """Return the controller's next message.
+
+        Raises HarnessError if the controller does not answer the Hello within
+        REGISTRATION_TIMEOUT_S seconds, or sends something unreadable.
+        """
+        patience_s, data = self._patience_s or REGISTRATION_TIMEOUT_S, None
+        try:
+            async with asyncio.timeout(None if self._registered else patience_s):
+                while data is None:
+                    data = curve.join(self._unfinished, await self._socket.recv())
+                    self.heard_at = time.monotonic()
+        except TimeoutError:
+            raise HarnessError(
+                f"the controller at {self._endpoint} did not answer within {patience_s:g} s"
+            ) from None
+        self._registered = True
+        try:
+            return decode(data)
+        except msgspec.MsgspecError as error:
+            raise HarnessError(f"the controller speaks another protocol: {error}") from None
+
+    async def flush(self) -> None:
+        """Wait until ZeroMQ has taken all queued messages."""
+        await self._last_sent
+
+    async def _exit_when_disconnected(self) -> None:
+        """End this process when the connection to the controller breaks, or can't be opened after
+        CONNECT_TRIES tries.
+        """
+        tries = 0
+        while tries < CONNECT_TRIES:
+            event = (await recv_monitor_message(self._monitor))["event"]
+            tries += 1 if event == zmq.EVENT_CONNECT_RETRIED else CONNECT_TRIES
+        await asyncio.sleep(LAST_MESSAGE_S if self._is_encrypted else 0)
+        why = "has gone" if self._registered else "is not there, or has other keys"
+        with suppress(OSError):
+            os.write(2, f"the controller at {self._endpoint} {why}\n".encode())
+        os._exit(EXIT_CONTROLLER_LOST)
+
+    async def close(self) -> None:
+        """Send the queued messages and disconnect."""
+        await self.flush()
+        self._watch.cancel()
+        self._socket.disable_monitor()
+        self._monitor.close(linger=0)
+        self._socket.close()
+        self._context.term()

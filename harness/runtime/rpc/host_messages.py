@@ -1,0 +1,112 @@
+"""The messages between the controller and the process that starts the workers of another host."""
+
+from typing import TypeAlias
+
+import msgspec
+
+from emucoll.harness.runtime.preflight.machine import Machine
+
+
+class Survey(msgspec.Struct, frozen=True, kw_only=True, tag="survey"):
+    """A request for `Facts`."""
+
+    folder: str
+    """The controller's working folder, in which the user's modules are looked for, too."""
+    modules: list[str]
+    """The modules of the user's algorithms."""
+    network: str | None
+    ipv6: bool
+
+
+class Software(msgspec.Struct, frozen=True, kw_only=True):
+    """What must be the same on all hosts."""
+
+    python: str
+    """The implementation, and the first two numbers of its version."""
+    version: str
+    source: str
+    """A digest of emucoll's source: revisions between two releases have one version."""
+    modules: dict[str, str | None]
+    """A digest of each of the user's modules; None if it is not found."""
+
+
+class Facts(msgspec.Struct, frozen=True, kw_only=True, tag="facts"):
+    """What a host has."""
+
+    software: Software
+    machine: Machine
+    kernel_id: str
+    """Equal on containers of one machine, which share its cores and memory."""
+    addresses: list[str]
+    """The addresses that its ranks may use."""
+    all_addresses: list[str]
+    ports_in_use: int
+    """The most ports of one of `addresses` that listeners cannot have at present."""
+    probe_ports: list[int]
+    """For each of `addresses` a port at which other hosts can try to connect."""
+    ignored_code: str | None = None
+    """A warning about files of compiled code on the host that are not trusted."""
+
+
+class Probe(msgspec.Struct, frozen=True, kw_only=True, tag="probe"):
+    """A request to connect to these addresses and ports."""
+
+    targets: list[tuple[str, int]]
+
+
+class Probed(msgspec.Struct, frozen=True, kw_only=True, tag="probed"):
+    """Why connecting has failed, by address."""
+
+    failures: dict[str, str]
+
+
+class Beat(msgspec.Struct, frozen=True, kw_only=True, tag="beat"):
+    """A sign of life, in either direction."""
+
+
+class Ping(msgspec.Struct, frozen=True, kw_only=True, tag="ping"):
+    """A request for `Pong`."""
+
+
+class Pong(msgspec.Struct, frozen=True, kw_only=True, tag="pong"):
+    """A host's clocks, which all its processes share."""
+
+    monotonic_s: float
+    time_of_day_s: float
+    listen_overflows: int | None
+    """How many connections had found an accept queue full when its last process ended, or when it
+    started.
+    """
+
+
+class Spawn(msgspec.Struct, frozen=True, kw_only=True, tag="spawn"):
+    """A request to start the processes of these names."""
+
+    names: list[str]
+
+
+class Spawned(msgspec.Struct, frozen=True, kw_only=True, tag="spawned"):
+    """A process has started."""
+
+    name: str
+    pid: int
+
+
+class SendSignal(msgspec.Struct, frozen=True, kw_only=True, tag="signal"):
+    """A request to send a process the signal of this name."""
+
+    name: str
+    signal: str
+
+
+class Exited(msgspec.Struct, frozen=True, kw_only=True, tag="exited"):
+    """A process has ended. A negative code is the number of a signal."""
+
+    name: str
+    code: int
+    last_words: str
+
+
+HostMessage: TypeAlias = (
+    Survey | Facts | Probe | Probed | Beat | Ping | Pong | Spawn | Spawned | SendSignal | Exited
+)

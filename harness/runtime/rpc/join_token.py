@@ -1,0 +1,44 @@
+"""What a host needs in order to join a run, and the times that both sides rely on."""
+
+import os
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.runtime.rpc.zmq_auth import Keys
+
+BEAT_S = 0.5
+"""The seconds between two heartbeats, in either direction."""
+MISSED_BEATS = 10
+"""The number of heartbeats in a row without which a host counts as lost."""
+LEASE_S = 20.0
+"""The seconds for which a host goes on without a word from the controller."""
+HOST_PREFIX = "host "
+"""What stands before a host's name among the processes that the controller knows."""
+SECRET_VARIABLE = "EMUCOLL_SECRET"
+MIN_SECRET_CHARACTERS = 32
+
+
+class Ticket(msgspec.Struct, frozen=True, kw_only=True):
+    """A host's admission to one run."""
+
+    name: str
+    controller: str
+    """The controller's endpoint, as ZeroMQ writes it."""
+    credentials: str
+    connect_s: float = LEASE_S
+    """The seconds within which the controller must answer."""
+    ends_with_stdin: bool = False
+    """True if whatever starts the host holds its stdin open for as long as it lives itself."""
+
+
+def keys_from_environment() -> Keys:
+    """Return the keys of a run whose hosts are started by others. Raises UsageError."""
+    secret = os.environ.get(SECRET_VARIABLE, "").strip()
+    if len(secret) < MIN_SECRET_CHARACTERS:
+        raise UsageError(
+            f"{SECRET_VARIABLE} must hold the same {MIN_SECRET_CHARACTERS} or more random "
+            "characters "
+            "for the controller and all hosts: `openssl rand -hex 32` makes some"
+        )
+    return Keys.make(os.fsencode(secret))

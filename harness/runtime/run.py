@@ -1,0 +1,25 @@
+"""Chooses the engine for a spec: real sockets on this machine or on several hosts, or virtual
+time.
+"""
+
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.spec.run import Spec
+
+
+def run(spec: Spec, progress: Progress) -> RunResult:
+    """Run the spec in the world that it names, and return the result. Raises UsageError if the run
+    is impossible there; every other failure is described in the result.
+    """
+    # Only the engine that is needed is imported: that of virtual time takes half a second.
+    if spec.world == "virtual":
+        from emucoll.harness.runtime.simulation.run import run as run_simulated
+
+        return run_simulated(spec, progress)
+    if spec.launch is not None:
+        from emucoll.harness.runtime.launch.run import run as run_on_hosts
+
+        return run_on_hosts(spec, progress)
+    from emucoll.harness.runtime.tcp.loopback import run as run_loopback
+
+    return run_loopback(spec, progress)

@@ -1,0 +1,1 @@
+"""A run in virtual time, on a modelled cluster and in this one process."""

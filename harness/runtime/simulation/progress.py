@@ -1,0 +1,122 @@
+"""Shows how far a run in virtual time is: first how many ranks have formed, then how much of the
+AllGathers is done.
+
+No process watches a simulation, and reading a clock at each of its millions of events would slow it
+down. So the progress is updated after a number of events, which the loop counts anyway; that number
+is chosen so that about UPDATE_INTERVAL_S seconds pass between two updates.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from emucoll.harness.report.live.board import Board, current_board
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.vitals import Vitals
+from emucoll.harness.runtime.ranks.progress import StageTimeLeft, formed_share, share_with_groups
+from emucoll.harness.runtime.ranks.state import count_checked_in, count_phases, slowest_ranks
+from emucoll.harness.runtime.simulation.plan import is_played
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.state_machine import Stage
+
+UPDATE_INTERVAL_S = 1.0
+"""The seconds between two updates, approximately. One update takes 10 ms with 98,304 ranks."""
+FIRST_UPDATE_EVENTS = 10_000
+"""The number of events before the first update."""
+MAX_INTERVAL_GROWTH = 4
+"""The largest factor by which the number of events between two updates may grow from one update to
+the next.
+"""
+
+
+class SimulatedProgress:
+    """Reports to `progress` how far `run` is, from its first event to its last round."""
+
+    def __init__(
+        self, run: VirtualRun, progress: Progress, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """Prepare for a run that has not begun yet. `clock` returns real time, in seconds."""
+        self._run, self._progress, self._clock = run, progress, clock
+        self._advance = StageTimeLeft()
+        self._last_s, self._last_events = clock(), 0
+        self._rounds_to_play = self._rounds_played = 0
+        self._to_send_bytes = 0
+        """The bytes that all ranks together send in the AllGathers that are not played in
+        rounds.
+        """
+        self._sent_before: int | None = None
+        """The bytes that had been sent before the first AllGather; None until it begins."""
+        n, steps = run.spec.nranks, run.spec.steps
+        for gather in run.plan.gathers:
+            rounds = gather.rounds(n, steps)
+            if is_played(run.spec, run.setting, gather):
+                self._rounds_to_play += rounds * gather.schedule.lanes
+            else:
+                traffic = gather.schedule.traffic(n, rounds, gather.record_bytes)
+                self._to_send_bytes += n * traffic.sent_bytes
+        self._rounds_told_s = clock()
+        self._board = current_board()
+        if self._board is not None:
+            self._board.begin_run(f"{n:,} ranks, {run.spec.label}", is_simulated=True)
+        run.loop.looks_at, run.loop.looks = FIRST_UPDATE_EVENTS, self._on_events
+        run.on_rounds = self._on_rounds_played
+
+    def _on_events(self, events: int) -> int:
+        """Update the progress after `events` events, and return after how many events to do so
+        again.
+        """
+        now = self._clock()
+        since, took_s = events - self._last_events, now - self._last_s
+        self._last_s, self._last_events = now, events
+        self._show_progress(now)
+        return events + max(
+            1, int(since * min(MAX_INTERVAL_GROWTH, UPDATE_INTERVAL_S / max(took_s, 1e-6)))
+        )
+
+    def _on_rounds_played(self, rounds: int) -> None:
+        """Record that `rounds` more rounds have been played, for all ranks at once."""
+        self._rounds_played += rounds
+        now = self._clock()
+        if now - self._rounds_told_s >= UPDATE_INTERVAL_S / 2:
+            self._rounds_told_s = now
+            self._show_progress(now)
+
+    def _show_progress(self, now: float) -> None:
+        """Show the share of the current stage that is done, and its time left."""
+        run, n = self._run, self._run.spec.nranks
+        phases: Counter[str] = count_phases(run.ranks, run.totals, run.trace.names)
+        stage = run.outcome.stage
+        if stage is Stage.FORMING:
+            checked_in = count_checked_in(phases, run.plan.front)
+            share = formed_share(n, phases, checked_in, run.formed, together=True)
+        else:
+            gathered = self._gathered_share()
+            share = share_with_groups(gathered, run.done, n, bool(run.spec.groups))
+        left_s = self._advance.left_s(stage, share, now)
+        self._progress.update(phases, n, stage.value, share, left_s)
+        if self._board is not None:
+            self._post_vitals(self._board)
+
+    def _post_vitals(self, board: Board) -> None:
+        """Post the figures of the ranks and the servers, by the virtual clock."""
+        run, now_s = self._run, self._run.loop.time()
+        messages = sum(network.counters.messages for network in run.networks)
+        totals: dict[str, float] = {"ranks formed": run.formed, "messages": messages}
+        slowest = slowest_ranks(run.ranks, 0, run.trace)
+        board.post_vitals("workers", Vitals(at_s=now_s, totals=totals, slowest=slowest))
+        stores = [] if run.store_network is None else [run.store_network]
+        for name, networks in (("root", run.root_networks), ("store", stores)):
+            if networks:
+                totals = {"messages": sum(each.counters.messages for each in networks)}
+                board.post_vitals(name, Vitals(at_s=now_s, totals=totals))
+
+    def _gathered_share(self) -> float:
+        """Return which share of the AllGathers is done. If some of them are simulated message by
+        message, only the bytes of those count: playing rounds takes almost no time in comparison.
+        """
+        if self._to_send_bytes:
+            sent = sum(network.counters.bytes_sent for network in self._run.networks)
+            if self._sent_before is None:
+                self._sent_before = sent
+            return min(1.0, (sent - self._sent_before) / self._to_send_bytes)
+        return self._rounds_played / self._rounds_to_play if self._rounds_to_play else 1.0

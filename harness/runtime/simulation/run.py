@@ -1,0 +1,203 @@
+"""Carries out a spec in virtual time: refuses options that do not exist there, and returns a result
+whose numbers are all simulated.
+"""
+
+import time
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.exit_codes import INTERRUPTED
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.saving import lock_directory
+from emucoll.harness.results.schema import Memory, RunResult, RunWarning, Simulation, WorkByRole
+from emucoll.harness.results.storage import prepare_directory
+from emucoll.harness.runtime.failure.accept_queues import add_full_queues, blame_full_queue
+from emucoll.harness.runtime.outcome import Placement
+from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.runtime.processes.skip_cleanup import abandon_on_interrupt, pause_gc
+from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
+from emucoll.harness.runtime.result.assemble import EngineMeasurements
+from emucoll.harness.runtime.result.finish import finish_run
+from emucoll.harness.runtime.simulation.plan import is_played
+from emucoll.harness.runtime.simulation.progress import SimulatedProgress
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.validation import refuse_impossible
+from emucoll.harness.spec.network_faults import LinkFault
+from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
+from emucoll.harness.spec.profiles.loader import bundled_names
+from emucoll.harness.spec.resolved import Resolved, resolve
+from emucoll.harness.spec.run import ServerKill, Spec, WorkerKill, format_injection
+
+MIN_BYTES_PER_RANK = 2048
+"""Less than any simulated rank needs: its task and its state take more before it has started."""
+
+
+def check_virtual_options(spec: Spec) -> None:
+    """Raise UsageError if the spec has options that are impossible in virtual time."""
+    if spec.cluster is None:
+        raise UsageError(
+            f"--world virtual: --cluster is missing: {', '.join(bundled_names('clusters'))}"
+        )
+    real = {
+        f"--root {spec.root}": spec.root != "builtin",
+        f"--store {spec.store}": spec.store != "builtin",
+        "--external-ranks": bool(spec.external_ranks),
+        "--workers": spec.workers is not None,
+        "--start-window": spec.start_window is not None,
+        "--hop-delay": bool(spec.hop_delay_s),
+        "--serve in-ring-order": spec.serve == "in-ring-order",
+        "--ip 6": spec.ip == "6",
+        "--restarts": bool(spec.restarts),
+        **{
+            f"--inject {format_injection(each)}": isinstance(each, ServerKill | WorkerKill)
+            for each in spec.inject
+        },
+    }
+    for flag, given in real.items():
+        if given:
+            raise UsageError(
+                f"{flag} needs real processes and sockets: leave out either it or --world virtual"
+            )
+
+
+def run(spec: Spec, progress: Progress | None = None) -> RunResult:
+    """Run the spec on its simulated cluster and return the result. Raises UsageError if the run is
+    impossible; every other failure is described in the result.
+    """
+    check_virtual_options(spec)
+    assert spec.cluster is not None
+    cluster = find_cluster(spec.cluster, spec.nranks)
+    _check_memory(spec.nranks)
+    resolved = resolve(spec)
+    refuse_impossible(resolved)
+    setting = cluster.setting(sequential_hosts(spec.nranks, spec.ranks_per_host))
+    # An AllGather that is simulated event by event holds one copy of every record.
+    by_events = (gather for gather in resolved.plan.gathers if not is_played(spec, setting, gather))
+    _check_memory(spec.nranks, max((gather.record_bytes for gather in by_events), default=0))
+    return _simulate_without_gc(resolved, setting, progress)
+
+
+def _check_memory(nranks: int, record_bytes: int = 0) -> None:
+    """Raise UsageError if so many simulated ranks cannot fit into this machine's memory."""
+    memory_bytes = read_environment(LOOP).memory_bytes
+    needed_bytes = nranks * (MIN_BYTES_PER_RANK + record_bytes)
+    if memory_bytes is not None and needed_bytes > memory_bytes:
+        raise UsageError(
+            f"-np {nranks}: this run in virtual time needs more than {needed_bytes / 2**30:.1f} "
+            f"GiB of memory, and this machine has {memory_bytes / 2**30:.1f} GiB\nuse fewer ranks "
+            "or smaller records, or emucoll project, which needs less"
+        )
+
+
+def run_on_cluster(
+    resolved: Resolved, setting: Setting, progress: Progress | None = None
+) -> RunResult:
+    """Run a resolved spec on a given cluster, as a part of a larger command. Raises UsageError if
+    its folder cannot be written to, and KeyboardInterrupt if the run was interrupted, so that the
+    larger command ends, too.
+    """
+    result = _simulate_without_gc(resolved, setting, progress)
+    if result.exit_code == INTERRUPTED:
+        raise KeyboardInterrupt
+    return result
+
+
+def _simulate_without_gc(
+    resolved: Resolved, setting: Setting, progress: Progress | None
+) -> RunResult:
+    # The collector stays off until the simulation's objects are freed: it would search them again.
+    with pause_gc():
+        return _simulate(resolved, setting, progress)
+
+
+def _simulate(resolved: Resolved, setting: Setting, progress: Progress | None) -> RunResult:
+    """Lock and empty the folder of the result, run the simulation, and return its result."""
+    with lock_directory(resolved.spec.out):
+        if resolved.spec.out is not None:
+            prepare_directory(resolved.spec.out)
+        virtual = VirtualRun(resolved, setting)
+        if progress is not None:
+            SimulatedProgress(virtual, progress)
+        with abandon_on_interrupt(virtual):
+            return _result_of(virtual)
+
+
+def _result_of(virtual: VirtualRun) -> RunResult:
+    """Run the simulation and return its result."""
+    resolved, spec = virtual.resolved, virtual.spec
+    began, cpu_before_s = time.monotonic(), cpu_s()
+    outcome = virtual.run()
+    simulation = Simulation(
+        seconds=time.monotonic() - began,
+        cpu_s=cpu_s() - cpu_before_s,
+        peak_rss_bytes=peak_rss_bytes(),
+        events=virtual.loop.events,
+    )
+    measured = EngineMeasurements(
+        environment=msgspec.structs.replace(read_environment("virtual"), loop="virtual"),
+        controller_cpu_s=0.0,
+        kernel_socket_bytes=None,
+        warnings=[],
+        charges=virtual.charges,
+    )
+    return finish_run(
+        resolved,
+        Placement((range(spec.nranks),), None),
+        outcome,
+        measured,
+        lambda result: _mark_as_simulated(result, virtual, simulation),
+    )
+
+
+def _warn_of_late_faults(spec: Spec, total_s: float | None) -> list[RunWarning]:
+    """Return a warning for each injected fault that was to happen after the end of the run.
+    `total_s` is the run's duration, or None if it was not completed.
+    """
+    if total_s is None:
+        return []
+    warnings = []
+    for fault in spec.inject:
+        at_s = fault.cut_from_s if isinstance(fault, LinkFault) else getattr(fault, "at_s", None)
+        if at_s is not None and at_s >= total_s:
+            injected = f"--inject {format_injection(fault)}"
+            text = f"{injected}: the run had ended by then, after {total_s:g} s"
+            warnings.append(RunWarning(code="fault-too-late", text=text))
+    return warnings
+
+
+def _mark_as_simulated(result: RunResult, virtual: VirtualRun, simulation: Simulation) -> None:
+    """Mark every number of the result as simulated, and remove what describes this process instead
+    of the modelled cluster.
+    """
+    spec = virtual.spec
+    result.simulation = simulation
+    played = {
+        gather.phase for gather in virtual.plan.gathers if is_played(spec, virtual.setting, gather)
+    }
+    note = "played in rounds, all ranks at once: no block was sent, and so none verified"
+    result.kind, result.trace_hash = "simulated", virtual.digest()
+    result.workers, result.saturated, result.memory = None, None, Memory()
+    result.phases = [
+        msgspec.structs.replace(phase, kind="simulated", cpu_s=None)
+        for phase in result.phases
+        if phase.name != "loop"
+    ]
+    result.allgathers = [
+        msgspec.structs.replace(gather, wrong=None, note=note, reads=None, writes=None)
+        if gather.phase in played
+        else msgspec.structs.replace(gather, reads=None, writes=None)
+        for gather in result.allgathers
+    ]
+    of_this_machine = ("saturated-both-ways", "not-latency-bound")
+    if not any(group.wrong is not None for group in result.groups) and all(
+        gather.wrong is None for gather in result.allgathers
+    ):
+        result.wrong = None
+    warnings = [each for each in result.warnings if each.code not in of_this_machine]
+    result.warnings = [*warnings, *_warn_of_late_faults(spec, result.total_s)]
+    add_full_queues(result, virtual.full_queues())
+    blame_full_queue(result)
+    work = result.work
+    result.work = WorkByRole(ranks=work.ranks, root=work.root, store=work.store)

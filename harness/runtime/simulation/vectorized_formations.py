@@ -1,0 +1,141 @@
+"""Plays emucoll's own formations in numbers: when each rank ends each phase, without a coroutine, a
+connection or a byte.
+
+The times equal those of the formation's own code in virtual time to the last digit, which is why
+costs are added one at a time and in the order of `emucoll.sim.network`. Where that cannot be
+promised, there is no result. The caller sees to it that each rank has a CPU of its own, and that
+there is no jitter and no fault.
+"""
+
+from typing import TYPE_CHECKING, TypeAlias
+
+import numpy as np
+
+from emucoll.collectives.schedule import PREV
+from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
+from emucoll.formation.tcpstore import TcpStoreRing, address_key
+from emucoll.net.base import LISTEN_BACKLOG
+from emucoll.rank import Job
+from emucoll.sim.check_ins import Newcomer, check_in_all
+from emucoll.sim.clients import Ask, ask_all
+from emucoll.sim.cost import Costs
+from emucoll.sim.rounds import Times
+from emucoll.wire import tcpstore
+from emucoll.wire.address import ADDRESS_BYTES
+from emucoll.wire.nccl import HELLO_BYTES, root_ranks
+
+if TYPE_CHECKING:
+    from emucoll.harness.runtime.simulation.simulator import VirtualRun
+
+PhaseEnds: TypeAlias = dict[str, Times]
+"""The time at which each rank ends each phase. A phase begins when the one before it ends."""
+
+MIN_STORE_RANKS = 2048
+"""The fewest ranks whose store is played in numbers. That needs compiled code, and fewer ranks have
+formed event by event long before it is compiled.
+"""
+_MIN_WINDOW_BYTES = 4096
+"""A window in which no message of a formation waits for room or is read in parts."""
+
+
+def play_formation(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | None:
+    """Return the phases of ranks that begin to form at `starts`, or None if the formation must be
+    simulated event by event.
+    """
+    costs = run.world.costs
+    # What costs nothing is no event, and so happens in another order.
+    is_any_free = 0 in (costs.send_s, costs.recv_s, costs.accept_s, costs.store_read_s)
+    if is_any_free or costs.window_bytes < _MIN_WINDOW_BYTES or job.nranks < 2:
+        return None
+    ends = _find_successors(run, job, starts)
+    if ends is None:
+        return None
+    *_, found = ends.values()
+    connected, accepted = _connect_ring(found, run.wiring(PREV), costs)
+    if accepted.max() >= min(job.handshake_s, job.deadline_s):  # a wait may have timed out
+        return None
+    return {**ends, "bootstrap.connect": connected, "bootstrap.accept": accepted}
+
+
+def _find_successors(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | None:
+    """Return the phases in which ranks learn their successors' addresses, if they can be played."""
+    kind = type(run.plan.formation)  # a subclass may do anything
+    if kind is TcpStoreRing and job.nranks >= MIN_STORE_RANKS and not starts.any():
+        return _ask_store(run, job)
+    if kind in (NcclRoot, NcclMultiRoot, NcclRoot222):
+        return _ask_roots(run, job, starts)
+    return None
+
+
+def _ask_store(run: "VirtualRun", job: Job) -> PhaseEnds | None:
+    """Play what `TcpStoreRing.form` asks of the store, for ranks that all begin at 0 s."""
+    costs, store = run.world.costs, run.store_network
+    assert store is not None
+    keys = [address_key(job.comm, rank) for rank in range(job.nranks)]
+    next_keys, address = keys[1:] + keys[:1], bytes(ADDRESS_BYTES)
+    value_bytes = tcpstore.LENGTH_BYTES + ADDRESS_BYTES
+    answered = ask_all(
+        [
+            Ask(len(tcpstore.validate() + tcpstore.ping(0)), tcpstore.NONCE_BYTES),
+            Ask([len(tcpstore.wait_request((key,))) for key in next_keys], 1),
+            Ask([len(tcpstore.get_request(key)) for key in next_keys], value_bytes, reads=2),
+        ],
+        told={rank: len(tcpstore.set_request(key, address)) for rank, key in enumerate(keys)},
+        awaiting=1,
+        order=[rank.slot for rank in run.ranks_in_start_order()],
+        latency_s=np.array([costs.latency_between(each.host, store.host) for each in run.networks]),
+        costs=costs,
+        backlog=LISTEN_BACKLOG,
+        awaits_next=True,
+        prepare_s=costs.listen_s,
+    )
+    if answered is None:
+        return None
+    greeted, _, found = answered
+    return {
+        "bootstrap.create_store": greeted,
+        "bootstrap.create": greeted,
+        "bootstrap.set_key": greeted,
+        "bootstrap.get_key": found,
+    }
+
+
+def _ask_roots(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | None:
+    """Play `NcclRoot.form` until each rank has its root's answer."""
+    formation, nroots = run.plan.formation, len(job.roots)
+    if formation.check_in.collects and nroots > 1:  # such roots refuse their ranks
+        return None
+    staggers_s = [
+        formation.stagger_s(local_id, owned, job.uid_stagger_threshold, job.uid_stagger_rate)
+        for owned in (len(root_ranks(job.nranks, nroots, iroot)) for iroot in range(nroots))
+        for local_id in range(owned)
+    ]
+    times = check_in_all(
+        list(map(Newcomer, run.setting.hosts.tolist(), starts.tolist(), staggers_s)),
+        [rank.slot for rank in run.ranks_in_start_order()],
+        [network.host for network in run.root_networks],
+        formation.check_in,
+        run.world.costs,
+        LISTEN_BACKLOG,
+    )
+    if times is None:
+        return None
+    checked_in, found = times
+    return {
+        "bootstrap.create": starts,
+        "bootstrap.delay": starts + np.array(staggers_s),
+        "bootstrap.send": checked_in,
+        "bootstrap.recv": found,
+    }
+
+
+def _connect_ring(found: Times, latency_s: Times, costs: Costs) -> tuple[Times, Times]:
+    """Return when each rank has connected to its successor, and when it has read its predecessor's
+    hello. It has the successor's address at `found`, and is `latency_s` away from it.
+    """
+    handshake_s = latency_s if costs.handshake_latency_s is None else costs.handshake_latency_s
+    connected = found + costs.connect_s + handshake_s + handshake_s
+    written = connected + costs.send_s
+    hello_arrives = written + costs.byte_s * HELLO_BYTES + latency_s
+    accepted = np.maximum(written, np.roll(connected + handshake_s, 1)) + costs.accept_s
+    return connected, np.maximum(accepted, np.roll(hello_arrives, 1)) + costs.recv_s

@@ -1,0 +1,44 @@
+"""Carries out a spec over real TCP on this machine: preflight, controller, result or diagnosis,
+storage.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.saving import lock_directory
+from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
+from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
+from emucoll.harness.runtime.tcp.layout import (
+    lay_out_or_refuse,
+    place_ranks,
+)
+from emucoll.harness.runtime.tcp.run import RealRun
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
+
+
+def run(
+    spec: Spec, progress: Progress, on_pids: Callable[[dict[str, int]], None] = lambda _: None
+) -> RunResult:
+    """Run the spec and return its result. `on_pids` receives the process ids by name before any
+    rank starts.
+
+    Raises UsageError (PreflightRefused among them) if the run is impossible; every other failure is
+    described in the result.
+    """
+    machine, resolved = read_machine(), resolve(spec)
+    layout = lay_out_or_refuse(resolved, machine)
+    with lock_directory(spec.out):
+        real = RealRun(resolved, progress, on_pids)
+        real.warnings += [
+            RunWarning(code=limit.name, text=f"{limit.because}; {limit.remedy}")
+            for limit in layout.warnings
+        ]
+        real.warn_of_deadline(layout)
+        real.charge_local_work()
+        overflows_before = listen_overflows()
+        asyncio.run(real.control(place_ranks(layout), machine))
+        full = find_full_queue(layout.warnings, overflows_before, listen_overflows())
+        return real.finish(lambda result: add_full_queues(result, full))

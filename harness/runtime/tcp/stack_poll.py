@@ -1,0 +1,65 @@
+"""Asks all workers where their ranks wait, and collects the answers."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from emucoll.harness.runtime.rpc.messages import RankStacks
+
+BLOCKED_AFTER_S = 2.0
+"""The seconds after which a worker that has not answered may be blocked by one of its ranks."""
+EXTRA_S_PER_RANK = 1e-4
+"""The seconds by which waits for an answer grow with each rank, whose frames have to be read."""
+
+
+class StackPoll:
+    """The controller's questions for stacks. Those that come while one is open share its answer."""
+
+    def __init__(
+        self,
+        workers: Sequence[str],
+        nranks: int,
+        ask: Callable[[str], object],
+        interrupt: Callable[[str], object],
+    ) -> None:
+        """`ask` sends a worker the question. `interrupt` sends it a signal, at which it answers
+        even if its event loop is blocked.
+        """
+        self.reports: dict[str, RankStacks] = {}
+        """The answers to the last question, by worker."""
+        self.extra_s = EXTRA_S_PER_RANK * nranks
+        self._workers = workers
+        self._ask, self._interrupt = ask, interrupt
+        self._callbacks: list[Callable[[], object]] = []
+        self._timers: list[asyncio.TimerHandle] = []
+
+    def start(self, when_done: Callable[[], object] = lambda: None) -> None:
+        """Ask the workers, and call `when_done` when all have answered or the time is up."""
+        self._callbacks.append(when_done)
+        if self._timers:
+            return
+        self.reports.clear()
+        for name in self._workers:
+            self._ask(name)
+        loop = asyncio.get_running_loop()
+        self._timers = [
+            loop.call_later(BLOCKED_AFTER_S + self.extra_s, self._interrupt_the_silent),
+            loop.call_later(2 * BLOCKED_AFTER_S + self.extra_s, self.finish),
+        ]
+
+    def _interrupt_the_silent(self) -> None:
+        for name in self._workers:
+            if name not in self.reports:
+                self._interrupt(name)
+
+    def add(self, name: str, report: RankStacks) -> None:
+        """Keep a worker's answer."""
+        self.reports[name] = report
+        if len(self.reports) == len(self._workers):
+            self.finish()
+
+    def finish(self) -> None:
+        """Wait for no more answers."""
+        while self._timers:
+            self._timers.pop().cancel()
+        while self._callbacks:
+            self._callbacks.pop()()

@@ -1,0 +1,1 @@
+"""The commands that measure, compare, gate and project many runs."""

@@ -1,0 +1,344 @@
+"""Carries out a calibration: measures what the emulation costs on this machine, with runs of at
+most 1,024 ranks.
+
+Everything is measured `repeat` times, in turns: once all, then all again, so that a temporary
+disturbance of the machine does not distort one value alone. The file is written after the last
+measurement.
+"""
+
+import random
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from emucoll.errors import PreflightRefused, UsageError
+from emucoll.harness.exit_codes import INTERRUPTED
+from emucoll.harness.report.progress import Progress, Silent
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
+from emucoll.harness.results.storage import check_file_writable, save_file
+from emucoll.harness.runtime.external.libnccl import find_library
+from emucoll.harness.runtime.preflight.choose_layout import refusal_message
+from emucoll.harness.runtime.preflight.resource_usage import Costs
+from emucoll.harness.runtime.processes.children import SourceAddresses
+from emucoll.harness.runtime.processes.event_loop import LOOP, raise_descriptor_limit
+from emucoll.harness.runtime.processes.helper import Helper
+from emucoll.harness.runtime.tcp.layout import lay_out
+from emucoll.harness.runtime.tcp.loopback import run
+from emucoll.harness.scaling.calibrate.background_load import BackgroundLoad
+from emucoll.harness.scaling.calibrate.costs import (
+    COSTS,
+    Measurements,
+    Range,
+    cost_ranges,
+    costs_of,
+    noisy_costs,
+)
+from emucoll.harness.scaling.calibrate.host_profile import (
+    HostMachine,
+    as_toml,
+    machine_of,
+    read_host,
+)
+from emucoll.harness.scaling.calibrate.schema import (
+    CalibratedValue,
+    CalibrateResult,
+    CalibrateSpec,
+    check,
+)
+from emucoll.harness.spec.profiles.loader import Value
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
+
+DEADLINE_S = 300.0
+"""The seconds that each run, and each answer of a helper process, may take."""
+MAX_SHARE_OF_OTHERS = 0.1
+"""The share of the cores' time that other processes may take before the result has a warning."""
+
+
+class Sizes(NamedTuple):
+    """The sizes of what is measured. No run has more than 1,024 ranks: the costs serve to predict
+    larger runs, so they must not be measured on them.
+    """
+
+    connections: int = 1000
+    lockstep: int = 512
+    lockstep_steps: int = 512
+    peers: int = 512
+    large: int = 64
+    large_bytes: int = 65_536
+    cut_through: int = 1024
+    cut_through_few_steps: int = 64
+    cut_through_steps: int = 512
+    cut_through_bytes: int = 4096
+    formation: int = 1024
+    loop: int = 4096
+    """The number of entries in the lists that one rank's loops walk through."""
+
+
+def calibrate(
+    spec: CalibrateSpec, progress: Progress, sizes: Sizes | None = None
+) -> CalibrateResult:
+    """Measure this machine's costs, write them to the file that `spec` names, and return them.
+    Raises UsageError if something cannot be measured or written, RunFailed if a run fails, and
+    HarnessError if a helper process is lost.
+    """
+    check(spec)
+    check_file_writable(spec.file)
+    measuring = Calibrator(sizes or Sizes())
+    environment = read_environment(LOOP)
+    others = BackgroundLoad()
+    costs = [costs_of(each) for each in measuring.measure_repeats(spec.repeat, progress)]
+    ranges = cost_ranges(costs)
+    busy = _busy_warning(others.share(), ranges)
+    warnings = [each for each in (busy, measuring.no_libnccl) if each is not None]
+    sources = measuring.sources(spec.repeat)
+    measured = {
+        name: Value(*each, source=sources[name], why=sources[name]) for name, each in ranges.items()
+    }
+    machine = machine_of(environment)
+    text = _describe_host(machine, spec.repeat, busy)
+    save_file(as_toml(text, machine, measured).encode(), spec.file)
+    return CalibrateResult(
+        kind="measured",
+        spec=spec,
+        environment=environment,
+        seed=measuring.seed,
+        ok=True,
+        warnings=warnings,
+        file=spec.file,
+        values=_read_back_costs(spec),
+    )
+
+
+def _read_back_costs(spec: CalibrateSpec) -> list[CalibratedValue]:
+    """Return the costs as they are read back from the file, rounded like there."""
+    return [
+        CalibratedValue(
+            name=name,
+            value=each.value,
+            low=each.low,
+            high=each.high,
+            unit=COSTS[name].unit,
+            source=each.why,
+        )
+        for name, each in read_host(spec.file, spec.name).measured.items()
+    ]
+
+
+def _describe_host(machine: HostMachine, repeat: int, busy: RunWarning | None) -> str:
+    """Return the text that describes the machine in the file."""
+    model = "" if machine.cpu_model is None else f"{machine.cpu_model}, "
+    text = (
+        f"{model}{machine.cores} cores, {machine.kernel}: measured by emucoll calibrate, "
+        f"--repeat {repeat}"
+    )
+    return text if busy is None else f"{text}, on a busy machine: {busy.text}"
+
+
+def _busy_warning(others: float, ranges: Mapping[str, Range]) -> RunWarning | None:
+    """Return a warning if other processes used the cores, or if the repeats differ so much that
+    this is likely.
+    """
+    found = []
+    if others > MAX_SHARE_OF_OTHERS:
+        found.append(f"other processes took {others:.0%} of the cores' time while it was measured")
+    if apart := noisy_costs(ranges):
+        found.append(f"repeats lie more than 30% apart: {', '.join(apart)}")
+    if not found:
+        return None
+    text = f"{'; '.join(found)}; calibrate again when nothing else runs, or with more --repeat"
+    return RunWarning(code="busy", text=text)
+
+
+# -- what is measured
+
+
+PROGRESS_LABELS = {
+    "lockstep": "messages around a ring",
+    "both-ways": "messages around a ring both ways",
+    "peers": "messages to many peers",
+    "bytes": "large messages",
+    "cut-through-few": "blocks that are passed on, in few steps",
+    "cut-through": "blocks that are passed on, in many steps",
+    "cut-through-bytes": "large blocks that are passed on",
+    "formation": "ranks that start, and a store",
+    "root": "a root",
+    "libnccl": "the root of a real libnccl",
+}
+"""The text that progress shows for each run, by the run's purpose."""
+
+
+@dataclass
+class _Repeat:
+    """The measurements of one repeat so far."""
+
+    connect_s: float = 0.0
+    accept_s: float = 0.0
+    runs: dict[str, RunResult] = field(default_factory=dict)
+    iterations_s: dict[str, float] = field(default_factory=dict)
+
+
+class Calibrator:
+    """The runs and helper processes of a calibration."""
+
+    def __init__(self, sizes: Sizes) -> None:
+        """Prepare the runs. Raises UsageError if they do not fit this machine."""
+        self._sizes = sizes
+        self._specs = specs_of(sizes)
+        self.no_libnccl: RunWarning | None = None
+        """The warning that no real root can be measured; None if one can."""
+        self._libnccl = "libnccl"
+        """The version of the real libnccl, once one has served a run."""
+        try:
+            find_library()
+        except UsageError as error:
+            self._leave_out_libnccl(str(error))
+        for spec in self._specs.values():
+            layout = lay_out(resolve(spec))
+            if not layout.fits:
+                raise PreflightRefused(refusal_message(layout))
+        # Each connection takes two descriptors: its listener and itself.
+        most = (raise_descriptor_limit() - Costs().reserve_descriptors) // 2
+        self._connections = max(1, min(sizes.connections, most))
+
+    @property
+    def seed(self) -> int:
+        """Return the seed from which the runs' records are made."""
+        return self._specs["lockstep"].seed
+
+    def measure_repeats(self, count: int, progress: Progress) -> list[Measurements]:
+        """Measure everything `count` times. Raises RunFailed and HarnessError."""
+        began, observed = time.monotonic(), []
+        for index in range(count):
+            repeat = _Repeat()
+            steps = self._steps()
+            for step, (what, measure) in enumerate(steps):
+                done = (index + step / len(steps)) / count
+                passed_s = time.monotonic() - began
+                left_s = passed_s * (1 - done) / done if index else None
+                detail = f"repeat {index + 1} of {count}: {what}"
+                progress.step("calibrating", done, detail, left_s)
+                measure(repeat)
+            observed.append(
+                Measurements(repeat.connect_s, repeat.accept_s, repeat.runs, repeat.iterations_s)
+            )
+        return observed
+
+    def _steps(self) -> list[tuple[str, Callable[[_Repeat], None]]]:
+        """Return the steps of one repeat: what is measured, in words, and the method that measures
+        it.
+        """
+        return [
+            ("connections", self._measure_connections),
+            *((PROGRESS_LABELS[what], partial(self._run, what)) for what in self._specs),
+            ("loops", self._measure_loops),
+        ]
+
+    def _measure_connections(self, repeat: _Repeat) -> None:
+        """Measure the CPU time of a connection on both of its sides."""
+        sources = SourceAddresses(random.Random())
+        module = "emucoll.harness.scaling.calibrate.connection_cost"
+        try:
+            with (
+                Helper(module, "accept", sources.take("4"), self._connections) as accepts,
+                Helper(module, "connect", sources.take("4")) as connects,
+            ):
+                connects.send(accepts.receive(DEADLINE_S))
+                repeat.connect_s = float(connects.receive(DEADLINE_S))
+                repeat.accept_s = float(accepts.receive(DEADLINE_S))
+        finally:
+            sources.release()
+
+    def _run(self, what: str, repeat: _Repeat) -> None:
+        """Make one run and keep its result. The run with a real libnccl is left out of the
+        calibration if it fails.
+        """
+        try:
+            result = run(self._specs[what], Silent())
+        except UsageError as error:
+            if what != "libnccl":
+                raise
+            self._leave_out_libnccl(str(error))
+            return
+        if result.ok:
+            repeat.runs[what] = result
+            if what == "libnccl":
+                self._libnccl = result.servers["root"]
+        elif what != "libnccl" or result.exit_code == INTERRUPTED or result.error is None:
+            raise RunFailed(result)
+        else:
+            self._leave_out_libnccl(result.error.what)
+
+    def _leave_out_libnccl(self, why: str) -> None:
+        """Measure no real root, and say why in a warning."""
+        del self._specs["libnccl"]
+        text = f"root.check_in_libnccl is left out: {why}"
+        self.no_libnccl = RunWarning(code="no-libnccl", text=text)
+
+    def _measure_loops(self, repeat: _Repeat) -> None:
+        """Measure the time of one iteration of each loop."""
+        with Helper("emucoll.harness.scaling.calibrate.loop_cost", self._sizes.loop) as helper:
+            repeat.iterations_s = helper.receive(DEADLINE_S)
+
+    def sources(self, count: int) -> dict[str, str]:
+        """Return a description of how each value was measured, by name. `count` is the number of
+        repeats.
+        """
+        sizes, specs = self._sizes, self._specs
+        connections = f"{self._connections} connections"
+        more = f", and {sizes.cut_through_bytes} bytes"
+        by = {
+            "cpu.connect": connections,
+            "cpu.accept": connections,
+            "cpu.message": _describe_spec(specs["lockstep"]),
+            "cpu.contention": _describe_spec(specs["both-ways"]),
+            "cpu.byte": _describe_spec(specs["bytes"]),
+            "cpu.peer": _describe_spec(specs["peers"]),
+            "cpu.cut_through": _describe_spec(specs["cut-through-few"]),
+            "cpu.cut_through_block": _describe_spec(specs["cut-through"]),
+            "cpu.cut_through_byte": _describe_spec(specs["cut-through"]) + more,
+            **dict.fromkeys(
+                ("cpu.rank", "store.request", "cores.used_forming"),
+                _describe_spec(specs["formation"]),
+            ),
+            "root.check_in": _describe_spec(specs["root"]),
+            "root.check_in_libnccl": f"{self._libnccl}, {_describe_spec(specs['root'])}",
+            "cores.used_gathering": _describe_spec(specs["lockstep"]),
+        }
+        loop = f"one rank, lists of {sizes.loop}"
+        how = f"median of {count}, low and high the smallest and largest"
+        return {name: f"{cost.source}; {by.get(name, loop)}; {how}" for name, cost in COSTS.items()}
+
+
+def specs_of(sizes: Sizes) -> dict[str, Spec]:
+    """Return the specs of the runs by their purpose. The number of workers is left to the
+    harness. They use the Python driver, as do the runs with a hop delay that the costs predict.
+    """
+
+    def spec(nranks: int, steps: int | None, **more: str | int) -> Spec:
+        fields = {"allgather": "ring-pipelined", "record_bytes": 28, "driver": "python", **more}
+        return Spec(nranks=nranks, steps=steps, deadline_s=DEADLINE_S, handshake_s=30.0, **fields)  # type: ignore[arg-type]
+
+    lockstep, cut_through = sizes.lockstep, sizes.cut_through
+    steps = sizes.cut_through_steps
+    return {
+        "lockstep": spec(lockstep, sizes.lockstep_steps, allgather="ring"),
+        "both-ways": spec(lockstep, sizes.lockstep_steps // 2, allgather="ring-bidir"),
+        "peers": spec(sizes.peers, None, allgather="bruck"),
+        "bytes": spec(sizes.large, None, allgather="ring", record_bytes=sizes.large_bytes),
+        "cut-through-few": spec(cut_through, sizes.cut_through_few_steps),
+        "cut-through": spec(cut_through, steps),
+        "cut-through-bytes": spec(cut_through, steps, record_bytes=sizes.cut_through_bytes),
+        "formation": spec(sizes.formation, 1),
+        "root": spec(sizes.formation, 1, formation="nccl-root"),
+        "libnccl": spec(sizes.formation, 1, formation="nccl-root", root="libnccl"),
+    }
+
+
+def _describe_spec(spec: Spec) -> str:
+    """Return what a run does, as it is written on the command line."""
+    steps = "all steps" if spec.steps is None else f"--steps {spec.steps}"
+    return f"{spec.label}, -np {spec.nranks}, {steps}, {spec.record_bytes} bytes"

@@ -1,0 +1,101 @@
+"""The program of the server process that `emucoll.harness.scaling.check.forkserver_client` starts
+by this file's path. It imports a tree's emucoll once, and forks a process for each command that it
+reads from stdin.
+
+The tree may be of any revision. So this program depends on nothing in emucoll except where its
+command line begins, and ignores errors that the command itself will report better.
+"""
+
+import gc
+import importlib
+import json
+import os
+import signal
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+
+_FORKSERVER_MODULES = (
+    (
+        "emucoll.harness.runtime.processes.forkserver_client",
+        "emucoll.harness.runtime.processes.forkserver",
+    ),
+    ("emucoll.harness.control.forker", "emucoll.harness.control.forking"),  # up to 0.2.0
+)
+
+
+def serve() -> None:
+    """Run the commands from stdin one after the other. For each, write its process id when it
+    starts and its exit code when it ends, one number per line.
+    """
+    sys.path[0] = os.getcwd()  # as `python -m` has it
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the server ends when its stdin is closed
+    _fork_run_helper()
+    for module in sys.argv[1:]:
+        with suppress(Exception, SystemExit):
+            importlib.import_module(module)
+    gc.freeze()  # a command's garbage collection skips what is imported so far
+    requests, answers = os.fdopen(os.dup(0), "rb", 0), os.dup(1)
+    os.dup2(os.open(os.devnull, os.O_RDWR), 0)
+    os.dup2(2, 1)
+    for line in iter(requests.readline, b""):
+        pid = os.fork()
+        if not pid:
+            requests.close()
+            os.close(answers)
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+            _run_command(*json.loads(line))
+            return
+        os.write(answers, b"%d\n" % pid)
+        _, status = os.waitpid(pid, 0)
+        os.write(answers, b"%d\n" % os.waitstatus_to_exitcode(status))
+
+
+def _fork_run_helper() -> None:
+    """Fork the helper that will start the processes of all commands' runs, before this process
+    imports modules that those do not need. Only this process returns; the helper ends in here.
+    """
+    for client, server in _FORKSERVER_MODULES:
+        try:
+            control = importlib.import_module(client).fork_here()
+        except (Exception, SystemExit):
+            continue  # in the oldest revisions each run starts Python instead
+        if control is not None:
+            importlib.import_module(server).serve(control)
+        return
+
+
+def _run_command(
+    arguments: list[str], cwd: str, environment: dict[str, str], out: str, err: str
+) -> None:
+    """Run the command in this process, with its own streams, environment and folder. Ends by
+    SystemExit.
+    """
+    for number, path in ((1, out), (2, err)):
+        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
+        os.dup2(file, number)
+        os.close(file)
+    os.environ.clear()
+    os.environ.update(environment)
+    os.chdir(cwd)
+    sys.path[0] = cwd
+    sys.argv = ["emucoll", *arguments]
+    tempfile.tempdir = None
+    _entry_point()()
+
+
+def _entry_point() -> Callable[[], None]:
+    """Return the function with which the tree's command line begins."""
+    try:
+        module = importlib.import_module("emucoll.harness.cli.main")
+    except ModuleNotFoundError:  # older revisions have `harness` beside `emucoll`
+        module = importlib.import_module("harness.cli.main")
+    main: Callable[[], None] = module.main
+    return main
+
+
+if __name__ == "__main__":
+    serve()

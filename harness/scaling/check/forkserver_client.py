@@ -1,0 +1,130 @@
+"""Runs emucoll commands in processes that are forked from one that has already imported emucoll,
+since the import takes longer than a short run.
+
+Apart from that, each command has a process of its own as usual: its arguments, folder, environment
+and streams, and the interpreter's normal exit. This module does not depend on which command is run.
+"""
+
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from emucoll.errors import HarnessError
+from emucoll.harness.scaling.check import forkserver as forking
+
+
+class ForkedCommand:
+    """A running command, with the parts of subprocess.Popen's interface that are needed."""
+
+    def __init__(self, server: "ForkServer", pid: int) -> None:
+        """`pid` is the process id of the command, which has already started."""
+        self._server = server
+        self.pid = pid
+        self.returncode: int | None = None
+
+    def wait(self, timeout: float | None = None) -> int:
+        """See subprocess.Popen.wait."""
+        if self.returncode is None:
+            self.returncode = self._server.wait_for_exit(timeout)
+        return self.returncode
+
+    def poll(self) -> int | None:
+        """See subprocess.Popen.poll."""
+        try:
+            return self.wait(0.0)
+        except subprocess.TimeoutExpired:
+            return None
+
+    def terminate(self) -> None:
+        """See subprocess.Popen.terminate."""
+        if self.poll() is None:
+            os.kill(self.pid, signal.SIGTERM)
+
+
+class ForkServer:
+    """A server process that has imported emucoll and forks commands, one at a time. It ends with
+    the process that started it.
+    """
+
+    def __init__(
+        self, folder: Path, environment: Mapping[str, str], modules: Sequence[str]
+    ) -> None:
+        """Start Python in `folder` with this environment, and import `modules` before the first
+        command.
+        """
+        self._process = subprocess.Popen(
+            [sys.executable, forking.__file__, *modules],
+            cwd=folder,
+            # Threads of OpenBLAS would not survive a fork.
+            env={**environment, "OPENBLAS_NUM_THREADS": "1"},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+            process_group=0,  # so that Ctrl-C reaches only the process that started the server
+        )
+        self._last: ForkedCommand | None = None
+        self.is_idle = True
+        self.pid = self._process.pid
+        """The process id of the server. The processes that a command starts descend from the
+        server, not from the command.
+        """
+
+    def poll(self) -> int | None:
+        """Return None while a command runs, and an exit code otherwise."""
+        return 0 if self._last is None else self._last.poll()
+
+    def start(
+        self,
+        arguments: Sequence[str],
+        folder: str | os.PathLike[str],
+        environment: Mapping[str, str],
+        out: str | os.PathLike[str],
+        err: str | os.PathLike[str],
+        cores: Sequence[int] = (),
+    ) -> ForkedCommand:
+        """Start `emucoll` with these arguments. `out` and `err` are the files that it writes its
+        output to. `cores` are set before it starts, since it starts as many processes as it sees
+        cores.
+        """
+        assert self.is_idle, "one at a time"
+        self.is_idle = False
+        if cores:
+            os.sched_setaffinity(self._process.pid, cores)
+        request = [list(arguments), str(folder), dict(environment), str(out), str(err)]
+        assert self._process.stdin is not None
+        self._process.stdin.write(json.dumps(request).encode() + b"\n")
+        self._last = ForkedCommand(self, self._read_number())
+        return self._last
+
+    def wait_for_exit(self, timeout: float | None) -> int:
+        """Wait for the running command and return its exit code. Raises
+        subprocess.TimeoutExpired.
+        """
+        assert self._process.stdout is not None
+        if not select.select([self._process.stdout], [], [], timeout)[0]:
+            raise subprocess.TimeoutExpired("emucoll", timeout or 0.0)
+        code = self._read_number()
+        self.is_idle = True
+        return code
+
+    def _read_number(self) -> int:
+        """Return the next number that the server writes. Raises HarnessError if the server has
+        ended.
+        """
+        assert self._process.stdout is not None
+        line = self._process.stdout.readline()
+        if not line:
+            raise HarnessError("the process that starts runs has ended")
+        return int(line)
+
+    def end(self) -> None:
+        """Wait for the last command and end the server. May be called more than once."""
+        assert self._process.stdin is not None and self._process.stdout is not None
+        self._process.stdin.close()
+        self._process.wait()
+        self._process.stdout.close()

@@ -1,0 +1,214 @@
+"""Reads check files: `[[runs]]` have the options of `emucoll run`, `[[gates]]` say what must hold
+for the results of these runs.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from emucoll.errors import UsageError
+from emucoll.harness.results.analysis.growth import MIN_SIZES, TERMS
+from emucoll.harness.results.codec import decode
+from emucoll.harness.results.metrics import expand_metric_name, is_count
+from emucoll.harness.scaling.check.schema import Baseline
+from emucoll.harness.scaling.check.spec import KINDS, CheckSpec, Gate, GateKind, Run
+from emucoll.harness.spec.numbers import parse_number, parse_share
+from emucoll.harness.spec.options.grids import RUNS_EXAMPLE, commands_of, parse_tables
+from emucoll.harness.spec.series import series_key
+from emucoll.harness.spec.suggestions import suggest_name
+from emucoll.harness.spec.text_files import read_toml
+from emucoll.harness.spec.units import parse_size, parse_time
+from emucoll.harness.spec.user_text import quoted
+
+_GATES_EXAMPLE = 'exact = ["messages", "bytes"], or law, projection or time'
+"""What a gate's table may hold, as error messages show it."""
+_FILE_KEYS = ("runs", "gates", "repeat")
+"""The keys at the top level of a check file."""
+_GATE_KEYS = ("of", "at-most", "per-rank", "above-base")
+"""The keys of a gate beside its kind."""
+_DEFAULT_ABOVE_BASE: dict[GateKind, float] = {"exact": 0.0, "projection": 0.01, "time": 0.1}
+"""How far a candidate may be above its base if the gate gives no bound, as a share of the base's
+value.
+"""
+_PARSERS = {"s": parse_time, "B": parse_size, "": parse_number}
+"""The parser for values of each unit."""
+
+
+def read_check(name: str) -> CheckSpec:
+    """Return the content of a check file. Raises UsageError, which names the file, the table and
+    the key.
+    """
+    content = read_toml(name, name)
+    for key in content:
+        if key not in _FILE_KEYS:
+            raise UsageError(f"{name}: unknown key {quoted(key)}: {suggest_name(key, _FILE_KEYS)}")
+    repeat = content.get("repeat", CheckSpec.__struct_defaults__[-1])
+    if not isinstance(repeat, int) or isinstance(repeat, bool) or not 4 <= repeat <= 1000:
+        raise UsageError(f"{name}: repeat is {repeat!r}: expected a whole number from 4 to 1000")
+    runs = _parse_runs(name, content.get("runs"))
+    gates = []
+    for table in parse_tables(name, "gates", _GATES_EXAMPLE, content.get("gates")):
+        try:
+            gates.append(_parse_gate(table.content, runs))
+        except UsageError as error:
+            raise UsageError(f"{name}: {table.where}: {error}") from None
+    return CheckSpec(file=name, runs=tuple(runs), gates=tuple(gates), repeat=repeat)
+
+
+def read_runs(name: str) -> list[Run]:
+    """Return only the runs of a check file or of a sweep's file. Raises UsageError."""
+    return _parse_runs(name, read_toml(name, name).get("runs"))
+
+
+def _parse_runs(file: str, found: object) -> list[Run]:
+    """Return the runs that a file's `[[runs]]` tables describe. Raises UsageError."""
+    tables = parse_tables(file, "runs", RUNS_EXAMPLE, found)
+    names = [table.content.pop("name", None) for table in tables]
+    for table, name in zip(tables, names, strict=True):
+        if name is not None and not isinstance(name, str):
+            raise UsageError(f"{file}: {table.where}: name is {name!r}: expected a text")
+    return [
+        Run(words=command.words, spec=command.spec, name=name)
+        for name, commands in zip(names, commands_of(file, tables), strict=True)
+        for command in commands
+    ]
+
+
+def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:
+    """Return the gate that a `[[gates]]` table describes. Raises UsageError."""
+    table = {key.replace("_", "-"): value for key, value in table.items()}
+    for key in table:
+        if key not in (*KINDS, *_GATE_KEYS):
+            raise UsageError(
+                f"unknown gate {quoted(key)}: {suggest_name(key, (*KINDS, *_GATE_KEYS))}"
+            )
+    kinds = [kind for kind in KINDS if kind in table]
+    if len(kinds) != 1:
+        raise UsageError(f"expected one of {', '.join(KINDS)}, with the metrics it is for")
+    kind = kinds[0]
+    of = table.get("of")
+    named = sorted({run.name for run in runs if run.name is not None})
+    if of is not None and of not in named:
+        raise UsageError(f"no runs are named {of!r}: {suggest_name(str(of), named)}")
+    gate_runs = [run for run in runs if of is None or run.name == of]
+    gate = Gate(
+        kind=kind,
+        metrics=_parse_metrics(table[kind]),
+        of=of,
+        per_rank=_parse_flag(table, "per-rank"),
+    )
+    return _check_runs(_with_bounds(gate, table), gate_runs)
+
+
+def _parse_metrics(given: object) -> tuple[str, ...]:
+    """Return the full names of the given metrics. A name without a role, such as `messages`, stands
+    for the metrics of all roles. Raises UsageError.
+    """
+    names = given if isinstance(given, list) else [given]
+    found: list[str] = []
+    for name in names:
+        if not isinstance(name, str):
+            raise UsageError(f"{name!r} is no metric: expected a name")
+        found += expand_metric_name(name)
+    if not found:
+        raise UsageError("expected the names of metrics")
+    return tuple(dict.fromkeys(found))
+
+
+def _parse_flag(table: Mapping[str, Any], key: str) -> bool:
+    """Return the value of a key that is true or false, false by default. Raises UsageError."""
+    value = table.get(key, False)
+    if not isinstance(value, bool):
+        raise UsageError(f"{key} is {value!r}: expected true or false")
+    return value
+
+
+def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
+    """Return `gate` with the bounds that its table gives. Raises UsageError."""
+    from msgspec.structs import replace
+
+    at_most, above_base = table.get("at-most"), table.get("above-base")
+    if gate.kind == "law":
+        grows = str(at_most).replace("^2", "²")
+        if above_base is not None or grows not in TERMS:
+            raise UsageError(
+                f"a law gate needs at-most with the name of a law: {suggest_name(grows, TERMS)}"
+            )
+        return replace(gate, grows=grows)
+    if above_base is not None:
+        return replace(
+            gate,
+            above_base=_parse_percentage(above_base),
+            at_most=_parse_bound(gate.metrics[0], at_most),
+        )
+    if at_most is not None:
+        return replace(gate, at_most=_parse_bound(gate.metrics[0], at_most))
+    return replace(gate, above_base=_DEFAULT_ABOVE_BASE[gate.kind])
+
+
+def _parse_bound(metric: str, given: object) -> float | None:
+    """Return the number that `given` stands for, in the metric's own unit; None if nothing was
+    given. Raises UsageError.
+    """
+    if given is None:
+        return None
+    unit = "s" if metric.endswith("_s") else "B" if "bytes_per" in metric or "rss" in metric else ""
+    if isinstance(given, bool) or not isinstance(given, str | int | float):
+        raise UsageError(f"at-most is {given!r}: expected a value")
+    return float(_PARSERS[unit](str(given)))
+
+
+def _parse_percentage(given: object) -> float:
+    """Return the share that a percentage such as `1%` stands for. Raises UsageError."""
+    text = str(given).strip()
+    share = parse_share(text) if text.endswith("%") else -1.0
+    if not 0 <= share < 100:
+        raise UsageError(f"above-base is {given!r}: expected a percentage, as in 5%")
+    return share
+
+
+def _check_runs(gate: Gate, runs: Sequence[Run]) -> Gate:
+    """Return `gate` if its runs can answer it, and raise UsageError if none of them can."""
+    is_virtual = {run.spec.world == "virtual" for run in runs}
+    if gate.kind == "projection" and True not in is_virtual:
+        raise UsageError('a projection needs runs with world = "virtual" and a cluster')
+    if gate.kind == "time" and False not in is_virtual:
+        raise UsageError("a time gate needs runs that are measured: without world")
+    if gate.kind == "exact" and (noisy := [name for name in gate.metrics if not is_count(name)]):
+        raise UsageError(f"{noisy[0]} is measured: put it in a time gate")
+    series = Counter(series_key(run.spec) for run in runs)
+    if gate.kind == "law" and max(series.values()) < MIN_SIZES:
+        raise UsageError(f"a law needs runs of {MIN_SIZES} sizes or more")
+    return gate
+
+
+def baseline_path(file: str) -> Path:
+    """Return the path of a check file's baseline. For profiles/checks/premerge.toml it is
+    profiles/baselines/premerge.json; for a file that is not in a folder named `checks`, it is in a
+    folder `baselines` beside the file.
+    """
+    path = Path(file)
+    folder = path.parent.parent if path.parent.name == "checks" else path.parent
+    return folder / "baselines" / f"{path.stem}.json"
+
+
+def load_baseline(spec: CheckSpec, stored: Path) -> Baseline | None:
+    """Return the baseline that is stored at this path. If there is none, return None if the check
+    compares nothing, and raise UsageError otherwise.
+    """
+    try:
+        data = stored.read_bytes()
+    except OSError as error:
+        if not spec.needs_base:
+            return None
+        raise UsageError(
+            f"there is no base: --base REF names a revision, and no baseline is stored in {stored} "
+            f"({error.strerror})\nemucoll check {spec.file} --update stores one"
+        ) from None
+    try:
+        return decode(data, Baseline)
+    except UsageError as error:
+        raise UsageError(
+            f"{stored}: {error}\nemucoll check {spec.file} --update makes it anew"
+        ) from None

@@ -1,0 +1,297 @@
+"""Finds out which Python modules belong to a repository, where each checkout has them, and which
+installed distributions are copies of them. The answer is the rules of `import_hook`.
+
+Nothing is imported or built here: the evidence is git's list of files and pip's records.
+"""
+
+import json
+import os
+import re
+import sys
+import sysconfig
+import tomllib
+from collections.abc import Iterator, Sequence
+from importlib import metadata
+from pathlib import Path, PurePosixPath
+from urllib.parse import unquote, urlparse
+
+from emucoll.harness.scaling.check.git import git, list_files
+from emucoll.harness.scaling.check.import_hook import Rules, is_inside
+
+_PROJECT_FILES = ("pyproject.toml", "setup.cfg", "setup.py")
+_SOURCE_FOLDERS = ("src", "lib", "python")
+"""The folders in which projects usually keep their packages, besides the project's own folder."""
+_VENDOR_FOLDERS = {"third_party", "third-party", "thirdparty", "vendor", "vendored", "_vendor"}
+"""Projects below such a folder are other people's, unless pip has installed them from there."""
+_FILES_WITHOUT_GIT = (*_PROJECT_FILES, "*.py", "*/__init__.py", "src/**/*.py")
+"""The files that count in a folder that is not in a repository. It may be a home folder, so it is
+not searched as a whole.
+"""
+_MODULE_FILE = re.compile(r"(?P<module>(\w+/)*?\w+)(/__init__)?(\.py|(\.[\w-]+)?\.so)")
+_NAME_IN_SETUP = re.compile(r"""\bname\s*=\s*["']?(?P<name>[\w.-]+)["']?\s*[,)\n]""")
+_SUBMODULE_MODE = "160000"
+
+
+class Checkout:
+    """The Python files and the projects of one checkout. Paths are relative to its top."""
+
+    def __init__(self, top: Path, folder: Path, revision: str | None) -> None:
+        """`folder` is where commands start. `revision` is None outside a repository."""
+        self.top = top.resolve()
+        self.folder = PurePosixPath(folder.resolve().relative_to(self.top))
+        self.revision = revision
+        if revision is None:
+            found = (file for pattern in _FILES_WITHOUT_GIT for file in top.glob(pattern))
+            listed = [str(file.relative_to(top)) for file in found]
+        else:
+            patterns = "*.py", "*pyproject.toml", "*setup.cfg"
+            listed = list_files(top, "--cached", "--others", "--exclude-standard", "--", *patterns)
+        self.files = {
+            PurePosixPath(file)
+            for file in listed
+            if "site-packages/" not in file and (top / file).is_file()
+        }
+        self.projects = {file.parent for file in self.files if file.name in _PROJECT_FILES}
+        self._modules: dict[PurePosixPath, dict[str, PurePosixPath]] = {}
+        for file in self.files:
+            if file.suffix == ".py":
+                for root, name, entry in self._names_of(file):
+                    modules = self._modules.setdefault(root, {})
+                    if name not in modules or entry.stem == "__init__":  # as in Python
+                        modules[name] = entry
+
+    def _names_of(self, file: PurePosixPath) -> Iterator[tuple[PurePosixPath, str, PurePosixPath]]:
+        """Yield each folder from which `file` could be imported as an outermost module or package,
+        the name that it would have, and the file.
+        """
+        module = file.parent if file.stem == "__init__" else file.with_suffix("")
+        parts: list[str] = []
+        for root in module.parents:
+            parts.insert(0, module.parts[len(root.parts)])
+            if not parts[0].isidentifier():
+                return
+            is_package = root / "__init__.py" in self.files
+            if not is_package or root in self.projects or self.is_source_folder(root):
+                yield root, ".".join(parts), file
+            if is_package:
+                return
+
+    def is_source_folder(self, root: PurePosixPath) -> bool:
+        """Return whether a folder is the one where commands start, or a project's `src`."""
+        owners = {*self.projects, self.folder, *self.folder.parents}
+        return root == self.folder or (root.name == "src" and root.parent in owners)
+
+    def modules_in(self, root: PurePosixPath) -> dict[str, PurePosixPath]:
+        """Return the outermost modules and packages that Python would find in a folder."""
+        return self._modules.get(root, {})
+
+    def files_named(self, module: str, below: PurePosixPath | None = None) -> list[PurePosixPath]:
+        """Return the files that could be imported as this outermost module, nearest the top
+        first.
+        """
+        files = [
+            modules[module]
+            for root, modules in self._modules.items()
+            if module in modules and (below is None or root.is_relative_to(below))
+        ]
+        return sorted(files, key=lambda file: ("build" in file.parts, len(file.parts), file))
+
+    def own_projects(self) -> set[PurePosixPath]:
+        """Return the projects that are not vendored."""
+        return {
+            project
+            for project in self.projects
+            if _VENDOR_FOLDERS.isdisjoint(project.parts) or self.folder.is_relative_to(project)
+        }
+
+    def project_name(self, project: PurePosixPath) -> str | None:
+        """Return the name of the distribution that a project builds, if its files state it."""
+        for file in _PROJECT_FILES:
+            try:
+                text = (self.top / project / file).read_text(encoding="utf-8")
+                if file == "pyproject.toml":
+                    content = tomllib.loads(text)
+                    table = content.get("project") or content["tool"]["poetry"]
+                    return _normalize(table["name"])
+            except (OSError, ValueError, KeyError, TypeError):
+                continue
+            if (found := _NAME_IN_SETUP.search(text)) is not None:
+                return _normalize(found["name"])
+        return None
+
+
+class Repository:
+    """The working tree, the checkouts that are compared, and what is installed of them."""
+
+    def __init__(self, working_tree: Checkout, checkouts: Sequence[Checkout]) -> None:
+        self._working_tree = working_tree
+        self._checkouts = list(dict.fromkeys([working_tree, *checkouts]))
+        self._copies: dict[str, str] = {}
+        self._installed_from: dict[str, PurePosixPath] = {}
+        """The project from which each module in `_copies` was installed."""
+        self._third_party: set[str] = set()
+        """The names of all other installed modules."""
+        unchanged, self.changed_submodules = self._submodules()
+        self._shared = [*self._environments(), *unchanged]
+        self._ignored = self._ignored_paths()
+        self._read_distributions()
+
+    def rules(self, checkout: Checkout) -> Rules:
+        """Return the rules by which processes import the code of one checkout."""
+        sources, fallbacks = self._find_modules(checkout)
+        for other in self._checkouts:
+            if other is not checkout:
+                for name in self._find_modules(other)[0].keys() - self._third_party:
+                    sources.setdefault(name, fallbacks.get(name, []))
+        return Rules(
+            top=str(checkout.top),
+            working_tree=str(self._working_tree.top),
+            shared=[path for path in self._shared if not is_inside(str(checkout.top), [path])],
+            ignored=self._ignored,
+            sources=sources,
+            fallbacks=fallbacks,
+            copies=self._copies,
+        )
+
+    def namesakes(self, module: str) -> list[PurePosixPath]:
+        """Return the files of all checkouts that could be imported under this name."""
+        return [file for checkout in self._checkouts for file in checkout.files_named(module)]
+
+    def has_source(self, module: str) -> bool:
+        """Return whether any checkout has a Python file whose path ends like this module's name."""
+        stem = module.replace(".", "/")
+        return any(
+            file.match(f"{stem}.py") or file.match(f"{stem}/__init__.py")
+            for checkout in self._checkouts
+            for file in checkout.files
+        )
+
+    def _find_modules(
+        self, checkout: Checkout
+    ) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
+        """Return `Rules.sources` and `Rules.fallbacks` for the modules that a checkout has."""
+        sources: dict[str, list[str]] = {}
+        fallbacks: dict[str, list[str]] = {}
+        for name, project in self._installed_from.items():
+            for file in checkout.files_named(name, project)[:1]:
+                sources[name] = [str(checkout.top / file)]
+        projects = checkout.own_projects()
+        around = [checkout.folder, *checkout.folder.parents]
+        # The projects around the starting folder come first, the innermost first. Among all others
+        # there is no order, so a name that two of them have is ambiguous.
+        for group in [*([folder] for folder in around), sorted(projects.difference(around))]:
+            settled = sources.keys() | sys.stdlib_module_names
+            roots = [folder / name for folder in group for name in ("", *_SOURCE_FOLDERS)]
+            for root in roots:
+                is_certain = checkout.is_source_folder(root)
+                if not is_certain and projects.isdisjoint((root, root.parent)):
+                    continue
+                for name, file in checkout.modules_in(root).items():
+                    if name in settled or is_inside(str(checkout.top / file), self._shared):
+                        continue
+                    if is_certain or (file.stem == "__init__" and name not in self._third_party):
+                        sources.setdefault(name, []).append(str(checkout.top / file))
+                    elif "." not in name:
+                        fallbacks.setdefault(name, []).append(str(checkout.top / file))
+        for name in checkout.modules_in(checkout.folder).keys() & sources.keys():
+            # Python looks in the starting folder first, whatever else has the name.
+            sources[name] = [str(checkout.top / checkout.modules_in(checkout.folder)[name])]
+        return sources, fallbacks
+
+    def _read_distributions(self) -> None:
+        """Sort the installed modules into copies of the repository's and third-party ones."""
+        by_name = {
+            name: project
+            for checkout in reversed(self._checkouts)
+            for project in checkout.own_projects()
+            if (name := checkout.project_name(project)) is not None
+        }
+        for distribution in metadata.distributions():
+            record = distribution.read_text("RECORD") or ""
+            matches = (_MODULE_FILE.fullmatch(row.split(",")[0]) for row in record.splitlines())
+            files = {match["module"].replace("/", "."): match[0] for match in matches if match}
+            project = self._source_project(distribution)
+            if project is None and record:
+                project = by_name.get(_normalize(distribution.name or ""))
+            if project is None:
+                self._third_party.update(files)
+                self._third_party.update((distribution.read_text("top_level.txt") or "").split())
+                continue
+            for name, file in files.items():
+                if not _is_editable_helper(distribution, file):
+                    self._copies[name] = os.path.realpath(str(distribution.locate_file(file)))
+                    self._installed_from[name] = project
+
+    def _source_project(self, distribution: metadata.Distribution) -> PurePosixPath | None:
+        """Return the repository's project that pip has installed a distribution from, if any."""
+        url = urlparse(str(_direct_url(distribution).get("url", "")))
+        source, top = Path(os.path.realpath(unquote(url.path))), self._working_tree.top
+        if url.scheme != "file" or not source.is_relative_to(top):
+            return None
+        project = PurePosixPath(source.relative_to(top))
+        is_known = any(project in checkout.projects for checkout in self._checkouts)
+        return project if is_known or is_inside(str(source), self.changed_submodules) else None
+
+    def _environments(self) -> list[str]:
+        """Return the folders inside the working tree into which packages are installed."""
+        tree = self._working_tree
+        folders = [sys.prefix, sys.base_prefix, *map(sysconfig.get_path, ("stdlib", "purelib"))]
+        folders += [entry for entry in sys.path if any(Path(entry).glob("*.dist-info/RECORD"))]
+        inside = {Path(folder).resolve() for folder in folders}
+        inside = {folder for folder in inside if tree.top in folder.parents}
+        return [
+            str(folder)
+            for folder in sorted(inside)
+            if tree.revision is None or not list_files(tree.top, "--", f"{folder}/*.py")
+        ]
+
+    def _submodules(self) -> tuple[list[str], list[str]]:
+        """Return the submodules that are the same in all checkouts, and those that are not. A
+        worktree has no submodules, so only the former can be used, from the working tree.
+        """
+        tree = self._working_tree
+        if tree.revision is None or not (tree.top / ".gitmodules").exists():
+            return [], []
+        revisions = [other.revision for other in self._checkouts[1:] if other.revision]
+        unchanged: list[str] = []
+        changed: list[str] = []
+        for entry in list_files(tree.top, "--stage"):
+            if entry.startswith(_SUBMODULE_MODE):
+                path = entry.partition("\t")[2]
+                options = "--name-only", "--ignore-submodules=untracked"
+                differs = any(git(tree.top, "diff", *options, rev, "--", path) for rev in revisions)
+                (changed if differs else unchanged).append(str(tree.top / path))
+        return unchanged, changed
+
+    def _ignored_paths(self) -> list[str]:
+        """Return the working tree's folders and module files that git ignores."""
+        tree = self._working_tree
+        if tree.revision is None:
+            return []
+        listed = list_files(tree.top, "--others", "--ignored", "--exclude-standard", "--directory")
+        return [
+            str(tree.top / path)
+            for path in listed
+            if path.endswith(("/", ".py", ".pyc", ".so")) and "__pycache__" not in path
+        ]
+
+
+def _direct_url(distribution: metadata.Distribution) -> dict[str, object]:
+    """Return pip's record of where a distribution came from (PEP 610); empty for an index."""
+    try:
+        return dict(json.loads(distribution.read_text("direct_url.json") or "{}"))
+    except (ValueError, TypeError):
+        return {}
+
+
+def _is_editable_helper(distribution: metadata.Distribution, file: str) -> bool:
+    """Return whether a file is the helper by which an editable installation finds its sources."""
+    if not re.fullmatch(r"_\w+\.py", file):
+        return False
+    info = _direct_url(distribution).get("dir_info")
+    return isinstance(info, dict) and bool(info.get("editable"))
+
+
+def _normalize(name: str) -> str:
+    """Return a distribution's name in the form in which names are compared (PEP 503)."""
+    return re.sub(r"[-_.]+", "-", name).lower()

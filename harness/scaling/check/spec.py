@@ -1,0 +1,87 @@
+"""What `emucoll check` is to do: runs, and gates that their results must pass. This module runs
+nothing.
+"""
+
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from emucoll.harness.spec.launch import Launch, refuse_attach
+from emucoll.harness.spec.run import Spec, on_hosts
+
+GateKind: TypeAlias = Literal["exact", "law", "projection", "time"]
+"""The kinds of gates; `Gate` describes each."""
+KINDS: tuple[GateKind, ...] = ("exact", "law", "projection", "time")
+
+
+class Run(msgspec.Struct, frozen=True, kw_only=True):
+    """One run, which both versions of the code make."""
+
+    words: tuple[str, ...]
+    """The words that follow `emucoll run` on the command line, which is the only interface that two
+    versions of the code are sure to share.
+    """
+    spec: Spec
+    name: str | None = None
+    """The name by which gates refer to this run."""
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        """`words`, and those about hosts. A baseline knows its runs by `words` alone, since counts
+        are the same on any hosts.
+        """
+        return self.words if self.spec.launch is None else (*self.words, *self.spec.launch.words())
+
+
+class Gate(msgspec.Struct, frozen=True, kw_only=True):
+    """A bound on one or more metrics, each of which is judged by itself.
+
+    exact: counts of the protocol's own work. Without a bound they must not exceed the base's.
+
+    law: how fast a metric of the candidate may grow with the number of ranks.
+
+    projection: times on a cluster that are simulated in virtual time.
+
+    time: measured values such as CPU, memory and seconds, at the largest size. Base and candidate
+    run side by side until the verdict is clear.
+    """
+
+    kind: GateKind
+    metrics: tuple[str, ...]
+    of: str | None = None
+    """The name of the runs that the gate applies to; None for all runs."""
+    at_most: float | None = None
+    """The highest value that is allowed, in the metric's own unit: seconds, bytes or a count."""
+    grows: str | None = None
+    """The fastest growth that a law gate allows."""
+    per_rank: bool = False
+    """True to divide the metric by the number of ranks."""
+    above_base: float | None = None
+    """How far the candidate may exceed the base, as a share of the base's value: 0.01 is 1 % more.
+    """
+
+    @property
+    def needs_base(self) -> bool:
+        """True if the gate compares the candidate with a base."""
+        return self.above_base is not None
+
+
+class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of a check file."""
+
+    file: str
+    runs: tuple[Run, ...]
+    gates: tuple[Gate, ...]
+    repeat: int = 15
+    """The highest number of paired runs that are made until a time gate's verdict is clear."""
+
+    @property
+    def needs_base(self) -> bool:
+        """True if one of the gates compares the candidate with a base."""
+        return any(gate.needs_base for gate in self.gates)
+
+    def on_hosts(self, launch: Launch | None) -> "CheckSpec":
+        """Return this check with its real runs spread over hosts. Raises UsageError."""
+        refuse_attach(launch, "a check")
+        runs = (msgspec.structs.replace(run, spec=on_hosts(run.spec, launch)) for run in self.runs)
+        return msgspec.structs.replace(self, runs=tuple(runs))

@@ -1,0 +1,177 @@
+"""Finds out what the arguments of `emucoll compare` are. Their content decides, never their names.
+
+A JSON document of emucoll is a result, and a directory with a result.json stands for that result.
+Any other file is text that may be an NCCL log (`log_files` reads it), and any other directory holds
+such files. An argument that cannot be read, or that cannot be compared, is a UsageError. This
+module compares nothing.
+"""
+
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+from emucoll.errors import UsageError
+from emucoll.harness.diagnosis.nccl_logs.files import files_in
+from emucoll.harness.results.codec import decode, from_json, schema_of
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.storage import RESULT_FILE
+from emucoll.harness.scaling.sweep.schema import SweepResult
+from emucoll.harness.scaling.sweep.store import INDEX_FILE
+
+MAX_RESULT_BYTES = 64 * 2**20
+"""The highest size of a result in bytes. Results are far smaller, so a longer file that begins with
+a brace is a log.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class LogOperands:
+    """The arguments of a comparison with logs: at most one run, and log files."""
+
+    run: RunResult | None
+    """The run that the logs are compared with; None to describe the logs alone."""
+    run_name: str | None
+    """The run's argument as the user gave it."""
+    logs: list[Path]
+    """The log files."""
+    names: list[str]
+    """The logs' arguments as the user gave them."""
+    found: frozenset[Path] = frozenset()
+    """The log files that were found in a directory instead of being named by the user. If one of
+    them cannot be read, it is left out.
+    """
+    second: Path | None = None
+    """The first file of the second argument, if there are exactly two with logs."""
+
+
+@dataclass(frozen=True, slots=True)
+class Runs:
+    """One side of a comparison of runs: a single run, or all runs of a sweep."""
+
+    name: str
+    points: list[RunResult]
+    is_sweep: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Pair:
+    """The two sides of a comparison of runs."""
+
+    base: Runs
+    candidate: Runs
+    in_pairs: bool = False
+    """True if the runs of both sides were made in pairs, at the same time."""
+
+
+def classify_operands(names: list[str]) -> LogOperands | Pair:
+    """Find out what the arguments are, and return them sorted by kind. Raises UsageError if they
+    cannot be compared.
+    """
+    if len(names) == 2:
+        base, candidate = (runs_in(name) for name in names)
+        if base is not None and candidate is not None:
+            return Pair(base, candidate)
+        if base is not None and base.is_sweep:
+            raise UsageError(
+                f"{names[0]!r} is a sweep, but logs are compared with a single run: "
+                "DIR/runs has a folder for each"
+            )
+    run: RunResult | None = None
+    run_name = None
+    logs: dict[str, Path] = {}
+    found: set[Path] = set()
+    log_names, starts = [], []
+    for number, name in enumerate(names):
+        path = Path(name)
+        result = _result_in(path)
+        if isinstance(result, SweepResult):
+            raise UsageError(f"{name!r} is a sweep: it can be compared with another one or a run")
+        if result is None:
+            log_names.append(name)
+            starts.append(len(logs))
+            for file in files_in(path):
+                logs.setdefault(os.path.realpath(file), file)
+                found |= {file} - {path}
+        elif number == 0:
+            run, run_name = result, name
+        else:
+            raise _two_results_error(name, run_name)
+    if run is not None and not logs:
+        raise UsageError(
+            f"{run_name!r} is a run, but there is nothing to compare it with\nexpected emucoll "
+            "compare RESULT LOG…, the logs being NCCL's with NCCL_DEBUG=INFO"
+        )
+    files = list(logs.values())
+    second = files[starts[1]] if len(names) == len(starts) == 2 and starts[1] < len(files) else None
+    return LogOperands(run, run_name, files, log_names, frozenset(found), second)
+
+
+def runs_in(name: str) -> Runs | None:
+    """Return the runs that an argument holds, or None if it holds no result."""
+    result = _result_in(Path(name))
+    if isinstance(result, SweepResult):
+        return Runs(name, result.points, is_sweep=True)
+    return None if result is None else Runs(name, [result], is_sweep=False)
+
+
+def _result_in(path: Path) -> RunResult | SweepResult | None:
+    """Return the result that a file or directory holds, or None if it holds none."""
+    try:
+        file = path / RESULT_FILE if path.is_dir() else path
+        if path.is_dir() and not file.exists() and (path / INDEX_FILE).exists():
+            what = f"{str(path)!r} is a sweep that has not ended"
+            raise UsageError(f"{what}\nthe same emucoll sweep with --resume ends it")
+        if not file.is_file() and (file is not path or file.exists()):
+            return None  # a pipe can be read only once, as a log
+        with file.open("rb") as stream:
+            begin = stream.read(64).lstrip()
+            if not begin.startswith(b"{"):
+                return None
+            data = begin + stream.read(MAX_RESULT_BYTES)
+    except FileNotFoundError:
+        raise UsageError(_missing_text(path)) from None
+    except (OSError, ValueError) as error:
+        reason = (error.strerror if isinstance(error, OSError) else None) or str(error)
+        raise UsageError(f"cannot read {str(path)!r}: {reason}") from error
+    try:
+        schema = schema_of(data)
+    except UsageError:
+        if _DOCUMENT_START.match(data):
+            what = f"{str(path)!r} begins as a document of emucoll, and is cut or broken"
+            raise UsageError(what) from None
+        return None  # a log may begin with a brace
+    if schema not in (RunResult.schema, SweepResult.schema):
+        raise UsageError(
+            f"{str(path)!r} is a document of {schema}\nit cannot be compared; expected "
+            f"{RunResult.schema} or {SweepResult.schema}, which emucoll run and sweep write"
+        )
+    try:
+        return decode(data, SweepResult) if schema == SweepResult.schema else from_json(data)
+    except UsageError as error:
+        raise UsageError(f"{str(file)!r}: {error}") from error
+
+
+_DOCUMENT_START = re.compile(rb'\{\s*"schema"\s*:\s*"emucoll\.')
+"""Matches the beginning of an emucoll document."""
+
+
+def _missing_text(path: Path) -> str:
+    """Return the error message for a path that does not exist."""
+    name = str(path)
+    text = f"there is no file or directory {name!r}"
+    if "/" not in name and "." not in name:
+        text += "\nif a git revision is meant: git does not know it, and two are needed"
+    return text
+
+
+def _two_results_error(name: str, run_name: str | None) -> UsageError:
+    """Return the error for a second run beside logs."""
+    if run_name is None:
+        return UsageError(
+            f"{name!r} is a run and comes after logs\nput it first: emucoll compare RESULT LOG…"
+        )
+    return UsageError(
+        f"{run_name!r} and {name!r} are both runs, but there are more arguments\n"
+        "expected two runs, or one run and logs"
+    )

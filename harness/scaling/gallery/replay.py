@@ -1,0 +1,114 @@
+"""Replays stories, and holds their figures against the published ones."""
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from emucoll.errors import PreflightRefused, UsageError
+from emucoll.harness.formatting import format_size
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.runtime.preflight.machine import Machine, read_machine
+from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.scaling.gallery.scenarios import Figure
+from emucoll.harness.scaling.gallery.schema import (
+    GalleryResult,
+    GallerySpec,
+    OwnPoint,
+    Point,
+    ToldStory,
+)
+from emucoll.harness.scaling.gallery.stories import STORIES, Story
+from emucoll.harness.scaling.project.published import is_miss
+from emucoll.harness.scaling.project.spec import check_sampling
+from emucoll.harness.spec.profiles.clusters import check_simulated_ranks, find_cluster
+from emucoll.harness.spec.suggestions import unknown_name_error
+
+ALL = "all"
+
+
+def gallery(
+    spec: GallerySpec, progress: Callable[[str, float], None] = lambda *_: None
+) -> GalleryResult:
+    """Replay the stories that `spec` names, or list all. Raises UsageError."""
+    if spec.name is None:
+        if spec.n:
+            raise UsageError("-np varies a story: name one, as in emucoll gallery gloo -np 1024")
+        return GalleryResult(spec=spec, ok=True, stories=[each.told for each in STORIES.values()])
+    name = spec.name.strip().lower().replace("_", "-")
+    if name not in (ALL, *STORIES):
+        raise unknown_name_error("story", spec.name, (ALL, *STORIES))
+    check_sampling(spec.n, spec.draws, spec.seed, min_ranks=2)
+    chosen = [
+        (
+            story,
+            replace(
+                spec, n=spec.n or story.sizes or tuple(each.n for each in story.told.published)
+            ),
+        )
+        for story in STORIES.values()
+        if name in (ALL, story.told.name)
+    ]
+    for story, sized in sorted(chosen, key=lambda each: -each[0].unit):
+        if any(n % story.unit for n in sized.n):
+            raise UsageError(
+                f"-np: the groups of story {story.told.name} need a multiple of {story.unit} ranks"
+            )
+        if story.told.kind != "measured":
+            find_cluster(spec.cluster, max(sized.n))
+            check_simulated_ranks(max(sized.n))
+        refuse_if_too_large(story, max(sized.n), read_machine())
+    told = [_replay(story, sized, progress) for story, sized in chosen]
+    return GalleryResult(
+        kind=told[0].kind,
+        spec=spec,
+        environment=read_environment(LOOP),
+        seed=spec.seed,
+        ok=True,
+        stories=told,
+    )
+
+
+def refuse_if_too_large(story: Story, n: int, machine: Machine) -> None:
+    """Raise PreflightRefused if the machine lacks the memory to replay a story with `n` ranks."""
+    limit, used = machine.cgroup_memory_limit_bytes, machine.cgroup_memory_used_bytes or 0
+    bounds = (machine.memory_available_bytes, None if limit is None else max(0, limit - used))
+    free = min((each for each in bounds if each is not None), default=None)
+    if free is not None and (need := n * story.bytes_per_rank) > free:
+        raise PreflightRefused(
+            f"story {story.told.name} plays each of {n:,} ranks, which takes about "
+            f"{format_size(need, 1)} of memory, and this machine has {format_size(free, 1)} free: "
+            f"give -np with at most {free // story.bytes_per_rank}"
+        )
+
+
+def _replay(story: Story, spec: GallerySpec, progress: Callable[[str, float], None]) -> ToldStory:
+    """Return the story with its own figures."""
+    progress(story.told.name, 0.0)
+    befores = list(story.before(spec))
+    progress(story.told.name, 0.5)
+    published = {each.n: each for each in story.told.published}
+    own = [
+        own_point(n, before, after, published.get(n))
+        for n, before, after in zip(spec.n, befores, story.after(spec), strict=True)
+    ]
+    return replace(story.told, own=own)
+
+
+def own_point(n: int, before: Figure, after: Figure, published: Point | None) -> OwnPoint:
+    """Return the figures at one size, with those that miss the published ones."""
+    factors = {}
+    if published is not None:
+        factors["before"] = before.seconds / published.before_s
+        if published.after_s is not None:
+            factors["after"] = after.seconds / published.after_s
+            factors["ratio"] = factors["before"] / factors["after"] if after.seconds else 0.0
+    return OwnPoint(
+        n,
+        before.seconds,
+        after.seconds,
+        before_low_s=before.low_s,
+        before_high_s=before.high_s,
+        after_low_s=after.low_s,
+        after_high_s=after.high_s,
+        misses=[name for name, factor in factors.items() if is_miss(factor)],
+    )

@@ -1,0 +1,202 @@
+"""The input of `emucoll profile`, and its checks."""
+
+from typing import Any, Literal
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.results.analysis.growth import MIN_SIZES
+from emucoll.harness.runtime.validation import refuse_impossible
+from emucoll.harness.spec.launch import Launch, refuse_attach
+from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.resolved import extent_of, has_nvls, resolve
+from emucoll.harness.spec.run import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
+from emucoll.loading import find_plan
+from emucoll.plans.steps import Gather
+
+MAX_SIZES, MAX_REPEATS = 32, 100
+STEPS = 64
+"""The default for the most steps of an AllGather that a measured run does."""
+DEADLINE_S = 1e9
+"""The deadline of simulated runs in seconds: none of them reaches it."""
+_SIZE_RATIO = 4
+"""The ratio between neighbouring sizes that are simulated on the way to the target."""
+_MAX_QUICK_BYTES = 1 << 20
+"""The bytes per rank up to which a cut-through AllGather is always run whole. A rank takes so few
+in a few reads, however many steps they came by, so a part of the steps would say nothing about all.
+"""
+
+
+class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The input of `emucoll profile`."""
+
+    n: tuple[int, ...]
+    """The sizes that are run on this machine."""
+    target: int
+    """The size that the profile is about."""
+    plan: str | None = None
+    formation: str | None = None
+    allgather: str | None = None
+    record_bytes: int | None = None
+    channels: int | None = None
+    roots: int | None = None
+    root: str = "builtin"
+    """`builtin`, `libnccl` or `libnccl:PATH`. In virtual time the roots are always emucoll's
+    own.
+    """
+    store: str = "builtin"
+    """`builtin` or `torch`. In virtual time the store is always emucoll's own."""
+    cluster: str = "h100-roce-98k"
+    """The cluster on which the sizes and the target are simulated."""
+    repeat: int = 3
+    steps: int = STEPS
+    """The most steps of an AllGather that a run on this machine does."""
+    seed: int = 1
+    deadline_s: float = 600.0
+    sample: bool = True
+    """Whether each size is run once more to sample which functions use the CPU."""
+    out: str | None = None
+    launch: Launch | None = None
+    """The hosts over which the measured runs are spread; None for this machine."""
+    driver: Literal["compiled", "python"] = "compiled"
+    """What steps the AllGathers and the store in the runs on this machine."""
+
+    @property
+    def real_servers(self) -> frozenset[str]:
+        """The servers that are real libraries and do not run Python."""
+        kinds = {"root": self.root, "store": self.store}
+        return frozenset(name for name, kind in kinds.items() if kind != "builtin")
+
+    @property
+    def label(self) -> str:
+        """A short name for what is run, as `Spec.label`."""
+        return self.plan or Spec(nranks=self.target, **self._run_fields()).label
+
+    @property
+    def simulated_sizes(self) -> list[int]:
+        """The sizes that are simulated: those that are run here, some on the way to the target, and
+        the target.
+
+        The sizes on the way are a quarter of the next one each, so that together they take a third
+        of the target's time.
+        """
+        found = [self.target]
+        while found[0] // _SIZE_RATIO > max(self.n):
+            found.insert(0, found[0] // _SIZE_RATIO)
+        return [*sorted(self.n), *(n for n in found if n > max(self.n))]
+
+    def real_run_spec(self, n: int) -> Spec:
+        """Return the spec of a run of `n` ranks on this machine. Long AllGathers are cut to
+        `steps`.
+        """
+        cluster = find_cluster(self.cluster, self.target)
+        spec = Spec(
+            nranks=n,
+            **self._run_fields(),
+            channels=self.channels,
+            roots=self.roots,
+            root=self.root,
+            store=self.store,
+            ranks_per_host=cluster.gpus_per_host,
+            nvls=has_nvls(self.plan, cluster.has_nvls),
+            seed=self.seed,
+            deadline_s=self.deadline_s,
+            launch=self.launch,
+            driver=self.driver,
+        )
+        resolved, ends = resolve(spec), (min(self.n), max(self.n))
+        long = [
+            each.schedule
+            for each in resolved.plan.gathers
+            if each.limited and not self._is_quick(each)
+        ]
+        fewest, most = (max((each.rounds(size) for each in long), default=0) for size in ends)
+        if most <= self.steps:
+            return spec
+        if not resolved.asks_for_barrier:
+            return msgspec.structs.replace(spec, steps=self.steps)
+        extents = [extent_of(msgspec.structs.replace(spec, nranks=size)) for size in ends]
+        steps = self.steps
+        if len({resolved.plan.has_addresses(extent, steps) for extent in extents}) > 1:
+            steps = max(1, min(steps, fewest - 1))  # a barrier is left out everywhere or nowhere
+        return msgspec.structs.replace(spec, steps=steps)
+
+    def _is_quick(self, gather: Gather) -> bool:
+        """Return whether running all steps of the AllGather is about as fast as running only
+        some.
+        """
+        is_small = max(self.n) * gather.record_bytes <= _MAX_QUICK_BYTES
+        return gather.schedule.flow == "cut-through" and is_small
+
+    def virtual_run_spec(self, n: int) -> Spec:
+        """Return the spec of a simulated run of `n` ranks on the cluster, with whole AllGathers."""
+        return msgspec.structs.replace(
+            self.real_run_spec(n),
+            steps=None,
+            deadline_s=DEADLINE_S,
+            handshake_s=DEADLINE_S,
+            world="virtual",
+            launch=None,
+            cluster=self.cluster,
+            root="builtin",
+            store="builtin",
+            driver="compiled",
+        )
+
+    def _run_fields(self) -> dict[str, Any]:
+        """Return the fields of a Spec that say what is run: a plan, or its parts."""
+        parts = {
+            name: value
+            for name in ("formation", "allgather", "record_bytes")
+            if (value := getattr(self, name)) is not None
+        }
+        if self.plan is None:
+            return parts
+        formation = find_plan(self.plan).formation.name
+        return {"plan": self.plan, "formation": formation, "allgather": None, "record_bytes": None}
+
+
+def check_profile(spec: ProfileSpec) -> None:
+    """Raise UsageError for input that makes no sense, or from which no growth can be told."""
+    refuse_attach(spec.launch, "a profile")
+    if spec.plan is not None and (spec.formation or spec.allgather or spec.record_bytes):
+        raise UsageError(
+            f"--plan {spec.plan}: a plan has a formation and AllGathers of its own; leave "
+            "--formation, --allgather and --record-bytes out"
+        )
+    if not 2 <= len(spec.n) <= MAX_SIZES:
+        raise UsageError(
+            f"-np names {len(spec.n)} size{'s' * (len(spec.n) != 1)}: expected 2 to {MAX_SIZES}, "
+            f"and {MIN_SIZES} to tell n from n², as in -np 128,256,512,1024,2048"
+        )
+    for name, value, low, high in (
+        *(("-np", n, 2, INT_MAX) for n in spec.n),
+        ("--target", spec.target, max(spec.n), INT_MAX),
+        ("--repeat", spec.repeat, 1, MAX_REPEATS),
+        ("--steps", spec.steps, 1, INT_MAX),
+        ("--seed", spec.seed, 0, 2**63 - 1),
+    ):
+        if not low <= value <= high:
+            raise UsageError(f"{name} is {value}: expected {low} to {high}")
+    for flag, server in (("--root", spec.root), ("--store", spec.store)):
+        if is_endpoint(server):
+            raise UsageError(
+                f"{flag} {server}: it runs already, and what it takes cannot be seen; name "
+                "one that is started here"
+            )
+    if spec.out == "":
+        raise UsageError("--out is empty: expected a directory ('.' for this one)")
+    if spec.plan is not None:
+        refuse_unknown("plan", spec.plan)
+    if spec.formation is not None:
+        refuse_unknown("formation", spec.formation)
+    if spec.allgather is not None and spec.allgather != NO_ALLGATHER:
+        refuse_unknown("AllGather", spec.allgather)
+    find_cluster(spec.cluster, spec.target, "--target")
+    for n in spec.n:
+        run = spec.real_run_spec(n)
+        check(run)
+        refuse_impossible(resolve(run))
+    for n in spec.simulated_sizes:
+        refuse_impossible(resolve(spec.virtual_run_spec(n)))

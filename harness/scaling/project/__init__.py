@@ -1,0 +1,1 @@
+"""`emucoll project`: predicts how long plans take on modelled clusters."""

@@ -1,0 +1,92 @@
+"""How long one communicator of a process group takes once its members are all there, and what it
+opens. Of groups that lie alike on their hosts, one is simulated for all.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from emucoll.errors import HarnessError
+from emucoll.formation.base import count_roots
+from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
+from emucoll.formation.split import SPLIT_INFO_BYTES
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.runtime.state_machine import Interruption
+from emucoll.harness.spec.profiles.clusters import Hosts, Setting
+from emucoll.harness.spec.resolved import Resolved
+from emucoll.plans.local import Extent
+from emucoll.plans.steps import Barrier
+from emucoll.sim.rounds import play, wires
+
+
+class Communicator(NamedTuple):
+    """The initialization of one group, without what its members ask of the store."""
+
+    formation_s: float
+    steps_s: float
+    """The time of AllGathers, loops and barrier."""
+    connections: int
+    descriptors: int
+
+
+class Communicators:
+    """The communicators of one run's groups."""
+
+    def __init__(self, resolved: Resolved, setting: Setting) -> None:
+        """`setting` is that of all ranks."""
+        self._resolved, self._setting = resolved, setting
+        self._hosts: list[int] = setting.hosts.tolist()
+        self._known: dict[tuple[Extent, int, bool], Communicator] = {}
+
+    def of(self, members: Sequence[int]) -> Communicator:
+        """Return the communicator of these ranks."""
+        extent = self._resolved.groups.extent_of(members)
+        hosts = {self._hosts[member] for member in members}
+        per_rack = self._setting.costs.hosts_per_rack
+        shape = extent, len(hosts), min(hosts) // per_rack == max(hosts) // per_rack
+        if shape not in self._known:
+            self._known[shape] = self._simulate(extent, self._setting.hosts[list(members)])
+        return self._known[shape]
+
+    def colors_s(self) -> float:
+        """Return the time of the AllGather over all ranks with which a split begins."""
+        n, schedule = self._resolved.spec.nranks, self._resolved.plan.gathers[0].schedule
+        costs = self._setting.costs
+        wiring = wires(self._setting.hosts, costs)
+        played = play(schedule, schedule.rounds(n), SPLIT_INFO_BYTES, np.zeros(n), costs, wiring)
+        return float(played.finish.max())
+
+    def _simulate(self, extent: Extent, hosts: Hosts) -> Communicator:
+        """Simulate a group as a job of its own. Raises HarnessError if that fails."""
+        groups, n = self._resolved.groups, extent.nranks
+        formation = groups.formation if isinstance(groups.formation, NcclRoot) else NcclMultiRoot()
+        plan = replace(groups.plan, front=None, formation=formation, steps=groups.steps_of(extent))
+        spec = msgspec.structs.replace(
+            groups.spec, nranks=n, ranks_per_host=extent.ranks_per_host, groups=(), group_init=None
+        )
+        nroots = count_roots(formation, n, None)
+        alone = Resolved(spec, plan, formation.name, extent, nroots)
+        outcome = VirtualRun(alone, replace(self._setting, hosts=hosts)).run()
+        if isinstance(outcome.trouble, Interruption):
+            raise KeyboardInterrupt
+        if outcome.trouble is not None or outcome.formation_s is None:
+            raise HarnessError(f"a group of {n} ranks in virtual time failed: {outcome.trouble}")
+        (finished,) = outcome.finished.values()
+        in_barrier = sum(size * (size - 1).bit_length() for size in extent.host_map.sizes)
+        connections = 2 * n + in_barrier * sum(isinstance(step, Barrier) for step in plan.steps)
+        if formation is groups.formation:
+            formation_s = outcome.formation_s
+            connections += nroots if nroots > 1 else 0  # owners check in with two roots
+        else:  # the ring's connection, and in a split one before it for the address
+            formation_s = (1 if groups.formation else 2) * self._connection_s(hosts)
+        steps_s = finished.total_s - outcome.formation_s
+        return Communicator(formation_s, steps_s, connections, n * plan.held_descriptors)
+
+    def _connection_s(self, hosts: Hosts) -> float:
+        """Return the time from connecting to the farthest member until it has read a message."""
+        costs = self._setting.costs
+        latency_s = costs.latency_between(int(hosts.min()), int(hosts.max()))
+        return costs.connect_s + 3 * latency_s + costs.send_s + costs.accept_s + costs.recv_s

@@ -1,0 +1,173 @@
+"""Find the evidence on which a projection is based: runs that the model had not seen, and its error
+in them.
+
+These are results of `emucoll validate`: the ones that emucoll includes, and the user's. Only
+latency-bound runs count, since these resemble a cluster. A validation that did not end with a
+decision counts only for parts that nothing else has checked, and always causes a warning.
+"""
+
+from collections.abc import Sequence
+from importlib.resources import files
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from emucoll.collectives import ALLGATHERS
+from emucoll.collectives.schedule import Schedule
+from emucoll.errors import Undecided, UsageError
+from emucoll.formation import FORMATIONS
+from emucoll.formation.base import Formation
+from emucoll.harness.results.codec import decode
+from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.scaling.project.schema import Evidence
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.validate.schema import ValidatedPoint, ValidateResult
+from emucoll.harness.scaling.validate.spec import LATENCY_BOUND
+from emucoll.loading import find_plan
+
+COUNTED_QUANTITIES = ("formation", "step")
+"""The quantities whose errors count. The phases of a formation do not: they are parts of
+the whole.
+"""
+
+
+class Grounds(NamedTuple):
+    """The evidence for each part of the plans, and warnings about the user's validations."""
+
+    evidence: list[Evidence]
+    warnings: list[RunWarning]
+
+
+def formation_part(formation: Formation) -> str:
+    """Return the name of a formation in the evidence. A user's own is named after its class, so
+    that it cannot be mistaken for a built-in one.
+    """
+    kind = type(formation)
+    if any(type(each) is kind for each in FORMATIONS.values()):
+        return formation.name
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def allgather_part(schedule: Schedule) -> str:
+    """Return the name of an AllGather in the evidence. A user's own begins with `own`, so that it
+    cannot be mistaken for a built-in one.
+    """
+    return schedule.name if schedule in ALLGATHERS.values() else f"own {schedule.name}"
+
+
+def parts_of(plan: str) -> list[str]:
+    """Return the names of a plan's formation and AllGathers, which are the parts that a validation
+    can check.
+    """
+    found = find_plan(plan)
+    schedules = (allgather_part(gather.schedule) for gather in found.gathers)
+    return list(dict.fromkeys((formation_part(found.formation), *schedules)))
+
+
+def find_evidence(spec: ProjectSpec) -> Grounds:
+    """Return the evidence for each part of the plans. Raises Undecided if a part was never checked,
+    and UsageError if a file is not a result of `emucoll validate`.
+    """
+    parts = list(dict.fromkeys(part for plan in spec.plan for part in parts_of(plan)))
+    given = {name: _read_validation(name) for name in spec.validation}
+    results = [*_bundled_validations(), *given.values()]
+    decided = [result for result in results if _doubt_about(result) is None]
+    decided_parts = [part for part in parts if _points_of(part, decided)]
+    warnings = [
+        warning
+        for name, result in given.items()
+        if (warning := _validation_warning(name, result, parts, decided_parts)) is not None
+    ]
+    evidence = []
+    for part in parts:
+        points = _points_of(part, decided) or _points_of(part, results)
+        if not points:
+            users = [plan for plan in spec.plan if part in parts_of(plan)]
+            raise Undecided(
+                f"{', '.join(users)}: the model of {part} was never checked against a run, so its "
+                f"projection would have no basis: run emucoll validate --regime latency-bound "
+                f"{_validate_option_for(part, users[0])} --out FILE, then add --validation "
+                "FILE here" + "".join(f"; {warning.text}" for warning in warnings)
+            )
+        evidence.append(
+            Evidence(
+                part=part,
+                points=len(points),
+                largest_n=max(point.n for point in points),
+                error=median(abs(point.error) for point in points),
+                worst=max(abs(point.error) for point in points),
+            )
+        )
+    return Grounds(evidence, warnings)
+
+
+def _points_of(part: str, results: Sequence[ValidateResult]) -> list[ValidatedPoint]:
+    """Return the checks in `results` that count as evidence for `part`."""
+    return [
+        point
+        for result in results
+        for point in result.points
+        if point.regime == LATENCY_BOUND
+        and point.phase in COUNTED_QUANTITIES
+        and part in (point.formation, point.allgather)
+    ]
+
+
+def _doubt_about(result: ValidateResult) -> str | None:
+    """Return how a validation ended if its measurements cannot be trusted, and otherwise None."""
+    # A decided validation is not `ok` if it could not be saved, which does not affect its figures.
+    if result.decided or (result.ok and result.decided is None):
+        return None
+    error = result.error
+    if result.decided is False:
+        return "ended undecided" + (f" ({error.evidence})" if error and error.evidence else "")
+    return "did not finish" + (f" ({error.what})" if error else "")
+
+
+def _validation_warning(
+    name: str, result: ValidateResult, parts: Sequence[str], decided_parts: Sequence[str]
+) -> RunWarning | None:
+    """Warn if the user's validation `name` is doubtful, or checks none of `parts`. `decided_parts`
+    are those for which a trustworthy validation exists.
+    """
+    doubt = _doubt_about(result)
+    checked = [part for part in parts if _points_of(part, [result])]
+    if doubt is None and checked:
+        return None
+    if unsupported := [part for part in checked if part not in decided_parts]:
+        text = (
+            f"--validation {name} {doubt}, and no decided validation checks "
+            f"{', '.join(unsupported)}: do not rely on the held-out error before emucoll validate "
+            "has ended with exit code 0"
+        )
+        return RunWarning(code="validation-undecided", text=text)
+    reason = doubt or f"has no latency-bound run of {', '.join(parts)}"
+    return RunWarning(
+        code="validation-unused", text=f"--validation {name} {reason}: it is not used"
+    )
+
+
+def _validate_option_for(part: str, plan: str) -> str:
+    """Return the option with which `emucoll validate` checks a part of `plan`."""
+    if formation_part(find_plan(plan).formation) == part:
+        return f"--formation {part}"
+    return f"--allgather {part if part in ALLGATHERS else 'MODULE:NAME'}"
+
+
+def _bundled_validations() -> list[ValidateResult]:
+    folder = files("emucoll.profiles").joinpath("validation")
+    return [
+        decode(file.read_bytes(), ValidateResult)
+        for file in folder.iterdir()
+        if file.name.endswith(".json")
+    ]
+
+
+def _read_validation(name: str) -> ValidateResult:
+    """Return the result of `emucoll validate` in the file `name`. Raises UsageError."""
+    try:
+        return decode(Path(name).read_bytes(), ValidateResult)
+    except OSError as error:
+        raise UsageError(f"--validation {name}: {error.strerror}") from None
+    except UsageError as error:
+        raise UsageError(f"--validation {name}: {error}") from None

@@ -1,0 +1,83 @@
+"""Initialization times that others have published, from `profiles/published/init-times.toml`, and
+what the model's inputs owe to them.
+"""
+
+from collections.abc import Sequence
+
+from emucoll.harness.scaling.project.schema import PublishedPoint
+from emucoll.harness.spec.profiles.loader import Kind, Value, read
+
+SYSTEMS = {"nccl": "nccl-2.22.3", "ncclx": "ncclx-2025"}
+"""The published systems, each with the plan that resembles it."""
+TOLERANCE = 1.5
+"""The factor by which a figure may differ from the published one without being a miss."""
+SIZES = (8192, 32768, 98304)
+"""The numbers of ranks for which total times are published."""
+BASIS_LEGEND = (
+    "A published figure is reconstructed if it went into the model or was known when an input was "
+    "chosen. Only the others are predicted, and only they can validate the model."
+)
+RECONSTRUCTED_FROM = {
+    "nccl": "NCCL's release is not published: nccl-2.22.3, whose stagger is the largest part, was "
+    "chosen with the totals known. The ring check's cost is derived from the 26 s published for "
+    "98,304 ranks, and the range of the loop over pairs from the 11 s for 49,152 (nccl #1789).",
+    "ncclx": "The plan ncclx-2025 and the store's cost, cpu.store_read, were added after the model "
+    "had missed NCCLX's totals.",
+}
+"""For each system, the inputs that were derived from its published times or chosen with knowledge
+of them. Because of these, agreement with its totals does not validate the model.
+"""
+TIMING_LINE_PLAN, TIMING_LINE_RANKS = "nccl-2.27.7", 98304
+"""The plan that stands for the job of the published timing line, and the job's size."""
+TIMING_LINE_PHASES = ("bootstrap", "allgathers")
+"""The phases of the timing line that plans have, too."""
+TIMING_LINE_PREDICTED_FROM = (
+    "No input was derived from this line or changed for it. It names no release, so "
+    f"{TIMING_LINE_PLAN} is a guess from its date. It is one rank's line, possibly of an emulation "
+    "on CPUs, and the model's phases are means over all ranks."
+)
+_LAYOUT: dict[str, Kind] = dict.fromkeys(
+    (
+        *(f"{system}.{n}" for system in SYSTEMS for n in SIZES),
+        *(f"timing_line.{phase}" for phase in ("total", *TIMING_LINE_PHASES)),
+    ),
+    "time",
+)
+"""The keys that the file must have, all of which are times."""
+
+
+def published_values() -> dict[str, Value]:
+    """Return all published times in seconds: the totals as SYSTEM.N, and the parts of the timing
+    line as timing_line.PHASE.
+    """
+    return read("published", "init-times", _LAYOUT, set()).values
+
+
+def is_miss(factor: float) -> bool:
+    """Return whether a figure that is `factor` times the published one misses it."""
+    return not 1 / TOLERANCE <= factor <= TOLERANCE
+
+
+def published_points(plans: Sequence[str]) -> list[PublishedPoint]:
+    """Return the published total times of the systems that `plans` resemble."""
+    values = published_values()
+    return [
+        PublishedPoint(
+            system=system,
+            plan=plan,
+            n=n,
+            seconds=values[f"{system}.{n}"].value,
+            source=values[f"{system}.{n}"].why,
+        )
+        for system, plan in SYSTEMS.items()
+        if plan in plans
+        for n in SIZES
+    ]
+
+
+def published_ratio(base: str, plan: str, n: int) -> float | None:
+    """Return the published time of the plan `base` divided by that of `plan`, or None if one of
+    them is unknown.
+    """
+    seconds = {each.plan: each.seconds for each in published_points((base, plan)) if each.n == n}
+    return seconds[base] / seconds[plan] if base in seconds and plan in seconds else None

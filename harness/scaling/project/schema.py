@@ -1,0 +1,152 @@
+"""The document emucoll.project/1: how long plans would take at each size, phase by phase, and what
+that is based on.
+
+Times are in seconds. Nothing is calculated here.
+"""
+
+from typing import ClassVar
+
+import msgspec
+
+from emucoll.harness.results.schema import Document
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.spec.profiles.inputs import Input
+
+
+class ProjectedPhase(msgspec.Struct, frozen=True, kw_only=True):
+    """The mean time that ranks spend in a phase. The phases whose `within` is null add up to the
+    whole.
+    """
+
+    name: str
+    seconds: float
+    low_s: float | None = None
+    """The 5 % quantile over the draws of the cluster's uncertain values. None: nothing was
+    drawn.
+    """
+    high_s: float | None = None
+    """The 95 % quantile."""
+    law: str
+    """The law by which the phase grows with the ranks, as a sum of terms. The term that is largest
+    at the largest size comes first.
+    """
+    within: str | None = None
+    """The name of the phase that contains this one."""
+
+
+class ProjectedGroups(msgspec.Struct, frozen=True, kw_only=True):
+    """One kind of process groups. Counts are those of all ranks together."""
+
+    kind: str
+    count: int
+    size: int
+    seconds: float
+    """The mean over all ranks, as of the phase `groups.KIND`."""
+    connections: int
+    requests: int
+    descriptors: int
+    laws: dict[str, str]
+    """The law of each of these four figures, by its name, as data parallelism grows."""
+
+
+class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The prediction for one plan at one size."""
+
+    name: str
+    n: int
+    """The number of ranks."""
+    total_s: float
+    """Seconds from the start until the last rank has finished."""
+    low_s: float | None = None
+    """The 5 % quantile over the draws of the cluster's uncertain values. None: nothing was
+    drawn.
+    """
+    high_s: float | None = None
+    """The 95 % quantile."""
+    held_out_error: float | None = None
+    """The median relative error of the model in latency-bound runs that it had not seen, for the
+    part of the plan where it is largest. None: unknown.
+    """
+    largest_phase: str
+    """The longest of the phases that contain no others."""
+    phases: list[ProjectedPhase]
+    groups: list[ProjectedGroups] = []
+    group_init: str | None = None
+    dominant_kind: str | None = None
+    """The kind of groups that takes longest."""
+    left_out: list[str] = []
+    """The phases of a real initialization that the plan lacks, by NCCL's names for them."""
+
+
+class SpeedUp(msgspec.Struct, frozen=True, kw_only=True):
+    """A comparison of two plans at one size."""
+
+    plan: str
+    base: str
+    n: int
+    """The number of ranks."""
+    ratio: float
+    """The time of `base` divided by that of `plan`."""
+    low: float | None = None
+    high: float | None = None
+    published: float | None = None
+    """The same ratio in the published totals of the two systems. None: there are no such totals."""
+
+
+class Sensitivity(msgspec.Struct, frozen=True, kw_only=True):
+    """The influence of one of the cluster's values on a plan's total time."""
+
+    plan: str
+    n: int
+    """The number of ranks."""
+    value: str
+    """The name of the value."""
+    elasticity: float
+    """The change of the total in percent when the value changes by 1 %."""
+
+
+class Evidence(msgspec.Struct, frozen=True, kw_only=True):
+    """The evidence for the model of one part of the plans: runs in which it was checked."""
+
+    part: str
+    """The name of a formation or of an AllGather."""
+    points: int
+    """The number of checks."""
+    largest_n: int
+    """The largest number of ranks in them."""
+    error: float
+    """The median relative error of the model."""
+    worst: float
+    """The largest relative error of the model."""
+
+
+class PublishedPoint(msgspec.Struct, frozen=True, kw_only=True):
+    """An initialization time that others have published."""
+
+    system: str
+    plan: str
+    """The plan that resembles the system."""
+    n: int
+    """The number of ranks."""
+    seconds: float
+    source: str
+
+
+class ProjectResult(Document, kw_only=True, tag="emucoll.project/1"):
+    """Predictions for plans on a modelled cluster on which they did not run."""
+
+    schema: ClassVar[str] = "emucoll.project/1"
+
+    spec: ProjectSpec | None = None  # type: ignore[assignment]
+
+    cluster: str | None = None
+    """A description of the cluster."""
+    inputs: list[Input] = msgspec.field(default_factory=list)
+    """The cluster's values."""
+    plans: list[ProjectedPlan] = msgspec.field(default_factory=list)
+    left_out: list[str] = msgspec.field(default_factory=list)
+    """The phases of a real initialization that at least one of the plans lacks."""
+    speed_ups: list[SpeedUp] = msgspec.field(default_factory=list)
+    sensitivities: list[Sensitivity] = msgspec.field(default_factory=list)
+    grounds: list[Evidence] = msgspec.field(default_factory=list)
+    published: list[PublishedPoint] = msgspec.field(default_factory=list)

@@ -1,0 +1,134 @@
+"""The specification of `emucoll project`, and the placement of its ranks on hosts."""
+
+import os
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from emucoll.errors import UsageError
+from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
+from emucoll.harness.spec.layouts import Grouping
+from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, sequential_hosts
+from emucoll.harness.spec.profiles.rank_order import describe_surplus, read_rank_order
+from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS
+from emucoll.hosts import RanksPerHost
+from emucoll.loading import find_plan
+
+ORDERS = ("host", "rack", "random")
+"""The rank orders that have a name. `hosts_of` explains them."""
+MAX_SIZES, MAX_DRAWS = 32, 10_000
+"""The largest accepted numbers of sizes and of draws."""
+
+
+class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The plans, sizes and cluster to project."""
+
+    plan: tuple[str, ...]
+    n: tuple[int, ...]
+    """The numbers of ranks."""
+    cluster: str
+    """The name of a modelled cluster, or the path to its file."""
+    rank_order: str = "host"
+    """How ranks are placed on hosts: `host`, `rack`, `random`, or the path to a file."""
+    channels: int | None = None
+    """The number of channels. None: the plan's own."""
+    draws: int = 100
+    """The number of draws of the cluster's uncertain values, from which the interval follows. 0:
+    there is no interval.
+    """
+    validation: tuple[str, ...] = ()
+    """Files with results of `emucoll validate`, which are used in addition to the included ones."""
+    seed: int = 1
+    out: str | None = None
+    """The folder in which the result is saved. None: it is not saved."""
+    ranks_per_host: RanksPerHost | None = None
+    """This and the next are as in a run's spec. None: as the cluster has it."""
+    nvls: bool | None = None
+    groups: Grouping = ()
+    group_init: GroupInit | None = None
+    """None: as each plan's PyTorch does."""
+    group_callers: Callers = "all"
+    group_barrier: StoreBarrier = "off"
+    used_groups: tuple[str, ...] | None = None
+
+
+def check(spec: ProjectSpec) -> None:
+    """Raise UsageError if the specification is invalid."""
+    if not spec.plan:
+        raise UsageError("--plan is missing: expected plans, as in --plan ncclx,nccl-2.30.7")
+    if not spec.n:
+        raise UsageError("-np is missing: expected numbers of ranks, as in -np 8192,98304")
+    check_sampling(spec.n, spec.draws, spec.seed)
+    _check_range("--channels", spec.channels, 1, MAX_CHANNELS)
+    for plan in spec.plan:
+        refuse_unknown("plan", plan)
+        find_plan(plan)
+    for name, given in (("--plan", spec.plan), ("-np", spec.n)):
+        if len(set(given)) < len(given):
+            raise UsageError(f"{name} names one twice: expected each once")
+    if spec.out == "":
+        raise UsageError("--out is empty: expected a directory ('.' for this one)")
+
+
+def check_sampling(sizes: tuple[int, ...], draws: int, seed: int, min_ranks: int = 1) -> None:
+    """Raise UsageError for sizes, a number of draws or a seed that are out of range."""
+    if len(sizes) > MAX_SIZES:
+        raise UsageError(f"-np names {len(sizes)} sizes: expected at most {MAX_SIZES}")
+    for n in sizes:
+        _check_range("-np", n, min_ranks, INT_MAX)
+    _check_range("--draws", draws, 0, MAX_DRAWS)
+    _check_range("--seed", seed, 0, 2**63 - 1)
+
+
+def _check_range(name: str, value: int | None, low: int, high: int) -> None:
+    if value is not None and not low <= value <= high:
+        raise UsageError(f"{name} is {value}: expected {low} to {high}")
+
+
+def hosts_of(
+    order: str, nranks: int, cluster: Cluster, seed: int, ranks_per_host: RanksPerHost | None = None
+) -> Hosts:
+    """Return the host of each rank.
+
+    `host` fills one host after another. `rack` deals the ranks of each rack to its hosts in turns.
+    `random` shuffles the ranks over all hosts in use. A file names the host of each rank. Raises
+    UsageError.
+    """
+    per_host = cluster.gpus_per_host
+    filled = sequential_hosts(nranks, ranks_per_host or per_host)
+    if order == "host":
+        return filled
+    if ranks_per_host not in (None, per_host) and order != "random":
+        raise UsageError(
+            f"--rank-order {order} fills hosts its own way: leave --ranks-per-host out"
+        )
+    if order == "rack":
+        return _round_robin_hosts(nranks, per_host, cluster.hosts_per_rack)
+    if order == "random":
+        return np.random.default_rng(seed).permutation(filled)
+    if "/" not in order and not Path(order).suffix and not os.path.isfile(order):
+        raise UsageError(f"--rank-order {order}: expected {', '.join(ORDERS)} or a file")
+    return read_rank_order(order, nranks, cluster)
+
+
+def rank_order_warnings(spec: ProjectSpec) -> list[RunWarning]:
+    """Warn if a rank order's file does not match the largest size. Raises UsageError."""
+    text = None if spec.rank_order in ORDERS else describe_surplus(spec.rank_order, max(spec.n))
+    return [] if text is None else [RunWarning(code="rank-order", text=text)]
+
+
+def _round_robin_hosts(nranks: int, per_host: int, hosts_per_rack: int) -> Hosts:
+    """Return the host of each rank in the order `rack`. Raises UsageError if the cluster has no
+    racks.
+    """
+    if hosts_per_rack == 1:
+        raise UsageError("--rank-order rack: the cluster has no racks: it has no hosts_per_rack")
+    hosts = []
+    for first in range(0, nranks, per_host * hosts_per_rack):
+        here = min(nranks - first, per_host * hosts_per_rack)
+        used = -(-here // per_host)
+        hosts.append(first // per_host + np.arange(here, dtype=np.int64) % used)
+    return np.concatenate(hosts)

@@ -1,0 +1,106 @@
+"""The documents emucoll.sweep/1 and emucoll.runs/1: a sweep with its laws of growth, and a list of
+stored runs. This module only defines data.
+"""
+
+from typing import ClassVar
+
+import msgspec
+
+from emucoll.harness.results.schema import Document, RunResult
+from emucoll.harness.scaling.sweep.spec import SweepSpec
+
+
+class Law(msgspec.Struct, frozen=True, kw_only=True):
+    """The growth of one metric with the number of ranks, over runs that are otherwise the same."""
+
+    of: str
+    """The runs that the law describes, by the name of their series."""
+    metric: str
+    law: str
+    """The law of growth that fits best, or the reason why there is none."""
+    laws: list[str] = []
+    """All laws that fit the values about equally well."""
+    exponent: float | None = None
+    """The exponent p of the best fit of `constant + factor nᵖ`; every p from `low` to `high` fits
+    nearly as well.
+    """
+    low: float | None = None
+    high: float | None = None
+    unit: str = ""
+    sizes: list[int]
+    """The numbers of ranks, ascending."""
+    values: list[float]
+    """The metric's median over the repeats, for each of `sizes`."""
+
+
+class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
+    """The result of a sweep."""
+
+    schema: ClassVar[str] = "emucoll.sweep/1"
+
+    spec: SweepSpec | None = None  # type: ignore[assignment]
+
+    points: list[RunResult] = msgspec.field(default_factory=list)
+    """All runs, including failed ones: those of the first repeat in the order of the spec, then
+    those of the second, and so on.
+    """
+    laws: list[Law] = msgspec.field(default_factory=list)
+
+
+class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
+    """One stored run, as the index has it."""
+
+    id: str
+    finished_at: float
+    """The time at which the run ended, in seconds since 1970."""
+    ok: bool
+    nranks: int
+    repeat: int
+    plan: str | None = None
+    formation: str
+    allgather: str | None = None
+    record_bytes: int | None = None
+    total_s: float | None = None
+    formation_s: float | None = None
+    cpu_s: float | None = None
+    """The CPU time of all ranks together, in seconds."""
+    wrong: int | None = None
+
+
+class Commit(msgspec.Struct, frozen=True, kw_only=True):
+    """The commit that was checked out when a run began."""
+
+    repository: str
+    """The top folder of the working tree."""
+    hash: str
+    committed_at: int
+    """The time of the commit, in seconds since 1970."""
+    subject: str
+    is_dirty: bool
+    """True if there were, or may have been, uncommitted changes."""
+
+    @property
+    def label(self) -> str:
+        """The beginning of the hash, and a + for uncommitted changes."""
+        return self.hash[:7] + "+" * self.is_dirty
+
+
+class KeptRun(StoredRun, frozen=True, kw_only=True):
+    """A run in the history."""
+
+    commit: Commit | None = None
+    kind: str | None = None
+    """`measured` or `simulated`."""
+
+
+class RunsResult(Document, kw_only=True, tag="emucoll.runs/1"):
+    """A list of stored runs."""
+
+    schema: ClassVar[str] = "emucoll.runs/1"
+
+    directory: str | None = None
+    runs: list[StoredRun] = msgspec.field(default_factory=list)
+    of: int | None = None
+    """The number of stored runs, including those that the filter leaves out."""
+    history: list[KeptRun] = msgspec.field(default_factory=list)
+    """The runs that `emucoll run` has kept, the oldest first; none with `--in`."""

@@ -1,0 +1,99 @@
+"""The spec of a sweep, and the runs that it consists of."""
+
+import hashlib
+import random
+import re
+from typing import NamedTuple
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.launch import refuse_attach
+from emucoll.harness.spec.options.grids import check_run_count
+from emucoll.harness.spec.run import Spec
+
+MAX_REPEATS = 1000
+"""The largest number of times that a sweep makes each run."""
+
+
+class SweepSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The runs of a sweep, each of which is made `repeat` times."""
+
+    runs: tuple[Spec, ...]
+    repeat: int = 1
+    seed: int = 1
+    """The seed of the random order in which the runs are made."""
+    out: str
+    """The folder in which the runs are saved."""
+
+
+class Point(NamedTuple):
+    """One run of a sweep."""
+
+    id: str
+    """The name of the run's folder. It depends only on the spec and the repeat, so that a resumed
+    sweep finds the runs that are stored already.
+    """
+    spec: Spec
+    repeat: int
+    """The number of the repeat, from 1 on."""
+
+
+def points_of(sweep: SweepSpec) -> list[Point]:
+    """Return the runs in the order of the spec, repeat after repeat."""
+    return [
+        Point(f"{label_of(spec)}-{spec.nranks}-{_digest(spec)}.{repeat}", spec, repeat)
+        for repeat in range(1, sweep.repeat + 1)
+        for spec in sweep.runs
+    ]
+
+
+def in_random_order(sweep: SweepSpec) -> list[Point]:
+    """Return the runs in the order in which they are made: shuffled within each repeat, so that a
+    machine that becomes slower or faster does not affect the runs of one size alone.
+    """
+    points = points_of(sweep)
+    order = random.Random(f"sweep {sweep.seed}")
+    return sorted(points, key=lambda point: (point.repeat, order.random()))
+
+
+def label_of(spec: Spec) -> str:
+    """Return what the spec runs, as a part of a file name."""
+    return re.sub(r"[^\w.+-]+", "_", spec.label.replace(" ", "-"))
+
+
+def _digest(spec: Spec) -> str:
+    """Return a short hash of everything in the spec except the folder of its result."""
+    data = msgspec.json.encode(msgspec.structs.replace(spec, out=None))
+    # Stored sweeps are resumed by these hashes, and their specs may lack these keys.
+    for default in (
+        *(
+            b',"launch":null',
+            b',"driver":"compiled"',
+            b',"serve":"message-a-visit"',
+            b',"nvls":true',
+        ),
+        *(b',"group_callers":"all"', b',"group_barrier":"off"', b',"used_groups":null'),
+        *(b',"group_layout":null', b',"leave":null'),
+    ):
+        data = data.replace(default, b"")
+    return hashlib.blake2b(data, digest_size=4).hexdigest()
+
+
+def check_sweep(sweep: SweepSpec) -> None:
+    """Raise UsageError if the sweep is impossible. Each run's spec was checked when it was
+    created.
+    """
+    if not sweep.runs:
+        raise UsageError("there is nothing to run: expected -np N,…, or a file with [[runs]]")
+    if not 1 <= sweep.repeat <= MAX_REPEATS:
+        raise UsageError(f"--repeat is {sweep.repeat}: expected 1 to {MAX_REPEATS}")
+    if not 0 <= sweep.seed < 2**63:
+        raise UsageError(f"--seed is {sweep.seed}: expected 0 or more")
+    check_run_count(len(sweep.runs), sweep.repeat)
+    if len({*map(_digest, sweep.runs)}) < len(sweep.runs):
+        raise UsageError("two runs of the sweep are the same: name each once, and use --repeat")
+    for spec in sweep.runs:
+        refuse_attach(spec.launch, "a sweep")
+    if sweep.out == "":
+        raise UsageError("--out is empty: expected a directory ('.' for this one)")

@@ -1,0 +1,178 @@
+"""Stored runs: the folder DIR/runs has a folder for each run, in the form that `emucoll run --out`
+writes, and DIR/index.sqlite has a row for each, so that thousands of runs can be searched quickly.
+
+A run is stored once its result.json exists, since that file is written last and whole. The index
+can be made again from those files. Errors of the file system and of SQLite become a UsageError.
+"""
+
+import contextlib
+import sqlite3
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.results.codec import from_json
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.storage import RESULT_FILE
+from emucoll.harness.scaling.sweep.schema import StoredRun
+from emucoll.harness.spec.text_files import is_file
+
+INDEX_FILE = "index.sqlite"
+RUNS_FOLDER = "runs"
+DEFAULT_FOLDER = "out/sweep"
+"""The folder in which sweeps are saved and looked for unless the command line names another."""
+_COLUMNS = StoredRun.__struct_fields__
+"""The columns of the index."""
+_TABLE = f"CREATE TABLE IF NOT EXISTS runs ({', '.join(_COLUMNS)}, PRIMARY KEY (id))"
+LOCK_TIMEOUT_S = 30.0
+"""The seconds to wait while another process writes to the index."""
+
+
+class RunLibrary:
+    """The stored runs below one directory."""
+
+    def __init__(self, directory: str) -> None:
+        """Remember the directory; nothing is opened or created yet."""
+        self.directory = directory
+        self._path = Path(directory)
+
+    def folder(self, run: str) -> str:
+        """Return the folder of the run with this id."""
+        return str(self._path / RUNS_FOLDER / run)
+
+    def __contains__(self, run: str) -> bool:
+        """Return whether the run with this id is stored, and whole."""
+        return is_file(self._path / RUNS_FOLDER / run / RESULT_FILE)
+
+    def ids(self) -> list[str]:
+        """Return the ids of all stored runs, whether the index has them or not. Raises
+        UsageError.
+        """
+        folder = self._path / RUNS_FOLDER
+        try:
+            return sorted(each.name for each in folder.iterdir() if each.name in self)
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise UsageError(f"cannot read {self.directory}: {error.strerror}") from None
+
+    def resolve_id(self, start: str) -> str:
+        """Return the id of the only stored run whose id begins with `start`. Raises UsageError if
+        there is none, or if there are several.
+        """
+        ids = self.ids()
+        found = [start] if start in ids else [each for each in ids if each.startswith(start)]
+        if len(found) == 1:
+            return found[0]
+        if not ids:
+            raise UsageError(f"{self.directory} holds no stored runs")
+        if not found:
+            raise UsageError(
+                f"no run in {self.directory} is called {start!r}; emucoll runs --in "
+                f"{self.directory} lists them"
+            )
+        raise UsageError(f"{start!r} may be {len(found)} runs, such as {', '.join(found[:3])}")
+
+    def load(self, run: str) -> RunResult:
+        """Return the result of the run with this id. Raises UsageError."""
+        path = Path(self.folder(run)) / RESULT_FILE
+        try:
+            return from_json(path.read_bytes())
+        except OSError as error:
+            raise UsageError(f"cannot read {path}: {error.strerror}") from None
+        except UsageError as error:
+            raise UsageError(f"{path}: {error}") from error
+
+    # -- the index
+
+    def add_to_index(self, results: Mapping[str, tuple[int, RunResult]]) -> None:
+        """Add runs to the index. `results` has by id the number of the repeat and the result."""
+        rows = [
+            msgspec.structs.astuple(index_entry(run, repeat, result))
+            for run, (repeat, result) in results.items()
+        ]
+        names, places = ", ".join(_COLUMNS), ", ".join("?" * len(_COLUMNS))
+        with self._open(create=True) as index:
+            index.executemany(f"INSERT OR REPLACE INTO runs ({names}) VALUES ({places})", rows)
+
+    def indexed_ids(self) -> set[str]:
+        """Return the ids of the runs in the index."""
+        with self._open(create=True) as index:
+            return {run for (run,) in index.execute("SELECT id FROM runs")}
+
+    def find(self, wanted: Mapping[str, Sequence[object]]) -> tuple[list[StoredRun], int]:
+        """Return the runs whose columns have one of the `wanted` values, in the order in which they
+        ended, and the number of all runs in the index.
+        """
+        assert wanted.keys() <= set(_COLUMNS)
+        tests = [f"{name} IN ({', '.join('?' * len(each))})" for name, each in wanted.items()]
+        where = f"WHERE {' AND '.join(tests)}" if tests else ""
+        values = [value for each in wanted.values() for value in each]
+        with self._open(create=False) as index:
+            names = ", ".join(_COLUMNS)  # an index of a newer release may have more
+            rows = index.execute(
+                f"SELECT {names} FROM runs {where} ORDER BY finished_at, id", values
+            )
+            found = [_from_row(row) for row in rows]
+            (count,) = index.execute("SELECT COUNT(*) FROM runs").fetchone()
+        return found, count
+
+    @contextlib.contextmanager
+    def _open(self, create: bool) -> Iterator[sqlite3.Connection]:
+        """Open the index for the time of a `with` block, and commit what was written. With `create`
+        a missing index is created; without, it raises UsageError.
+        """
+        path = self._path / INDEX_FILE
+        if not create and not is_file(path):
+            raise UsageError(
+                f"{self.directory} holds no stored runs: emucoll sweep … --out {self.directory} "
+                "makes some"
+            )
+        try:
+            self._path.mkdir(parents=True, exist_ok=True)
+            with contextlib.closing(sqlite3.connect(path, timeout=LOCK_TIMEOUT_S)) as index, index:
+                if create:
+                    index.execute(_TABLE)
+                yield index
+        except (sqlite3.Error, OSError) as error:
+            then = "it can be removed, emucoll sweep … --resume makes it again"
+            if getattr(error, "sqlite_errorname", "") == "SQLITE_FULL":
+                then = "what is there stays, make room and go on with --resume"
+            raise UsageError(f"cannot use {path}: {error}; {then}") from error
+
+
+def index_entry(run: str, repeat: int, result: RunResult) -> StoredRun:
+    """Return the row of the index for a run that has just ended."""
+    spec = result.spec
+    assert spec is not None, "a run that has begun has a spec"
+    return StoredRun(
+        id=run,
+        finished_at=time.time(),
+        ok=result.ok,
+        nranks=spec.nranks,
+        repeat=repeat,
+        plan=spec.plan,
+        formation=spec.formation,
+        allgather=spec.allgather,
+        record_bytes=spec.record_bytes,
+        total_s=result.total_s,
+        formation_s=None if result.formation is None else result.formation.seconds,
+        cpu_s=None if result.work.ranks is None else result.work.ranks.cpu_s,
+        wrong=result.wrong,
+    )
+
+
+def _from_row(row: Sequence[object]) -> StoredRun:
+    """Return a row of the index as a StoredRun. Raises UsageError if another release wrote it in
+    another form.
+    """
+    try:
+        return msgspec.convert(dict(zip(_COLUMNS, row, strict=True)), StoredRun, strict=False)
+    except (msgspec.ValidationError, ValueError) as error:
+        raise UsageError(
+            f"the index is of another version ({error}): remove {INDEX_FILE}, and emucoll sweep … "
+            "--resume makes it again"
+        ) from error

@@ -1,0 +1,45 @@
+"""Remarks that concern a command as a whole, such as how it understood an ambiguous text.
+
+They are printed on stderr at once, since the command may run for hours, and are among the warnings
+of the command's document.
+"""
+
+import contextlib
+from typing import NamedTuple
+
+import click
+
+_KEY = __name__
+"""The key under which click's context keeps the remarks of the running command."""
+
+
+class Remark(NamedTuple):
+    """A text with its warning code."""
+
+    code: str
+    text: str
+
+
+def remark(text: str, code: str = "reading") -> None:
+    """Print a remark with its warning code, once per command. Outside a command, as when called
+    from Python, this does nothing.
+    """
+    context = click.get_current_context(silent=True)
+    if context is None:
+        return
+    printed: list[Remark] = context.meta.setdefault(_KEY, [])
+    if Remark(code, text) not in printed:
+        printed.append(Remark(code, text))
+        with contextlib.suppress(OSError, ValueError):  # stderr may be closed
+            click.echo(f"WARNING {code}: {text}", err=True)
+
+
+def has_remark(code: str) -> bool:
+    """Return whether the running command has made a remark with this warning code."""
+    return any(made.code == code for made in remarks())
+
+
+def remarks() -> list[Remark]:
+    """Return the remarks that the running command has made."""
+    context = click.get_current_context(silent=True)
+    return [] if context is None else context.meta.get(_KEY, [])

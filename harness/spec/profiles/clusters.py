@@ -1,0 +1,265 @@
+"""Clusters that `--cluster` names: the costs of operations, and the places of ranks."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.profiles.jitter import SHAPES, Jitter
+from emucoll.harness.spec.profiles.loader import Kind, Profile, read
+from emucoll.hosts import HostMap, RanksPerHost, host_sizes
+from emucoll.sim.cost import (
+    OLD_SYN_GIVE_UP_S,
+    OLD_SYN_RETRIES_S,
+    SYN_GIVE_UP_S,
+    SYN_RETRIES_S,
+    Costs,
+)
+
+FOLDER = "clusters"
+"""The folder of the clusters that come with emucoll."""
+MAX_SIMULATED_RANKS = 1 << 25
+"""The most ranks of one simulation or projection. Time and memory grow at least linearly with the
+ranks, and projecting a million takes most of a minute.
+"""
+MAX_BLOCKS_BY_EVENTS = 1 << 17
+"""The number of delivered blocks above which an AllGather is played: simulated in rounds, for all
+ranks at once.
+"""
+_LAYOUT: dict[str, Kind] = {
+    "hosts": "count",
+    "gpus_per_host": "count",
+    "hosts_per_rack": "count",
+    "latency.between_hosts": "time",
+    "latency.within_host": "time",
+    "latency.within_rack": "time",
+    "latency.jitter": "time",
+    "latency.jitter_distribution": "text",
+    "cpu.write": "time",
+    "cpu.read": "time",
+    "cpu.contention": "time",
+    "cpu.store_read": "time",
+    "cpu.connect": "time",
+    "cpu.accept": "time",
+    "cpu.listen": "time",
+    "cpu.iteration": "time",
+    "network.bandwidth": "size",
+    "kernel.somaxconn": "count",
+    "kernel.release": "text",
+    "nvlink_multicast": "text",
+    "pytorch.new_group": "time",
+    "pytorch.new_group_rank": "time",
+}
+"""The keys of a cluster's file, and the kind of each value."""
+LOOPS_PREFIX = "loops."
+"""The prefix of the keys that give the time of one iteration of a certain loop."""
+KNOWN_LOOPS = ("ring_check", "same_process", "duplicate_gpu", "node_numbering", "split_sort")
+"""The loops of local work whose iteration time a file may give. `cpu.iteration` applies to these,
+and to no others.
+"""
+_LAYOUT |= dict.fromkeys((f"{LOOPS_PREFIX}{name}" for name in KNOWN_LOOPS), "time")
+NEW_GROUP_S = {"pytorch.new_group": 10e-6, "pytorch.new_group_rank": 160e-9}
+"""The time of a call of `new_group`, and for each rank that it lists, unless a file has others."""
+_ANSWERS = {"yes": True, "true": True, "no": False, "false": False}
+_OPTIONAL_KEYS = {
+    "latency.jitter",
+    "latency.jitter_distribution",
+    "latency.within_rack",
+    "hosts_per_rack",
+    "cpu.contention",
+    "cpu.store_read",
+    "kernel.release",
+    "nvlink_multicast",
+    *NEW_GROUP_S,
+}
+"""The keys that may be missing."""
+_OPTIONAL_KEYS |= {key for key in _LAYOUT if key.startswith(LOOPS_PREFIX)}
+LINEAR_SYN_RETRIES_SINCE = 6, 5
+"""The Linux release since which a SYN is first sent again every second, and no longer only at
+growing intervals (tcp_syn_linear_timeouts).
+"""
+Hosts: TypeAlias = npt.NDArray[np.int64]
+"""The number of each rank's host."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setting:
+    """The places of ranks in virtual time, and the costs of operations there."""
+
+    hosts: Hosts
+    costs: Costs
+    iteration_s: float
+    """Seconds per innermost iteration of local work."""
+    loops_s: Mapping[str, float] = field(default_factory=dict)
+    """Overrides of `iteration_s`, by loop name, and of NEW_GROUP_S."""
+    jitter: Jitter = field(default_factory=Jitter)
+    """The extra delay that every message has by chance."""
+    sharing: tuple[range, ...] = ()
+    """Ranks that share a CPU. All other ranks have one of their own."""
+    played_above: float = MAX_BLOCKS_BY_EVENTS
+    """The number of delivered blocks above which an AllGather is played: simulated in rounds, for
+    all ranks at once.
+    """
+    times_alone: bool = False
+    """True if only times are wanted, and neither the traffic nor the use of CPUs."""
+
+    def new_group_s(self, size: float) -> float:
+        """Return the seconds of one call of `new_group` for a group of `size` ranks."""
+        call_s, rank_s = (self.loops_s.get(key, usual) for key, usual in NEW_GROUP_S.items())
+        return call_s + size * rank_s
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """A cluster's hosts, and the costs of operations on them."""
+
+    profile: Profile
+
+    @property
+    def hosts(self) -> int:
+        """Return the number of hosts."""
+        return int(self.profile.values["hosts"].value)
+
+    @property
+    def gpus_per_host(self) -> int:
+        """Return the number of GPUs per host, which is also the most ranks that a host can have."""
+        return int(self.profile.values["gpus_per_host"].value)
+
+    @property
+    def hosts_per_rack(self) -> int:
+        """Return the number of hosts per rack; 1 if the file does not mention racks."""
+        per_rack = self.profile.values.get("hosts_per_rack")
+        return 1 if per_rack is None else int(per_rack.value)
+
+    @property
+    def iteration_s(self) -> float:
+        """Return the seconds per innermost iteration of local work."""
+        return self.profile.values["cpu.iteration"].value
+
+    @property
+    def jitter(self) -> Jitter:
+        """Return the delay that messages have by chance beyond their latency."""
+        values = self.profile.values
+        if "latency.jitter" not in values:
+            return Jitter()
+        shape = values.get("latency.jitter_distribution")
+        return Jitter(values["latency.jitter"].value, SHAPES[0] if shape is None else shape.words)
+
+    @property
+    def has_old_syn_retries(self) -> bool:
+        """Return whether the cluster's kernel is older than LINEAR_SYN_RETRIES_SINCE; False if the
+        file does not name a kernel. Raises UsageError for a text that is no release.
+        """
+        release = self.profile.values.get("kernel.release")
+        if release is None:
+            return False
+        numbers = re.match(r"(\d{1,4})\.(\d{1,4})(?!\d)", release.words.strip(), re.ASCII)
+        if numbers is None:
+            raise UsageError(f"{release.words!r}: expected a Linux release, such as 5.15")
+        return (int(numbers[1]), int(numbers[2])) < LINEAR_SYN_RETRIES_SINCE
+
+    @property
+    def has_nvls(self) -> bool:
+        """Return whether the file says that hosts have NVLink multicast. Raises UsageError."""
+        given = self.profile.values.get("nvlink_multicast")
+        word = "no" if given is None else given.words.strip().lower()
+        if word not in _ANSWERS:
+            raise UsageError(
+                f"{self.profile.name}: nvlink_multicast is {word!r}: expected yes or no"
+            )
+        return _ANSWERS[word]
+
+    def check_room(self, nranks: int, ranks_per_host: RanksPerHost) -> None:
+        """Raise UsageError if the hosts are too small or too few for so many ranks on each, or if
+        there are too many ranks to simulate.
+        """
+        check_simulated_ranks(nranks)
+        name, most, sizes = self.profile.name, self.gpus_per_host, host_sizes(ranks_per_host)
+        if max(sizes) > most:
+            raise UsageError(f"--ranks-per-host is {max(sizes)}: expected at most {most} on {name}")
+        if min(sizes) > 0 and (needed := HostMap(nranks, ranks_per_host).count) > self.hosts:
+            raise UsageError(
+                f"--ranks-per-host {','.join(map(str, sizes))}: {nranks} ranks need {needed} "
+                f"hosts, and {name} has {self.hosts}"
+            )
+
+    def setting(self, hosts: Hosts) -> Setting:
+        """Return the setting of ranks that are on these hosts."""
+        return Setting(
+            hosts=hosts,
+            costs=self.costs(),
+            iteration_s=self.iteration_s,
+            loops_s={
+                key.removeprefix(LOOPS_PREFIX): each.value
+                for key, each in self.profile.values.items()
+                if key.startswith(LOOPS_PREFIX) or key in NEW_GROUP_S
+            },
+            jitter=self.jitter,
+        )
+
+    def costs(self) -> Costs:
+        """Return the costs of the cluster's network and processes."""
+        values = {key: each.value for key, each in self.profile.values.items()}
+        is_old = self.has_old_syn_retries
+        return Costs(
+            latency_s=values["latency.between_hosts"],
+            intra_host_latency_s=values["latency.within_host"],
+            intra_rack_latency_s=values.get("latency.within_rack"),
+            hosts_per_rack=int(values.get("hosts_per_rack", 1)),
+            contention_s=values.get("cpu.contention", 0.0),
+            send_s=values["cpu.write"],
+            recv_s=values["cpu.read"],
+            store_read_s=values.get("cpu.store_read"),
+            byte_s=1 / values["network.bandwidth"],
+            connect_s=values["cpu.connect"],
+            accept_s=values["cpu.accept"],
+            listen_s=values["cpu.listen"],
+            somaxconn=int(values["kernel.somaxconn"]),
+            syn_retries_s=OLD_SYN_RETRIES_S if is_old else SYN_RETRIES_S,
+            syn_give_up_s=OLD_SYN_GIVE_UP_S if is_old else SYN_GIVE_UP_S,
+        )
+
+
+def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
+    """Return the cluster called `name`, or the one in the file of that path. Raises UsageError,
+    also if it has no room for `nranks` ranks; `flag` is the option that asks for them.
+    """
+    cluster = Cluster(read(FOLDER, name, _LAYOUT, _OPTIONAL_KEYS))
+    slots = cluster.hosts * cluster.gpus_per_host
+    if nranks > slots:
+        raise UsageError(
+            f"{flag} {nranks}: {name} has {cluster.hosts} hosts × {cluster.gpus_per_host} GPUs = "
+            f"{slots} places: fewer ranks, or a larger cluster"
+        )
+    try:
+        cluster.jitter  # noqa: B018
+    except UsageError as error:
+        raise UsageError(f"{name}: latency.jitter_distribution: {error}") from None
+    try:
+        cluster.has_old_syn_retries  # noqa: B018
+    except UsageError as error:
+        raise UsageError(f"{name}: kernel.release: {error}") from None
+    if cluster.profile.values["network.bandwidth"].low <= 0:
+        raise UsageError(f"{name}: network.bandwidth is 0: expected more")
+    if "latency.within_rack" in cluster.profile.values and cluster.hosts_per_rack == 1:
+        raise UsageError(f"{name}: latency.within_rack: expected hosts_per_rack too, above 1")
+    return cluster
+
+
+def check_simulated_ranks(nranks: int) -> None:
+    """Raise UsageError if there are too many ranks to simulate."""
+    if nranks > MAX_SIMULATED_RANKS:
+        raise UsageError(
+            f"-np {nranks}: at most {MAX_SIMULATED_RANKS:,} ranks can be simulated or projected\n"
+            "emucoll profile --target extrapolates to more from smaller sizes"
+        )
+
+
+def sequential_hosts(nranks: int, ranks_per_host: RanksPerHost) -> Hosts:
+    """Return the hosts of ranks that fill one host after another."""
+    sizes = HostMap(nranks, ranks_per_host).sizes
+    return np.repeat(np.arange(len(sizes), dtype=np.int64), sizes)

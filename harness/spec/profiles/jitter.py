@@ -1,0 +1,66 @@
+"""Random delay that messages have beyond their latency: a mean, and a distribution around it."""
+
+import math
+import random
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.suggestions import suggest_name
+
+SHAPES = ("exponential", "lognormal", "uniform")
+"""The names of the distributions."""
+SIGMA = 1.0
+"""The standard deviation of the lognormal distribution's logarithm. With it, one message in a
+hundred takes at least six times the mean.
+"""
+Draws: TypeAlias = npt.NDArray[np.float64]
+"""Delays in seconds."""
+
+
+@dataclass(frozen=True)
+class Jitter:
+    """A distribution of extra delays in seconds, never below 0."""
+
+    mean_s: float = 0.0
+    shape: str = SHAPES[0]
+    """The distribution: `exponential`; `lognormal`, with SIGMA; or `uniform`, from 0 to twice the
+    mean.
+    """
+
+    def __post_init__(self) -> None:
+        """Raise UsageError for an unknown distribution."""
+        if self.shape not in SHAPES:
+            raise UsageError(
+                f"there is no jitter {self.shape!r}: {suggest_name(self.shape, SHAPES)}"
+            )
+
+    def __bool__(self) -> bool:
+        """Return whether there is any delay."""
+        return self.mean_s > 0
+
+    def draw(self, draws: random.Random) -> float:
+        """Draw one message's extra delay."""
+        if self.shape == "lognormal":
+            return draws.lognormvariate(self._mu, SIGMA)
+        if self.shape == "uniform":
+            return draws.uniform(0.0, 2 * self.mean_s)
+        return draws.expovariate(1 / self.mean_s)
+
+    def draw_many(self, draws: "np.random.Generator", count: int) -> Draws:
+        """Draw the extra delays of many messages, shape (count,)."""
+        if self.shape == "lognormal":
+            return draws.lognormal(self._mu, SIGMA, count)
+        if self.shape == "uniform":
+            return draws.uniform(0.0, 2 * self.mean_s, count)
+        return draws.exponential(self.mean_s, count)
+
+    @property
+    def _mu(self) -> float:
+        """Return the mean of the lognormal distribution's logarithm that gives delays the mean
+        `mean_s`.
+        """
+        return math.log(self.mean_s) - SIGMA**2 / 2

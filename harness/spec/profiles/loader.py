@@ -1,0 +1,225 @@
+"""Profiles: TOML files of values with units, each with its source or marked as an assumption.
+
+    latency.between_hosts = { value = "50us", low = "20us", high = "100us", assumption = "…" }
+
+An unknown or a missing key, a missing unit and a value out of bounds raise a UsageError that names
+file and key, and says what was expected.
+"""
+
+import math
+import os
+from collections.abc import Callable, Iterator, Mapping
+from importlib.resources import files
+from importlib.resources.abc import Traversable
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.numbers import parse_count, parse_number, parse_share
+from emucoll.harness.spec.suggestions import suggest_name, unknown_name_error
+from emucoll.harness.spec.text_files import read_toml
+from emucoll.harness.spec.units import parse_size, parse_time
+from emucoll.harness.spec.user_text import normalize_text, quoted
+
+Kind: TypeAlias = Literal["time", "size", "count", "number", "share", "counts", "text"]
+"""The kind of a value: seconds, bytes, a whole number from 1 on, a number from 0 on, a number from
+0 to 1, a table of whole numbers by name, or words.
+"""
+_EXPECTED = {
+    "time": "a time with its unit, such as 50us",
+    "size": "a size with its unit, such as 3GB",
+    "count": "a whole number, 1 or more",
+    "number": "a number, 0 or more",
+    "share": "a number from 0 to 1",
+    "counts": "a table of whole numbers, each 1 or more",
+    "text": "words",
+}
+"""The description of each kind in errors."""
+_PARSE: dict[Kind, Callable[[str], float]] = {
+    "count": parse_count,
+    "number": parse_number,
+    "share": parse_share,
+}
+_BOUNDS: dict[Kind, tuple[float, float]] = {
+    "count": (1, 2**53),
+    "number": (0, math.inf),
+    "share": (0, 1),
+}
+"""The least and the greatest value of each kind. Counts above 2^53 would not be exact as floats,
+and values are floats.
+"""
+_VALUE_KEYS = ("value", "low", "high", "source", "assumption")
+"""The keys that a value's table may have."""
+
+
+class Value(NamedTuple):
+    """One value of a profile: seconds, bytes or a number. `low` and `high` are equal to `value`
+    unless the file gives them.
+    """
+
+    value: float
+    low: float
+    high: float
+    source: str | None
+    """The source; None if the value is an assumption."""
+    why: str
+    """The source, or the reason for the assumption."""
+    counts: Mapping[str, int] = {}
+    """The whole numbers of a table, by name; `value` is their sum."""
+    words: str = ""
+    """The words of a text; `value` is 0 then."""
+
+
+class Profile(NamedTuple):
+    """The content of a profile's file."""
+
+    name: str
+    """The name or path that the user gave."""
+    text: str
+    """What the profile describes, in one line."""
+    values: dict[str, Value]
+    """The values by dotted key."""
+
+
+def bundled_names(folder: str) -> list[str]:
+    """Return the names of the profiles that come with emucoll."""
+    return names_in(files("emucoll.profiles").joinpath(folder))
+
+
+def names_in(folder: Traversable) -> list[str]:
+    """Return the names of the profiles in `folder`; none if the folder cannot be read."""
+    try:
+        found = [each.name for each in folder.iterdir()]
+    except OSError:
+        return []
+    return sorted(name.removesuffix(".toml") for name in found if name.endswith(".toml"))
+
+
+def read(folder: str, name: str, layout: Mapping[str, Kind], optional: set[str]) -> Profile:
+    """Read the profile called `name` in `profiles/FOLDER`, or the user's file of that path.
+    `layout` has all possible keys; only those in `optional` may be missing. Raises UsageError.
+    """
+    return read_file(_find(folder, name), name, layout, optional)
+
+
+def read_file(
+    where: Traversable, name: str, layout: Mapping[str, Kind], optional: set[str]
+) -> Profile:
+    """Read the profile in the file `where`, which errors call `name`. The other arguments and
+    errors are those of `read`.
+    """
+    content = read_toml(where, name)
+    text = content.pop("text", "")
+    if not isinstance(text, str):
+        raise UsageError(f"{name}: text is {quoted(text)}: expected words")
+    values = {}
+    for key, entry in _entries(content):
+        if key not in layout:
+            raise UsageError(f"{name}: unknown key {quoted(key)}: {suggest_name(key, layout)}")
+        values[key] = _parse_value(f"{name}: {key}", entry, layout[key])
+    for key in layout:
+        if key not in values and key not in optional:
+            raise UsageError(f"{name}: {key} is missing: expected {_EXPECTED[layout[key]]}")
+    return Profile(name, text, values)
+
+
+def _find(folder: str, name: str) -> Traversable:
+    if name in bundled_names(folder):
+        return files("emucoll.profiles").joinpath(folder, f"{name}.toml")
+    if "/" in name or name.endswith(".toml") or os.path.isfile(name):
+        return Path(name)
+    raise unknown_name_error(folder.removesuffix("s"), name, bundled_names(folder))
+
+
+def _entries(content: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
+    """Yield all entries by dotted key. A table that has none of the keys of a value is a group of
+    entries.
+    """
+    for name, entry in content.items():
+        key = f"{prefix}{name}"
+        if isinstance(entry, dict) and not any(part in entry for part in _VALUE_KEYS):
+            yield from _entries(entry, f"{key}.")
+        else:
+            yield key, entry
+
+
+def _parse_value(key: str, entry: object, kind: Kind) -> Value:
+    """Return the value that a file has at `key`. Raises UsageError, which begins with `key`."""
+    if not isinstance(entry, dict):
+        raise UsageError(
+            f'{key} is {quoted(entry)}: expected {{ value = …, source = "…" }}, or an assumption'
+        )
+    for part in entry:
+        if part not in _VALUE_KEYS:
+            raise UsageError(
+                f"{key}: unknown part {quoted(part)}: {suggest_name(part, _VALUE_KEYS)}"
+            )
+    source, assumption = entry.get("source"), entry.get("assumption")
+    why = assumption if source is None else source
+    if (source is None) is (assumption is None) or not isinstance(why, str) or not why.strip():
+        raise UsageError(f"{key}: expected its origin: either source or assumption, in words")
+    if kind == "text":
+        return Value(0.0, 0.0, 0.0, source, why, words=_parse_text_entry(key, entry))
+    if kind == "counts":
+        counts = _parse_counts_entry(key, entry)
+        total = float(sum(counts.values()))
+        return Value(total, total, total, source, why, counts)
+    value, low, high = (
+        _parse_number_entry(f"{key}.{part}", entry.get(part), kind) if part in entry else None
+        for part in ("value", "low", "high")
+    )
+    if value is None:
+        raise UsageError(f"{key}: value is missing: expected {_EXPECTED[kind]}")
+    low, high = value if low is None else low, value if high is None else high
+    if not low <= value <= high:
+        raise UsageError(f"{key}: expected low ≤ value ≤ high, not {low:g}, {value:g}, {high:g}")
+    return Value(value, low, high, source, why)
+
+
+def _parse_text_entry(key: str, entry: Mapping[str, Any]) -> str:
+    words = entry.get("value")
+    words = str(words).lower() if isinstance(words, bool) else words
+    if not isinstance(words, str) or not words.strip() or entry.keys() & {"low", "high"}:
+        raise UsageError(f"{key}: expected value, {_EXPECTED['text']}")
+    return words
+
+
+def _parse_counts_entry(key: str, entry: Mapping[str, Any]) -> dict[str, int]:
+    """Return a table of whole numbers. Raises UsageError, which begins with `key`."""
+    counts = entry.get("value")
+    if not isinstance(counts, dict) or not counts or entry.keys() & {"low", "high"}:
+        raise UsageError(f"{key}: expected value, {_EXPECTED['counts']}")
+    return {
+        name: int(_parse_number_entry(f"{key}.value.{name!r}", count, "count"))
+        for name, count in counts.items()
+    }
+
+
+def _parse_number_entry(key: str, given: object, kind: Kind) -> float:
+    """Return a number, which the file has as a number or as a text that the command line would
+    accept, too. Raises UsageError.
+    """
+    expected = _EXPECTED[kind]
+    if kind in ("time", "size"):
+        return _parse_with_unit(key, given, kind)
+    try:
+        if isinstance(given, bool) or not isinstance(given, int | float | str):
+            raise UsageError("no number")
+        value = _PARSE[kind](str(given))
+    except UsageError:
+        value = -1.0
+    low, high = _BOUNDS[kind]
+    if not low <= value <= high:
+        raise UsageError(f"{key} is {quoted(given)}: expected {expected}")
+    return value
+
+
+def _parse_with_unit(key: str, given: object, kind: Kind) -> float:
+    """Return a time in seconds or a size in bytes, from a text with a unit. Raises UsageError."""
+    expected = _EXPECTED[kind]
+    if not isinstance(given, str) or not normalize_text(given).strip()[-1:].isalpha():
+        raise UsageError(f"{key} is {quoted(given)}: the unit is missing: expected {expected}")
+    try:
+        return parse_time(given) if kind == "time" else float(parse_size(given))
+    except UsageError as error:
+        raise UsageError(f"{key}: {error}") from None

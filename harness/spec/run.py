@@ -1,0 +1,538 @@
+"""The description of a run: one value that the command line makes, every worker receives, and every
+result repeats.
+
+It has all that is needed to repeat a run, and nothing about the machine. Formations and AllGathers
+are names here, which the registries resolve. Workers decode specs, so this module imports only
+msgspec and emucoll's errors.
+"""
+
+import difflib
+import ipaddress
+import math
+import re
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.groups import (
+    CALLED_INITS,
+    Callers,
+    GroupInit,
+    GroupKind,
+    StoreBarrier,
+    check_groups,
+)
+from emucoll.harness.spec.launch import Launch
+from emucoll.harness.spec.network_faults import (
+    EXAMPLES,
+    EXPECTED_FORMS,
+    HostFault,
+    LinkFault,
+    check_network_fault,
+    format_network_fault,
+    parse_network_fault,
+)
+from emucoll.harness.spec.numbers import parse_number, strip_thousands_commas
+from emucoll.harness.spec.skew import LateRanks, StartSkew
+from emucoll.harness.spec.suggestions import suggest_name
+from emucoll.harness.spec.units import parse_time
+from emucoll.harness.spec.user_text import quoted
+from emucoll.hosts import HostMap, RanksPerHost, host_sizes
+
+MIN_START_WINDOW = 3
+"""The smallest start window, in ranks per worker. Rank r waits for rank r + 1 while it forms, so a
+window of one or two per worker can deadlock.
+"""
+
+INT_MAX = 2**31 - 1
+"""The largest number of ranks, and of bytes in a record: NCCL and MPI count both in a C int, and a
+rank is sent as an i32.
+"""
+
+NO_ALLGATHER = "none"
+"""The value of `--allgather` with which a run ends when its ring has formed."""
+
+MAX_RESTARTS = 1000
+"""The most restarts of one run."""
+
+MAX_CHANNELS = 64
+"""The most channels: NCCL's MAXCHANNELS."""
+
+_MIN_STAGGER_RATE = 1e-3
+"""The lowest rate of `--uid-stagger-rate` apart from 0, in ranks per second."""
+MAX_HOP_DELAY_S = 10.0
+"""The longest delay of a message, in seconds. A longer one can't be a network's latency."""
+
+_MAX_SLOW_FACTOR = 1_000_000.0
+"""The largest factor by which a rank can be slowed down."""
+_MAX_COMPARED_CHARACTERS = 200
+"""The number of characters of a faulty text that are compared with valid ones, to limit the time
+that this takes.
+"""
+
+
+class RankFault(msgspec.Struct, frozen=True, kw_only=True, tag_field="target", tag="rank"):
+    """A fault of one rank.
+
+    `factor` belongs to "slow": the rank's work takes that many times as long. `where` belongs to
+    "corrupt". `at_s` belongs to "crash": in virtual time, the rank's process ends then.
+    """
+
+    rank: int
+    what: Literal["never-start", "raise", "slow", "corrupt", "crash"]
+    factor: float | None = None
+    at_s: float | None = None
+    where: Literal["header", "first", "last", "forwarded"] | None = None
+
+
+class ServerKill(msgspec.Struct, frozen=True, kw_only=True, tag_field="target", tag="server"):
+    """SIGKILL to the root or the store, sent when half of the ranks have checked in."""
+
+    server: Literal["root", "store"]
+
+
+class WorkerKill(msgspec.Struct, frozen=True, kw_only=True, tag_field="target", tag="worker"):
+    """SIGKILL to the worker with this index, sent when its first block arrives."""
+
+    worker: int
+
+
+Injection: TypeAlias = RankFault | ServerKill | WorkerKill | HostFault | LinkFault
+"""A fault that `--inject` can ask for."""
+
+
+class Spec(msgspec.Struct, frozen=True, kw_only=True):
+    """The description of a run.
+
+    If `workers` or `start_window` is None, the harness chooses. If `steps` is None, all steps run.
+    """
+
+    nranks: int
+    plan: str | None = None
+    """The name of a whole initialization, if one runs. Then `formation` is the plan's own, and
+    `allgather` and `record_bytes` are None.
+    """
+    formation: str = "tcpstore"
+    allgather: str | None = "ring-pipelined"
+    record_bytes: int | None = 28
+    """The number of bytes that one rank contributes."""
+    root: str = "builtin"
+    """The root: `builtin`, `libnccl`, `libnccl:PATH` or HOST:PORT."""
+    unique_id: str | None = None
+    """The name of a file with the unique id of a root at HOST:PORT."""
+    store: str = "builtin"
+    """The store: `builtin`, `torch` or HOST:PORT."""
+    channels: int | None = None
+    """The number of channels that a plan's ring check walks; None: 2."""
+    roots: int | None = None
+    """The number of roots, for formations that can have several; None: the formation's default."""
+    workers: int | None = None
+    """The number of worker processes."""
+    ranks_per_host: RanksPerHost = 8
+    start_window: int | None = None
+    """The number of ranks per worker that may form at the same time."""
+    steps: int | None = None
+    """The number of the AllGather's steps that run."""
+    groups: tuple[GroupKind, ...] = ()
+    """Process groups to bring up after the communicator of all ranks, kind by kind."""
+    group_init: GroupInit | None = None
+    """The way in which process groups are initialized."""
+    restarts: int = 0
+    """The number of times that all ranks are brought up again, each time under a new name."""
+    seed: int = 1
+    deadline_s: float = 600.0
+    handshake_s: float = 10.0
+    """Seconds that an accepted peer may take over its hello before it is dropped."""
+    external_ranks: tuple[int, ...] = ()
+    """Ranks that are other programs, in ascending order."""
+    inject: tuple[Injection, ...] = ()
+    ip: Literal["4", "6"] = "4"
+    bind: str = "127.0.0.1"
+    """The address at which the controller listens for its processes; loopback by default."""
+    uid_stagger_rate: float = 7000.0
+    """NCCL_UID_STAGGER_RATE: the number of check-ins per second at one root."""
+    uid_stagger_threshold: int = 256
+    """NCCL_UID_STAGGER_THRESHOLD: the number of ranks per root above which they stagger."""
+    hop_delay_s: float = 0.0
+    """Seconds by which every message is delayed."""
+    intra_host_delay_s: float | None = None
+    """Seconds by which messages between ring neighbours on one emulated host are delayed; None:
+    `hop_delay_s`.
+    """
+    start_skew: StartSkew | None = None
+    """The distribution of the ranks' start times; None: all start together."""
+    world: Literal["loopback", "virtual"] = "loopback"
+    cluster: str | None = None
+    """The name of a cluster, or its file, for virtual time."""
+    out: str | None = None
+    """The folder for the results; None: they are not kept."""
+    record: bool = True
+    """True if every span of every rank is kept in `out`, too."""
+    launch: Launch | None = None
+    """The hosts over which the ranks are spread; None for this machine alone."""
+    driver: Literal["compiled", "python"] = "compiled"
+    """What steps ring AllGathers and the store over TCP. Python does whatever the compiled engine
+    cannot.
+    """
+    serve: Literal["message-a-visit", "in-ring-order"] = "message-a-visit"
+    """Whether a rank in lockstep takes one message when its worker visits it, or all that have
+    come.
+    """
+    nvls: bool = True
+    """Whether hosts have NVLink multicast. It is False only with a plan to which that matters."""
+    group_callers: Callers = "all"
+    group_barrier: StoreBarrier = "off"
+    used_groups: tuple[str, ...] | None = None
+    """The kinds of groups that are ever used; None: all."""
+    group_layout: str | None = None
+    """The layout from which `groups` follow for this number of ranks, if there is one."""
+    leave: str | None = None
+    """The folder for what a real job would leave behind."""
+
+    @property
+    def host_map(self) -> HostMap:
+        """Return which ranks share an emulated host."""
+        return HostMap(self.nranks, self.ranks_per_host)
+
+    @property
+    def label(self) -> str:
+        """Return what runs, in a word or two, such as `nccl-2.27.7` or `tcpstore ring`."""
+        if self.allgather == NO_ALLGATHER:
+            return f"{self.formation} alone"
+        return self.plan or f"{self.formation} {self.allgather}"
+
+    @property
+    def is_recorded(self) -> bool:
+        """Return whether every span is kept."""
+        return self.record and self.out is not None
+
+    @property
+    def ranks_here(self) -> int:
+        """Return the number of ranks that run here: all but the external ones."""
+        return self.nranks - len(self.external_ranks)
+
+
+_ENDPOINT = re.compile(r"(?!libnccl:)(?:[\w.-]+|\[[\w:.]+\]):\d{1,9}", re.ASCII)
+
+
+def is_endpoint(server: str) -> bool:
+    """Return whether `server` is the HOST:PORT of a server that runs already."""
+    return _ENDPOINT.fullmatch(server) is not None
+
+
+def check(spec: Spec) -> None:
+    """Raise UsageError for values that no machine and no algorithm could run. Names and schedules
+    are checked by their registries.
+    """
+    _check_counts(spec)
+    if not (math.isfinite(spec.deadline_s) and spec.deadline_s > 0):
+        raise UsageError(f"--deadline is {spec.deadline_s:g} s: expected more than 0")
+    _check_bind(spec.bind)
+    if not (math.isfinite(spec.handshake_s) and spec.handshake_s > 0):
+        raise UsageError(f"--handshake-timeout is {spec.handshake_s:g} s: expected more than 0")
+    for delay_s in (spec.hop_delay_s, spec.intra_host_delay_s or 0.0):
+        if not 0 <= delay_s <= MAX_HOP_DELAY_S:
+            raise UsageError(f"--hop-delay is {delay_s:g} s: expected 0 to {MAX_HOP_DELAY_S:g} s")
+    if (spec.intra_host_delay_s or 0.0) > spec.hop_delay_s:
+        raise UsageError(
+            f"--hop-delay: {spec.intra_host_delay_s:g} s within a host is more than "
+            f"{spec.hop_delay_s:g} s between hosts: expected the longer one first"
+        )
+    if isinstance(spec.start_skew, LateRanks) and max(spec.start_skew.late_s) >= spec.nranks:
+        raise UsageError(
+            f"--start-skew: rank {max(spec.start_skew.late_s)} is none of 0 to {spec.nranks - 1}"
+        )
+    rate = spec.uid_stagger_rate
+    if not (math.isfinite(rate) and (rate == 0 or rate >= _MIN_STAGGER_RATE)):
+        raise UsageError(
+            f"--uid-stagger-rate is {rate:g}: expected ranks/s, at least "
+            f"{_MIN_STAGGER_RATE:g}, or 0 "
+            "for no stagger"
+        )
+    if spec.root not in ("builtin", "libnccl") and not (
+        re.fullmatch(r"libnccl:.+", spec.root, re.DOTALL) or is_endpoint(spec.root)
+    ):
+        raise UsageError(
+            f"--root {spec.root!r}: expected builtin, libnccl, libnccl:PATH or HOST:PORT"
+        )
+    if spec.unique_id is not None and not is_endpoint(spec.root):
+        raise UsageError("--unique-id belongs to a root that already runs; give --root HOST:PORT")
+    paths = (
+        ("--root", spec.root),
+        ("--out", spec.out),
+        ("--leave", spec.leave),
+        ("--unique-id", spec.unique_id),
+    )
+    for flag, path in ((flag, path or "") for flag, path in paths):
+        if "\0" in path or not is_utf8(path):
+            raise UsageError(f"{flag} {path!r}: expected a path in UTF-8, the encoding of results")
+    if spec.out == "":
+        raise UsageError("--out is empty: expected a directory ('.' for this one)")
+    check_groups(spec.groups, spec.nranks)
+    _check_external(spec)
+    _check_launch(spec)
+    if bool(spec.groups) != (spec.group_init is not None):
+        raise UsageError(
+            "--groups and --group-init belong together: give both, as in --group-init new_group "
+            "(only PyTorch's plans have a default), or leave both out"
+        )
+    _check_group_calls(spec)
+    if spec.groups and spec.allgather == NO_ALLGATHER:
+        raise UsageError("--groups: every group runs an AllGather; leave --allgather none out")
+    if spec.channels is not None and spec.plan is None:
+        raise UsageError("--channels applies to plans only; give --plan too, or leave it out")
+    if spec.store not in ("builtin", "torch") and not is_endpoint(spec.store):
+        raise UsageError(f"--store {spec.store!r}: expected builtin, torch or HOST:PORT")
+    for injection in spec.inject:
+        _check_injection(injection, spec)
+    _check_faults_agree(spec)
+
+
+def _check_group_calls(spec: Spec) -> None:
+    """Raise UsageError for options about calls of `new_group` that the run does not make."""
+    for flag, is_given, inits in (
+        ("--group-callers", spec.group_callers != "all", CALLED_INITS),
+        ("--group-barrier", spec.group_barrier != "off", CALLED_INITS),
+        ("--used-groups", spec.used_groups is not None, ("first_use",)),
+    ):
+        if is_given and spec.group_init not in inits:
+            raise UsageError(f"{flag} needs --groups with --group-init {' or '.join(inits)}")
+    names = [kind.name for kind in spec.groups]
+    for name in spec.used_groups or ():
+        if name not in names:
+            raise UsageError(
+                f"--used-groups: no kind is {quoted(name)}: {suggest_name(name, names)}"
+            )
+
+
+def _check_external(spec: Spec) -> None:
+    """Raise UsageError if the external ranks do not exist, are all ranks, or exclude another
+    option.
+    """
+    ranks = spec.external_ranks
+    if not ranks:
+        return
+    if ranks[-1] >= spec.nranks:
+        raise UsageError(
+            f"--external-ranks: there is no rank {ranks[-1]}, expected 0 to {spec.nranks - 1}"
+        )
+    if len(ranks) == spec.nranks:
+        raise UsageError(f"--external-ranks: all {spec.nranks} ranks are external: expected fewer")
+    for flag, given in (("--groups", spec.groups), ("--restarts", spec.restarts)):
+        if given:
+            raise UsageError(
+                f"--external-ranks and {flag}: external programs join only once, and only the "
+                "communicator of all ranks; leave one of the two out"
+            )
+    external = set(ranks)
+    for fault in spec.inject:
+        if isinstance(fault, RankFault) and fault.rank in external:
+            raise UsageError(
+                f"--inject {format_injection(fault)}: rank {fault.rank} is external: expected a "
+                "rank that runs here"
+            )
+
+
+def on_hosts(spec: Spec, launch: Launch | None) -> Spec:
+    """Return a file's spec spread over the hosts that the command line names, unless it is one of
+    virtual time. Raises UsageError.
+    """
+    if launch is not None and spec.world != "virtual":
+        spec = msgspec.structs.replace(spec, launch=launch)
+        _check_launch(spec)
+    return spec
+
+
+def _check_launch(spec: Spec) -> None:
+    """Raise UsageError for options that do not go with several hosts."""
+    if spec.launch is None:
+        return
+    if spec.world == "virtual":
+        raise UsageError("--launcher starts real processes: leave out either it or --world virtual")
+    network = spec.launch.network
+    if network is not None and (version := str(ipaddress.ip_network(network).version)) != spec.ip:
+        raise UsageError(f"--network {network} is IPv{version}: give --ip {version}")
+    for flag, server in (("--root", spec.root), ("--store", spec.store)):
+        if is_endpoint(server):
+            raise UsageError(
+                f"{flag} {server}: with --launcher the run starts its servers itself, on the "
+                "host of --servers-on"
+            )
+
+
+def _check_bind(bind: str) -> None:
+    try:
+        address = ipaddress.ip_address(bind)
+    except ValueError:
+        raise UsageError(f"--bind {bind!r}: expected an IP address of this machine") from None
+    if address.is_multicast or address.is_unspecified:
+        raise UsageError(f"--bind {bind}: expected one address of this machine")
+
+
+def _check_faults_agree(spec: Spec) -> None:
+    """Raise UsageError for faults that exclude each other: a rank has at most one fault of each
+    kind, and one that never starts or raises has no other.
+    """
+    before: dict[int, list[RankFault]] = {}
+    for fault in spec.inject:
+        if not isinstance(fault, RankFault):
+            continue
+        others = before.setdefault(fault.rank, [])
+        for other in others:  # there is at most one of each kind
+            ends = {"never-start", "raise"} & {fault.what, other.what}
+            if ends or (fault.what == other.what and fault.where == other.where):
+                raise UsageError(
+                    f"--inject {format_injection(other)} and {format_injection(fault)}: "
+                    f"rank {fault.rank} cannot do both"
+                )
+        others.append(fault)
+
+
+def _check_counts(spec: Spec) -> None:
+    """Raise UsageError for a whole number that is out of its range."""
+    bounds: tuple[tuple[str, int | None, int, int], ...] = (
+        ("-np", spec.nranks, 1, INT_MAX),
+        ("--record-bytes", spec.record_bytes, 0, INT_MAX),
+        ("--roots", spec.roots, 1, spec.nranks),
+        ("--channels", spec.channels, 1, MAX_CHANNELS),
+        ("--workers", spec.workers, 1, spec.nranks),
+        *(("--ranks-per-host", size, 1, INT_MAX) for size in host_sizes(spec.ranks_per_host)),
+        ("--start-window", spec.start_window, MIN_START_WINDOW, INT_MAX),
+        ("--steps", spec.steps, 1, INT_MAX),
+        ("--restarts", spec.restarts, 0, MAX_RESTARTS),
+        ("--seed", spec.seed, 0, 2**63 - 1),
+        ("--uid-stagger-threshold", spec.uid_stagger_threshold, 0, INT_MAX),
+    )
+    for name, value, low, high in bounds:
+        if value is not None and not low <= value <= high:
+            expected = f"at least {low}" if value < low else f"at most {high}"
+            raise UsageError(f"{name} is {value}: expected {expected}")
+
+
+def is_utf8(path: str) -> bool:
+    """Return False for a path whose bytes are not UTF-8. Python has them as lone surrogates."""
+    try:
+        path.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def _check_injection(injection: Injection, spec: Spec) -> None:
+    """Raise UsageError for a fault whose target does not exist in this run."""
+    text = format_injection(injection)
+    if isinstance(injection, RankFault) and not 0 <= injection.rank < spec.nranks:
+        raise UsageError(
+            f"--inject {text}: there is no rank {injection.rank}, expected 0 to {spec.nranks - 1}"
+        )
+    if isinstance(injection, HostFault | LinkFault):
+        check_network_fault(injection, spec.host_map.count)
+    is_virtual_only = isinstance(injection, HostFault | LinkFault) or (
+        isinstance(injection, RankFault) and injection.what == "crash"
+    )
+    if is_virtual_only and spec.world != "virtual":
+        raise UsageError(
+            f"--inject {text}: this fault needs --world virtual, which has hosts and links"
+        )
+    if isinstance(injection, WorkerKill):
+        workers = spec.nranks if spec.workers is None else spec.workers
+        if not 0 <= injection.worker < workers:
+            expected = f"expected 0 to {workers - 1}"
+            raise UsageError(f"--inject {text}: there is no worker {injection.worker}, {expected}")
+
+
+_RANK_FAULT = re.compile(
+    r"rank=(?P<rank>\d{1,9}):(?:(?P<plain>never-start|raise)|slow=(?P<factor>[^:=]+)"
+    r"|corrupt=(?P<where>header|first|last|forwarded))",
+    re.ASCII,
+)
+_RANK_CRASH = re.compile(r"rank=(?P<rank>\d{1,9}):crash@(?P<at>.+)", re.ASCII)
+_WORKER_KILL = re.compile(r"worker=(?P<worker>\d{1,9}):kill", re.ASCII)
+_SERVER_KILL = re.compile(r"(?P<server>root|store):kill")
+_EXAMPLES = (
+    "rank={n}:never-start",
+    "rank={n}:raise",
+    "rank={n}:slow=10",
+    "rank={n}:corrupt=header",
+    "rank={n}:corrupt=first",
+    "rank={n}:corrupt=last",
+    "rank={n}:corrupt=forwarded",
+    "root:kill",
+    "store:kill",
+    "worker={n}:kill",
+    "rank={n}:crash@5s",
+    *EXAMPLES,
+)
+
+
+def parse_injection(text: str) -> Injection:
+    """Return the fault that one `--inject` describes. Raises UsageError, which shows the most
+    similar valid text.
+    """
+    typed = text
+    text = re.sub(r"\s*([:=@/])\s*", r"\1", strip_thousands_commas(typed)).strip().lower()
+    if match := _RANK_FAULT.fullmatch(text):
+        rank = int(match["rank"])
+        if match["factor"] is not None:
+            return RankFault(rank=rank, what="slow", factor=_slow_factor(text, match["factor"]))
+        if match["where"] is not None:
+            return msgspec.convert(
+                {"target": "rank", "rank": rank, "what": "corrupt", "where": match["where"]},
+                RankFault,
+            )
+        return msgspec.convert({"target": "rank", "rank": rank, "what": match["plain"]}, RankFault)
+    if match := _RANK_CRASH.fullmatch(text):
+        return RankFault(rank=int(match["rank"]), what="crash", at_s=parse_time(match["at"]))
+    if (fault := parse_network_fault(text)) is not None:
+        return fault
+    if match := _SERVER_KILL.fullmatch(text):
+        return msgspec.convert({"target": "server", "server": match["server"]}, ServerKill)
+    if match := _WORKER_KILL.fullmatch(text):
+        return WorkerKill(worker=int(match["worker"]))
+    raise _bad_injection_error(typed)
+
+
+def format_injection(injection: Injection) -> str:
+    """Return the text that `parse_injection` reads as `injection`."""
+    match injection:
+        case ServerKill(server=server):
+            return f"{server}:kill"
+        case WorkerKill(worker=worker):
+            return f"worker={worker}:kill"
+        case RankFault(what="slow"):
+            return f"rank={injection.rank}:slow={repr(injection.factor).removesuffix('.0')}"
+        case HostFault() | LinkFault():
+            return format_network_fault(injection)
+        case RankFault(what="crash"):
+            return f"rank={injection.rank}:crash@{injection.at_s:g}s"
+        case RankFault(what="corrupt"):
+            return f"rank={injection.rank}:corrupt={injection.where}"
+        case RankFault():
+            return f"rank={injection.rank}:{injection.what}"
+
+
+def _slow_factor(text: str, digits: str) -> float:
+    factor = parse_number(digits)
+    if not 1 < factor <= _MAX_SLOW_FACTOR:
+        expected = f"a factor above 1 and up to {_MAX_SLOW_FACTOR:.0f}, as in slow=10"
+        raise UsageError(f"--inject {quoted(text)}: expected {expected}")
+    return factor
+
+
+def _bad_injection_error(text: str) -> UsageError:
+    """Return the error for a text that describes no fault. It shows the most similar valid text."""
+    text = text[:_MAX_COMPARED_CHARACTERS]
+    number = re.search(r"\d{1,9}", text, re.ASCII)
+    forms = [form.format(n=number[0] if number else 7) for form in _EXAMPLES]
+    targets = sorted({re.split("[=:]", form)[0] for form in forms})
+    # With a cutoff of 0 there is always a match, so the error shows something valid whatever was
+    # typed.
+    [target] = difflib.get_close_matches(re.split("[=:]", text)[0], targets, n=1, cutoff=0.0)
+    candidates = [form for form in forms if form.startswith(target)]
+    [near] = difflib.get_close_matches(text, candidates, n=1, cutoff=0.0)
+    return UsageError(
+        f"--inject {quoted(text)}: did you mean {near!r}? expected rank=R:never-start, "
+        "rank=R:raise, rank=R:slow=FACTOR, rank=R:corrupt=header|first|last|forwarded, root:kill, "
+        f"store:kill, worker=W:kill; in virtual time rank=R:crash@T, {EXPECTED_FORMS}"
+    )

@@ -1,1 +1,0 @@
-"""Text for terminals: tables and failures."""

@@ -1,0 +1,297 @@
+"""What is wrong with a job, from invented logs: who it is, where it is stuck, what comes first."""
+
+import random
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from emucoll.harness.diagnosis.init_analysis.match_ranks import InitLog
+from emucoll.harness.diagnosis.init_analysis.problems import summary_of
+from emucoll.harness.diagnosis.init_analysis.unfinished import find_stuck_ranks
+from emucoll.harness.diagnosis.nccl_logs.records import InitLine, Origin, StepReached
+from emucoll.harness.scaling.compare.logs_report import render_compare
+from emucoll.harness.scaling.compare.schema import CompareResult
+from tests.unit.diagnosis.logs.logs import (
+    bootstrap,
+    complete,
+    described,
+    init,
+    says,
+    start,
+    topology,
+    troubles,
+    version,
+)
+
+WAITS = "0.000050 0.000110 0.000900 0.002000 0.000000"
+PARTS = "0.30 0.10 0.01 0.01 0.05 0.01 0.02 0.00"
+
+
+def process(rank: int, per_host: int = 8) -> str:
+    """What stands before the lines of a rank that has a process of its own."""
+    return f"gpu{rank // per_host}:{400 + rank}:{700 + rank} [{rank % per_host}]"
+
+
+def whole(rank: int, nranks: int, comm_id: str, comm: str = "", of: int | None = None) -> str:
+    """All lines of one initialization, by the process of rank `of` where that is another one."""
+    p = process(rank if of is None else of)
+    return (
+        start(p, rank, nranks, comm_id, comm)
+        + bootstrap(p, "0.003500", WAITS)
+        + topology(p, rank, nranks, comm=comm)
+        + complete(p, rank, nranks, comm_id, comm)
+        + init(p, rank, nranks, "0.50", PARTS)
+    )
+
+
+# -- who never came
+
+
+def test_a_process_that_was_there_before_and_never_began() -> None:
+    """Rank 4 of the first communicator is rank 4 of the second, in which it is missing."""
+    text = "".join(whole(rank, 6, "0xe1") for rank in range(6))
+    text += "".join(start(process(r), r, 6, "0xe2", f"0xb{r}") for r in range(6) if r != 4)
+    (found,) = troubles(text)
+    assert (found.kind, found.communicator, found.ranks) == ("hang", 1, [[4, 4]])
+    assert found.processes == ["gpu0:404"]
+    assert found.what == (
+        "communicator 1 (0xe2): rank 4 is missing: process gpu0:404 never began this "
+        "initialization; ranks 0 to 3 and 5 wait for it"
+    )
+    assert "py-spy dump --pid 404` on gpu0" in found.next
+    assert not says(described(text)[1], "give their files too")
+
+
+def test_a_missing_rank_of_a_group_is_told_by_the_steps_between_the_others() -> None:
+    """Groups of every fourth rank of 16. Two lack one each, so that counting tells nothing."""
+    text = "".join(whole(rank, 16, "0xe1") for rank in range(16))
+    for rank in range(16):
+        if rank % 4 in (1, 2) and rank not in (5, 14):
+            text += start(process(rank), rank // 4, 4, f"0xe2{rank % 4}", f"0xb{rank}")
+    first, second = troubles(text)
+    assert "rank 1 is missing: process gpu0:405 never began" in first.what
+    assert "rank 3 is missing: process gpu1:414 never began" in second.what
+
+
+def test_the_only_process_without_a_communicator_is_the_missing_rank() -> None:
+    text = "".join(version(process(rank)) for rank in range(5))
+    text += "".join(start(process(rank), rank, 5, "0xe1") for rank in (0, 1, 2, 4))
+    (found,) = troubles(text)
+    assert "process gpu0:403 never began this initialization" in found.what
+
+
+def test_two_processes_that_could_both_be_the_missing_rank_are_not_named() -> None:
+    text = "".join(version(process(rank)) for rank in range(6))
+    text += "".join(start(process(rank), rank, 5, "0xe1") for rank in range(4))
+    (found,) = troubles(text)
+    assert (found.ranks, found.processes) == ([[4, 4]], [])
+    assert found.what.startswith("rank 4 is not in these logs")
+
+
+def test_a_whole_host_that_never_came() -> None:
+    text = "".join(whole(rank, 24, "0xe1") for rank in range(24))
+    text += "".join(start(process(r), r, 24, "0xe2", f"0xb{r}") for r in range(24) if r // 8 != 1)
+    (found,) = troubles(text)
+    assert "ranks 8 to 15 are missing: 8 processes on host gpu1 never began" in found.what
+
+
+def test_who_waits_for_a_process_that_is_stuck_itself_comes_after_it() -> None:
+    """Rank 1 waits in a pair for rank 2, which is gone, and so never comes to the pair with 0."""
+    text = "".join(whole(rank, 3, "0xe1") for rank in range(3))
+    text += start(process(0), 0, 3, "0xe2", "0xb0")
+    text += start(process(1), 0, 2, "0xe3", "0xb1")
+    first, second = troubles(text)
+    assert (first.communicator, second.communicator) == (2, 1)
+    assert "process gpu0:402 never began" in first.what
+    assert "processes gpu0:401 and gpu0:402 never began" in second.what
+
+
+def test_processes_that_make_their_communicators_in_different_orders() -> None:
+    text = "".join(whole(rank, 2, "0xe1") for rank in range(2))
+    text += start(process(0), 0, 2, "0xe2", "0xb0") + start(process(1), 1, 2, "0xe3", "0xb1")
+    found = troubles(text)
+    assert ["being stuck in another one" in each.what for each in found] == [True, True]
+    assert "in the same order" in found[0].next
+
+
+def test_lines_that_a_launcher_left_out_make_no_hang() -> None:
+    text = "".join(start(process(rank), rank, 4, "0xe1") for rank in range(3))
+    assert troubles(text)
+    assert troubles(text, folded=True) == []
+
+
+# -- where they are stuck
+
+
+def past_bootstrap(rank: int, nranks: int) -> str:
+    return start(process(rank), rank, nranks, "0xe1") + bootstrap(process(rank), "0.003500", WAITS)
+
+
+def test_ranks_that_are_stuck_behind_the_bootstrap() -> None:
+    (found,) = troubles("".join(past_bootstrap(rank, 3) for rank in range(3)))
+    assert found.kind == "hang"
+    assert found.what == (
+        "ranks 0 to 2 are past the bootstrap, and stuck while exchanging the topology"
+    )
+
+
+def test_ranks_that_are_stuck_while_they_connect() -> None:
+    """Rank 2's own topology line is lost; but rank 0 could not have completed without it."""
+    text = whole(0, 3, "0xe1") + past_bootstrap(1, 3) + topology(process(1), 1, 3)
+    (found,) = troubles(text + past_bootstrap(2, 3))
+    assert found.what == "ranks 1 and 2 are past the bootstrap, and stuck while connecting"
+    assert "NCCL_P2P_DISABLE=1" in found.next
+    assert found.next.endswith("; or its log is cut")
+
+
+def test_nobody_is_past_the_bootstrap_and_all_are_there() -> None:
+    text = "".join(version(p) + start(p, r, 9, "0xe1") for r in range(9) for p in [process(r)])
+    (found,) = troubles(text)
+    assert found.what == "all 9 ranks began, and none is past the bootstrap"
+    assert "NCCL_SOCKET_IFNAME" in found.next
+
+
+def test_who_has_connected_waits_for_those_that_connect() -> None:
+    log = InitLog()
+    origins = [Origin("", "n", 50 + rank, 80 + rank) for rank in range(4)]
+    for rank, origin in enumerate(origins):
+        line = InitLine(
+            origin=origin,
+            stage="START",
+            function=None,
+            comm=f"0x{rank}",
+            rank=rank,
+            nranks=4,
+            comm_id="0xe1",
+        )
+        log.add(0, line)
+        log.add(0, StepReached(origin, "connecting"))
+        if rank != 2:
+            log.add(0, StepReached(origin, "connected"))
+    (communicator,) = log.finish()
+    stuck = find_stuck_ranks(communicator, None)
+    assert stuck is not None
+    assert (stuck.ranks, stuck.ahead) == ([2], [0, 1, 3])
+
+
+# -- who is who
+
+
+def test_several_processes_are_one_rank() -> None:
+    """As where a launcher sets no RANK: each takes 0."""
+    text = "".join(start(process(number), 0, 3, "0xe1", f"0xb{number}") for number in range(3))
+    (found,) = troubles(text)
+    assert (found.kind, found.ranks) == ("rank-twice", [[0, 0]])
+    assert found.what == (
+        "processes gpu0:400, gpu0:401 and gpu0:402 say that they are rank 0, and none is ranks 1 "
+        "and 2"
+    )
+    (communicator,) = described(text)
+    assert (communicator.generation, communicator.seen) == (0, 1)
+    assert not says(communicator, "give their files too")
+
+
+def test_a_job_that_was_launched_twice() -> None:
+    """Two processes for each rank, at the same time."""
+    text = "".join(
+        start(process(8 * job + rank), rank, 2, "0xe1", f"0xb{job}{rank}")
+        for rank in range(2)
+        for job in range(2)
+    )
+    (found,) = troubles(text)
+    assert found.what == "ranks 0 and 1 are each claimed by several processes"
+    assert "launched twice" in found.next
+
+
+def test_a_second_attempt_with_the_same_id_is_a_restart() -> None:
+    text = "".join(
+        start(process(8 * attempt + rank), rank, 2, "0xe1", f"0xb{attempt}{rank}")
+        for attempt in range(2)
+        for rank in range(2)
+    )
+    assert [each.generation for each in described(text)] == [0, 1]
+    assert "rank-twice" not in {found.kind for found in troubles(text)}
+
+
+def test_processes_that_disagree_on_the_number_of_ranks() -> None:
+    text = "".join(start(process(rank), rank, 4, "0xe1") for rank in range(2))
+    text += start(process(9), 2, 3, "0xe1")
+    (found,) = troubles(text)
+    assert found.kind == "sizes-differ"
+    assert "processes gpu0:400 and gpu0:401 say 4 and process gpu1:409 says 3" in found.what
+
+
+# -- who failed
+
+
+def test_a_process_that_says_why_it_failed_comes_before_those_that_wait() -> None:
+    text = "".join(start(process(rank), rank, 4, "0xe1") for rank in range(4))
+    gone = "NCCL WARN socketProgress: Connection closed by remote peer gpu0<40123>\n"
+    text += "".join(f"{process(rank)} misc/socket.cc:80 {gone}" for rank in (0, 1, 2))
+    text += f"{process(3)} init.cc:9 NCCL WARN Cuda failure 'out of memory'\n"
+    (found,) = troubles(text)
+    assert found.what == (
+        "rank 3 (process gpu0:403) failed: Cuda failure 'out of memory' [the GPU's memory is full]"
+        "; ranks 0 to 2 wait for it"
+    )
+    assert "nvidia-smi" in found.next
+
+
+# -- what comes first
+
+
+def test_the_one_that_hangs_is_shown_first_of_many() -> None:
+    text = ""
+    for number in range(12):
+        for rank in range(2):
+            text += whole(rank, 2, f"0xe{number:02}", f"0xb{number:02}{rank}")
+    text += whole(0, 2, "0xe99", "0xb990") + start(process(1), 1, 2, "0xe99", "0xb991")
+    communicators = described(text)
+    found = troubles(text)
+    summary = summary_of(found, communicators)
+    result = CompareResult(ok=True, communicators=communicators, troubles=found, summary=summary)
+    lines = render_compare(result).splitlines()
+    assert lines[0].startswith("# communicator 12 (0xe99): rank 1 is past the bootstrap")
+    assert lines[1].startswith("#   next: ")
+    heads = [line for line in lines[2:] if line.startswith("# communicator ")]
+    assert "0xe99" in heads[0]
+    assert max(map(len, lines)) <= 100
+
+
+def test_a_job_without_fault_is_said_to_be_one() -> None:
+    text = "".join(whole(rank, 3, "0xe1") for rank in range(3))
+    assert troubles(text) == []
+    assert summary_of([], described(text)) == (
+        "nothing is wrong: all 3 ranks completed their initialization"
+    )
+    assert summary_of([], described(start(process(0), 0, 2, "0xe1"))) is None
+
+
+@settings(max_examples=15)
+@given(st.integers(0, 2**32))
+def test_whatever_is_lost_something_can_be_said(seed: int) -> None:
+    """Nested groups, lines lost, repeated or in another file: who began is not called missing."""
+    chance = random.Random(seed)
+    lines = "".join(whole(rank, 8, "0xe1") for rank in range(8)).splitlines(keepends=True)
+    for rank in range(8):
+        lines += whole(rank // 2, 4, f"0xe2{rank % 2}", f"0xb{rank}", rank).splitlines(True)
+    lost = chance.choice((0.02, 0.2, 0.6))
+    files = ["", ""]
+    for line in lines:
+        for _ in range(chance.choice((1, 1, 1, 2))):
+            if chance.random() > lost:
+                files[chance.random() < 0.1] += line
+    communicators = described(*files)
+    found = troubles(*files)
+    result = CompareResult(ok=True, communicators=communicators, troubles=found)
+    assert render_compare(result)
+    for each in found:
+        assert each.communicator is None or each.communicator < len(communicators)
+        if each.kind == "hang" and "never began" in each.what and each.communicator is not None:
+            comm_id = communicators[each.communicator].comm_id
+            for name in each.processes:
+                begun = f"{name}:"
+                assert not any(
+                    line.startswith(begun) and f"commId {comm_id} " in line
+                    for line in "".join(files).splitlines()
+                )

@@ -1,0 +1,102 @@
+"""The pages of projections, sweeps and effective training time, which a report makes of their
+results alone.
+"""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from emucoll.harness.cli.html_report.build import write_report
+from emucoll.harness.results.codec import to_json
+from emucoll.harness.results.schema import Document
+from emucoll.harness.results.storage import RESULT_FILE
+from emucoll.harness.scaling.project.schema import (
+    ProjectedPhase,
+    ProjectedPlan,
+    ProjectResult,
+    PublishedPoint,
+)
+from tests.unit.report.html.test_page import Read, read
+
+NASTY = "<b>mine</b>:plan"
+
+
+def plan(name: str, n: int) -> ProjectedPlan:
+    """Of its 10 s a phase within another has 6, and 14 small ones 0.1 each."""
+    inner = ProjectedPhase(name="bootstrap.ring", seconds=6.0, law="n", within="bootstrap")
+    small = [ProjectedPhase(name=f"small-{i}", seconds=0.1, law="n") for i in range(14)]
+    outer = ProjectedPhase(name="bootstrap", seconds=8.6, law="n")
+    return ProjectedPlan(
+        name=name,
+        n=n,
+        total_s=10.0,
+        low_s=8.0,
+        high_s=15.0,
+        largest_phase="bootstrap.ring",
+        phases=[outer, inner, *small],
+    )
+
+
+PROJECTION = ProjectResult(
+    kind="projected",
+    ok=True,
+    cluster="a cluster",
+    plans=[plan(name, n) for name in ("nccl-2.27.7", NASTY) for n in (1024, 98304)],
+    published=[
+        PublishedPoint(system="theirs", plan="nccl-2.27.7", n=98304, seconds=12.0, source="here")
+    ],
+)
+
+
+def shown(result: Document, directory: Path) -> Read:
+    (directory / RESULT_FILE).write_bytes(to_json(result))
+    told = write_report(str(directory))
+    assert told.sections[-2:] == ["numbers", "environment"]
+    assert told.missing == []
+    return read(directory)
+
+
+def test_a_projection(tmp_path: Path) -> None:
+    page = shown(PROJECTION, tmp_path)
+    text = " ".join(page.words)
+    assert "Initialization (projected)" in text
+    assert NASTY in text
+    first, second = page.figures["plan-0"], page.figures["plan-1"]
+    bars = {each["name"]: each["y"] for each in first["data"] if each["type"] == "bar"}
+    assert bars == {
+        "bootstrap": pytest.approx([2.6, 2.6]),
+        "bootstrap.ring": [6.0, 6.0],
+        "all else": pytest.approx([1.4, 1.4]),
+    }
+    assert "published" in [each["name"] for each in first["data"]]
+    # One scale for both, with room for the interval, and one legend beside no plot.
+    assert first["layout"]["yaxis"]["range"] == second["layout"]["yaxis"]["range"]
+    assert first["layout"]["yaxis"]["range"][1] > 15
+    assert not any(each["layout"]["showlegend"] for each in page.figures.values())
+
+
+def test_a_projection_of_nothing(tmp_path: Path) -> None:
+    failed = msgspec.structs.replace(PROJECTION, plans=[], published=[], ok=False)
+    assert shown(failed, tmp_path).figures == {}
+
+
+@pytest.mark.parametrize(
+    ("kept", "charts", "says"),
+    [
+        ("ett", {"ett"}, "effective training time: projected"),
+        ("project", {"plan-0"}, "Initialization (projected)"),
+        ("sweep", {"metric-0", "metric-1"}, "tcpstore ring"),
+    ],
+)
+def test_of_the_kept_result_alone(
+    repository: Path, tmp_path: Path, kept: str, charts: set[str], says: str
+) -> None:
+    """Though the picture that the command drew is gone."""
+    data = (repository / "tests" / "released" / "98e21c2" / kept / RESULT_FILE).read_bytes()
+    (tmp_path / RESULT_FILE).write_bytes(data)
+    assert write_report(str(tmp_path)).sections == ["picture", "numbers", "environment"]
+    page = read(tmp_path)
+    assert page.figures.keys() >= charts
+    assert all(each["data"] for each in page.figures.values())
+    assert says in " ".join(page.words)

@@ -1,0 +1,67 @@
+"""Text in Markdown is shown letter by letter, whatever is in it: in a table, and in a list."""
+
+from html.parser import HTMLParser
+
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from markdown_it import MarkdownIt
+
+from emucoll.harness.formatting import printable
+from emucoll.harness.report import markdown
+
+NASTY = st.one_of(
+    st.text(),
+    st.lists(st.sampled_from([*r"""\`*_{}[]<>()#+-.!|~&@$:1a"""]), max_size=9).map("".join),
+)
+
+
+class Cells(HTMLParser):
+    """What stands in each cell and item, and the elements that there are."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__()
+        self.texts: list[str] = []
+        self.elements: set[str] = set()
+        self.feed(MarkdownIt("commonmark").enable(["table", "strikethrough"]).render(text))
+        self.close()
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.elements.add(tag)
+        if tag in ("td", "li"):
+            self.texts.append("")
+
+    def handle_data(self, data: str) -> None:
+        if self.texts:
+            self.texts[-1] += data
+
+
+def one_line(text: str) -> str:
+    return printable(" ".join(text.split()))
+
+
+@settings(max_examples=25)
+@given(st.lists(st.tuples(NASTY, NASTY), min_size=1, max_size=3))
+@example([("a|b\\|c", "<img src=x>"), ("`one", "two`"), ("# x\r\ny", "1. @somebody _all_")])
+def test_a_table_holds_what_was_put_into_it(rows: list[tuple[str, str]]) -> None:
+    read = Cells("\n".join(markdown.table(("one", "two"), rows)))
+    assert [each.strip() for each in read.texts] == [one_line(cell) for row in rows for cell in row]
+    assert read.elements == {"table", "thead", "tbody", "tr", "th", "td"}
+
+
+@settings(max_examples=25)
+@given(NASTY, NASTY)
+@example("- # 1. name", "| a |\n|---|\n&lt;")
+def test_an_item_holds_what_was_put_into_it(name: str, text: str) -> None:
+    read = Cells(markdown.item(name, text))
+    assert [each.strip() for each in read.texts] == [f"{one_line(name)}: {one_line(text)}".strip()]
+    assert read.elements == {"ul", "li"}
+
+
+def test_what_is_no_markup_stays_readable() -> None:
+    assert markdown.escape_markdown("store.cpu_s of nccl-2.27.7, 64 ranks") == (
+        "store.cpu_s of nccl-2.27.7, 64 ranks"
+    )
+
+
+def test_nobody_is_called() -> None:
+    assert "@somebody" not in markdown.escape_markdown("by @somebody")

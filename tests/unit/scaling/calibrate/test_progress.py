@@ -1,0 +1,9 @@
+"""What progress says while a machine is calibrated."""
+
+from emucoll.harness.scaling.calibrate.measure import PROGRESS_LABELS, Sizes, specs_of
+
+
+def test_every_run_is_told_in_words() -> None:
+    runs = specs_of(Sizes())
+    assert PROGRESS_LABELS.keys() == runs.keys()
+    assert not set(PROGRESS_LABELS.values()) & runs.keys()

@@ -1,0 +1,127 @@
+"""Gates, from values alone."""
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import pytest
+
+from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
+from emucoll.harness.scaling.check.schema import GateResult
+from emucoll.harness.scaling.check.spec import Gate, GateKind
+
+SIZES = 128, 256, 512, 1024, 2048
+
+
+def judged(
+    gate: Gate, sizes: Mapping[int, tuple[Sequence[float], Sequence[float]]], in_pairs: bool = True
+) -> GateResult:
+    values = {n: Values(*each) for n, each in sizes.items()}
+    return judge(gate, MetricSeries(gate.metrics[0], "", "ring", values, in_pairs))
+
+
+def gate(kind: GateKind, metric: str = "ranks.messages", **bounds: object) -> Gate:
+    return Gate(kind=kind, metrics=(metric,), **bounds)  # type: ignore[arg-type]
+
+
+def test_one_message_more_a_rank_fails_and_one_less_passes() -> None:
+    exact = gate("exact", above_base=0.0)
+    for more, verdict in ((1, "fail"), (0, "pass"), (-1, "pass")):
+        told = judged(exact, {n: ([6.0 * n], [(6.0 + more) * n]) for n in SIZES})
+        assert told.verdict == verdict
+        assert told.base is not None and told.candidate is not None
+        assert told.candidate - told.base == more * (told.nranks or 0)
+
+
+def test_the_size_that_fails_is_told() -> None:
+    told = judged(gate("exact", above_base=0.0), {8: ([8.0], [8.0]), 16: ([16.0], [17.0])})
+    assert (told.verdict, told.nranks, told.bound, told.ratio) == ("fail", 16, 16.0, 17 / 16)
+
+
+def test_of_several_runs_the_least_counts() -> None:
+    """A retry adds to a count now and then."""
+    told = judged(gate("exact", above_base=0.0), {8: ([9.0, 8.0], [10.0, 8.0])})
+    assert told.verdict == "pass"
+
+
+def test_a_bound_per_rank_needs_no_base() -> None:
+    twice = gate("exact", per_rank=True, at_most=2.0)
+    for each, verdict in ((2, "pass"), (2.01, "fail")):
+        told = judged(twice, {n: ([], [each * n]) for n in SIZES})
+        assert (told.verdict, told.base, told.bound) == (verdict, None, 2.0)
+        assert told.name == "ranks.messages of ring, per rank"
+
+
+def test_where_the_base_had_none_any_is_more() -> None:
+    assert judged(gate("exact", above_base=0.0), {8: ([0.0], [1.0])}).verdict == "fail"
+
+
+@pytest.mark.parametrize(
+    ("power", "allowed", "verdict"),
+    [(1, "n", "pass"), (2, "n", "fail"), (1, "n²", "pass"), (0, "constant", "pass"),
+     (1, "constant", "fail"), (1, "log n", "fail")],
+)  # fmt: skip
+@pytest.mark.parametrize("metric", ["ranks.messages", "ranks.cpu_s"])
+def test_growth(metric: str, power: int, allowed: str, verdict: str) -> None:
+    draws = np.random.default_rng(3)
+    noise = 0.0 if metric == "ranks.messages" else 0.02
+    sizes = {
+        n: ([], [(3.0 + 0.5 * n**power) * (1 + noise * draws.standard_normal()) for _ in range(4)])
+        for n in SIZES
+    }
+    told = judged(gate("law", metric, grows=allowed), sizes)
+    assert told.verdict == verdict, told
+    assert told.bound == allowed
+
+
+def test_what_there_is_none_of_does_not_grow() -> None:
+    assert judged(gate("law", grows="constant"), {n: ([], [0.0]) for n in SIZES}).verdict == "pass"
+    cpu = gate("law", "ranks.cpu_s", grows="constant")
+    assert judged(cpu, {n: ([], [0.0]) for n in SIZES}).verdict == "pass"
+
+
+def measured(ratio: float, seed: int, pairs: int, noise: float = 0.055) -> GateResult:
+    """As measured here: what the machine does to both is 10 times what it does to their ratio."""
+    draws = np.random.default_rng(seed)
+    speed = np.exp(0.5 * draws.standard_normal(pairs))
+    base = speed * np.exp(noise / 2**0.5 * draws.standard_normal(pairs))
+    candidate = ratio * speed * np.exp(noise / 2**0.5 * draws.standard_normal(pairs))
+    return judged(gate("time", "store.cpu_s", above_base=0.07), {8: (list(base), list(candidate))})
+
+
+def until_told(ratio: float, seed: int, most: int = 15) -> str:
+    """As a check goes: another pair, until it is clear."""
+    for pairs in range(1, most + 1):
+        told = measured(ratio, seed, pairs)
+        if told.verdict != "inconclusive":
+            break
+    return told.verdict
+
+
+def test_seconds_are_told_apart_and_noise_is_no_regression() -> None:
+    """Of 300 that take as long hardly one fails and few are left open; of 300 that take 15 % longer
+    nearly all fail.
+    """
+    same = [until_told(1.0, seed) for seed in range(300)]
+    assert same.count("fail") <= 1
+    assert same.count("inconclusive") <= 15
+    slower = [until_told(1.15, 1000 + seed) for seed in range(300)]
+    assert slower.count("fail") >= 285
+
+
+def test_few_runs_tell_nothing_yet() -> None:
+    told = measured(2.0, 1, 3)
+    assert (told.verdict, told.pairs, told.ratio) == ("inconclusive", 3, None)
+
+
+def test_a_bound_in_seconds_without_a_base() -> None:
+    second = gate("time", "total_s", at_most=1.0)
+    assert judged(second, {8: ([], [0.5, 0.55, 0.6, 0.5])}).verdict == "pass"
+    assert judged(second, {8: ([], [1.5, 1.55, 1.6, 1.5])}).verdict == "fail"
+
+
+def test_a_stored_base_is_not_taken_in_pairs() -> None:
+    seconds = gate("time", "rss_bytes_per_rank", above_base=0.01)
+    same = {8: ([100.0, 100.1, 99.9, 100.0], [100.1, 100.0, 99.9, 100.0, 100.1])}
+    assert judged(seconds, same, in_pairs=False).verdict == "pass"
+    more = {8: ([100.0, 100.1, 99.9, 100.0], [103.1, 103.0, 102.9, 103.0, 103.1])}
+    assert judged(seconds, more, in_pairs=False).verdict == "fail"

@@ -1,0 +1,281 @@
+"""From evidence to findings: noise does not outrank what was played, what grows clearly does."""
+
+from dataclasses import replace
+
+import msgspec
+import numpy as np
+import pytest
+
+from emucoll.harness.results.schema import HotKey
+from emucoll.harness.scaling.profile.findings import (
+    Evidence,
+    PhaseTimes,
+    estimate_exponent,
+    fastest_growing,
+    law_over_sizes,
+    ranked_findings,
+)
+from emucoll.harness.scaling.profile.known_bottlenecks import (
+    GATHERS,
+    BottleneckQuery,
+    find_bottleneck,
+    ring_bottleneck,
+)
+from emucoll.harness.scaling.profile.measure import Metric, Series
+from emucoll.harness.scaling.profile.schema import Finding
+from emucoll.harness.scaling.profile.simulate import Blame, Part, Stretch
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.loading import find_plan
+from emucoll.sim.path import What
+
+SIZES = (16, 32, 64, 128, 256)
+TARGET = 4096
+RING = ("rank", "bootstrap.ring")
+
+
+def evidence(series: Series, alone: str | None = None, ring_s: float = 1.0) -> Evidence:
+    """A ring whose steps take as long as there are ranks, and what was measured."""
+    spec = ProfileSpec(n=SIZES, target=TARGET, formation="tcpstore", allgather="ring")
+    what: What = "steps"
+    blames, seconds = {}, {}
+    for n in (*SIZES, 1024, TARGET):
+        seconds[n] = ring_s * n / TARGET
+        stretch = Stretch("rank 0", RING[1], what, 0.0, seconds[n])
+        owner = {} if alone is None else {RING: alone}
+        blames[n] = Blame(seconds[n], {Part(*RING, what): seconds[n]}, [stretch], owner)
+    timed = PhaseTimes(*RING, seconds, {what: seconds[TARGET]})
+    return Evidence(spec, series, [timed], blames, {RING[1]: "rings.py:7 in Ring.exchanges"})
+
+
+def measured(values: dict[int, list[float]], *metric: str) -> Series:
+    return {Metric(metric[0], metric[1], metric[2]): values}  # type: ignore[arg-type]
+
+
+def first(series: Series) -> Finding:
+    return ranked_findings(evidence(series))[0]
+
+
+def test_what_was_played_is_named_with_its_place() -> None:
+    finding = first({})
+    assert (finding.entity, finding.phase, finding.law) == ("rank", "bootstrap.ring", "n")
+    assert finding.share_at_target == 1.0
+    assert finding.location == "rings.py:7 in Ring.exchanges"
+    assert "See rings.py:7" in finding.text
+
+
+@pytest.mark.parametrize(("seen", "law"), [(0.75, "n"), (0.3, "none fits"), (1.5, "none fits")])
+def test_what_others_hide_at_the_target_keeps_its_law(seen: float, law: str) -> None:
+    """Somebody else is waited for meanwhile. More than the law says is another threshold."""
+    seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 1e-4 * TARGET * seen}
+    assert law_over_sizes(PhaseTimes("store", "serve", seconds, {"bytes": 1.0})) == law
+
+
+def test_what_was_not_played_tells_no_law() -> None:
+    seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 2e-4 * TARGET}
+    timed = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}, skipped_size=TARGET)
+    assert law_over_sizes(timed) == "n"
+    assert estimate_exponent(timed) == pytest.approx((1.0, 1.0, 1.0))
+
+
+@pytest.mark.parametrize(
+    ("plan", "fix"),
+    [
+        (
+            "nccl-2.22.3",
+            "both ways round (NCCL 2.28.7 and later), fewer of them, without the sizes",
+        ),
+        ("nccl-2.30.7", "fewer of them, without the sizes"),
+    ],
+)
+def test_no_plan_is_told_what_it_does_already(plan: str, fix: str) -> None:
+    assert ring_bottleneck(find_plan(plan).gathers, 64).fix == fix
+
+
+@pytest.mark.parametrize(
+    ("plan", "nroots", "asked", "fix"),
+    [
+        (
+            "nccl-2.22.3",
+            1,
+            BottleneckQuery("rank", "bootstrap.delay", "wait", "sleep"),
+            "a stagger by rate",
+        ),
+        (
+            "nccl-2.27.7",
+            1,
+            BottleneckQuery("rank", "bootstrap.delay", "wait", "sleep"),
+            "a higher NCCL_UID",
+        ),
+        ("nccl-2.27.7", 1, BottleneckQuery("root", "serve", "cpu"), "several roots"),
+        ("pytorch", 768, BottleneckQuery("root", "serve", "cpu"), "fewer ranks a root"),
+        ("nccl-2.27.7", 1, BottleneckQuery("rank", "allgathers.ring_check", "cpu"), "a bitmap"),
+        ("nccl-2.28.9", 1, BottleneckQuery("rank", "allgathers.ring_check", "cpu"), None),
+    ],
+)
+def test_nor_of_its_other_steps(
+    plan: str, nroots: int, asked: BottleneckQuery, fix: str | None
+) -> None:
+    found = find_bottleneck(asked, find_plan(plan), nroots)
+    assert (None if found is None else found.fix[: len(fix or "")]) == fix
+
+
+def test_allgathers_are_told_of_by_the_one_that_takes_the_most() -> None:
+    """A schedule's place and advice, not those of whichever comes last."""
+    gathers = {"bootstrap.addresses": 0.97, "bootstrap.allgather": 0.03}
+    seconds = {n: n / TARGET for n in (*SIZES, TARGET)}
+    found = Evidence(
+        ProfileSpec(n=SIZES, target=TARGET, formation="tcpstore", allgather="bruck"),
+        {},
+        [PhaseTimes("rank", GATHERS, seconds, {"steps": 1.0}, gathers)],
+        {n: Blame(s, {}, []) for n, s in seconds.items()},
+        {"bootstrap.addresses": "rings.py:7 in Ring", "bootstrap.allgather": "bruck.py:7 in Bruck"},
+    )
+    [finding] = ranked_findings(found)
+    assert finding.location == "rings.py:7 in Ring"
+    assert (finding.known_fix or "").startswith("both ways round")
+
+
+def test_noise_of_one_repeat_does_not_outrank_it() -> None:
+    draws = np.random.default_rng(3)
+    for _ in range(20):
+        noise = {n: [float(draws.uniform(0.0005, 0.002)) * n / 64] for n in SIZES}
+        assert first(measured(noise, "root", "serve", "cpu")).phase == "bootstrap.ring"
+
+
+def test_a_clear_square_does() -> None:
+    draws = np.random.default_rng(3)
+    clear = {n: (1e-6 * n**2 * draws.normal(1, 0.02, 3)).tolist() for n in SIZES}
+    finding = first(measured(clear, "rank", "bootstrap.check", "cpu"))
+    assert (finding.entity, finding.phase, finding.law) == ("rank", "bootstrap.check", "n²")
+    assert finding.at_target_low is not None and finding.at_target_high is not None
+    assert finding.at_target_low <= 1e-6 * TARGET**2 <= finding.at_target_high
+    assert 0 < (finding.share_at_target or 0) < 1
+
+
+@pytest.mark.parametrize(("times", "is_told"), [(2.0, False), (4.0, True)])
+def test_a_loop_that_is_declared_may_take_longer_here(times: float, is_told: bool) -> None:
+    """It is charged in virtual time, by a cluster's file, and this machine may be slower."""
+    spec = ProfileSpec(n=SIZES, target=TARGET, plan="nccl-2.30.7")
+    phase = "rest.same_process"
+    loops = {n: [times * 1e-8 * n**2] * 3 for n in SIZES}
+    seconds = {n: 1e-8 * n**2 for n in (*SIZES, TARGET)}
+    played = PhaseTimes("rank", phase, seconds, {"cpu": 1.0})
+    found = replace(evidence(measured(loops, "rank", phase, "cpu")), spec=spec, timed=[played])
+    assert ("measured" in {each.kind for each in ranked_findings(found)}) is is_told
+
+
+@pytest.mark.parametrize(("charged_s", "is_told"), [(0.0, True), (0.3, True), (1.0, False)])
+def test_a_server_nobody_waits_for_is_told_of_if_it_takes_more_than_it_is_charged(
+    charged_s: float, is_told: bool
+) -> None:
+    """One rank is late, say: all that a store does is done by then, and on no path."""
+    served = {n: [1e-3 * n] * 3 for n in SIZES}
+    found = evidence(measured(served, "store", "serve", "cpu"))
+    found.blames[TARGET] = replace(found.at_target, served_s={"store": charged_s})
+    assert ("store" in {each.entity for each in ranked_findings(found)}) is is_told
+
+
+def test_both_shares_are_told_where_two_laws_fit() -> None:
+    """And what it is for one rank, and for all that wait for it."""
+    alike = {n: [1e-3 * n * np.log2(n) ** 0.5 * each for each in (0.7, 1, 1.3)] for n in SIZES}
+    finding = first(measured(alike, "store", "serve", "cpu"))
+    assert len(finding.laws) > 1
+    assert list(finding.shares_by_law) == finding.laws
+    for law, share in finding.shares_by_law.items():
+        assert f"{share:.0%} (as {law})" in finding.text
+    assert finding.per_rank_at_target == finding.at_target
+    assert finding.in_total_at_target == TARGET * finding.at_target
+    assert "It is emucoll's own, in Python: --store torch" in finding.text
+
+
+@pytest.mark.parametrize(
+    ("seconds", "says"),
+    [
+        ({128: 1.0, 256: 2.0, TARGET: 900.0}, "too few sizes tell how it grows"),
+        ({128: 0.0, 256: 0.0, 512: 0.0, 1024: 2.0, TARGET: 200.0}, "begins above most sizes"),
+    ],
+)
+def test_why_there_is_no_law(seconds: dict[int, float], says: str) -> None:
+    found = evidence({}, ring_s=seconds[TARGET])
+    spec = msgspec.structs.replace(found.spec, n=tuple(sorted(seconds))[:-1])
+    timed = PhaseTimes(*RING, seconds, {"steps": seconds[TARGET]})
+    assert says in ranked_findings(replace(found, spec=spec, timed=[timed]))[0].text
+
+
+def test_what_may_not_grow_is_no_law_of_growth() -> None:
+    """Up to the target, a logarithm of such a factor is hardly more than a constant."""
+    flat = {n: [1e3 * (1 + 0.01 * np.log2(n)) * each for each in (0.9, 1, 1.1)] for n in SIZES}
+    finding = first(measured(flat, "rank", "bootstrap.check", "cpu"))
+    assert len(finding.laws) > 1
+    assert finding.laws[0] == "constant"
+    assert ", does not grow, or as log n" in finding.text
+
+
+def test_what_may_be_most_of_it_is_told_however_little_it_may_be() -> None:
+    """It is in the whole of which all shares are."""
+    values = {16: 7e-5, 32: 8e-5, 64: 1.9e-4, 128: 7.2e-4, 256: 1.8e-3}
+    noisy = {n: [0.6 * value, 1.4 * value] for n, value in values.items()}
+    findings = ranked_findings(evidence(measured(noisy, "rank", "bootstrap.poll", "cpu")))
+    assert {each.phase for each in findings} == {"bootstrap.ring", "bootstrap.poll"}
+    assert sum(each.share_at_target or 0.0 for each in findings) == pytest.approx(1.0)
+
+
+def test_what_a_server_computes_counts_beside_what_was_played() -> None:
+    cheap = {n: [1e-7 * n] * 3 for n in SIZES}
+    assert {
+        each.entity for each in ranked_findings(evidence(measured(cheap, "store", "serve", "cpu")))
+    } == {"rank"}
+
+
+@pytest.mark.parametrize(
+    ("requests", "name"),
+    [
+        ([2], "one store serves everybody"),
+        ([256], "one key of the store is read by all"),
+        ([256, 255, 3], "one key of the store is read by all"),
+        ([256, 255, 255], "many keys of the store are read by all"),
+        ([9000, 255, 255], "one key of the store is asked for again and again"),
+    ],
+)
+def test_a_key_that_all_ask_for_is_named(requests: list[int], name: str) -> None:
+    busy = {n: [1e-3 * n] * 3 for n in SIZES}
+    found = replace(
+        evidence(measured(busy, "store", "serve", "cpu")),
+        hot_keys=[
+            HotKey(key=key, requests=times)
+            for key, times in zip(("topology", "a", "b"), requests, strict=False)
+        ],
+    )
+    finding = ranked_findings(found)[0]
+    assert finding.text.startswith(f"{name} (serve)")
+    assert (f"'topology' was asked for {requests[0]} times at 256" in finding.text) is (
+        requests != [2]
+    )
+    assert "topology" not in ranked_findings(found)[1].text
+
+
+def test_memory_counts_by_what_a_rank_may_have() -> None:
+    keeps = {n: [2e6 * n * n] * 2 for n in SIZES}  # 8 GB a rank at the target
+    finding = first(measured(keeps, "rank", "all", "memory"))
+    assert (finding.resource, finding.law, finding.share_at_target) == ("memory", "n²", None)
+    assert finding.in_total_at_target == finding.at_target
+    assert finding.per_rank_at_target == finding.at_target / TARGET
+    fewer = {n: [2e6 * n] * 2 for n in SIZES}
+    assert first(measured(fewer, "rank", "all", "memory")).phase == "bootstrap.ring"
+
+
+def test_one_rank_is_named_where_it_is_the_same_at_every_size() -> None:
+    finding = ranked_findings(evidence({}, alone="rank 7"))[0]
+    assert finding.entity == "rank 7"
+    assert "of rank 7 alone" in finding.text
+    assert finding.text.startswith("one rank is late (bootstrap.ring)")
+
+
+def test_what_overtakes_the_verdict_is_named_too() -> None:
+    loops = {n: [2e-8 * n**2] * 3 for n in SIZES}
+    findings = ranked_findings(evidence(measured(loops, "rank", "rest.loop", "cpu")))
+    fastest = fastest_growing(findings)
+    assert findings[0].phase == "bootstrap.ring"
+    assert fastest is not None and fastest.phase == "rest.loop"
+    assert fastest_growing(findings[:1]) is None
+    assert fastest_growing([]) is None

@@ -1,0 +1,174 @@
+"""Published times beside the model's: the fitted constant, the misses, and each figure's basis."""
+
+import pytest
+
+from emucoll.harness.report.progress import Silent
+from emucoll.harness.scaling.project.published import published_values
+from emucoll.harness.scaling.project.simulate import Simulators, Task, Times
+from emucoll.harness.scaling.validate import published as beside_published
+from emucoll.harness.scaling.validate.published import (
+    excess_over_trend_s,
+    fit,
+    phases_of,
+    ratios_of,
+    rows_of,
+    scaled_total_s,
+)
+from emucoll.harness.scaling.validate.report import render_validate
+from emucoll.harness.scaling.validate.run import (
+    _cancellation_warnings,
+    _out_of_range_warnings,
+    validate,
+)
+from emucoll.harness.scaling.validate.schema import ValidateResult
+from emucoll.harness.scaling.validate.spec import ValidateSpec
+from emucoll.harness.spec.profiles.loader import Value
+
+SIZES = (8192, 32768, 98304)
+
+
+def published(*totals: float) -> dict[str, Value]:
+    return {
+        f"nccl.{n}": Value(total, total, total, "somebody", "somebody")
+        for n, total in zip(SIZES, totals, strict=True)
+    }
+
+
+def line(per_rank: float) -> dict[int, float]:
+    """A total of so much a rank."""
+    return {n: per_rank * n for n in SIZES}
+
+
+def test_what_the_model_has_is_left_with_no_residual() -> None:
+    exact = published(*(3.0 + 1e-3 * n for n in SIZES))
+    draws = [line(each) for each in (0.9e-3, 1e-3, 1.1e-3)]
+    rows = rows_of("nccl", exact, fit(line(1e-3), draws, 3.0 + 8.192))
+    assert [row.knob_value_s for row in rows] == pytest.approx([3.0] * 3)
+    assert [row.residual for row in rows] == pytest.approx([0.0] * 3, abs=1e-12)
+    assert all(row.inside for row in rows)
+    assert [row.fitted for row in rows] == [True, False, False]
+    assert rows[0].low_s == pytest.approx(rows[0].high_s)  # every draw has a knob of its own
+    assert rows[2].low_s < rows[2].published_s < rows[2].high_s
+
+
+def test_a_miss_is_a_miss() -> None:
+    rows = rows_of("nccl", published(11.2, 40.0, 300.0), fit(line(1e-3), [line(1e-3)] * 3, 11.2))
+    assert [row.inside for row in rows] == [True, False, False]
+    assert rows[2].residual == pytest.approx((98.304 + 11.2 - 8.192) / 300.0 - 1)
+
+
+def test_what_no_sum_of_growing_parts_can_explain_is_bounded() -> None:
+    """Between 10 s and 100.112 s the line is at 34.576 s."""
+    rows = rows_of("nccl", published(10.0, 40.0, 100.112), fit(line(1e-3), [line(1e-3)], 10.0))
+    assert [excess_over_trend_s(rows, row) for row in rows] == pytest.approx([0.0, 5.424, 0.0])
+    (warning,) = _out_of_range_warnings(rows)
+    assert "nccl at 32768 lies 5.4 s above the line between its neighbours" in warning.text
+
+
+def test_the_ratio_of_two_systems_is_surer_than_either() -> None:
+    """A cluster that is twice as slow is so for both."""
+    draws = [line(each) for each in (1e-3, 2e-3)]
+    fitted = {
+        "nccl": fit(line(3e-3), [{n: 3 * s for n, s in each.items()} for each in draws], 0.0),
+        "ncclx": fit(line(1e-3), draws, 0.0),
+    }
+    for ratio in ratios_of(fitted, published_values()):
+        assert (ratio.low, ratio.projected, ratio.high) == pytest.approx((3.0, 3.0, 3.0))
+    assert ratio.published == pytest.approx(265 / 24)
+
+
+def test_a_constant_is_never_negative() -> None:
+    (row, *_) = rows_of("nccl", published(1.0, 2.0, 3.0), fit(line(1e-3), [line(1e-3)], 1.0))
+    assert (row.knob_value_s, row.projected_s) == (0.0, pytest.approx(8.192))
+
+
+def simulated(task: Task) -> Times:
+    """Stand in for virtual time: 0.2 ms a rank of bootstrap, 0.4 of AllGathers, 0.05 of rest."""
+    n = task.spec.nranks
+    phases = {"bootstrap": 0.2e-3 * n, "allgathers": 0.4e-3 * n, "rest": 0.05e-3 * n}
+    return Times(0.65e-3 * n, phases, dict.fromkeys(phases))
+
+
+@pytest.fixture
+def compared(monkeypatch: pytest.MonkeyPatch) -> ValidateResult:
+    """The result of `validate --published` if plans took the times of `simulated`."""
+    monkeypatch.setattr(beside_published, "simulate", simulated)
+    monkeypatch.setattr(
+        Simulators, "simulate_all", lambda _self, tasks, _done: [simulated(task) for task in tasks]
+    )
+    return validate(ValidateSpec(published=True), Silent())
+
+
+def test_nothing_but_the_constant_is_added_to_a_plans_time(compared: ValidateResult) -> None:
+    totals = [row.projected_s for row in compared.published if row.system == "nccl"]
+    assert totals == pytest.approx([14.5 + 0.65e-3 * (n - 8192) for n in SIZES])
+
+
+def test_every_figure_says_what_it_is_based_on(compared: ValidateResult) -> None:
+    assert [row.basis for row in compared.published] == ["reconstructed"] * 6
+    assert [ratio.basis for ratio in compared.published_ratios] == ["reconstructed"] * 2
+    assert [row.basis for row in compared.published_phases] == ["predicted"] * 4
+    lines = render_validate(compared).splitlines()
+    assert max(map(len, lines)) <= 100
+    assert [line.split()[-1] for line in lines if not line.startswith("#")] == ["reconstructed"] * 6
+    words = " ".join(line.lstrip("# ") for line in lines)
+    for origin in ("fitted to the total at 8,192", "#1789", "cpu.store_read", "#1791"):
+        assert origin in words
+
+
+def test_the_timing_line_is_compared_phase_by_phase(compared: ValidateResult) -> None:
+    phases = {row.phase: (row.published_s, row.projected_s) for row in compared.published_phases}
+    assert phases == {
+        "bootstrap": pytest.approx((46.74, 19.6608)),
+        "allgathers": pytest.approx((9.12, 39.3216)),
+        "other": pytest.approx((2.10, 4.9152)),
+        "total": pytest.approx((57.96, 63.8976)),
+    }
+    warnings = {warning.code: warning.text for warning in compared.warnings}
+    assert "0.42 times the real bootstrap and 4.3 times" in warnings["errors-cancel"]
+
+
+@pytest.mark.parametrize(
+    ("bootstrap_s", "allgathers_s"),
+    [(45.0, 10.0), (50.0, 20.0), (20.0, 200.0)],
+    ids=["both agree", "one misses", "the total misses too"],
+)
+def test_errors_that_do_not_cancel_are_not_said_to(bootstrap_s: float, allgathers_s: float) -> None:
+    phases = {"bootstrap": bootstrap_s, "allgathers": allgathers_s}
+    times = Times(bootstrap_s + allgathers_s + 2, phases, dict.fromkeys(phases))
+    assert _cancellation_warnings(phases_of(times, published_values())) == []
+
+
+@pytest.mark.scale
+@pytest.mark.timeout(900)
+def test_the_model_misses_nccls_largest_total_and_the_phases_of_the_timing_line(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The expected times are sums of the cluster file's values."""
+    monkeypatch.setattr(beside_published, "DRAWS", 4)
+    result = validate(ValidateSpec(published=True), Silent())
+    n = 98304
+    pairs = n * n / 2
+    stagger_s, ring_check_s, pair_loop_s = n * 1e-3, 2 * pairs * 2.7e-9, pairs * 1e-9
+    # A step is a size and then a block. Seven of eight links are within a host.
+    allgather_s = n * 2 * ((7 * 15e-6 + 50e-6) / 8 + 5e-6 + 5e-6)
+    # After the last check-in the root dials every rank in turn, which takes a round trip at least.
+    root_s = n * (2 * 50e-6 + 15e-6 + 5e-6)
+    (largest,) = (row for row in result.published if (row.system, row.n) == ("nccl", n))
+    assert largest.projected_s - largest.knob_value_s == pytest.approx(
+        stagger_s + root_s + 5 * allgather_s + ring_check_s + pair_loop_s, rel=0.03
+    )
+    assert (largest.published_s, largest.inside) == (265, False)
+    phases = {row.phase: row.projected_s for row in result.published_phases}
+    assert phases["bootstrap"] == pytest.approx(n / 7000 + allgather_s, rel=0.05)
+    assert phases["allgathers"] == pytest.approx(2 * allgather_s + ring_check_s, rel=0.05)
+    assert {warning.code for warning in result.warnings} == {"outside", "errors-cancel"}
+
+
+def test_parts_change_as_they_did_at_few_ranks() -> None:
+    within = {"bootstrap": None, "bootstrap.ring": "bootstrap", "rest": None}
+    base = Times(3.0, {"bootstrap": 2.0, "bootstrap.ring": 1.5, "rest": 1.0}, within)
+    changed = Times(4.0, {"bootstrap": 3.5, "bootstrap.ring": 3.0, "rest": 1.0}, within)
+    large = Times(33.0, {"bootstrap": 20.0, "bootstrap.ring": 18.0, "rest": 10.0}, within)
+    # The ring twice as long: 36 + 2 + 10 in the mean, of which the total was 33 / 30.
+    assert scaled_total_s(large, base, changed) == pytest.approx(48.0 * 33 / 30)
