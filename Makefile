@@ -8,7 +8,7 @@
 #   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root (SCALE=ci: likewise)
 #   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index (SCALE=ci: likewise)
 #   make test-all      all of the above: every test, for more than an hour
-#   make lint          ruff, mypy --strict, import-linter
+#   make lint          ruff (checks and format), mypy --strict, import-linter
 #   make bench         emucoll beside C programs and beside its first release, as ratios (about 15 minutes)
 #   make clean         removes .venv and everything that was built or measured here
 #
@@ -78,6 +78,7 @@ test-all:
 
 lint: $(VENV)/.installed-dev
 	$(VENV)/bin/ruff check --output-format=concise .
+	$(VENV)/bin/ruff format --check --quiet .
 	$(VENV)/bin/mypy --strict
 	$(VENV)/bin/lint-imports --no-logo
 

@@ -27,6 +27,7 @@ def test_types(repository: Path) -> None:
 
 def test_style(repository: Path) -> None:
     check(repository, str(TOOLS / "ruff"), "check", "--output-format=concise", ".")
+    check(repository, str(TOOLS / "ruff"), "format", "--check", ".")
 
 
 @pytest.mark.parametrize(
