@@ -4,6 +4,7 @@
 Ranks have loopback addresses, and so must the servers that they connect to.
 """
 
+import contextlib
 import ipaddress
 import socket
 from pathlib import Path
@@ -33,7 +34,7 @@ def external_root(spec: Spec) -> UniqueId | None:
     address = _resolve_address("--root", spec.root)
     if spec.unique_id is None:
         return UniqueId(DEFAULT_COMM_MAGIC, address)
-    return UniqueId(_read_id(spec.unique_id).magic, address)
+    return UniqueId(_read_unique_id(spec.unique_id).magic, address)
 
 
 def check_servers_listen(spec: Spec) -> None:
@@ -53,18 +54,18 @@ def _is_listening(address: Address) -> bool:
     they cannot be read.
     """
     port = f"{address.port:04X}"
-    ours = {f"{format_proc_ip(ip)}:{port}" for ip in (address.host, "0.0.0.0", "::")}
-    if not address.is_ipv6:  # a listener for both families is listed so
-        ours.add(f"{format_proc_ip(f'::ffff:{address.host}')}:{port}")
+    matching = {f"{format_proc_ip(ip)}:{port}" for ip in (address.host, "0.0.0.0", "::")}
+    if not address.is_ipv6:  # a dual-stack listener is listed with the IPv4-mapped address
+        matching.add(f"{format_proc_ip(f'::ffff:{address.host}')}:{port}")
     try:
         for table in ("/proc/net/tcp", "/proc/net/tcp6"):
             with open(table) as lines:
-                next(lines)
+                next(lines)  # the header
                 for line in lines:
-                    words = line.split()
-                    if words[3] != _LISTEN_STATE:  # listeners come first, then only connections
+                    _, local_address, _, state, *_ = line.split()
+                    if state != _LISTEN_STATE:  # listeners come first, then only connections
                         break
-                    if words[1] in ours:
+                    if local_address in matching:
                         return True
     except (OSError, StopIteration):
         return True
@@ -76,7 +77,9 @@ def format_proc_ip(ip: str) -> str:
     byte order.
     """
     packed = ipaddress.ip_address(ip).packed
-    return "".join(packed[at : at + 4][::-1].hex().upper() for at in range(0, len(packed), 4))
+    return "".join(
+        packed[start : start + 4][::-1].hex().upper() for start in range(0, len(packed), 4)
+    )
 
 
 def external_servers(spec: Spec) -> set[str]:
@@ -84,17 +87,15 @@ def external_servers(spec: Spec) -> set[str]:
     return {name for name in ("root", "store") if is_endpoint(getattr(spec, name))}
 
 
-def _read_id(path: str) -> UniqueId:
+def _read_unique_id(path: str) -> UniqueId:
     """Read a unique id from a file that holds it as bytes or in hexadecimal. Raises UsageError."""
     try:
         data = Path(path).read_bytes()
     except OSError as error:
         raise UsageError(f"--unique-id {path}: {error.strerror}") from None
     if len(data) != UNIQUE_ID_BYTES:
-        try:
+        with contextlib.suppress(ValueError):
             data = bytes.fromhex(data.decode())
-        except ValueError:
-            pass
     if len(data) != UNIQUE_ID_BYTES:
         raise UsageError(
             f"--unique-id {path}: {len(data)} bytes, and a unique id has {UNIQUE_ID_BYTES}: as "
@@ -113,10 +114,10 @@ def _resolve_address(flag: str, text: str) -> Address:
     if not 0 < number < 65_536:
         raise UsageError(f"{flag} {text}: there is no port {number}")
     try:
-        found = socket.getaddrinfo(host.strip("[]"), number, type=socket.SOCK_STREAM)
+        *_, sockaddr = socket.getaddrinfo(host.strip("[]"), number, type=socket.SOCK_STREAM)[0]
     except socket.gaierror as error:
         raise UsageError(f"{flag} {text}: {error.strerror}") from None
-    ip = ipaddress.ip_address(found[0][4][0])
+    ip = ipaddress.ip_address(sockaddr[0])
     if not ip.is_loopback:
         raise UsageError(
             f"{flag} {text}: ranks have loopback addresses and reach no other: give one of this "

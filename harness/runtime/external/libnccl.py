@@ -51,12 +51,9 @@ def find_library(path: str | None = None) -> Path:
                 "which --root libnccl then finds"
             )
         return Path(path)
-    found = _find_in_wheels() or _find_in_library_path()
-    if found is not None:
-        return found
-    name = ctypes.util.find_library("nccl")
-    if name is not None:
-        return Path(name)
+    library = _find_in_wheels() or _find_in_library_path() or ctypes.util.find_library("nccl")
+    if library is not None:
+        return Path(library)
     raise UsageError(
         f"a real root needs {_SONAME}, and this machine has none. "
         "Get it with `pip install nvidia-nccl-cu12`, or give the path of one"
@@ -68,7 +65,8 @@ def interface_of(address: str) -> str:
     import psutil
 
     interfaces = psutil.net_if_addrs().items()
-    return next((name for name, own in interfaces if any(a.address == address for a in own)), "lo")
+    names = (name for name, entries in interfaces for entry in entries if entry.address == address)
+    return next(names, "lo")
 
 
 def _find_in_wheels() -> Path | None:
@@ -133,7 +131,7 @@ class LibncclRoot:
         buffer = ctypes.create_string_buffer(UNIQUE_ID_BYTES)
         self._check("ncclGetUniqueId", self._get_unique_id(buffer))
         unique_id = UniqueId.unpack(buffer.raw)
-        # With NCCL_COMM_ID set, 2.18 still draws a random magic, so the variable is checked too.
+        # With NCCL_COMM_ID set, 2.18 still picks a random magic, so the variable is checked too.
         if unique_id.magic == DEFAULT_COMM_MAGIC or os.environ.get("NCCL_COMM_ID"):
             raise UsageError(
                 "NCCL_COMM_ID is set, in the environment or in an nccl.conf: libnccl then starts "
@@ -148,18 +146,22 @@ class LibncclRoot:
         except AttributeError:
             raise UsageError(f"{self._library} is not libnccl: it has no {name}") from None
 
-    def _check(self, what: str, result: int) -> None:
-        """Raise UsageError or HarnessError if the result of the call `what` is an error."""
+    def _check(self, function: str, result: int) -> None:
+        """Raise UsageError or HarnessError unless `result`, the ncclResult_t that `function`
+        returned, is ncclSuccess.
+        """
         if result == _SUCCESS:
             return
         text = self._get_error_string(result).decode(errors="replace")
         detail = self._last_error()
-        message = f"{what} of {self._library} failed: {text}" + (f": {detail}" if detail else "")
+        message = f"{function} of {self._library} failed: {text}" + (
+            f": {detail}" if detail else ""
+        )
         if result == _INVALID_USAGE or _NO_INTERFACE in detail.lower():
             family = os.environ.get("NCCL_SOCKET_FAMILY")
-            only = f" of family {family} (NCCL_SOCKET_FAMILY)" if family else ""
+            family_note = f" of family {family} (NCCL_SOCKET_FAMILY)" if family else ""
             raise UsageError(
-                f"{message}. Has interface {self._interface} an address{only} other than ::1?"
+                f"{message}. Has interface {self._interface} an address{family_note} other than ::1?"
             )
         raise HarnessError(message)
 

@@ -29,8 +29,8 @@ def refuse_missing_torch() -> None:
 
 
 def _disable_dns_lookups() -> None:
-    """Make glibc look host names up in /etc/hosts alone in this process, whatever nsswitch.conf
-    says.
+    """Make glibc look host names up in /etc/hosts alone in this process, regardless of
+    nsswitch.conf.
     """
     configure = getattr(ctypes.CDLL(None), "__nss_configure_lookup", None)
     if configure is not None:

@@ -8,7 +8,7 @@ the servers' threads live as long as their objects, and a manager that receives 
 process.
 
 The extension has no version, so its release is recognized by the fields of its messages. An
-extension with other messages is refused: each side would ignore the fields that it doesn't know,
+extension with other messages is rejected: each side would ignore the fields that it doesn't know,
 and the consequences would look like a fault of the job.
 """
 
@@ -85,7 +85,7 @@ class RunningServer:
     def __init__(self, server: Any) -> None:
         """`server` is torchft's object, which listens already."""
         self._server = server
-        port = server.address().rpartition(":")[2]  # before it stands this machine's name
+        port = server.address().rpartition(":")[2]  # the host part is this machine's name
         self.address = Address(HOST, int(port))
 
     def close(self) -> None:
@@ -119,25 +119,25 @@ class Torchft:
         except (RuntimeError, OverflowError, TimeoutError) as error:
             raise HarnessError(f"torchft's {type(server).__name__} fails: {error}") from None
 
-    def _start_lighthouse(self, asked: Lighthouse) -> Any:
+    def _start_lighthouse(self, settings: Lighthouse) -> Any:
         return self._module.LighthouseServer(
             bind=f"{HOST}:0",
-            min_replicas=asked.required,
-            join_timeout_ms=round(asked.join_timeout_s * 1000),
-            quorum_tick_ms=round(asked.tick_s * 1000),
-            heartbeat_timeout_ms=round(asked.heartbeat_timeout_s * 1000),
+            min_replicas=settings.required,
+            join_timeout_ms=round(settings.join_timeout_s * 1000),
+            quorum_tick_ms=round(settings.tick_s * 1000),
+            heartbeat_timeout_ms=round(settings.heartbeat_timeout_s * 1000),
         )
 
-    def _start_manager(self, asked: Manager) -> Any:
+    def _start_manager(self, settings: Manager) -> Any:
         return self._module.ManagerServer(
-            replica_id=asked.replica,
-            lighthouse_addr=f"http://{asked.lighthouse}",
+            replica_id=settings.replica,
+            lighthouse_addr=f"http://{settings.lighthouse}",
             hostname=HOST,
             bind=f"{HOST}:0",
-            store_addr=asked.store,
-            world_size=asked.ranks,
-            heartbeat_interval=timedelta(seconds=asked.heartbeat_interval_s),
-            connect_timeout=timedelta(seconds=asked.connect_timeout_s),
+            store_addr=settings.store,
+            world_size=settings.ranks,
+            heartbeat_interval=timedelta(seconds=settings.heartbeat_interval_s),
+            connect_timeout=timedelta(seconds=settings.connect_timeout_s),
             quorum_retries=0,
         )
 
@@ -148,19 +148,19 @@ def _find_extension(path: str, scratch: Path) -> Path:
     """
     given = Path(path)
     if is_file(given) and given.suffix != ".whl":
-        found = [given] if given.match(_EXTENSION) else []
+        candidates = [given] if given.match(_EXTENSION) else []
     elif given.exists():
         folder = _unpack(given, scratch) if given.is_file() else given
-        found = [*folder.glob(f"torchft/{_EXTENSION}"), *folder.glob(_EXTENSION)]
+        candidates = [*folder.glob(f"torchft/{_EXTENSION}"), *folder.glob(_EXTENSION)]
     else:
         raise UsageError(f"there is no torchft at {path}: no such file or folder. {_REMEDY}")
-    if not found:
+    if not candidates:
         raise UsageError(f"{path} has no {_EXTENSION}, where torchft's lighthouse is. {_REMEDY}")
-    for extension in found:
+    for extension in candidates:
         if extension.name.removeprefix(_MODULE) in EXTENSION_SUFFIXES:
             return extension
     raise UsageError(
-        f"{path}: {found[0].name} is for another Python; this one loads "
+        f"{path}: {candidates[0].name} is for another Python; this one loads "
         f"{_MODULE}{EXTENSION_SUFFIXES[0]}. {_REMEDY}, with the pip of this Python"
     )
 
@@ -194,21 +194,24 @@ def _load(path: str, extension: Path) -> Any:
 
 
 def _detect_release(path: str, module: Any, installed: Path) -> Release:
-    """Return the release of the module. Its messages tell whether emucoll knows it; its name is
-    taken from the folder `installed`, if one release alone is installed there.
+    """Return the release of the torchft extension `module`, which was loaded from `path`.
 
-    Raises UsageError if the messages differ from those that emucoll knows.
+    The fields of its messages decide whether emucoll supports it. Its name is taken from the
+    dist-info in the folder `installed`, if there is exactly one. Raises UsageError if the messages
+    differ from those that emucoll knows.
     """
     has_handles = hasattr(getattr(module, "QuorumResult", None), _HANDLES)
-    known = _MESSAGES["QuorumResult"] + (f" {_HANDLES}" if has_handles else "")
-    for message, names in {**_MESSAGES, "QuorumResult": known}.items():
+    quorum_fields = _MESSAGES["QuorumResult"] + (f" {_HANDLES}" if has_handles else "")
+    for message, names in {**_MESSAGES, "QuorumResult": quorum_fields}.items():
         fields = {name for name in dir(getattr(module, message, None)) if not name.startswith("_")}
-        if differs := sorted(fields ^ set(names.split())):
+        if mismatch := sorted(fields ^ set(names.split())):
             raise UsageError(
                 f"{path} is a torchft that emucoll can't speak with: {message} differs in "
-                f"{', '.join(differs)} from those of 0.2.0 and the nightly of 2026.10.26. {_REMEDY}"
+                f"{', '.join(mismatch)} from those of 0.2.0 and the nightly of 2026.10.26. {_REMEDY}"
             )
-    releases = [_DIST_INFO.fullmatch(each.name) for each in installed.glob("torchft*.dist-info")]
+    releases = [
+        _DIST_INFO.fullmatch(folder.name) for folder in installed.glob("torchft*.dist-info")
+    ]
     match releases:
         case [re.Match() as only]:
             name = f"{only[1].replace('_', '-')} {only[2]}"

@@ -1,44 +1,27 @@
-"""Choose the number of workers and the start window with which a run fits a machine, or say why
-none does.
+"""Choose the number of workers and the start window with which a run fits a machine, or explain
+why none does.
 
 `choose_layout` turns a `Demand` (what the formation, the AllGathers and the flags ask for) and a
 `Machine` into a `Layout`.
 
-The functions are pure: equal arguments give equal answers. What fits, fits with fewer ranks too. A
-number that the machine doesn't tell refuses nothing. All ranks start together unless descriptors
+The functions are pure: equal arguments give equal answers. A run that fits also fits with fewer
+ranks. An unknown limit never blocks a run. All ranks start together unless descriptors
 forbid it (the store's, or a worker's where there can't be more workers).
 
 This module must not know how the machine was read, nor formations and AllGathers by name.
 """
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.runtime.preflight.limits import Limit, Severity, limits_of
+from emucoll.harness.runtime.preflight.limits import Limit as Limit
+from emucoll.harness.runtime.preflight.limits import limits_of
 from emucoll.harness.runtime.preflight.machine import Machine
-from emucoll.harness.runtime.preflight.resource_usage import (
-    Case,
-    Costs,
-    Demand,
-    Server,
-    ceil_div,
-    whole_cores,
-)
+from emucoll.harness.runtime.preflight.resource_usage import Case, Costs, ceil_div
+from emucoll.harness.runtime.preflight.resource_usage import Demand as Demand
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
-
-__all__ = [
-    "Costs",
-    "Demand",
-    "Estimates",
-    "Layout",
-    "Limit",
-    "Server",
-    "Severity",
-    "choose_layout",
-    "fits",
-    "refusal_message",
-]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +64,7 @@ class Layout:
     estimates: Estimates
     limits: tuple[Limit, ...]
     base: Case
-    """The case as it was asked for, before workers and a window were chosen."""
+    """The usage with one worker and no window, from which the layout was chosen."""
 
     @property
     def largest_that_fits(self) -> int:
@@ -94,17 +77,17 @@ class Layout:
 
     @property
     def fits(self) -> bool:
-        """True if no limit refuses the run."""
+        """True if no exceeded limit blocks the run."""
         return not self.refusals
 
     @property
     def refusals(self) -> tuple[Limit, ...]:
-        """The limits that refuse the run."""
+        """The exceeded limits that block the run."""
         return tuple(limit for limit in self.limits if limit.refuses)
 
     @property
     def warnings(self) -> tuple[Limit, ...]:
-        """The limits that are exceeded without refusing the run, which a result should mention."""
+        """The limits that are exceeded without blocking the run, which a result should mention."""
         return tuple(limit for limit in self.limits if not limit.ok and limit.severity == "warn")
 
     @property
@@ -113,22 +96,22 @@ class Layout:
         first n mod w of them have one rank more.
         """
         share, rest = divmod(self.nranks, self.workers)
-        return tuple(share + (worker < rest) for worker in range(self.workers))
+        return tuple(share + 1 if worker < rest else share for worker in range(self.workers))
 
 
 def choose_layout(demand: Demand, machine: Machine, costs: Costs | None = None) -> Layout:
     """Return the layout of `demand` on `machine`. If no layout fits, return the least demanding
-    one, with the limits that refuse it.
+    one, with the limits that block it.
 
     Raises UsageError for counts below 1.
     """
-    base = _base_case(demand, machine, costs)
-    case, limits = _first_that_fits(base)
+    base = _initial_usage(demand, machine, costs)
+    usage, limits = _first_that_fits(base)
     return Layout(
-        nranks=case.nranks,
-        workers=case.workers,
-        window=case.window,
-        estimates=_estimates(case),
+        nranks=usage.nranks,
+        workers=usage.workers,
+        window=usage.window,
+        estimates=_estimate_time_and_memory(usage),
         limits=limits,
         base=base,
     )
@@ -140,12 +123,13 @@ def fits(demand: Demand, machine: Machine, costs: Costs | None = None) -> bool:
 
     Raises UsageError for counts below 1.
     """
-    return _is_within_limits(_first_that_fits(_base_case(demand, machine, costs))[1])
+    _, limits = _first_that_fits(_initial_usage(demand, machine, costs))
+    return not any(limit.refuses for limit in limits)
 
 
 def refusal_message(layout: Layout) -> str:
-    """Return the message with which a refused run ends: the limits in the way, their arithmetic and
-    remedies, and the most ranks that would fit.
+    """Return the error message of a run that does not fit: the limits in the way, their arithmetic
+    and remedies, and the most ranks that would fit.
     """
     lines = [f"{layout.nranks:,} ranks don't fit this machine."]
     for limit in layout.refusals:
@@ -162,32 +146,23 @@ def refusal_message(layout: Layout) -> str:
 # --- Workers and window --------------------------------------------------------------------------
 
 
-def _base_case(demand: Demand, machine: Machine, costs: Costs | None) -> Case:
-    """Return the case before workers and a window are chosen. Raises UsageError for
-    counts below 1.
-    """
+def _initial_usage(demand: Demand, machine: Machine, costs: Costs | None) -> Case:
+    """Return the usage with one worker and no start window. Raises UsageError for counts below 1."""
     for flag, value in (("-np", demand.nranks), ("--workers", demand.workers)):
         if value is not None and value < 1:
             raise UsageError(f"{flag} is {value}: expected at least 1")
     return Case(demand=demand, machine=machine, costs=costs or Costs())
 
 
-def _is_within_limits(limits: tuple[Limit, ...]) -> bool:
-    return not any(limit.refuses for limit in limits)
-
-
 def _first_that_fits(base: Case) -> tuple[Case, tuple[Limit, ...]]:
     """Return the first candidate that fits, with its limits. If none fits, return the last
     candidate, which demands the least.
     """
-    tried = ((case, limits_of(case)) for case in _candidates(base))
-    case, limits = next(tried)
-    while not _is_within_limits(limits):
-        following = next(tried, None)
-        if following is None:
+    for usage in _candidates(base):
+        limits = limits_of(usage)
+        if not any(limit.refuses for limit in limits):
             break
-        case, limits = following
-    return case, limits
+    return usage, limits
 
 
 def _candidates(base: Case) -> Iterator[Case]:
@@ -196,9 +171,9 @@ def _candidates(base: Case) -> Iterator[Case]:
     """
     for workers in _worker_counts(base, base.demand.window):
         yield replace(base, workers=workers, window=base.demand.window)
-    demand, known = base.demand, base.free_descriptors is not None
-    saves = known and (base.extra_descriptors > 0 or base.store_descriptors > 0)
-    if saves and demand.windowable and demand.window is None:
+    may_choose_window = base.demand.windowable and base.demand.window is None
+    window_saves_fds = base.extra_descriptors > 0 or base.store_descriptors > 0
+    if may_choose_window and window_saves_fds and base.free_descriptors is not None:
         for workers in _worker_counts(base, MIN_START_WINDOW, _workers_to_fill_store(base)):
             yield replace(base, workers=workers, window=_widest_window(base, workers))
 
@@ -212,9 +187,9 @@ def _worker_counts(base: Case, window: int | None, wanted: int = 1) -> list[int]
     if base.demand.workers is not None:
         return [min(base.demand.workers, base.nranks)]
     fewest = max(base.min_workers_for_fds(window), _min_workers_for_ports(base))
-    cores = whole_cores(base)
+    cores = max(1, math.ceil(base.cores))
     useful = max(fewest, wanted, cores)
-    if useful > cores:
+    if useful > cores:  # round up, so that each core has the same number of workers
         useful = ceil_div(useful, cores) * cores
     useful = max(fewest, min(useful, _max_workers_for_memory(base)))
     return [min(useful, base.nranks), min(fewest, base.nranks)]
@@ -232,20 +207,22 @@ def _min_workers_for_ports(base: Case) -> int:
 def _max_workers_for_memory(base: Case) -> int:
     """Return the most workers that there is memory for."""
     machine = base.machine
-    haves = [] if machine.memory_available_bytes is None else [machine.memory_available_bytes]
+    available = [] if machine.memory_available_bytes is None else [machine.memory_available_bytes]
     if machine.cgroup_memory_limit_bytes is not None:
-        haves.append(machine.cgroup_memory_limit_bytes - (machine.cgroup_memory_used_bytes or 0))
-    if not haves:
+        available.append(
+            machine.cgroup_memory_limit_bytes - (machine.cgroup_memory_used_bytes or 0)
+        )
+    if not available:
         return base.nranks
-    one = base.memory_bytes
-    another = max(1, replace(base, workers=2).memory_bytes - one)
-    return 1 + max(0, min(haves) - one) // another
+    with_one_worker = base.memory_bytes
+    per_further_worker = max(1, replace(base, workers=2).memory_bytes - with_one_worker)
+    return 1 + max(0, min(available) - with_one_worker) // per_further_worker
 
 
 def _workers_to_fill_store(base: Case) -> int:
-    """Return how many workers it takes so that their own descriptors allow as many ranks in
-    formation as the store's descriptors do. With fewer workers the window would be smaller than
-    necessary.
+    """Return the number of workers from which on the store's file descriptors, and not the
+    workers', limit how many ranks can bootstrap at once. With fewer workers the start window would
+    be smaller than necessary.
     """
     if not base.free_descriptors:
         return 1
@@ -274,11 +251,11 @@ def _widest_window(base: Case, workers: int) -> int | None:
     return window if window < most_ranks else None
 
 
-def _most_ranks_that_fit(base: Case, it_fits: bool) -> int:
-    """Return the most ranks that fit, by bisection. That is sound because what fits, fits with
-    fewer ranks too. `it_fits` says whether `base` itself fits.
+def _most_ranks_that_fit(base: Case, base_fits: bool) -> int:
+    """Return the most ranks that fit the machine, by bisection. That is sound because a run that
+    fits also fits with fewer ranks. `base_fits` is whether `base` itself fits.
     """
-    low, high = (base.nranks, INT_MAX + 1) if it_fits else (0, base.nranks)
+    low, high = (base.nranks, INT_MAX + 1) if base_fits else (0, base.nranks)
     while high - low > 1:
         middle = (low + high) // 2
         if fits(replace(base.demand, nranks=middle), base.machine, base.costs):
@@ -291,38 +268,36 @@ def _most_ranks_that_fit(base: Case, it_fits: bool) -> int:
 # --- Estimates -----------------------------------------------------------------------------------
 
 
-def _estimates(case: Case) -> Estimates:
+def _estimate_time_and_memory(usage: Case) -> Estimates:
     """Estimate the time and the memory of a run with this layout."""
-    demand, costs = case.demand, case.costs
-    busy = min(case.cores, case.workers)
-    start_s = costs.import_s + case.processes * costs.process_start_s / case.cores
-    formation_s = case.nranks * costs.cpu_per_formed_rank_s / busy + demand.stagger_s
+    demand, costs = usage.demand, usage.costs
+    busy_cores = min(usage.cores, usage.workers)
+    start_s = costs.import_s + usage.processes * costs.process_start_s / usage.cores
+    formation_s = usage.nranks * costs.cpu_per_formed_rank_s / busy_cores + demand.stagger_s
     formation_s += demand.skew_s
     transfers, moved_bytes, messages = 0, 0, 0.0
     for gather in demand.gathers:
-        delivered = case.nranks * case.blocks(gather)
+        delivered = usage.nranks * usage.blocks(gather)
         transfers += delivered
         moved_bytes += delivered * gather.record_bytes
         messages += 0.0 if gather.cut_through else delivered * gather.messages_per_block
-    bytes_s = moved_bytes / (costs.bytes_per_s_per_core * busy)
-    messages_s = messages / (costs.lockstep_messages_per_s_per_core * busy)
+    bytes_s = moved_bytes / (costs.bytes_per_s_per_core * busy_cores)
+    messages_s = messages / (costs.lockstep_messages_per_s_per_core * busy_cores)
     allgather_s = max(messages_s + bytes_s, demand.latency_s) + demand.local_s
     formation_s *= demand.bring_ups
     allgather_s *= demand.bring_ups
     total_s = start_s + formation_s + allgather_s
+    injected_delay_s = (demand.latency_s + demand.least_skew_s) * demand.bring_ups
     return Estimates(
         transfers=transfers * demand.bring_ups,
         moved_bytes=moved_bytes * demand.bring_ups,
         start_s=start_s,
         formation_s=formation_s,
         allgather_s=allgather_s,
-        low_s=max(
-            total_s * costs.low_factor,
-            (demand.latency_s + demand.least_skew_s) * demand.bring_ups,
-        ),
+        low_s=max(total_s * costs.low_factor, injected_delay_s),
         high_s=total_s * costs.high_factor,
-        worker_memory_bytes=case.worker_memory_bytes,
-        server_memory_bytes=case.server_memory_bytes,
-        kernel_memory_bytes=case.kernel_memory_bytes,
-        memory_bytes=case.memory_bytes,
+        worker_memory_bytes=usage.worker_memory_bytes,
+        server_memory_bytes=usage.server_memory_bytes,
+        kernel_memory_bytes=usage.kernel_memory_bytes,
+        memory_bytes=usage.memory_bytes,
     )

@@ -1,8 +1,8 @@
-"""Check each limit of a machine that a layout could exceed, and say how it was calculated and what
-to do.
+"""Check each limit of a machine that a layout could exceed, and explain the calculation and the
+remedy.
 
-Each check is a pure function of a `Case`. What the machine doesn't tell is reported as unknown and
-refuses nothing. Every number in a text is the one that was compared, or a term of it.
+Each check is a pure function of a `Case`. A limit that could not be read is reported as unknown and
+never blocks a run. Every number in a text is the one that was compared, or a term of it.
 
 This module must not choose a layout.
 """
@@ -26,6 +26,9 @@ MAX_PORT_RANGE = 65535 - 1024 + 1
 
 _WHY_NO_WINDOW = "this formation answers nobody before everybody has come"
 """Why ranks can't be admitted one window at a time."""
+
+_WIDEN_PORT_RANGE = "sysctl -w net.ipv4.ip_local_port_range='1024 65535'"
+_LISTENER_HALF = "the half of the ports that the kernel gives to listeners first"
 
 LOOPBACK_ADDRESSES = 2**24 - 2
 """The number of addresses from 127.0.0.1 to 127.255.255.254."""
@@ -55,12 +58,12 @@ class Limit:
         return not self.ok and self.severity == "refuse"
 
 
-def limits_of(case: Case) -> tuple[Limit, ...]:
-    """Return all limits that concern this case, always in the same order."""
-    return tuple(limit for check in _CHECKS for limit in check(case))
+def limits_of(usage: Case) -> tuple[Limit, ...]:
+    """Compare `usage` with all limits of its machine, always in the same order."""
+    return tuple(limit for check in _CHECKS for limit in check(usage))
 
 
-def _with_unit(number: float, unit: Unit) -> str:
+def _format_amount(number: float, unit: Unit) -> str:
     """Return an amount as text, with its unit."""
     if unit == "bytes":
         return format_size(number)
@@ -69,9 +72,9 @@ def _with_unit(number: float, unit: Unit) -> str:
 
 def _make_limit(
     name: str,
-    most: float | None,
+    maximum: float | None,
     need: float,
-    arithmetic: str,
+    calculation: str,
     remedy: str,
     *,
     source: str,
@@ -80,20 +83,20 @@ def _make_limit(
     unit: Unit = "",
     note: str = "",
 ) -> Limit:
-    """Return the comparison of `need` with what is left of a limit: `most` less `used`.
+    """Compare `need` with what is left of a limit: `maximum` (None if unknown) less `used`.
 
-    `arithmetic` says how `need` was calculated, `source` names the limit, and `note` says what
-    happens when it is exceeded.
+    `calculation` shows how `need` was calculated, `source` names the limit, and `note` describes
+    what happens when it is exceeded.
     """
-    have = None if most is None else most - (used or 0)
+    have = None if maximum is None else maximum - (used or 0)
     ok = have is None or need <= have
     if have is None:
-        there = f"{source}: none known here, so not checked"
+        available = f"{source}: none known here, so not checked"
     elif used is None:
-        there = f"have {_with_unit(have, unit)} ({source})"
+        available = f"have {_format_amount(have, unit)} ({source})"
     else:
-        there = f"have {_with_unit(have, unit)} ({source}, {_with_unit(used, unit)} of it in use)"
-    because = f"{arithmetic} = {_with_unit(need, unit)}; {there}"
+        available = f"have {_format_amount(have, unit)} ({source}, {_format_amount(used, unit)} of it in use)"
+    because = f"{calculation} = {_format_amount(need, unit)}; {available}"
     return Limit(
         name=name,
         have=have,
@@ -109,49 +112,41 @@ def _make_limit(
 # --- Ranks and descriptors -----------------------------------------------------------------------
 
 
-def _check_ranks(case: Case) -> Iterator[Limit]:
+def _check_ranks(usage: Case) -> Iterator[Limit]:
     """Check the number of ranks against the largest that a message can hold."""
-    yield _make_limit(
-        "ranks",
-        INT_MAX,
-        case.nranks,
-        "ranks",
-        f"-np {INT_MAX}",
-        source="a rank travels as an i32",
-    )
+    source = "a rank travels as an i32"
+    yield _make_limit("ranks", INT_MAX, usage.nranks, "ranks", f"-np {INT_MAX}", source=source)
 
 
-def _check_descriptors(case: Case) -> Iterator[Limit]:
+def _check_descriptors(usage: Case) -> Iterator[Limit]:
     """Check the descriptors that the fullest worker needs for its ranks."""
-    demand, machine, reserve = case.demand, case.machine, case.costs.reserve_descriptors
-    extra, window = case.extra_descriptors, MIN_START_WINDOW if demand.windowable else None
-    need = (
-        case.max_ranks_per_worker * demand.formed_descriptors
-        + case.max_forming_per_worker * extra
-        + reserve
-    )
-    arithmetic = f"{pluralize(case.max_ranks_per_worker, 'rank')} × {demand.formed_descriptors}"
+    demand, machine, reserve = usage.demand, usage.machine, usage.costs.reserve_descriptors
+    extra = usage.extra_descriptors  # of a rank that is still in ring formation (bootstrap)
+    held = usage.max_ranks_per_worker * demand.formed_descriptors
+    need = held + usage.max_forming_per_worker * extra + reserve
+    calculation = f"{pluralize(usage.max_ranks_per_worker, 'rank')} × {demand.formed_descriptors}"
     if extra:
-        arithmetic += f" + {case.max_forming_per_worker:,} in formation × {extra} more"
-    arithmetic += f" + {reserve} of the worker's own"
-    fewest = case.min_workers_for_fds(demand.window or window)
+        calculation += f" + {usage.max_forming_per_worker:,} in formation × {extra} more"
+    calculation += f" + {reserve} of the worker's own"
+    smallest_window = MIN_START_WINDOW if demand.windowable else None
+    fewest = usage.min_workers_for_fds(demand.window or smallest_window)
     remedy = _nofile_advice(need)
-    if demand.workers is not None and case.workers < fewest:
+    if demand.workers is not None and usage.workers < fewest:
         remedy = f"--workers {fewest}, or {remedy}"
     yield _make_limit(
         "descriptors",
         machine.nofile_hard,
         need,
-        arithmetic,
+        calculation,
         remedy,
         source="hard limit of open files of a worker",
-        note=_explain_no_window(case),
+        note=_explain_no_window(usage),
     )
     yield _make_limit(
         "descriptors_soft",
         machine.nofile_soft,
         need,
-        arithmetic,
+        calculation,
         "none needed",
         severity="info",
         source="soft limit of open files of a worker",
@@ -159,9 +154,9 @@ def _check_descriptors(case: Case) -> Iterator[Limit]:
     )
 
 
-def _explain_no_window(case: Case) -> str:
-    """Return the reason why the ranks' formation can't be spread over time; empty if it can."""
-    return "" if case.demand.windowable else f"{_WHY_NO_WINDOW}, so all ranks must fit at once"
+def _explain_no_window(usage: Case) -> str:
+    """Return why no start window can spread the ranks' bootstrap over time; empty if one can."""
+    return "" if usage.demand.windowable else f"{_WHY_NO_WINDOW}, so all ranks must fit at once"
 
 
 def _nofile_advice(need: int) -> str:
@@ -171,44 +166,45 @@ def _nofile_advice(need: int) -> str:
     )
 
 
-def _check_store_descriptors(case: Case) -> Iterator[Limit]:
+def _check_store_descriptors(usage: Case) -> Iterator[Limit]:
     """Check the descriptors that the store needs for ranks in formation."""
-    demand, reserve = case.demand, case.costs.reserve_descriptors
-    each = demand.store_descriptors_per_unformed_rank
-    if demand.uses_store == "none" or each < 1:
+    demand, reserve = usage.demand, usage.costs.reserve_descriptors
+    per_rank = demand.store_descriptors_per_unformed_rank
+    if demand.uses_store == "none" or per_rank < 1:
         return
-    need = case.max_forming_ranks * each + reserve
-    who = f"{pluralize(case.max_forming_ranks, 'rank')} in formation"
-    if case.window is not None:
-        who += f" (at most {case.window:,} in each of {pluralize(case.workers, 'worker')})"
+    need = usage.max_forming_ranks * per_rank + reserve
+    clients = f"{pluralize(usage.max_forming_ranks, 'rank')} in formation"
+    if usage.window is not None:
+        clients += f" (at most {usage.window:,} in each of {pluralize(usage.workers, 'worker')})"
     remedy = _nofile_advice(need)
     if demand.windowable and (demand.window is not None or demand.workers is not None):
         remedy = f"fewer --workers or a smaller --start-window, or {remedy}"
-    if (with_groups := case.nranks * demand.store_descriptors_per_rank + reserve) >= need:
-        need, each = with_groups, demand.store_descriptors_per_rank
-        who = f"{pluralize(case.nranks, 'rank')} that stay connected for new_group"
+    # Process groups connect all ranks to the store later. The larger of the two peaks counts.
+    if (with_groups := usage.nranks * demand.store_descriptors_per_rank + reserve) >= need:
+        need, per_rank = with_groups, demand.store_descriptors_per_rank
+        clients = f"{pluralize(usage.nranks, 'rank')} that stay connected for new_group"
         remedy = _nofile_advice(need)
     external = demand.uses_store == "external"
     yield _make_limit(
         "store_descriptors",
-        None if external else case.machine.nofile_hard,
+        None if external else usage.machine.nofile_hard,
         need,
-        f"{who} × {each} + {reserve} of the store's own",
+        f"{clients} × {per_rank} + {reserve} of the store's own",
         remedy,
         source="limit of open files of the store" + (", wherever it runs" if external else ""),
     )
 
 
-def _check_roots(case: Case) -> Iterator[Limit]:
+def _check_roots(usage: Case) -> Iterator[Limit]:
     """Check the limits of several roots, which share one process and one address."""
-    roots, reserve = case.roots, case.costs.reserve_descriptors
+    roots, reserve = usage.roots, usage.costs.reserve_descriptors
     if roots < 2:
         return
-    need = case.root_descriptors + reserve
-    fewer = "fewer groups, as each has a root" if case.demand.group_roots else "fewer --roots"
+    need = usage.root_descriptors + reserve
+    fewer = "fewer groups, as each has a root" if usage.demand.group_roots else "fewer --roots"
     yield _make_limit(
         "root_descriptors",
-        case.machine.nofile_hard,
+        usage.machine.nofile_hard,
         need,
         f"{roots:,} roots × (a listener + a connection) + {reserve} of their process's own",
         f"{fewer}, or {_nofile_advice(need)}",
@@ -216,31 +212,24 @@ def _check_roots(case: Case) -> Iterator[Limit]:
     )
     yield _make_limit(
         "root_ports",
-        case.half_port_range,
+        usage.half_port_range,
         roots,
         f"{roots:,} roots × a listener, all on one address",
-        fewer + _port_range_advice(roots),
-        source="the half of the ports that the kernel gives to listeners first",
+        f"{fewer}, or {_WIDEN_PORT_RANGE}" if roots <= MAX_PORT_RANGE // 2 else fewer,
+        source=_LISTENER_HALF,
     )
 
 
-def _port_range_advice(need: int) -> str:
-    """Return, as the end of a remedy, how to widen the port range; empty if even the widest range
-    is too small.
+def _check_start_window(usage: Case) -> Iterator[Limit]:
+    """Check that --start-window, the number of ranks of a worker that may bootstrap at once, is
+    large enough to avoid a deadlock.
     """
-    if need > MAX_PORT_RANGE // 2:
-        return ""
-    return ", or sysctl -w net.ipv4.ip_local_port_range='1024 65535'"
-
-
-def _check_start_window(case: Case) -> Iterator[Limit]:
-    """Check that the user's start window is large enough for the formation."""
-    if case.demand.window is None:
+    if usage.demand.window is None:
         return
-    if case.demand.windowable:
+    if usage.demand.windowable:
         yield _make_limit(
             "start_window",
-            case.demand.window,
+            usage.demand.window,
             MIN_START_WINDOW,
             "ranks in formation at once in a worker, at least",
             f"--start-window {MIN_START_WINDOW}, or none: it is then chosen",
@@ -250,8 +239,8 @@ def _check_start_window(case: Case) -> Iterator[Limit]:
     else:
         yield _make_limit(
             "start_window",
-            case.demand.window,
-            case.nranks,
+            usage.demand.window,
+            usage.nranks,
             "all ranks in formation at once",
             "no --start-window",
             source="--start-window",
@@ -259,15 +248,15 @@ def _check_start_window(case: Case) -> Iterator[Limit]:
         )
 
 
-def _check_open_files(case: Case) -> Iterator[Limit]:
+def _check_open_files(usage: Case) -> Iterator[Limit]:
     """Check the open files of all processes together."""
-    reserve, machine = case.costs.reserve_descriptors, case.machine
-    need = case.sockets + case.processes * reserve
+    reserve, machine = usage.costs.reserve_descriptors, usage.machine
+    need = usage.sockets + usage.processes * reserve
     yield _make_limit(
         "open_files",
         machine.files_max,
         need,
-        f"{pluralize(case.sockets, 'socket')} + {case.processes:,} processes × {reserve}",
+        f"{pluralize(usage.sockets, 'socket')} + {usage.processes:,} processes × {reserve}",
         f"sysctl -w fs.file-max={need + (machine.files_open or 0)}",
         source="fs.file-max",
         used=machine.files_open,
@@ -277,9 +266,9 @@ def _check_open_files(case: Case) -> Iterator[Limit]:
 # --- Addresses, ports and connections ------------------------------------------------------------
 
 
-def _check_addresses(case: Case) -> Iterator[Limit]:
+def _check_addresses(usage: Case) -> Iterator[Limit]:
     """Check that the loopback interface has the addresses that the run needs."""
-    if case.machine.loopback_is_up is False:
+    if usage.machine.loopback_is_up is False:
         yield _make_limit(
             "loopback",
             0,
@@ -288,11 +277,11 @@ def _check_addresses(case: Case) -> Iterator[Limit]:
             "ip link set lo up",
             source="loopback interfaces that are up",
         )
-    if case.demand.ipv6:
-        there = case.machine.ipv6_loopback
+    if usage.demand.ipv6:
+        has_ipv6 = usage.machine.ipv6_loopback
         yield _make_limit(
             "ipv6_loopback",
-            None if there is None else int(there),
+            None if has_ipv6 is None else int(has_ipv6),
             1,
             "the address ::1",
             "sysctl -w net.ipv6.conf.lo.disable_ipv6=0, or IPv4",
@@ -302,83 +291,82 @@ def _check_addresses(case: Case) -> Iterator[Limit]:
     yield _make_limit(
         "source_addresses",
         LOOPBACK_ADDRESSES,
-        case.workers + case.servers,
-        f"{pluralize(case.workers, 'worker')} + {pluralize(case.servers, 'server')}",
-        f"--workers {LOOPBACK_ADDRESSES - case.servers}",
+        usage.workers + usage.servers,
+        f"{pluralize(usage.workers, 'worker')} + {pluralize(usage.servers, 'server')}",
+        f"--workers {LOOPBACK_ADDRESSES - usage.servers}",
         source="addresses in 127.0.0.0/8",
     )
 
 
-def _check_ports(case: Case) -> Iterator[Limit]:
+def _check_ports(usage: Case) -> Iterator[Limit]:
     """Check the ports of one address. `Case.half_port_range` explains how the kernel divides their
     range.
     """
-    machine, half, connections = case.machine, case.half_port_range, case.server_connections
-    each = case.demand.listeners_per_rank
-    listeners = f"{pluralize(case.ranks_per_address, 'rank')} × {pluralize(each, 'listener')}"
-    taken = f"ports of one address, ip_local_port_range {machine.port_low}-{machine.port_high}"
+    machine, half, connections = usage.machine, usage.half_port_range, usage.server_connections
+    per_rank = usage.demand.listeners_per_rank
+    listeners = f"{pluralize(usage.ranks_per_address, 'rank')} × {pluralize(per_rank, 'listener')}"
+    port_range = f"ports of one address, ip_local_port_range {machine.port_low}-{machine.port_high}"
     if machine.ports_reserved:
-        taken += f" less {machine.ports_reserved:,} in ip_local_reserved_ports"
+        port_range += f" less {machine.ports_reserved:,} in ip_local_reserved_ports"
     to_server = f"{pluralize(connections, 'connection')} to one server at once"
     yield _make_limit(
         "ports",
-        case.ports,
-        case.listeners + connections,
+        usage.ports,
+        usage.listeners + connections,
         f"{listeners} + {to_server}",
-        _ports_advice(case, case.listeners + connections, MAX_PORT_RANGE),
-        source=taken,
-        note=_explain_no_window(case),
+        _ports_advice(usage, usage.listeners + connections, MAX_PORT_RANGE),
+        source=port_range,
+        note=_explain_no_window(usage),
     )
     yield _make_limit(
         "listener_ports",
         half,
-        case.listeners,
+        usage.listeners,
         listeners,
-        _ports_advice(case, case.listeners, MAX_PORT_RANGE // 2),
+        _ports_advice(usage, usage.listeners, MAX_PORT_RANGE // 2),
         severity="warn",
-        source="the half of the ports that the kernel gives to listeners first",
+        source=_LISTENER_HALF,
         note="the others take ports that connections from any address then lack",
     )
     yield _make_limit(
         "connection_ports",
-        _ports_for_connections(case),
+        _ports_for_connections(usage),
         connections,
         f"{to_server}, from one address",
-        _ports_advice(case, max(case.listeners, connections), MAX_PORT_RANGE // 2),
+        _ports_advice(usage, max(usage.listeners, connections), MAX_PORT_RANGE // 2),
         source="ports that no listener on any address holds",
     )
 
 
-def _ports_advice(case: Case, need: int, at_most: int) -> str:
-    """Return what makes more ports available. A wider range is proposed only if the widest one is
-    enough (`at_most`).
+def _ports_advice(usage: Case, need: int, max_possible: int) -> str:
+    """Return how to get `need` ports. A wider port range is proposed only if the widest one, which
+    gives `max_possible` ports, is enough.
     """
-    remedies = []
-    if need <= at_most:
-        remedies.append("sysctl -w net.ipv4.ip_local_port_range='1024 65535'")
-    if case.demand.ipv6:
+    remedies = [_WIDEN_PORT_RANGE] if need <= max_possible else []
+    if usage.demand.ipv6:
         remedies.append("IPv4, where every worker has an address of its own")
-    elif case.demand.workers is not None:
+    elif usage.demand.workers is not None:
         remedies.append("more --workers: every one has an address of its own")
     return ", or ".join(remedies) or "fewer ranks"
 
 
-def _ports_for_connections(case: Case) -> int | None:
+def _ports_for_connections(usage: Case) -> int | None:
     """Return the expected number of ports that connections may use: one half of the range, less
     what listeners take of it when the other half is full. Each address's listeners take such ports
     at random, and a port that is taken on any address is lost for connections from all of them.
     """
-    half = case.half_port_range
+    half = usage.half_port_range
     if not half:
         return half
-    excess = min(half, max(0, case.listeners - half))
-    addresses = 1 if case.demand.ipv6 else case.workers
-    return int(half * (1 - excess / half) ** addresses)
+    excess = min(half, max(0, usage.listeners - half))
+    addresses = 1 if usage.demand.ipv6 else usage.workers
+    chance_free_on_one_address = 1 - excess / half
+    return int(half * chance_free_on_one_address**addresses)
 
 
-def _check_backlogs(case: Case) -> Iterator[Limit]:
+def _check_backlogs(usage: Case) -> Iterator[Limit]:
     """Check the accept queues of the root and the store."""
-    machine = case.machine
+    machine = usage.machine
     overflow = (
         "the others send their SYN again after 1, 2, 3, 4, 5, 7, 11 s (before kernel 6.5: 1, "
         "3, 7 s), as they would in a cluster, and times to connect show it"
@@ -390,57 +378,52 @@ def _check_backlogs(case: Case) -> Iterator[Limit]:
         )
     if machine.tcp_max_syn_backlog is not None:
         overflow += f"; tcp_max_syn_backlog is {machine.tcp_max_syn_backlog:,}"
-    for name, kind in (("root", case.demand.uses_root), ("store", case.demand.uses_store)):
+    for name, kind in (("root", usage.demand.uses_root), ("store", usage.demand.uses_store)):
         if kind == "none":
             continue
         external = kind == "external"
-        several = name == "root" and case.roots > 1
-        need = (
-            min(case.max_forming_ranks, case.max_ranks_per_root)
-            if name == "root"
-            else case.max_forming_ranks
-        )
-        whom = f"one of {case.roots:,} roots" if several else f"the {name}"
+        need, server = usage.max_forming_ranks, f"the {name}"
+        if name == "root":
+            need = min(need, usage.max_ranks_per_root)
+            if usage.roots > 1:
+                server = f"one of {usage.roots:,} roots"
         yield _make_limit(
             f"backlog_{name}",
             None if external else machine.somaxconn,
             need,
-            f"ranks that may connect to {whom} at once",
+            f"ranks that may connect to {server} at once",
             f"sysctl -w net.core.somaxconn={need} net.ipv4.tcp_max_syn_backlog={need}",
             severity="warn",
-            source=f"net.core.somaxconn of the {name}" + (", wherever it runs" * external),
+            source=f"net.core.somaxconn of the {name}" + (", wherever it runs" if external else ""),
             note=overflow,
         )
 
 
-def _check_connection_tables(case: Case) -> Iterator[Limit]:
+def _check_connection_tables(usage: Case) -> Iterator[Limit]:
     """Check the kernel's tables of tracked connections and of those in TIME_WAIT."""
-    machine, each = case.machine, case.connections_per_rank
-    tracked, need, closed = (
-        machine.conntrack_count,
-        case.connections,
-        case.connections - case.nranks,
-    )
-    again = f" + {case.roots:,} ranks' second check-in" if case.roots > 1 else ""
-    full = "a full table drops packets"
+    machine, per_rank = usage.machine, usage.connections_per_rank
+    tracked, need = machine.conntrack_count, usage.connections
+    closed = usage.connections - usage.nranks  # only each rank's ring connection stays open
+    second_check_ins = f" + {usage.roots:,} ranks' second check-in" if usage.roots > 1 else ""
+    if_full = "a full table drops packets"
     if not tracked:
-        full += ", if loopback is tracked: nothing is now"
+        if_full += ", if loopback is tracked: nothing is now"
     yield _make_limit(
         "conntrack",
         machine.conntrack_max,
         need,
-        f"{pluralize(case.nranks, 'rank')} × {pluralize(each, 'connection')}{again}",
+        f"{pluralize(usage.nranks, 'rank')} × {pluralize(per_rank, 'connection')}{second_check_ins}",
         f"sysctl -w net.netfilter.nf_conntrack_max={need + (tracked or 0)}",
         severity="refuse" if tracked else "warn",
         source="nf_conntrack_max",
         used=tracked,
-        note=full,
+        note=if_full,
     )
     yield _make_limit(
         "time_wait",
         machine.tcp_max_tw_buckets,
         closed,
-        f"{pluralize(case.nranks, 'rank')} × {each - 1} closed while forming{again}",
+        f"{pluralize(usage.nranks, 'rank')} × {per_rank - 1} closed while forming{second_check_ins}",
         f"sysctl -w net.ipv4.tcp_max_tw_buckets={closed}",
         severity="warn",
         source="net.ipv4.tcp_max_tw_buckets",
@@ -451,28 +434,28 @@ def _check_connection_tables(case: Case) -> Iterator[Limit]:
 # --- Memory --------------------------------------------------------------------------------------
 
 
-def _check_memory(case: Case) -> Iterator[Limit]:
+def _check_memory(usage: Case) -> Iterator[Limit]:
     """Check the memory of the machine and of the cgroup."""
-    machine, need = case.machine, case.memory_bytes
-    arithmetic, used = _memory_arithmetic(case), machine.cgroup_memory_used_bytes
+    machine, need = usage.machine, usage.memory_bytes
+    calculation, used = _describe_memory_need(usage), machine.cgroup_memory_used_bytes
     note = "swapping would spoil every time measured" if machine.swap_bytes else ""
     yield _make_limit(
         "memory",
         machine.memory_available_bytes,
         need,
-        arithmetic,
+        calculation,
         "fewer ranks or smaller records, or more memory",
         source="MemAvailable",
         unit="bytes",
         note=note,
     )
-    raised = need + (used or 0)
+    advised_limit = need + (used or 0)
     yield _make_limit(
         "cgroup_memory",
         machine.cgroup_memory_limit_bytes,
         need,
-        arithmetic,
-        f"the cgroup's memory.max at {raised} (docker: --memory, systemd: MemoryMax), or fewer "
+        calculation,
+        f"the cgroup's memory.max at {advised_limit} (docker: --memory, systemd: MemoryMax), or fewer "
         "ranks",
         source="memory limit of the cgroup",
         used=used,
@@ -480,30 +463,31 @@ def _check_memory(case: Case) -> Iterator[Limit]:
     )
 
 
-def _memory_arithmetic(case: Case) -> str:
+def _describe_memory_need(usage: Case) -> str:
     """Return how the needed memory was calculated."""
-    costs, size = case.costs, format_size
+    costs = usage.costs
     return (
-        f"{pluralize(case.workers, 'worker')} × ({size(costs.worker_base_bytes)} + table of "
-        f"{size(case.table_bytes)}) + {pluralize(case.nranks, 'rank')} × "
-        f"{size(case.bytes_per_rank)} + "
-        f"{size(case.server_memory_bytes)} of servers and controller + kernel: "
-        f"{pluralize(case.sockets, 'socket')} × {size(costs.kernel_bytes_per_socket)} and "
-        f"{pluralize(case.ring_pages, 'page')} of buffers × {size(case.page_bytes)}"
+        f"{pluralize(usage.workers, 'worker')} × ({format_size(costs.worker_base_bytes)} + table of "
+        f"{format_size(usage.table_bytes)}) + {pluralize(usage.nranks, 'rank')} × "
+        f"{format_size(usage.bytes_per_rank)} + "
+        f"{format_size(usage.server_memory_bytes)} of servers and controller + kernel: "
+        f"{pluralize(usage.sockets, 'socket')} × {format_size(costs.kernel_bytes_per_socket)} and "
+        f"{pluralize(usage.ring_pages, 'page')} of buffers × {format_size(usage.page_bytes)}"
     )
 
 
-def _check_tcp_memory(case: Case) -> Iterator[Limit]:
+def _check_tcp_memory(usage: Case) -> Iterator[Limit]:
     """Check the kernel's memory for TCP buffers."""
-    triple, used = case.machine.tcp_mem_pages, case.machine.tcp_mem_used_pages
-    _, pressure, most = triple or (None, None, None)
-    ring, expected = pluralize(case.nranks, "ring connection"), case.ring_pages
+    _, pressure, hard_limit = usage.machine.tcp_mem_pages or (None, None, None)
+    used = usage.machine.tcp_mem_used_pages
+    ring, expected = pluralize(usage.nranks, "ring connection"), usage.ring_pages
     want = (used or 0) + expected
+    # The three thresholds of tcp_mem (low, pressure, high) in the kernel's default ratio, 3:4:6.
     remedy = f"sysctl -w net.ipv4.tcp_mem='{want} {ceil_div(want * 4, 3)} {2 * want}'"
     yield _make_limit(
         "tcp_mem",
-        most,
-        2 * case.nranks,
+        hard_limit,
+        2 * usage.nranks,
         f"{ring} × 2 ends × 1 page, the least that holds data",
         remedy,
         source="hard limit of tcp_mem",
@@ -515,7 +499,7 @@ def _check_tcp_memory(case: Case) -> Iterator[Limit]:
         "tcp_mem_pressure",
         pressure,
         expected,
-        f"{ring} × {pluralize(expected // case.nranks, 'page')} for a record under way",
+        f"{ring} × {pluralize(expected // usage.nranks, 'page')} for a record under way",
         remedy,
         severity="warn",
         source="pressure threshold of tcp_mem",
@@ -528,9 +512,9 @@ def _check_tcp_memory(case: Case) -> Iterator[Limit]:
 # --- CPU and processes ---------------------------------------------------------------------------
 
 
-def _check_cpu(case: Case) -> Iterator[Limit]:
+def _check_cpu(usage: Case) -> Iterator[Limit]:
     """Check whether this process may use all cores. Fewer only make a run slower."""
-    machine = case.machine
+    machine = usage.machine
     online, allowed = machine.cores_online, machine.cores_allowed or machine.cores_online
     if online is not None:
         yield _make_limit(
@@ -556,21 +540,26 @@ def _check_cpu(case: Case) -> Iterator[Limit]:
         )
 
 
-def _check_threads(case: Case) -> Iterator[Limit]:
+def _check_threads(usage: Case) -> Iterator[Limit]:
     """Check the limits of processes and threads."""
-    machine, each = case.machine, case.costs.threads_per_process
-    of_roots = case.roots * case.demand.threads_per_root
-    need = case.processes * each + of_roots
-    arithmetic = f"{case.processes:,} processes × {pluralize(each, 'thread')}"
-    if of_roots:
-        arithmetic += f" + {of_roots:,} of roots"
-    ceilings = [most for most in (machine.pid_max, machine.threads_max) if most is not None]
-    in_cgroup, running = need + (machine.cgroup_pids_used or 0), need + (machine.threads_used or 0)
+    machine, per_process = usage.machine, usage.costs.threads_per_process
+    root_threads = usage.roots * usage.demand.threads_per_root
+    need = usage.processes * per_process + root_threads
+    calculation = f"{usage.processes:,} processes × {pluralize(per_process, 'thread')}"
+    if root_threads:
+        calculation += f" + {root_threads:,} of roots"
+    ceilings = [
+        ceiling for ceiling in (machine.pid_max, machine.threads_max) if ceiling is not None
+    ]
+    in_cgroup, in_system = (
+        need + (machine.cgroup_pids_used or 0),
+        need + (machine.threads_used or 0),
+    )
     yield _make_limit(
         "cgroup_pids",
         machine.cgroup_pids_limit,
         need,
-        arithmetic,
+        calculation,
         f"the cgroup's pids.max at {in_cgroup} (docker: --pids-limit, systemd: TasksMax)",
         source="pids.max of the cgroup",
         used=machine.cgroup_pids_used,
@@ -579,8 +568,8 @@ def _check_threads(case: Case) -> Iterator[Limit]:
         "threads",
         min(ceilings, default=None),
         need,
-        arithmetic,
-        f"sysctl -w kernel.pid_max={running} kernel.threads-max={running}",
+        calculation,
+        f"sysctl -w kernel.pid_max={in_system} kernel.threads-max={in_system}",
         source="the smaller of kernel.pid_max and kernel.threads-max",
         used=machine.threads_used,
     )
@@ -588,8 +577,8 @@ def _check_threads(case: Case) -> Iterator[Limit]:
         "user_threads",
         machine.nproc_soft,
         need,
-        arithmetic,
-        f"ulimit -u {running}",
+        calculation,
+        f"ulimit -u {in_system}",
         severity="warn",
         source="ulimit -u, for all threads of a user other than root",
     )

@@ -3,7 +3,7 @@
 Nothing is changed and nothing raises: what is absent, unreadable or unlimited is None. Of nested
 cgroups, v1 and v2, the level with the least room left is reported.
 
-This module must not know what a run needs: `arithmetic` judges that.
+This module must not know what a run needs: `limits` compares the two.
 """
 
 import os
@@ -11,7 +11,6 @@ import resource
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import TypedDict
 
 Triple = tuple[int, int, int]
 
@@ -83,19 +82,25 @@ def read_machine(root: Path = Path("/")) -> Machine:
     Where there is no /proc (not Linux), descriptors and cores come from the C library. The page
     size always does.
     """
-    here = root == Path("/")
+    is_local = root == Path("/")
     ipv4 = root / "proc/sys/net/ipv4"
     netfilter = root / "proc/sys/net/netfilter"
     kernel = root / "proc/sys/kernel"
-    nofile_soft, nofile_hard = _rlimit(root, "Max open files", resource.RLIMIT_NOFILE, here)
-    files = _read_numbers(root / "proc/sys/fs/file-nr")
-    low, high = _pair(_read_numbers(ipv4 / "ip_local_port_range"))
+    nofile_soft, nofile_hard = _read_rlimit(
+        root, "Max open files", resource.RLIMIT_NOFILE, is_local
+    )
+    files = _read_numbers(root / "proc/sys/fs/file-nr")  # allocated, unused, maximum
+    port_range = _read_numbers(ipv4 / "ip_local_port_range")
+    low, high = port_range if len(port_range) == 2 else (None, None)
+    meminfo = _read_meminfo(root)
+    memory_limit, memory_used = _tightest_limit(_cgroup_memory_limits(root))
+    pids_limit, pids_used = _tightest_limit(_cgroup_pids_limits(root))
     return Machine(
         nofile_soft=nofile_soft,
         nofile_hard=nofile_hard,
         files_max=_read_number(root / "proc/sys/fs/file-max"),
         files_open=files[0] - files[1] if len(files) >= 2 else None,
-        cores_online=_cores_online(root, here),
+        cores_online=_cores_online(root, is_local),
         cores_allowed=_cores_allowed(root),
         cgroup_cores=_cgroup_cores(root),
         page_bytes=os.sysconf("SC_PAGE_SIZE"),
@@ -114,13 +119,17 @@ def read_machine(root: Path = Path("/")) -> Machine:
         tcp_wmem_bytes=_read_triple(ipv4 / "tcp_wmem"),
         conntrack_max=_read_number(netfilter / "nf_conntrack_max"),
         conntrack_count=_read_number(netfilter / "nf_conntrack_count"),
-        nproc_soft=_rlimit(root, "Max processes", resource.RLIMIT_NPROC, here)[0],
+        nproc_soft=_read_rlimit(root, "Max processes", resource.RLIMIT_NPROC, is_local)[0],
         pid_max=_read_number(kernel / "pid_max"),
         threads_max=_read_number(kernel / "threads-max"),
         threads_used=_threads_used(root),
-        **_read_meminfo(root),
-        **_cgroup_memory(root),
-        **_cgroup_pids(root),
+        memory_total_bytes=meminfo.get("MemTotal"),
+        memory_available_bytes=meminfo.get("MemAvailable"),
+        swap_bytes=meminfo.get("SwapTotal"),
+        cgroup_memory_limit_bytes=memory_limit,
+        cgroup_memory_used_bytes=memory_used,
+        cgroup_pids_limit=pids_limit,
+        cgroup_pids_used=pids_used,
     )
 
 
@@ -129,11 +138,10 @@ def listen_overflows(root: Path = Path("/")) -> int | None:
     the namespace was created, or None if the kernel does not reveal it. `root` is the folder that
     contains `proc`.
     """
-    try:
-        lines = (root / "proc/net/netstat").read_text().splitlines()
-    except OSError:
-        return None
-    names, values = ([line.split() for line in lines if line.startswith("TcpExt:")] + [[], []])[:2]
+    lines = _read_lines(root / "proc/net/netstat")
+    # A line with the counters' names is followed by one with their values.
+    rows = (line.split() for line in lines if line.startswith("TcpExt:"))
+    names, values = next(rows, []), next(rows, [])
     count = dict(zip(names, values, strict=False)).get("ListenOverflows", "")
     return int(count) if count.isdecimal() else None
 
@@ -167,8 +175,10 @@ def _read_numbers(path: Path) -> list[int]:
     """Return the numbers of a one-line file, or an empty list if any of its words isn't
     a number.
     """
-    numbers = [_to_int(word) for word in (_read_text(path) or "").split()]
-    return [] if None in numbers else [number for number in numbers if number is not None]
+    try:
+        return [int(word) for word in (_read_text(path) or "").split()]
+    except ValueError:
+        return []
 
 
 def _read_number(path: Path) -> int | None:
@@ -177,33 +187,31 @@ def _read_number(path: Path) -> int | None:
     return numbers[0] if len(numbers) == 1 else None
 
 
-def _pair(numbers: list[int]) -> tuple[int | None, int | None]:
-    return (numbers[0], numbers[1]) if len(numbers) == 2 else (None, None)
-
-
 def _read_triple(path: Path) -> Triple | None:
     numbers = _read_numbers(path)
     return (numbers[0], numbers[1], numbers[2]) if len(numbers) == 3 else None
 
 
-def _rlimit(root: Path, title: str, which: int, here: bool) -> tuple[int | None, int | None]:
-    """Return the soft and the hard limit that /proc/self/limits shows under `title`. Where it has
-    none, the C library is asked for the limit `which`, but only if `here`: if `root` is this
-    machine's.
+def _read_rlimit(
+    root: Path, title: str, kind: int, is_local: bool
+) -> tuple[int | None, int | None]:
+    """Return the soft and the hard limit in the line `title` of /proc/self/limits; None for
+    unlimited. Without that line, getrlimit is called for `kind`, unless `root` is a test's tree
+    (`is_local` is False).
     """
     for line in _read_lines(root / "proc/self/limits"):
         if line.startswith(title):
             words = line.removeprefix(title).split()
             return (_to_int(words[0]), _to_int(words[1])) if len(words) >= 2 else (None, None)
-    if not here:
+    if not is_local:
         return None, None
-    soft, hard = resource.getrlimit(which)
+    soft, hard = resource.getrlimit(kind)
     unlimited = resource.RLIM_INFINITY
     return (None if soft == unlimited else soft, None if hard == unlimited else hard)
 
 
-def _list_size(text: str) -> int | None:
-    """Return how many numbers a list such as "0-3,8" names; None if it is no such list."""
+def _count_cpus(text: str) -> int | None:
+    """Return the number of CPUs in a list such as "0-3,8"; None if it is malformed."""
     total = 0
     for part in text.strip().split(","):
         first, _, last = part.partition("-")
@@ -214,42 +222,31 @@ def _list_size(text: str) -> int | None:
     return total
 
 
-def _cores_online(root: Path, here: bool) -> int | None:
-    """Return the number of cores that are online. If the files below `root` do not say, and they
-    are this machine's (`here`), Python is asked.
+def _cores_online(root: Path, is_local: bool) -> int | None:
+    """Return the number of online cores from `root`/sys. If that is unreadable and `root` is the
+    real root folder (`is_local`), fall back to `os.cpu_count`.
     """
-    size = _list_size(_read_text(root / "sys/devices/system/cpu/online") or "")
-    return os.cpu_count() if size is None and here else size
+    size = _count_cpus(_read_text(root / "sys/devices/system/cpu/online") or "")
+    return os.cpu_count() if size is None and is_local else size
 
 
 def _cores_allowed(root: Path) -> int | None:
     """Return the number of cores on which this process may run."""
     for line in _read_lines(root / "proc/self/status"):
         if line.startswith("Cpus_allowed_list:"):
-            return _list_size(line.partition(":")[2])
+            return _count_cpus(line.partition(":")[2])
     return None
 
 
-class _Memory(TypedDict):
-    memory_total_bytes: int | None
-    memory_available_bytes: int | None
-    swap_bytes: int | None
-
-
-def _read_meminfo(root: Path) -> _Memory:
-    """Return the sizes of memory and swap that /proc/meminfo shows."""
-    found: dict[str, int] = {}
+def _read_meminfo(root: Path) -> dict[str, int]:
+    """Return the sizes in /proc/meminfo by name, in bytes."""
+    sizes = {}
     for line in _read_lines(root / "proc/meminfo"):
         name, _, rest = line.partition(":")
         words = rest.split()
-        kib = _to_int(words[0]) if words else None
-        if kib is not None:
-            found[name] = kib * 1024
-    return _Memory(
-        memory_total_bytes=found.get("MemTotal"),
-        memory_available_bytes=found.get("MemAvailable"),
-        swap_bytes=found.get("SwapTotal"),
-    )
+        if words and (kib := _to_int(words[0])) is not None:
+            sizes[name] = kib * 1024
+    return sizes
 
 
 def _ports_reserved(path: Path, low: int | None, high: int | None) -> int | None:
@@ -283,7 +280,8 @@ def _has_ipv6_loopback(root: Path) -> bool | None:
     """
     if not (root / "proc/net").is_dir():
         return None
-    return any(line.startswith("0" * 31 + "1 ") for line in _read_lines(root / "proc/net/if_inet6"))
+    loopback = f"{1:032x} "  # each line begins with an address of 32 hexadecimal digits
+    return any(line.startswith(loopback) for line in _read_lines(root / "proc/net/if_inet6"))
 
 
 def _tcp_mem_used_pages(root: Path) -> int | None:
@@ -320,18 +318,17 @@ def _cgroup_mounts(root: Path) -> list[_Mount]:
     """Return the cgroup hierarchies that mountinfo lists. Its lines have the form: id parent device
     top point options… - type source super-options.
     """
-    found = []
+    mounts = []
     for line in _read_lines(root / "proc/self/mountinfo"):
-        left, _, right = line.partition(" - ")
-        words, kind = left.split(), right.split()
-        if len(words) < 5 or len(kind) < 3 or kind[0] not in ("cgroup", "cgroup2"):
-            continue
-        controllers = frozenset(kind[2].split(",")) if kind[0] == "cgroup" else frozenset[str]()
-        found.append(_Mount(controllers, PurePosixPath(words[3]), root / words[4].lstrip("/")))
-    return found or _usual_mounts(root)
+        mount, _, filesystem = line.partition(" - ")
+        match mount.split(), filesystem.split():
+            case [_, _, _, top, point, *_], [("cgroup" | "cgroup2") as version, _, options, *_]:
+                controllers = frozenset(options.split(",") if version == "cgroup" else ())
+                mounts.append(_Mount(controllers, PurePosixPath(top), root / point.lstrip("/")))
+    return mounts or _default_mounts(root)
 
 
-def _usual_mounts(root: Path) -> list[_Mount]:
+def _default_mounts(root: Path) -> list[_Mount]:
     """Return the cgroup hierarchies at their usual places, for a machine without mountinfo."""
     base, top = root / "sys/fs/cgroup", PurePosixPath("/")
     names = {"memory": "memory", "cpu": "cpu", "cpu,cpuacct": "cpu", "pids": "pids"}
@@ -343,15 +340,14 @@ def _usual_mounts(root: Path) -> list[_Mount]:
     return [*v1, _Mount(frozenset(), top, base / "unified"), _Mount(frozenset(), top, base)]
 
 
-def _own_cgroups(root: Path) -> Iterator[tuple[frozenset[str], PurePosixPath]]:
+def _process_cgroups(root: Path) -> Iterator[tuple[frozenset[str], PurePosixPath]]:
     """Yield the controllers and the path of each group of this process, from the lines
     `id:controllers:path` of /proc/self/cgroup. For v2 the controllers are empty.
     """
     for line in _read_lines(root / "proc/self/cgroup"):
-        words = line.split(":", 2)
-        if len(words) == 3:
-            controllers = frozenset(words[1].split(",")) if words[1] else frozenset[str]()
-            yield controllers, PurePosixPath(words[2])
+        match line.split(":", 2):
+            case [_, controllers, path]:
+                yield frozenset(controllers.split(",") if controllers else ()), PurePosixPath(path)
 
 
 def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
@@ -359,7 +355,7 @@ def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     first.
     """
     for mount in _cgroup_mounts(root):
-        for controllers, group in _own_cgroups(root):
+        for controllers, group in _process_cgroups(root):
             if mount.controllers:
                 applies = controller in mount.controllers and controller in controllers
             else:
@@ -369,10 +365,9 @@ def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
             # Seen from inside a container the group may lie outside of what is mounted: then the
             # mount's top is all that can be read.
             inside = ".." not in group.parts and group.is_relative_to(mount.top)
-            own = mount.point / group.relative_to(mount.top) if inside else mount.point
-            yield own
-            if own != mount.point:
-                yield from own.parents[: len(own.relative_to(mount.point).parts)]
+            relative = group.relative_to(mount.top) if inside else PurePosixPath()
+            for level in (relative, *relative.parents):
+                yield mount.point / level
 
 
 def _tightest_limit(levels: Iterator[tuple[int, int]]) -> tuple[int | None, int | None]:
@@ -380,29 +375,17 @@ def _tightest_limit(levels: Iterator[tuple[int, int]]) -> tuple[int | None, int 
     return min(levels, key=lambda level: level[0] - level[1], default=(None, None))
 
 
-class _CgroupMemory(TypedDict):
-    cgroup_memory_limit_bytes: int | None
-    cgroup_memory_used_bytes: int | None
-
-
-def _cgroup_memory(root: Path) -> _CgroupMemory:
-    """Return the memory limit of the cgroup level with the least room left, and what is in use
-    there.
-    """
-
-    def levels() -> Iterator[tuple[int, int]]:
-        for group in _cgroup_directories(root, "memory"):
-            used = _read_number(group / "memory.current") or _read_number(
-                group / "memory.usage_in_bytes"
-            )
-            working_set = max(0, (used or 0) - _inactive_file_bytes(group))
-            for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-                limit = _read_number(group / name)
-                if limit is not None and limit < _UNLIMITED_BYTES:
-                    yield limit, working_set
-
-    limit, used = _tightest_limit(levels())
-    return _CgroupMemory(cgroup_memory_limit_bytes=limit, cgroup_memory_used_bytes=used)
+def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yield (limit, used) in bytes for each memory limit of this process's cgroups, v2 and v1."""
+    for group in _cgroup_directories(root, "memory"):
+        used_v2 = _read_number(group / "memory.current")
+        used = used_v2 or _read_number(group / "memory.usage_in_bytes") or 0
+        # The kernel reclaims inactive page cache before it kills a process.
+        working_set = max(0, used - _inactive_file_bytes(group))
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            limit = _read_number(group / name)
+            if limit is not None and limit < _UNLIMITED_BYTES:
+                yield limit, working_set
 
 
 def _inactive_file_bytes(group: Path) -> int:
@@ -410,31 +393,19 @@ def _inactive_file_bytes(group: Path) -> int:
     "total_inactive_file", as "inactive_file" leaves out the children; in v2 "inactive_file"
     includes them.
     """
-    found = {}
+    stats = {}
     for line in _read_lines(group / "memory.stat"):
         name, _, value = line.partition(" ")
-        found[name] = _to_int(value) or 0
-    return found.get("total_inactive_file", found.get("inactive_file", 0))
+        stats[name] = _to_int(value) or 0
+    return stats.get("total_inactive_file", stats.get("inactive_file", 0))
 
 
-class _CgroupPids(TypedDict):
-    cgroup_pids_limit: int | None
-    cgroup_pids_used: int | None
-
-
-def _cgroup_pids(root: Path) -> _CgroupPids:
-    """Return the limit of processes and threads of the cgroup level with the least room left, and
-    how many there are.
-    """
-
-    def levels() -> Iterator[tuple[int, int]]:
-        for group in _cgroup_directories(root, "pids"):
-            limit = _read_number(group / "pids.max")
-            if limit is not None:
-                yield limit, _read_number(group / "pids.current") or 0
-
-    limit, used = _tightest_limit(levels())
-    return _CgroupPids(cgroup_pids_limit=limit, cgroup_pids_used=used)
+def _cgroup_pids_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yield (limit, used) for each cgroup of this process that limits processes and threads."""
+    for group in _cgroup_directories(root, "pids"):
+        limit = _read_number(group / "pids.max")
+        if limit is not None:
+            yield limit, _read_number(group / "pids.current") or 0
 
 
 def _cgroup_cores(root: Path) -> float | None:
@@ -443,7 +414,7 @@ def _cgroup_cores(root: Path) -> float | None:
     for group in _cgroup_directories(root, "cpu"):
         words = (_read_text(group / "cpu.max") or "").split()
         quota, period = (_to_int(words[0]), _to_int(words[1])) if len(words) == 2 else (None, None)
-        if quota is None:
+        if quota is None:  # cpu.max is of cgroup v2; these two files are of v1
             quota = _read_number(group / "cpu.cfs_quota_us")
             period = _read_number(group / "cpu.cfs_period_us")
         if quota is not None and period is not None and quota > 0 and period > 0:

@@ -1,13 +1,12 @@
 """Calculate how much of each resource a run takes when it is laid out over a given number of
 workers.
 
-All of it is pure arithmetic on counts and bytes. An amount that may refuse a run never shrinks when
+All of it is pure arithmetic on counts and bytes. An amount that may block a run never shrinks when
 ranks are added to the same number of workers.
 
-This module must not know limits: `limits` compares, and `arithmetic` chooses.
+This module must not know limits: `limits` compares, and `choose_layout` chooses.
 """
 
-import math
 from dataclasses import dataclass
 from typing import Literal
 
@@ -39,7 +38,9 @@ class GatherDemand:
 
     @property
     def held_bytes(self) -> int:
-        """The bytes of this AllGather that a rank may hold at once in each direction."""
+        """The bytes of this AllGather that a rank may buffer at once in each direction. A
+        cut-through AllGather is counted with none.
+        """
         if self.cut_through:
             return 0
         return self.record_bytes if self.piece_bytes is None else self.piece_bytes
@@ -156,7 +157,8 @@ class Costs:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """One layout of a demand on a machine. `window` is how many ranks of a worker may form at once;
+    """The resources that a demand takes on a machine, with a given number of workers and start
+    window. `window` is how many ranks of a worker may be in ring formation (bootstrap) at once;
     None if all start together.
     """
 
@@ -185,12 +187,9 @@ class Case:
 
     @property
     def max_forming_per_worker(self) -> int:
-        """The most ranks that are in formation at once in the fullest worker."""
-        return (
-            self.max_ranks_per_worker
-            if self.window is None
-            else min(self.window, self.max_ranks_per_worker)
-        )
+        """The most ranks that are in ring formation (bootstrap) at once in the fullest worker."""
+        ranks = self.max_ranks_per_worker
+        return ranks if self.window is None else min(self.window, ranks)
 
     @property
     def max_forming_ranks(self) -> int:
@@ -199,17 +198,19 @@ class Case:
 
     @property
     def forming_bound(self) -> int:
-        """An upper bound of `max_forming_ranks` that never shrinks when ranks are added. That
-        itself may shrink: a window that is chosen automatically is smaller where a worker has more
-        ranks to hold, and what fits must not depend on that.
+        """An upper bound of the ranks that are in ring formation (bootstrap) at once.
+
+        Unlike `max_forming_ranks`, it never shrinks when ranks are added. An automatic start window
+        shrinks as a worker gets more ranks, and a larger run must never seem to need less than a
+        smaller one.
         """
-        chosen = self.window is not None and self.demand.window is None
-        return self.store_capacity if chosen else self.max_forming_ranks
+        is_window_automatic = self.window is not None and self.demand.window is None
+        return self.store_capacity if is_window_automatic else self.max_forming_ranks
 
     def blocks(self, gather: GatherDemand) -> int:
         """Return the number of blocks that the AllGather brings to one rank."""
-        every = self.all_ranks - 1
-        return every if gather.blocks is None else min(gather.blocks, every)
+        peers = self.all_ranks - 1
+        return peers if gather.blocks is None else min(gather.blocks, peers)
 
     @property
     def piece_bytes(self) -> int:
@@ -227,8 +228,8 @@ class Case:
         demand = self.demand
         if demand.uses_root == "none" or demand.nroots == 0:
             return 0
-        asked = demand.nroots or ceil_div(self.nranks, demand.ranks_per_root or self.nranks)
-        return min(asked, self.nranks)
+        requested = demand.nroots or ceil_div(self.nranks, demand.ranks_per_root or self.nranks)
+        return min(requested, self.nranks)
 
     @property
     def roots(self) -> int:
@@ -240,11 +241,9 @@ class Case:
         """The number of ranks that check in with the busiest root. With several roots, one rank of
         the next root's share checks in too.
         """
-        return (
-            ceil_div(self.nranks, self.world_roots) + (self.world_roots > 1)
-            if self.world_roots
-            else 0
-        )
+        if not self.world_roots:
+            return 0
+        return ceil_div(self.nranks, self.world_roots) + (1 if self.world_roots > 1 else 0)
 
     @property
     def processes(self) -> int:
@@ -278,8 +277,8 @@ class Case:
         """The descriptors that emucoll's own store holds for each rank in formation; 0 without such
         a store.
         """
-        ours = self.demand.uses_store == "builtin"
-        return self.demand.store_descriptors_per_unformed_rank if ours else 0
+        is_local = self.demand.uses_store == "builtin"
+        return self.demand.store_descriptors_per_unformed_rank if is_local else 0
 
     @property
     def store_capacity(self) -> int:
@@ -312,12 +311,12 @@ class Case:
         """
         if self.free_descriptors is None:
             return 1
-        formed = max(1, self.demand.formed_descriptors)
-        capacity = self.free_descriptors // (formed + self.extra_descriptors)
+        fds_per_rank = max(1, self.demand.formed_descriptors)
+        ranks_per_worker = self.free_descriptors // (fds_per_rank + self.extra_descriptors)
         if window is not None:
-            beside = self.free_descriptors - self.extra_descriptors * window
-            capacity = max(capacity, beside // formed)
-        return ceil_div(self.nranks, capacity) if capacity > 0 else self.nranks
+            outside_window = self.free_descriptors - self.extra_descriptors * window
+            ranks_per_worker = max(ranks_per_worker, outside_window // fds_per_rank)
+        return ceil_div(self.nranks, ranks_per_worker) if ranks_per_worker > 0 else self.nranks
 
     # -- Ports
 
@@ -331,7 +330,8 @@ class Case:
 
     @property
     def half_port_range(self) -> int | None:
-        """Half of the port range: so many ports are for listeners, and as many for connections.
+        """Half of the ephemeral port range: the kernel prefers one half for listeners and the other
+        for outgoing connections.
 
         A listener that leaves the choice to the kernel gets a port of odd offset in the range while
         one is free. A connection gets a port of even offset first, and never one that a listener
@@ -361,18 +361,20 @@ class Case:
         """
         if self.demand.uses_root == self.demand.uses_store == "none":
             return 0
-        most = self.nranks if self.demand.uses_store != "none" else self.max_ranks_per_root
+        clients = self.nranks if self.demand.uses_store != "none" else self.max_ranks_per_root
         if self.demand.ipv6:
-            return min(most, self.forming_bound)
-        return min(most, self.max_ranks_per_worker, self.demand.window or self.max_ranks_per_worker)
+            return min(clients, self.forming_bound)
+        return min(
+            clients, self.max_ranks_per_worker, self.demand.window or self.max_ranks_per_worker
+        )
 
     @property
     def connections_per_rank(self) -> int:
         """The number of connections of one rank in a whole run: one in the ring, one to a store,
         one to and one from a root, and its point-to-point connections.
         """
-        store = self.demand.uses_store != "none"
-        root = 2 * (self.demand.uses_root != "none")
+        store = 0 if self.demand.uses_store == "none" else 1
+        root = 0 if self.demand.uses_root == "none" else 2
         return 1 + store + root + self.demand.p2p_connections_per_rank
 
     @property
@@ -380,8 +382,8 @@ class Case:
         """The number of connections of all ranks in a whole run. With several roots, the first rank
         of each checks in twice.
         """
-        again = self.world_roots if self.world_roots > 1 else 0
-        return self.nranks * self.connections_per_rank + again
+        second_check_ins = self.world_roots if self.world_roots > 1 else 0
+        return self.nranks * self.connections_per_rank + second_check_ins
 
     # -- Bytes
 
@@ -405,14 +407,14 @@ class Case:
     @property
     def worker_memory_bytes(self) -> int:
         """The memory of all workers."""
-        each = self.costs.worker_base_bytes + self.table_bytes
-        return self.workers * each + self.nranks * self.bytes_per_rank
+        per_worker = self.costs.worker_base_bytes + self.table_bytes
+        return self.workers * per_worker + self.nranks * self.bytes_per_rank
 
     @property
     def server_memory_bytes(self) -> int:
         """The memory of the root, the store and the controller."""
-        each = self.costs.server_base_bytes + self.nranks * self.costs.server_bytes_per_rank
-        return self.costs.controller_bytes + self.servers * each
+        per_server = self.costs.server_base_bytes + self.nranks * self.costs.server_bytes_per_rank
+        return self.costs.controller_bytes + self.servers * per_server
 
     @property
     def page_bytes(self) -> int:
@@ -429,8 +431,9 @@ class Case:
         pile up (0.75 pages a connection were measured).
         """
         pages = 0
-        for buffer in (self.machine.tcp_rmem_bytes, self.machine.tcp_wmem_bytes):
-            held = min(self.piece_bytes, buffer[2]) if buffer is not None else self.piece_bytes
+        for min_default_max in (self.machine.tcp_rmem_bytes, self.machine.tcp_wmem_bytes):
+            max_buffer = self.piece_bytes if min_default_max is None else min_default_max[-1]
+            held = min(self.piece_bytes, max_buffer)
             pages += ceil_div(held + self.costs.skb_overhead_bytes, self.page_bytes)
         return pages * self.nranks
 
@@ -449,8 +452,3 @@ class Case:
 def ceil_div(dividend: int, divisor: int) -> int:
     """Return the quotient, rounded up. Exact also for integers that a float can't hold."""
     return -(-dividend // divisor)
-
-
-def whole_cores(case: Case) -> int:
-    """Return how many workers can run at the same time: the available cores, rounded up."""
-    return max(1, math.ceil(case.cores))

@@ -2,9 +2,10 @@
 
 from typing import Any
 
-from emucoll.harness.runtime.preflight.choose_layout import Demand, Layout, Limit
+from emucoll.harness.runtime.preflight.choose_layout import Layout
+from emucoll.harness.runtime.preflight.limits import Limit
 from emucoll.harness.runtime.preflight.machine import Machine
-from emucoll.harness.runtime.preflight.resource_usage import GatherDemand
+from emucoll.harness.runtime.preflight.resource_usage import Demand, GatherDemand
 
 GIB = 1 << 30
 

@@ -6,12 +6,11 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.preflight.choose_layout import (
-    Costs,
-    Demand,
     choose_layout,
     refusal_message,
 )
 from emucoll.harness.runtime.preflight.machine import Machine
+from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand
 from tests.unit.runtime.preflight.builders import (
     GIB,
     TWO_CORES,

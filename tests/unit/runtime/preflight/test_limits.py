@@ -4,8 +4,9 @@ from typing import Any
 import pytest
 
 from emucoll.harness.formatting import format_size
-from emucoll.harness.runtime.preflight.choose_layout import Demand, choose_layout
+from emucoll.harness.runtime.preflight.choose_layout import choose_layout
 from emucoll.harness.runtime.preflight.machine import Machine
+from emucoll.harness.runtime.preflight.resource_usage import Demand
 from tests.unit.runtime.preflight.builders import (
     GIB,
     TWO_CORES,

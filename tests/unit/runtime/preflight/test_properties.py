@@ -5,14 +5,12 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from emucoll.harness.runtime.preflight.choose_layout import (
-    Costs,
-    Demand,
     Layout,
     choose_layout,
     fits,
 )
 from emucoll.harness.runtime.preflight.machine import Machine
-from emucoll.harness.runtime.preflight.resource_usage import GatherDemand
+from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand, GatherDemand
 
 MIB = 1 << 20
 
