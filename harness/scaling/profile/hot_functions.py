@@ -34,27 +34,30 @@ class SelfTime(NamedTuple):
 
 
 def self_times(sampled: Sequence[RoleSamples]) -> dict[tuple[str, str], SelfTime]:
-    """Return the own CPU of the functions that matter at the largest size, by role and function."""
-    found: dict[tuple[str, str], SelfTime] = {}
-    for role in dict.fromkeys(each.role for each in sampled):
-        of_role = [each for each in sampled if each.role == role]
-        largest = max(of_role, key=lambda each: each.n)
-        counts = {each.n: self_counts(each, each.counts) for each in of_role}
-        whole = {each.n: self_counts(each, counts_for_all_steps(each)) for each in of_role}
-        least = max(MIN_SAMPLES, MIN_SHARE * sum(largest.counts))
-        often = sorted(counts[largest.n].items(), key=lambda item: -item[1])[:MAX_FUNCTIONS]
-        for function in (name for name, count in often if count >= least):
-            own = found[role, function] = SelfTime({}, {})
-            for each in of_role:
-                own.seconds[each.n] = whole[each.n][function] * seconds_per_sample(each)
-                own.relative_error[each.n] = 1 / math.sqrt(max(counts[each.n][function], 1))
-    return found
+    """Return the self time at each size of the functions that are hottest at the largest size, by
+    role and function.
+    """
+    times: dict[tuple[str, str], SelfTime] = {}
+    for role in dict.fromkeys(samples.role for samples in sampled):
+        runs = {samples.n: samples for samples in sampled if samples.role == role}
+        counts = {n: self_counts(run, run.counts) for n, run in runs.items()}
+        scaled = {n: self_counts(run, counts_for_all_steps(run)) for n, run in runs.items()}
+        at_largest = counts[max(runs)]
+        min_count = max(MIN_SAMPLES, MIN_SHARE * sum(at_largest.values()))
+        hot = [function for function, count in at_largest.items() if count >= min_count]
+        for function in sorted(hot, key=lambda function: -at_largest[function])[:MAX_FUNCTIONS]:
+            times[role, function] = SelfTime(
+                {n: scaled[n][function] * seconds_per_sample(run) for n, run in runs.items()},
+                # A count of k random samples has a standard deviation of about √k.
+                {n: 1 / math.sqrt(max(counts[n][function], 1)) for n in runs},
+            )
+    return times
 
 
 def seconds_per_sample(sampled: RoleSamples) -> float:
     """Return the CPU seconds that one sample stands for, per bring-up and per rank or server."""
-    together = {"rank": sampled.n, "root": sampled.roots}.get(sampled.role, 1)
-    return sampled.every_s / sampled.bring_ups / together
+    instances = {"rank": sampled.n, "root": sampled.roots}.get(sampled.role, 1)
+    return sampled.every_s / sampled.bring_ups / instances
 
 
 def counts_for_all_steps(sampled: RoleSamples) -> list[float]:
@@ -63,36 +66,36 @@ def counts_for_all_steps(sampled: RoleSamples) -> list[float]:
     Only stacks in an AllGather's own code are scaled up, not what the event loop takes to wake it.
     """
     return [
-        count * (sampled.steps if any(_ALLGATHER_CODE in each for each in stack) else 1.0)
+        count * (sampled.steps if any(_ALLGATHER_CODE in frame for frame in stack) else 1.0)
         for stack, count in zip(sampled.stacks, sampled.counts, strict=True)
     ]
 
 
 def self_counts(sampled: RoleSamples, counts: Sequence[float]) -> dict[str, float]:
     """Return how often each function was the innermost, given how often each stack was seen."""
-    found: dict[str, float] = defaultdict(float)
+    by_function: dict[str, float] = defaultdict(float)
     for stack, count in zip(sampled.stacks, counts, strict=True):
-        found[stack[-1]] += count
-    return found
+        by_function[stack[-1]] += count
+    return by_function
 
 
 def role_cpu_s(figures: Iterable[GrowthFigure], role: str, n: int) -> tuple[float, float] | None:
-    """Return the CPU of one rank or server at `n` ranks and at the target.
+    """Return the CPU seconds of one rank or server at `n` ranks and at the target size.
 
-    Both are sums over the measured phases that a law extrapolates. None where these are less than
-    MIN_KNOWN_SHARE of all.
+    Both are sums over the measured phases that could be extrapolated. None if these phases have
+    less than MIN_KNOWN_SHARE of the role's CPU.
     """
     phases = [
-        (value, each.at_target)
-        for each in figures
-        if (each.entity, each.resource, each.kind) == (role, "cpu", "measured")
-        and each.function is None
-        and (value := each.at(n)) is not None
+        (here_s, figure.at_target)
+        for figure in figures
+        if (figure.entity, figure.resource, figure.kind) == (role, "cpu", "measured")
+        and figure.function is None
+        and (here_s := figure.at(n)) is not None
     ]
-    whole = sum(value for value, _ in phases)
-    at_n = sum(value for value, there in phases if there is not None)
-    there = sum(there for _, there in phases if there is not None)
-    return (at_n, there) if at_n >= MIN_KNOWN_SHARE * whole and at_n and there else None
+    total_s = sum(here_s for here_s, _ in phases)
+    at_n = sum(here_s for here_s, target_s in phases if target_s is not None)
+    at_target = sum(target_s for _, target_s in phases if target_s is not None)
+    return (at_n, at_target) if at_n >= MIN_KNOWN_SHARE * total_s and at_n and at_target else None
 
 
 def hottest_function(sampled: Iterable[RoleSamples], role: str) -> str | None:
@@ -101,19 +104,19 @@ def hottest_function(sampled: Iterable[RoleSamples], role: str) -> str | None:
     A stack counts for its innermost function of emucoll's. Where no stack has one, it counts for
     the innermost function outside the kernel.
     """
-    of_role = [each for each in sampled if each.role == role]
-    if not of_role:
+    runs = [samples for samples in sampled if samples.role == role]
+    if not runs:
         return None
-    largest = max(of_role, key=lambda each: each.n)
-    ours: Counter[str] = Counter()
-    counts: Counter[str] = Counter()
+    largest = max(runs, key=lambda samples: samples.n)
+    emulated_counts: Counter[str] = Counter()
+    other_counts: Counter[str] = Counter()
     for stack, count in zip(largest.stacks, largest.counts, strict=True):
-        if own := [each for each in stack if _is_emulated_code(each)]:
-            ours[own[-1]] += count
+        if emulated := [frame for frame in stack if _is_emulated_code(frame)]:
+            emulated_counts[emulated[-1]] += count
         else:
-            known = [each for each in stack if not each.endswith(KERNEL)]
-            counts[known[-1] if known else stack[-1]] += count
-    counts = ours or counts
+            user_space = [frame for frame in stack if not frame.endswith(KERNEL)]
+            other_counts[user_space[-1] if user_space else stack[-1]] += count
+    counts = emulated_counts or other_counts
     return counts.most_common(1)[0][0] if counts else None
 
 

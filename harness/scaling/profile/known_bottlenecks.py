@@ -84,9 +84,9 @@ def ring_bottleneck(gathers: Sequence[Gather], n: int) -> Bottleneck:
     """
     schedules = [gather.schedule for gather in gathers]
     fixes = ["fewer of them"]
-    if not all(both_ways(each, n, each.rounds(n)) for each in schedules):
+    if not all(both_ways(schedule, n, schedule.rounds(n)) for schedule in schedules):
         fixes.insert(0, "both ways round (NCCL 2.28.7 and later)")
-    if any(each.frames == "sized" for each in schedules):
+    if any(schedule.frames == "sized" for schedule in schedules):
         fixes.append("without the sizes")
     return Bottleneck("the step chain of ring AllGathers", ", ".join(fixes))
 
@@ -96,15 +96,15 @@ MIN_POLLS_PER_RANK = 3.0
 
 
 def bottleneck_of_keys(requests: Sequence[int], nranks: int) -> Bottleneck | None:
-    """Return the bottleneck of a store whose TOLD_KEYS hottest keys were asked for this often, the
-    hottest first; None where the numbers are nothing unusual.
+    """Classify a store's load from the number of requests for each of its hottest keys, the hottest
+    first. The store reports at most TOLD_KEYS keys. Returns None if no key was read by all ranks.
     """
-    by_all = [each for each in requests if each >= nranks - 1 > 0]
-    if not by_all:
+    read_by_all = [count for count in requests if count >= nranks - 1 > 0]
+    if not read_by_all:
         return None
-    if by_all[0] >= MIN_POLLS_PER_RANK * nranks:
+    if read_by_all[0] >= MIN_POLLS_PER_RANK * nranks:
         return POLLED_KEY
-    return MANY_KEYS if len(by_all) >= TOLD_KEYS else HOT_KEY
+    return MANY_KEYS if len(read_by_all) >= TOLD_KEYS else HOT_KEY
 
 
 class BottleneckQuery(NamedTuple):
@@ -113,45 +113,42 @@ class BottleneckQuery(NamedTuple):
     entity: str
     phase: str
     resource: str
-    what: str | None = None
+    activity: str | None = None
     """What the critical path spends the time on, such as "cpu" or "syn-retry"."""
-    least_exponent: float = 0.0
+    min_exponent: float = 0.0
     """The lower bound of the exponent with which it grows."""
 
 
-def find_bottleneck(asked: BottleneckQuery, plan: Plan, nroots: int) -> Bottleneck | None:
+def find_bottleneck(query: BottleneckQuery, plan: Plan, nroots: int) -> Bottleneck | None:
     """Return the bottleneck behind a finding; None where none is known.
 
     Remedies that the plan, with its `nroots` roots, already uses are not advised.
     """
-    if asked.what == "syn-retry":
+    if query.activity == "syn-retry":
         return BACKLOG
-    if asked.entity not in ("rank", "root", "store"):
+    if query.entity not in ("rank", "root", "store"):  # it names a straggler, as "rank 7"
         return LATE_RANK
-    tables = (
-        (_BY_RESOURCE, asked.resource),
-        (_BY_PHASE, asked.phase),
-        (_BY_ENTITY, asked.entity),
-    )
-    found = next((table[key] for table, key in tables if key in table), None)
-    if found is STAGGER and _staggers_by_rate(plan.formation):
+    bottleneck = _BY_RESOURCE.get(query.resource) or _BY_PHASE.get(query.phase)
+    bottleneck = bottleneck or _BY_ENTITY.get(query.entity)
+    if bottleneck is STAGGER and _staggers_by_rate(plan.formation):
         return STAGGER_BY_RATE
-    if found is ONE_ROOT and nroots > 1:
+    if bottleneck is ONE_ROOT and nroots > 1:
         return SEVERAL_ROOTS
-    if found is ONE_ROOT and plan.formation.check_in.collects:
+    if bottleneck is ONE_ROOT and plan.formation.check_in.collects:
         return ONE_ROOT._replace(fix=f"eager forwarding (NCCL 2.23 and later), {ONE_ROOT.fix}")
-    is_steep = asked.resource == "cpu" and asked.least_exponent > STEEP_EXPONENT
-    if found is STORE and is_steep:
+    is_steep = query.resource == "cpu" and query.min_exponent > STEEP_EXPONENT
+    if bottleneck is STORE and is_steep:
         return SCANNED_STORE
-    if found is None and is_steep and asked.entity == "rank":
+    if bottleneck is None and is_steep and query.entity == "rank":
         return PAIRWISE_LOOP
-    works = {each.phase: each.work for each in plan.locals}
-    if found is RING_CHECK and works.get(asked.phase) is RING_CHECK_BITMAP:
+    loops = {loop.phase: loop.work for loop in plan.locals}
+    if bottleneck is RING_CHECK and loops.get(query.phase) is RING_CHECK_BITMAP:
         return None
-    return found
+    return bottleneck
 
 
 def _staggers_by_rate(formation: Formation) -> bool:
-    """Return whether the formation's delays depend on the stagger rate."""
-    slowly, fast = (formation.stagger_s(1, 1 << 20, 1, rate) for rate in (1.0, 2.0))
-    return slowly != fast
+    """Return whether the delay before a rank's check-in depends on NCCL_UID_STAGGER_RATE."""
+    rank, nranks, threshold = 1, 1 << 20, 1  # far above the threshold, so that the rank staggers
+    slow_s, fast_s = (formation.stagger_s(rank, nranks, threshold, rate) for rate in (1.0, 2.0))
+    return slow_s != fast_s

@@ -1,8 +1,8 @@
-"""Measures what runs on this machine take: CPU, memory, connections and messages, by role and
-size.
+"""Measures runs on this machine: CPU, memory, connections and messages by role and size, and the
+cost of the local loops of a user's plan.
 """
 
-from collections.abc import Callable, Mapping
+import math
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -20,9 +20,12 @@ from emucoll.harness.results.schema import (
 )
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.run import run
+from emucoll.harness.runtime.tcp.local_work import time_one_rank
 from emucoll.harness.scaling.profile.known_bottlenecks import gather_phase_names
 from emucoll.harness.scaling.profile.simulate import SERVING
-from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
+from emucoll.harness.spec.profiles.clusters import KNOWN_LOOPS, LOOPS_PREFIX
+from emucoll.harness.spec.profiles.loader import Value
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Address
@@ -64,9 +67,7 @@ class RunsSummary(NamedTuple):
     """Warnings about steps of the plan that the runs at the largest size left out."""
 
 
-def measure(
-    spec: ProfileSpec, progress: Callable[[str, float], None], series: Series
-) -> RunsSummary:
+def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummary:
     """Run all sizes once, then again, `spec.repeat` times.
 
     Each run's values are added to `series` at once, so that they are there even where a later run
@@ -80,106 +81,99 @@ def measure(
     for repeat in range(spec.repeat):
         for n in spec.n:
             progress(f"repeat {repeat + 1} of {spec.repeat}: {n} ranks", done / total)
-            of_run = spec.real_run_spec(n)
-            result = run(of_run, Silent())
+            run_spec = spec.real_run_spec(n)
+            result = run(run_spec, Silent())
             if not result.ok:
                 if result.error is not None and result.exit_code != INTERRUPTED:
-                    what = f"of {n} ranks: {result.error.what}"
-                    result.error = msgspec.structs.replace(result.error, what=what)
+                    text = f"of {n} ranks: {result.error.what}"
+                    result.error = msgspec.structs.replace(result.error, what=text)
                 raise RunFailed(result)
-            for metric, value in values_of(of_run, result).items():
+            for metric, value in extract_metrics(run_spec, result).items():
                 series.setdefault(metric, {}).setdefault(n, []).append(value)
             totals_s[n] = result.total_s or 0.0
             if result.saturated:
                 saturated.add(n)
             if n == max(spec.n):
                 hot_keys = result.hot_keys
-                left_out = [each for each in result.warnings if each.code == "no-barrier"]
+                left_out = [warning for warning in result.warnings if warning.code == "no-barrier"]
             done += n
     return RunsSummary(totals_s, sorted(saturated), hot_keys, left_out)
 
 
 class TargetRegime:
-    """Tells which sizes are on the target's side of all known thresholds.
+    """Selects the sizes that are on the target size's side of all known thresholds.
 
-    A growth law must not lead across a threshold: below some number of ranks, for example, no rank
-    staggers, or there is only one root.
+    Growth must not be extrapolated across a threshold: below some number of ranks, for example, no
+    rank staggers its check-in, or there is only one root.
     """
 
     def __init__(self, spec: ProfileSpec) -> None:
-        """Find out for each size, and for the target, on which side of each threshold it is."""
         self._spec = spec
-        self._regimes = {n: _regime(spec, n) for n in (*spec.n, spec.target)}
+        self._regimes = {n: _find_regime(spec, n) for n in (*spec.n, spec.target)}
 
     def usable_sizes(self, metric: Metric) -> set[int]:
-        """Return the sizes from which the metric can be extrapolated to the target."""
-        return {n for n in self._spec.n if self._is_target_regime(metric, self._regimes[n])}
+        """Return the measured sizes from which the metric can be extrapolated to the target."""
+        return {n for n in self._spec.n if self._matches_target(metric, self._regimes[n])}
 
-    def _is_target_regime(self, metric: Metric, regime: Mapping[str, object]) -> bool:
-        """Return whether `regime` is on the target's side of all thresholds that affect the
-        metric.
-        """
-        there = self._regimes[self._spec.target]
-        return all(
-            regime[name] == there[name]
-            for name, (entity, phase, resource) in _THRESHOLDS.items()
-            if entity == metric.entity
-            and metric.phase.startswith(phase)
-            and resource in (None, metric.resource)
-        )
+    def _matches_target(self, metric: Metric, regime: "_Regime") -> bool:
+        """Return whether `regime` is on the target's side of the threshold that affects `metric`."""
+        target = self._regimes[self._spec.target]
+        is_rank = metric.entity == "rank"
+        if is_rank and metric.phase.startswith("bootstrap.delay"):
+            return regime.staggers == target.staggers
+        if metric.entity == "store" or (is_rank and metric.phase.startswith("pytorch")):
+            return regime.id_exchange == target.id_exchange
+        if metric == Metric("root", SERVING, "cpu"):
+            return regime.root_fullness == target.root_fullness
+        return True
 
     def servers_lacking_sizes(self) -> dict[str, tuple[set[int], int]]:
-        """Return the servers whose CPU has too few sizes on the target's side for a law.
+        """Return the servers whose CPU cannot be extrapolated, because fewer than MIN_SIZES of the
+        measured sizes are on the target's side of a threshold.
 
-        Each comes with these sizes, and with the least power of two from which on sizes are on that
-        side. Empty where fewer than MIN_SIZES sizes were asked for at all, which has a warning
-        of its own.
+        The keys are "the store" and "a root". Each value has the usable sizes, and the smallest
+        power of two that would be usable. Empty if fewer than MIN_SIZES sizes were requested at
+        all, which has a warning of its own.
         """
-        plan = resolve(self._spec.real_run_spec(self._spec.target)).plan
-        asked = {} if plan.front is None else {"the store": Metric("store", SERVING, "cpu")}
-        asked |= {"a root": Metric("root", SERVING, "cpu")} if "root" in plan.servers else {}
         if len(self._spec.n) < MIN_SIZES:
             return {}
+        plan = resolve(self._spec.real_run_spec(self._spec.target)).plan
+        metrics = {}
+        if plan.front is not None:  # the framework's start-up uses the store
+            metrics["the store"] = Metric("store", SERVING, "cpu")
+        if "root" in plan.servers:
+            metrics["a root"] = Metric("root", SERVING, "cpu")
         return {
-            whose: (kept, self._first_usable_size(metric))
-            for whose, metric in asked.items()
-            if len(kept := self.usable_sizes(metric)) < MIN_SIZES
+            server: (usable, self._first_usable_size(metric))
+            for server, metric in metrics.items()
+            if len(usable := self.usable_sizes(metric)) < MIN_SIZES
         }
 
     def _first_usable_size(self, metric: Metric) -> int:
         """Return the smallest power of two such that it and all larger ones up to the target are on
-        the target's side of the metric's thresholds.
+        the target's side of the metric's threshold.
         """
         first = self._spec.target
         for exponent in reversed(range(1, first.bit_length())):
-            if not self._is_target_regime(metric, _regime(self._spec, 1 << exponent)):
+            if not self._matches_target(metric, _find_regime(self._spec, 1 << exponent)):
                 break
             first = 1 << exponent
         return first
 
 
 def filter_to_target_regime(spec: ProfileSpec, series: Series) -> Series:
-    """Return the series without the sizes that are on another side of a threshold than the
-    target.
+    """Return the series without the sizes that a threshold separates from the target, such as sizes
+    at which no rank staggers yet.
     """
-    sides = TargetRegime(spec)
-    found: Series = {}
+    regime = TargetRegime(spec)
+    filtered: Series = {}
     for metric, by_size in series.items():
-        kept = {n: values for n, values in by_size.items() if n in sides.usable_sizes(metric)}
+        kept = {n: values for n, values in by_size.items() if n in regime.usable_sizes(metric)}
         if kept:
-            found[metric] = kept
-    return found
+            filtered[metric] = kept
+    return filtered
 
 
-_THRESHOLDS: dict[str, tuple[str, str, Resource | None]] = {
-    "staggers": ("rank", "bootstrap.delay", None),
-    "asked for ids": ("store", "", None),
-    "asks for ids": ("rank", "pytorch", None),
-    "roots are": ("root", SERVING, "cpu"),
-}
-"""The figures that each threshold affects: an entity, the beginning of its phases' names, and a
-resource (None for all).
-"""
 MIN_FULLNESS = 0.9
 """The share of the most ranks that a root may have from which on it counts as full: its work is
 then nearly that of a full one.
@@ -188,42 +182,56 @@ _STORE_READS_BYTES = 4096
 """The most bytes that PyTorch's own store reads at once; emucoll's reads all that is there."""
 
 
-def _regime(spec: ProfileSpec, n: int) -> dict[str, object]:
-    """Return by threshold on which side of it `n` ranks are. Equal values are the same side."""
-    resolved = resolve(spec.real_run_spec(n))
-    of_run, formation, nroots = resolved.spec, resolved.plan.formation, resolved.nroots
-    owned = -(-n // max(1, nroots))
-    last_s = formation.stagger_s(
-        owned - 1, owned, of_run.uid_stagger_threshold, of_run.uid_stagger_rate
-    )
-    ids = nroots > 1, spec.store == "torch" and _is_read_in_pieces(resolved.plan, n, nroots)
-    return {
-        "staggers": last_s > 0,
-        "asked for ids": ids,
-        "asks for ids": ids,
-        "roots are": _root_fullness(0 if spec.roots else formation.ranks_per_root, nroots, owned),
-    }
+class _Regime(NamedTuple):
+    """The side of each known threshold on which a size lies."""
 
-
-def _root_fullness(ranks_per_root: int, nroots: int, owned: int) -> str:
-    """Return whether the roots are full.
-
-    A root that has `ranks_per_root` ranks gets no more: the next ranks get a new root. So a root's
-    work grows only until there are several.
+    staggers: bool
+    """Whether ranks delay their check-in with the root."""
+    id_exchange: tuple[bool, bool]
+    """Whether ranks fetch several unique ids from the store, and whether PyTorch's store needs
+    several reads for that request.
     """
-    if not ranks_per_root or owned >= MIN_FULLNESS * ranks_per_root:
+    root_fullness: str
+
+
+def _find_regime(spec: ProfileSpec, n: int) -> _Regime:
+    """Return on which side of each known threshold a run of `n` ranks lies."""
+    resolved = resolve(spec.real_run_spec(n))
+    run_spec, formation, nroots = resolved.spec, resolved.plan.formation, resolved.nroots
+    root_ranks = math.ceil(n / max(1, nroots))
+    last_delay_s = formation.stagger_s(
+        root_ranks - 1, root_ranks, run_spec.uid_stagger_threshold, run_spec.uid_stagger_rate
+    )
+    in_pieces = spec.store == "torch" and _is_read_in_pieces(resolved.plan, n, nroots)
+    capacity = 0 if spec.roots else formation.ranks_per_root  # --roots fixes the number of roots
+    fullness = _root_fullness(capacity, nroots, root_ranks)
+    return _Regime(last_delay_s > 0, (nroots > 1, in_pieces), fullness)
+
+
+def _root_fullness(capacity: int, nroots: int, root_ranks: int) -> str:
+    """Classify `nroots` roots with `root_ranks` ranks each as "full", "one" (a single root that is
+    still filling) or "not full".
+
+    A root takes at most `capacity` ranks, and further ranks get a new root, so its work stops
+    growing once it is full. Roots without a capacity (0) count as full at every size, since they
+    have no such threshold.
+    """
+    if not capacity or root_ranks >= MIN_FULLNESS * capacity:
         return "full"
     return "one" if nroots == 1 else "not full"
 
 
 def _is_read_in_pieces(plan: Plan, n: int, nroots: int) -> bool:
-    """Return whether PyTorch's store needs several reads for a single request."""
+    """Return whether the framework's start-up sends a request that PyTorch's store needs several
+    reads for. The request for the unique ids grows with the number of roots.
+    """
     if plan.front is None or nroots < 2:
         return False
-    ids = (UniqueId(0, Address("127.0.0.1", 1)),) * nroots
-    asked = plan.front.requests(Job(nranks=n, magic=0, comm="", roots=ids))
-    longest = max((each.request_bytes for each in asked.requests), default=0) if asked else None
-    return longest is None or longest > _STORE_READS_BYTES
+    dummy_ids = (UniqueId(0, Address("127.0.0.1", 1)),) * nroots
+    start_up = plan.front.requests(Job(nranks=n, magic=0, comm="", roots=dummy_ids))
+    if not start_up:  # the requests are unknown
+        return True
+    return any(request.request_bytes > _STORE_READS_BYTES for request in start_up.requests)
 
 
 def record_largest_run(spec: ProfileSpec, directory: str) -> list[RunWarning]:
@@ -237,42 +245,22 @@ def record_largest_run(spec: ProfileSpec, directory: str) -> list[RunWarning]:
         if result.exit_code == INTERRUPTED:
             raise RunFailed(result)
         error = result.error
-    except UsageError as refused:
-        error = error_from_exception(refused)
+    except UsageError as usage_error:
+        error = error_from_exception(usage_error)
     if error is None:
         return []
     text = f"the report does not show what each rank did when: the run for it failed: {error.what}"
     return [RunWarning(code="not-recorded", text=text)]
 
 
-def values_of(spec: Spec, result: RunResult) -> dict[Metric, float]:
-    """Return what one run took.
+def extract_metrics(spec: Spec, result: RunResult) -> dict[Metric, float]:
+    """Return the CPU, memory and traffic of one run, by role.
 
     Where only some steps of an AllGather were run, its CPU, messages and bytes are scaled to all
     steps.
     """
     resolved = resolve(spec)
-    n, plan = spec.nranks, resolved.plan
-    names = gather_phase_names(plan)
-    steps = {
-        gather.phase: gather.schedule.rounds(n) / max(1, gather.rounds(n, spec.steps))
-        for gather in plan.gathers
-    }
-    values: dict[Metric, float] = {}
-    inner: dict[str | None, float] = {}
-    for phase in result.phases:
-        inner[phase.within] = inner.get(phase.within, 0.0) + (phase.cpu_s or 0.0)
-    local = {each.phase for each in plan.locals}
-    for phase in result.phases:
-        if phase.name in _HARNESS_PHASES:
-            continue
-        if phase.name in local and phase.kind == "charged" and phase.mean_s is not None:
-            values[Metric("rank", phase.name, "cpu")] = phase.mean_s  # it was timed on one rank
-        elif phase.cpu_s is not None:
-            own_s = phase.cpu_s - inner.get(phase.name, 0.0)
-            metric = Metric("rank", names.get(phase.name, phase.name), "cpu")
-            whole_s = own_s / n * steps.get(phase.name, 1.0)
-            values[metric] = values.get(metric, 0.0) + whole_s
+    values = _rank_cpu_by_phase(spec, resolved.plan, result)
     ranks = result.work.ranks
     if ranks is not None:
         if ranks.peak_rss_bytes is not None and ranks.idle_rss_bytes is not None:
@@ -280,8 +268,9 @@ def values_of(spec: Spec, result: RunResult) -> dict[Metric, float]:
             grown = ranks.peak_rss_bytes - ranks.idle_rss_bytes
             values[Metric("rank", ALL_PHASES, "memory")] = float(grown)
         values |= _counts("rank", ranks)
-        for resource, more in _skipped_traffic(spec, plan).items():
-            values[Metric("rank", ALL_PHASES, resource)] += more
+        skipped_messages, skipped_bytes = _skipped_traffic(spec, resolved.plan)
+        values[Metric("rank", ALL_PHASES, "messages")] += skipped_messages
+        values[Metric("rank", ALL_PHASES, "bytes")] += skipped_bytes
     for entity, work in (("root", result.work.root), ("store", result.work.store)):
         if work is not None:
             values |= _counts(entity, work)
@@ -293,19 +282,43 @@ def values_of(spec: Spec, result: RunResult) -> dict[Metric, float]:
     return values
 
 
-def _skipped_traffic(spec: Spec, plan: Plan) -> dict[Resource, int]:
-    """Return the messages and bytes that all ranks would have sent in the steps that were left
-    out.
+def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric, float]:
+    """Return the CPU seconds of one rank in each phase, without the phases nested in it. An
+    AllGather that was cut short is scaled to all its steps.
     """
-    n, missing = spec.nranks, {"messages": 0, "bytes": 0}
+    n, names = spec.nranks, gather_phase_names(plan)
+    scale = {
+        gather.phase: gather.schedule.rounds(n) / max(1, gather.rounds(n, spec.steps))
+        for gather in plan.gathers
+    }
+    nested_s: dict[str | None, float] = {}
+    for phase in result.phases:
+        nested_s[phase.within] = nested_s.get(phase.within, 0.0) + (phase.cpu_s or 0.0)
+    loop_phases = {loop.phase for loop in plan.locals}
+    values: dict[Metric, float] = {}
+    for phase in result.phases:
+        if phase.name in _HARNESS_PHASES:
+            continue
+        if phase.name in loop_phases and phase.kind == "charged" and phase.mean_s is not None:
+            values[Metric("rank", phase.name, "cpu")] = phase.mean_s  # it was timed on one rank
+        elif phase.cpu_s is not None:
+            self_s = phase.cpu_s - nested_s.get(phase.name, 0.0)
+            metric = Metric("rank", names.get(phase.name, phase.name), "cpu")
+            values[metric] = values.get(metric, 0.0) + self_s / n * scale.get(phase.name, 1.0)
+    return values
+
+
+def _skipped_traffic(spec: Spec, plan: Plan) -> tuple[int, int]:
+    """Return the messages and bytes that all ranks would have sent in the AllGather steps that
+    `spec.steps` leaves out.
+    """
+    n, messages, size_bytes = spec.nranks, 0, 0
     for gather in plan.gathers:
-        whole, sent = (
-            gather.schedule.traffic(n, rounds, gather.record_bytes)
-            for rounds in (gather.schedule.rounds(n), gather.rounds(n, spec.steps))
-        )
-        missing["messages"] += n * (whole.messages - sent.messages)
-        missing["bytes"] += n * (whole.sent_bytes - sent.sent_bytes)
-    return {"messages": missing["messages"], "bytes": missing["bytes"]}
+        whole = gather.schedule.traffic(n, gather.schedule.rounds(n), gather.record_bytes)
+        sent = gather.schedule.traffic(n, gather.rounds(n, spec.steps), gather.record_bytes)
+        messages += n * (whole.messages - sent.messages)
+        size_bytes += n * (whole.sent_bytes - sent.sent_bytes)
+    return messages, size_bytes
 
 
 def _counts(entity: str, work: Work) -> dict[Metric, float]:
@@ -320,4 +333,30 @@ def _counts(entity: str, work: Work) -> dict[Metric, float]:
         Metric(entity, ALL_PHASES, resource): float(count)
         for resource, count in counts.items()
         if count is not None
+    }
+
+
+def time_user_loops(spec: ProfileSpec) -> dict[str, Value]:
+    """Return the seconds per iteration of each local loop that the user's plan defines, as values
+    of a cluster profile.
+
+    No cluster profile knows these loops, and one loop's iteration may take ten times as long as
+    another's, so they are timed here on one rank at the largest size. Raises the errors of
+    `time_one_rank`.
+    """
+    resolved = resolve(spec.real_run_spec(max(spec.n)))
+    extent = resolved.extent
+    loops = {
+        loop.phase: (loop.work.name, loop.work.iterations(extent) * loop.work.calls(extent))
+        for loop in resolved.local_work
+        if loop.work.name not in KNOWN_LOOPS
+    }
+    if not any(count for _, count in loops.values()):
+        return {}
+    phase_s = time_one_rank(resolved.spec)
+    iteration_s = {name: phase_s[phase] / count for phase, (name, count) in loops.items() if count}
+    source = "an iteration, timed here on one rank: no cluster's file knows this loop"
+    return {
+        f"{LOOPS_PREFIX}{name}": Value(seconds, seconds, seconds, source, source)
+        for name, seconds in iteration_s.items()
     }

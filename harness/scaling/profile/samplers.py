@@ -10,109 +10,106 @@ import re
 import shutil
 import subprocess
 import sys
+from abc import ABC, abstractmethod
 from collections import Counter
 from itertools import groupby
 from pathlib import Path
-from typing import Protocol
+from typing import ClassVar, Self
 
 SAMPLE_INTERVAL_S = 0.005
 """The seconds between two samples of a process."""
 STACK_BYTES = 8192
 """The bytes of a stack that perf copies to find the callers."""
 _RATE = str(round(1 / SAMPLE_INTERVAL_S))
-_LINE = re.compile(r"(.*) (\d+)")
+_LINE = re.compile(r"(?P<stack>.*) (?P<count>\d+)")
 _FRAME = re.compile(r"\s*[0-9a-f]+ (?P<name>.*) \((?P<file>.*)\)")
 _THREAD = re.compile(r"\s*(?P<process>\d+)/(?P<thread>\d+)\s*")
 _UNKNOWN = "[unknown]"
 
 
-class Tool(Protocol):
+class Tool(ABC):
     """A program that samples one process until that ends."""
 
+    name: ClassVar[str]
+    """The name of the executable."""
+
+    def __init__(self, program: str) -> None:
+        """`program` is the path of the executable."""
+        self._program = program
+
+    @classmethod
+    def find(cls) -> Self | None:
+        """Return the tool if it is installed beside this interpreter or in PATH, else None."""
+        folders = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
+        program = shutil.which(cls.name, path=folders)
+        return None if program is None else cls(program)
+
+    @abstractmethod
     def command(self, pid: int, output: Path) -> list[str]:
         """Return the command that samples `pid` and writes to `output`."""
 
-    def has_begun(self, said: bytes, output: Path) -> bool:
-        """Return whether the tool has begun to sample. `said` is what it has printed."""
+    @abstractmethod
+    def has_begun(self, log: bytes, output: Path) -> bool:
+        """Return whether the tool has begun to sample. `log` is what it has printed."""
 
+    @abstractmethod
     def stacks(self, output: Path) -> Counter[str]:
         """Return how often each stack was seen, from the tool's file."""
 
 
-def _find(program: str) -> str | None:
-    """Return the path of a program beside this interpreter or in PATH; None where there is none."""
-    beside = Path(sys.executable).parent
-    return shutil.which(program, path=f"{beside}{os.pathsep}{os.environ.get('PATH', '')}")
-
-
-class PySpy:
+class PySpy(Tool):
     """Samples Python code. Frames are `function (file:line)`.
 
     Frames of C code are left out: py-spy finds them only by stopping the process for every sample,
     which slows a run of thousands of ranks down.
     """
 
-    def __init__(self, program: str) -> None:
-        """`program` is the path of py-spy."""
-        self._program = program
-
-    @classmethod
-    def find(cls) -> "PySpy | None":
-        """Return the tool, or None where it is not installed."""
-        program = _find("py-spy")
-        return None if program is None else cls(program)
+    name = "py-spy"
 
     def command(self, pid: int, output: Path) -> list[str]:
-        """See Tool."""
+        """Return the py-spy command that samples `pid` and writes folded stacks to `output`."""
         return [
             *(self._program, "record", "--pid", str(pid), "--format", "raw", "--function"),
             *("--nonblocking", "--rate", _RATE, "--duration", "86400", "--output", str(output)),
         ]
 
-    def has_begun(self, said: bytes, output: Path) -> bool:
-        """See Tool."""
-        return b"Sampling process" in said
+    def has_begun(self, log: bytes, output: Path) -> bool:
+        """Return whether py-spy has announced in its `log` that it is sampling."""
+        return b"Sampling process" in log
 
     def stacks(self, output: Path) -> Counter[str]:
-        """See Tool."""
+        """Return how often each stack was seen, from py-spy's file of folded stacks."""
         counts: Counter[str] = Counter()
         for line in output.read_text(errors="replace").splitlines():
-            match = _LINE.fullmatch(line)
-            if match is not None:
-                counts[match[1]] += int(match[2])
+            if match := _LINE.fullmatch(line):
+                counts[match["stack"]] += int(match["count"])
         return counts
 
 
-class Perf:
+class Perf(Tool):
     """Samples native code. Frames are `symbol (library)`; the kernel's are there where the user may
     see them.
     """
 
-    def __init__(self, program: str) -> None:
-        """`program` is the path of perf."""
-        self._program = program
-
-    @classmethod
-    def find(cls) -> "Perf | None":
-        """Return the tool, or None where it is not installed."""
-        program = _find("perf")
-        return None if program is None else cls(program)
+    name = "perf"
 
     def command(self, pid: int, output: Path) -> list[str]:
-        """See Tool. Callers are found by DWARF, because libraries are built without frame
-        pointers.
+        """Return the perf command that samples `pid` into `output`. Callers are found by DWARF,
+        because libraries are built without frame pointers.
         """
         return [
             *(self._program, "record", "--event", "cpu-clock", "--freq", _RATE),
             *("--call-graph", f"dwarf,{STACK_BYTES}", "--pid", str(pid), "--output", str(output)),
         ]
 
-    def has_begun(self, said: bytes, output: Path) -> bool:
-        """See Tool. perf writes the head of its file just before it begins."""
+    def has_begun(self, log: bytes, output: Path) -> bool:
+        """Return whether perf has written the header of `output`, which it does just before it
+        begins to sample.
+        """
         return output.exists() and output.stat().st_size > 0
 
     def stacks(self, output: Path) -> Counter[str]:
-        """See Tool."""
+        """Return how often each stack was seen, by running `perf script` on perf's file."""
         script = [
             *(self._program, "script", "--input", str(output), "--no-inline"),
             *("--fields", "pid,tid,ip,sym,dso"),

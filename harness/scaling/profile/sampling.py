@@ -8,11 +8,12 @@ same servers, until there are enough samples.
 import math
 import os
 import re
+import signal
 import subprocess
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Iterator, Mapping, Set
 from pathlib import Path
 
 import msgspec
@@ -23,8 +24,9 @@ from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.runtime.tcp.loopback import run
 from emucoll.harness.scaling.profile.samplers import SAMPLE_INTERVAL_S, Perf, PySpy, Tool
 from emucoll.harness.scaling.profile.samples import RoleSamples
-from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
 
 MIN_SAMPLED_S = 3.0
 """The time in seconds for which a run is sampled at least, if MAX_BRING_UPS allows."""
@@ -51,29 +53,28 @@ NO_PERF = (
 
 
 class SamplingFailed(Exception):
-    """Raised where a run could not be sampled. Its text says why, and what to do."""
+    """Raised where a run could not be sampled. Its text has the reason and the remedy."""
 
 
 class Sampler:
     """Samples all processes of one run."""
 
     def __init__(self, real: Set[str] = frozenset()) -> None:
-        """Find the tools. `real` names the servers that do not run Python. Raises NotSampled where
-        py-spy is missing.
+        """Find the tools. `real` names the servers that do not run Python. Raises SamplingFailed
+        where py-spy is missing.
         """
         py_spy = PySpy.find()
         if py_spy is None:
             raise SamplingFailed("py-spy is missing: pip install py-spy")
         self._py_spy, self._perf = py_spy, Perf.find() if real else None
-        self._real = real
+        self._native = real
         self._tools: dict[str, Tool] = {}
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._folder = tempfile.TemporaryDirectory(prefix="emucoll-")
-        self.unseen: dict[str, str] = {}
+        self.unsampled: dict[str, str] = {}
         """Real servers that were not sampled, and why."""
 
     def __enter__(self) -> "Sampler":
-        """Return self. Sampling begins with `attach`."""
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -89,21 +90,21 @@ class Sampler:
         has begun or given up, or after TOOL_TIMEOUT_S.
         """
         for name, pid in {**pids, "controller": os.getpid()}.items():
-            tool = self._perf if name in self._real else self._py_spy
+            tool = self._perf if name in self._native else self._py_spy
             if tool is None:
-                self.unseen[name] = NO_PERF
+                self.unsampled[name] = NO_PERF
                 continue
             self._tools[name] = tool
-            with self._log_file(name).open("wb") as said:
+            with self._log_file(name).open("wb") as log:
                 self._running[name] = subprocess.Popen(
                     tool.command(pid, self._samples_file(name)),
                     stdin=subprocess.DEVNULL,
-                    stdout=said,
-                    stderr=said,
+                    stdout=log,
+                    stderr=log,
                     process_group=0,  # Ctrl-\ asks for stacks, and would end the tool
                 )
-        until = time.monotonic() + TOOL_TIMEOUT_S
-        while time.monotonic() < until:
+        deadline = time.monotonic() + TOOL_TIMEOUT_S
+        while time.monotonic() < deadline:
             if all(self._began_or_ended(name) for name in self._running):
                 return
             time.sleep(0.005)
@@ -118,11 +119,11 @@ class Sampler:
 
     def collect(self) -> dict[str, Counter[str]]:
         """Return by role how often each stack was seen. Call it when the run is over. Raises
-        NotSampled where no process could be sampled.
+        SamplingFailed where no process could be sampled.
         """
         # The other tools end with the processes that they sample; this process goes on.
-        self._running["controller"].send_signal(2)
-        found: dict[str, Counter[str]] = {}
+        self._running["controller"].send_signal(signal.SIGINT)
+        by_role: dict[str, Counter[str]] = {}
         for name, process in self._running.items():
             try:
                 process.wait(TOOL_TIMEOUT_S)
@@ -130,18 +131,18 @@ class Sampler:
                 process.kill()
             output = self._samples_file(name)
             stacks = self._tools[name].stacks(output) if output.exists() else Counter[str]()
-            if name in self._real and not stacks:
-                self.unseen[name] = f"perf saw nothing: {self._last_log_line(name)}"
-            elif of_run := keep_bring_up_stacks(stacks):
+            if name in self._native and not stacks:
+                self.unsampled[name] = f"perf saw nothing: {self._last_log_line(name)}"
+            elif relevant := keep_bring_up_stacks(stacks):
                 role = "rank" if name.startswith("worker") else name
-                found.setdefault(role, Counter()).update(of_run)
-        if not found:
+                by_role.setdefault(role, Counter()).update(relevant)
+        if not by_role:
             raise SamplingFailed(self._explain_no_samples())
-        return found
+        return by_role
 
     def _explain_no_samples(self) -> str:
         """Return the reason why py-spy saw nothing, with a remedy where it is known."""
-        if "ermission" in self._log("worker 0"):
+        if "ermission" in self._log("worker 0"):  # with or without a capital P
             return (
                 "py-spy may not look into other processes here: run as root, give the container "
                 "CAP_SYS_PTRACE, or set kernel.yama.ptrace_scope to 0"
@@ -149,30 +150,32 @@ class Sampler:
         return f"py-spy saw nothing: {self._last_log_line('worker 0')}"
 
     def _last_log_line(self, name: str) -> str:
-        """Return the last line that a tool printed."""
-        return next(reversed(self._log(name).split("\n")), "") or "it said nothing"
+        """Return the last line of output of the tool that samples the process `name`."""
+        return self._log(name).rpartition("\n")[2] or "it said nothing"
 
     def _log(self, name: str) -> str:
-        """Return all that a tool printed."""
-        said = self._log_file(name)
-        return said.read_text(errors="replace").strip() if said.exists() else ""
+        """Return the output so far of the tool that samples the process `name`."""
+        file = self._log_file(name)
+        return file.read_text(errors="replace").strip() if file.exists() else ""
 
     def _log_file(self, name: str) -> Path:
-        """Return the file that takes what a tool prints."""
-        return Path(self._folder.name) / f"{name}.said"
+        """Return the file with the stdout and stderr of the tool that samples the process `name`."""
+        return Path(self._folder.name) / f"{name}.log"
 
     def _samples_file(self, name: str) -> Path:
-        """Return the file to which a tool writes its samples."""
+        """Return the file with the samples of the process `name`."""
         return Path(self._folder.name) / f"{name}.raw"
 
 
 def keep_bring_up_stacks(stacks: Mapping[str, int]) -> Counter[str]:
-    """Return the stacks without those from before and between bring-ups."""
+    """Return the sample counts without the stacks that are no part of a bring-up: imports, and a
+    worker's cleanup between two bring-ups.
+    """
     return Counter(
         {
             stack: count
             for stack, count in stacks.items()
-            if not any(each in stack for each in _IGNORED_FRAMES)
+            if not any(frame in stack for frame in _IGNORED_FRAMES)
             and not _BETWEEN_BRING_UPS.search(stack)
         }
     )
@@ -186,12 +189,14 @@ def drop_idle_samples(stacks: Counter[str], cpu_s: float | None) -> Counter[str]
     """
     if cpu_s is None:
         return stacks
-    waiting = {stack: count for stack, count in stacks.items() if _IN_EVENT_LOOP.search(stack)}
-    most = max(0.0, cpu_s / SAMPLE_INTERVAL_S - stacks.total() + sum(waiting.values()))
-    left = min(1.0, most / max(1, sum(waiting.values())))
-    kept = {stack: round(count * left) for stack, count in waiting.items()}
-    found = Counter({**stacks, **kept})
-    return +found or stacks
+    in_loop = {stack: count for stack, count in stacks.items() if _IN_EVENT_LOOP.search(stack)}
+    loop_samples = sum(in_loop.values())
+    # The samples that the CPU time accounts for, less those outside the loop.
+    busy_in_loop = max(0.0, cpu_s / SAMPLE_INTERVAL_S - stacks.total() + loop_samples)
+    kept_share = min(1.0, busy_in_loop / max(1, loop_samples))
+    kept = {stack: round(count * kept_share) for stack, count in in_loop.items()}
+    remaining = +Counter({**stacks, **kept})  # unary plus drops the counts of 0
+    return remaining or stacks  # callers divide by the number of samples
 
 
 def _cpu_s(result: RunResult, role: str, bring_ups: int) -> float | None:
@@ -205,61 +210,62 @@ def _cpu_s(result: RunResult, role: str, bring_ups: int) -> float | None:
 
 
 def sample(
-    spec: ProfileSpec,
-    totals_s: Mapping[int, float],
-    progress: Callable[[str, float], None],
+    spec: ProfileSpec, totals_s: Mapping[int, float], progress: Progress
 ) -> tuple[list[RoleSamples], list[RunWarning]]:
     """Run each size once more and sample it. `totals_s` is how long a run of each size takes.
 
-    Returns the samples, and warnings for what was not sampled. Raises RunFailed where a run is
+    Returns the samples, and warnings for what was not sampled. Raises RunFailed if a run is
     interrupted.
     """
-    found: list[RoleSamples] = []
-    unseen: dict[str, str] = {}
+    sampled: list[RoleSamples] = []
+    unsampled: dict[str, str] = {}
     warnings: list[RunWarning] = []
-    for number, n in enumerate(spec.n):
-        progress(f"samples: {n} ranks", number / len(spec.n))
+    for index, n in enumerate(spec.n):
+        progress(f"samples: {n} ranks", index / len(spec.n))
         bring_ups = min(MAX_BRING_UPS, math.ceil(MIN_SAMPLED_S / max(totals_s[n], 1e-3)))
-        of_run = msgspec.structs.replace(spec.real_run_spec(n), restarts=bring_ups - 1)
+        run_spec = msgspec.structs.replace(spec.real_run_spec(n), restarts=bring_ups - 1)
         try:
             with Sampler(spec.real_servers) as sampler:
-                result = run(of_run, Silent(), sampler.attach)
-                if result.exit_code == INTERRUPTED:
-                    raise RunFailed(result)
-                if result.error is not None:
-                    raise SamplingFailed(
-                        f"the run failed: {result.error.what} ({result.error.evidence}); it "
-                        "brings the ranks up several times, as --restarts does"
-                    )
-                by_role = sampler.collect()
-                unseen |= sampler.unseen
+                sampled += _sample_run(run_spec, sampler)
+                unsampled |= sampler.unsampled
         except SamplingFailed as error:
-            sizes = ", ".join(map(str, spec.n[number:]))
+            sizes = ", ".join(map(str, spec.n[index:]))
             text = f"functions were not seen at {sizes} ranks: {error}"
             warnings.append(RunWarning(code="not-sampled", text=text))
             break
-        resolved = resolve(of_run)
-        plan, roots = resolved.plan, max(1, resolved.nroots)
-        ran = sum(gather.rounds(n, of_run.steps) for gather in plan.gathers)
-        steps = sum(gather.schedule.rounds(n) for gather in plan.gathers) / max(1, ran)
-        for role, seen in by_role.items():
-            took_s = _cpu_s(result, role, bring_ups)
-            counts = drop_idle_samples(seen, took_s)
-            found.append(
-                RoleSamples(
-                    role=role,
-                    n=n,
-                    roots=roots if role == "root" else 1,
-                    bring_ups=bring_ups,
-                    steps=steps if ran else 1.0,
-                    every_s=took_s / counts.total() if took_s else SAMPLE_INTERVAL_S,
-                    stacks=[stack.split(";") for stack, _ in counts.most_common()],
-                    counts=[count for _, count in counts.most_common()],
-                )
-            )
     warnings += [
-        RunWarning(code="not-sampled", text=f"no function of the real {role} was seen: {why}")
-        for role, why in unseen.items()
-        if role not in {each.role for each in found}  # it may do too little for few ranks
+        RunWarning(code="not-sampled", text=f"no function of the real {role} was seen: {reason}")
+        for role, reason in unsampled.items()
+        if role not in {samples.role for samples in sampled}  # it may do too little for few ranks
     ]
-    return found, warnings
+    return sampled, warnings
+
+
+def _sample_run(spec: Spec, sampler: Sampler) -> Iterator[RoleSamples]:
+    """Run `spec` under `sampler`, and yield the samples of each role. Raises SamplingFailed, and
+    RunFailed if the run is interrupted.
+    """
+    result = run(spec, Silent(), sampler.attach)
+    if result.exit_code == INTERRUPTED:
+        raise RunFailed(result)
+    if result.error is not None:
+        raise SamplingFailed(
+            f"the run failed: {result.error.what} ({result.error.evidence}); it brings the ranks "
+            "up several times, as --restarts does"
+        )
+    resolved, n, bring_ups = resolve(spec), spec.nranks, spec.restarts + 1
+    steps_run = sum(gather.rounds(n, spec.steps) for gather in resolved.plan.gathers)
+    all_steps = sum(gather.schedule.rounds(n) for gather in resolved.plan.gathers)
+    for role, stacks in sampler.collect().items():
+        cpu_s = _cpu_s(result, role, bring_ups)
+        counts = drop_idle_samples(stacks, cpu_s)
+        yield RoleSamples(
+            role=role,
+            n=n,
+            roots=max(1, resolved.nroots) if role == "root" else 1,
+            bring_ups=bring_ups,
+            steps=all_steps / steps_run if steps_run else 1.0,
+            every_s=cpu_s / counts.total() if cpu_s else SAMPLE_INTERVAL_S,
+            stacks=[stack.split(";") for stack, _ in counts.most_common()],
+            counts=[count for _, count in counts.most_common()],
+        )

@@ -1,5 +1,5 @@
-"""The parts of emucoll.profile/1: what will dominate at the target, and the evidence. Times are in
-seconds. Nothing is calculated here.
+"""The JSON schema emucoll.profile/1: what will dominate at the target size, and the evidence. Times
+are in seconds. Nothing is calculated here.
 """
 
 from typing import ClassVar, Literal, TypeAlias
@@ -26,9 +26,11 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     phase: str
     resource: ScarceResource
     law: str
-    """The growth law, or `none fits`. Where several fit equally well, the first of them."""
+    """The complexity, such as `n log n`, or `none fits`. Where several fit equally well, the first
+    of them.
+    """
     laws: list[str] = []
-    """All growth laws that fit equally well."""
+    """All complexities that fit equally well."""
     exponent: float | None = None
     low: float | None = None
     high: float | None = None
@@ -37,7 +39,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     share: float | None = None
     """The same share at the largest size that was run."""
     shares_by_law: dict[str, float] = {}
-    """The share at the target by law, where several laws fit equally well."""
+    """The share at the target by complexity, where several fit equally well."""
     at_target: float
     """The amount at the target, in seconds, bytes or as a number."""
     per_rank_at_target: float | None = None
@@ -47,11 +49,11 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     at_target_low: float | None = None
     at_target_high: float | None = None
     """The upper end of the range that holds 90 % of the likely amounts, from `at_target_low` on.
-    Both are null where no law was used.
+    Both are null where nothing was extrapolated from measurements.
     """
     location: str | None = None
     kind: Literal["measured", "simulated"]
-    """Whether the law comes from measured or from simulated amounts."""
+    """Whether the growth was fitted to measured or to simulated amounts."""
     known_fix: str | None = None
     text: str
 
@@ -73,7 +75,7 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     """The median over the repeats at each size."""
     law: str
     laws: list[str] = []
-    """All growth laws that fit equally well."""
+    """All complexities that fit equally well."""
     exponent: float | None = None
     low: float | None = None
     high: float | None = None
@@ -81,7 +83,7 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     at_target_low: float | None = None
     at_target_high: float | None = None
     simulated_at_target: bool = False
-    """Whether the value at the target was simulated there instead of extrapolated by a law."""
+    """Whether the value at the target was simulated there instead of extrapolated."""
 
     def at(self, n: int) -> float | None:
         """Return the value at `n` ranks; None where there is none."""
@@ -89,11 +91,13 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PathSegment(msgspec.Struct, frozen=True, kw_only=True):
-    """A stretch of the critical path at the target."""
+    """A segment of the critical path, in which one process is in one phase."""
 
     who: str
+    """The process: `rank 7`, `root 0` or `store`."""
     phase: str
     what: str
+    """The activity that took most of the time, such as `cpu` or `syn-retry`."""
     from_s: float
     until_s: float
 

@@ -1,5 +1,5 @@
-"""Simulates a run on a cluster in virtual time, and divides its duration among the phases and
-processes on the critical path.
+"""Simulates runs on a cluster in virtual time, and divides their duration among the phases and
+processes on the critical path. A target that is too large to simulate is extrapolated.
 """
 
 import sys
@@ -7,18 +7,28 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
+from time import process_time
 from typing import NamedTuple
 
 import msgspec
 import numpy as np
+import psutil
 
-from emucoll.errors import TooManyEvents
+from emucoll.errors import HarnessError, TooManyEvents
 from emucoll.harness.exit_codes import INTERRUPTED
-from emucoll.harness.results.schema import RunFailed, RunResult
+from emucoll.harness.results.analysis.exact_growth import exponent_between, predict_growth_factor
+from emucoll.harness.results.schema import (
+    RunFailed,
+    RunResult,
+)
 from emucoll.harness.runtime.failure.errors import diagnose
+from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
+from emucoll.harness.scaling.profile.schema import (
+    PathSegment,
+)
 from emucoll.harness.scaling.profile.source_lines import span_location
-from emucoll.harness.scaling.profile.spec import ProfileSpec
+from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.scaling.project.projection import setting_of
 from emucoll.harness.spec.profiles.clusters import Cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
@@ -37,6 +47,18 @@ NCCL's plans have 37 events per rank.
 """
 _REPORT_EVERY = 100_000
 """The number of events between two reports of progress."""
+MIN_CPU_S = 3.0
+"""The CPU seconds that a simulation has to take before its growth is used to predict the next
+one's.
+"""
+MIN_GROWTH_BYTES = 256e6
+"""The bytes by which the process has to grow before its growth is used to predict more."""
+MAX_MEMORY_SHARE = 0.5
+"""The most of the free memory that a simulation may be expected to need, as a share."""
+MAX_SIMULATION_S = 300.0
+"""The CPU seconds that simulating a size may be expected to take. A target that would take more is
+extrapolated. NCCL's plans take at most half of this.
+"""
 
 
 class Part(NamedTuple):
@@ -45,31 +67,20 @@ class Part(NamedTuple):
     entity: str
     """`rank`, `root` or `store`."""
     phase: str
-    what: What
-
-
-class Stretch(NamedTuple):
-    """A piece of the critical path, on which one process is in one phase."""
-
-    who: str
-    """`rank 7`, `root 0` or `store`."""
-    phase: str
-    what: What
-    from_s: float
-    until_s: float
+    activity: What
 
 
 @dataclass(frozen=True)
-class Blame:
+class TimeBreakdown:
     """Where the time of one simulated run goes."""
 
     total_s: float
     """The time until the last rank is done, in seconds."""
     parts: dict[Part, float]
     """Seconds by part. They add up to `total_s`."""
-    chain: list[Stretch]
+    path: list[PathSegment]
     """The critical path in its order; empty where the run was not simulated but extrapolated."""
-    alone: dict[tuple[str, str], str] = field(default_factory=dict)
+    stragglers: dict[tuple[str, str], str] = field(default_factory=dict)
     """The rank (as "rank 7") that alone causes a part, by entity and phase: nearly all the part's
     time is its own, and it took much longer over the phase than others.
     """
@@ -81,117 +92,217 @@ class Blame:
         """Whether the run was simulated. If not, it was extrapolated from smaller sizes and has no
         path.
         """
-        return bool(self.chain)
+        return bool(self.path)
 
 
-def simulate_blame(
+def simulate_breakdown(
     spec: ProfileSpec,
     n: int,
     cluster: Cluster,
-    places: dict[str, str] | None = None,
-    seen: Callable[[int], object] = lambda events: None,
-) -> Blame:
+    locations: dict[str, str] | None = None,
+    on_events: Callable[[int], object] = lambda events: None,
+) -> TimeBreakdown:
     """Simulate `n` ranks on `cluster`, and return where the time goes.
 
-    `places` is filled with the line of code where each phase begins. `seen` is called now and then
-    with the number of events so far. Raises RunFailed where the run fails, and TooManyEvents where
-    it is given up.
+    `locations` is filled with the line of code where each phase begins. `on_events` is called now
+    and then with the number of events so far. Raises RunFailed if the run fails, and TooManyEvents
+    if it is given up.
     """
     path = Path()
     setting = setting_of(cluster, sequential_hosts(n, cluster.gpus_per_host))
     run = VirtualRun(resolve(spec.virtual_run_spec(n)), setting, path)
-    run.loop.looks_at, run.loop.looks = _REPORT_EVERY, partial(_report_events, seen)
-    if places is not None:
-        run.trace.moved = partial(_record_location, places, run.trace.moved)
+    # The event loop calls `looks` after `looks_at` events, and the trace calls `moved` whenever a
+    # rank changes its phase.
+    run.loop.looks_at, run.loop.looks = _REPORT_EVERY, partial(_report_events, on_events)
+    if locations is not None:
+        run.trace.moved = partial(_record_location, locations, run.trace.moved)
     outcome = run.run()
     if outcome.trouble is not None:
         error, exit_code = diagnose(run.spec, outcome)
         where = f"{n} ranks in virtual time"
-        what = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
-        named_error = msgspec.structs.replace(error, what=what)
+        text = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
+        named_error = msgspec.structs.replace(error, what=text)
         raise RunFailed(RunResult(ok=False, spec=run.spec, error=named_error, exit_code=exit_code))
     assert run.last_done is not None
-    local = {each.phase for each in run.plan.locals}
-    pieces = path.to(run.last_done)
+    served_s = {  # all roots share one process
+        role: (server.work.cpu_s or 0.0) / (run.resolved.nroots if role == "root" else 1)
+        for role, server in outcome.servers.items()
+    }
+    return _break_down(run, path.to(run.last_done), served_s)
+
+
+def _break_down(
+    run: VirtualRun, pieces: Sequence[Piece], served_s: dict[str, float]
+) -> TimeBreakdown:
+    """Sum the `pieces` of a finished run's critical path by role, phase and activity. `served_s` is
+    the CPU of one server of each role.
+    """
+    loop_phases = {loop.phase for loop in run.plan.locals}
     parts: dict[Part, float] = {}
-    owners: dict[tuple[str, str], dict[int, float]] = {}
-    before = 0.0
+    by_process: dict[tuple[str, str], dict[int, float]] = {}
+    elapsed_s = 0.0
     for piece in pieces:
-        entity = run.name_of(piece.process).partition(" ")[0]
-        part = Part(entity, piece.phase or SERVING, _activity(piece, local))
-        took_s = piece.until - before
-        parts[part] = parts.get(part, 0.0) + took_s
-        owned = owners.setdefault(part[:2], {})
-        owned[piece.process] = owned.get(piece.process, 0.0) + took_s
-        before = piece.until
-    alone = {
-        key: owner for key, each in owners.items() if (owner := _find_straggler(run, key, each))
+        entity, phase = run.name_of(piece.process).partition(" ")[0], piece.phase or SERVING
+        part = Part(entity, phase, _activity(piece, loop_phases))
+        piece_s = piece.until - elapsed_s
+        parts[part] = parts.get(part, 0.0) + piece_s
+        process_s = by_process.setdefault((entity, phase), {})
+        process_s[piece.process] = process_s.get(piece.process, 0.0) + piece_s
+        elapsed_s = piece.until
+    stragglers = {
+        (entity, phase): straggler
+        for (entity, phase), rank_s in by_process.items()
+        if entity == "rank" and (straggler := _find_straggler(run, phase, rank_s))
     }
-    servers = {"root": run.resolved.nroots}
-    served_s = {
-        role: (each.work.cpu_s or 0.0) / servers.get(role, 1)
-        for role, each in outcome.servers.items()
-    }
-    return Blame(before, parts, _merge_pieces(run, pieces, local), alone, served_s)
+    segments = _merge_pieces(run, pieces, loop_phases)
+    return TimeBreakdown(elapsed_s, parts, segments, stragglers, served_s)
 
 
-def _report_events(seen: Callable[[int], object], events: int) -> int:
-    """Report `events`, and return the number of events at which to report next. Raises
-    TooManyEvents.
+def _report_events(on_events: Callable[[int], object], events: int) -> int:
+    """Pass the number of `events` so far to `on_events`, and return the number at which the event
+    loop should call again. Raises TooManyEvents.
     """
     if events >= MAX_EVENTS:
         raise TooManyEvents(f"given up after {events} events")
-    seen(events)
+    on_events(events)
     return min(MAX_EVENTS, events + _REPORT_EVERY)
 
 
-def _find_straggler(run: VirtualRun, key: tuple[str, str], owners: dict[int, float]) -> str | None:
-    """Return the rank that has nearly all of a part's time, if it was much slower than the median
-    rank.
+def _find_straggler(run: VirtualRun, phase: str, rank_s: dict[int, float]) -> str | None:
+    """Return the rank, as "rank 7", that has nearly all of the critical path's time in `phase` and
+    was much slower in it than the median rank. `rank_s` is each rank's time on the path.
     """
-    owner = max(owners, key=lambda process: owners[process])
-    nearly_all = owners[owner] >= _MIN_STRAGGLER_SHARE * sum(owners.values())
-    entity, phase = key
-    if entity != "rank" or not nearly_all or phase not in run.trace.names:
+    slowest = max(rank_s, key=lambda rank: rank_s[rank])
+    has_nearly_all = rank_s[slowest] >= _MIN_STRAGGLER_SHARE * sum(rank_s.values())
+    if not has_nearly_all or phase not in run.trace.names:
         return None
-    walls = np.frombuffer(run.trace.wall[run.trace.phase(phase)])
-    return (
-        f"rank {owner}" if walls[owner] > _MIN_STRAGGLER_FACTOR * float(np.median(walls)) else None
-    )
+    wall_s = np.frombuffer(run.trace.wall[run.trace.phase(phase)])
+    is_much_slower = wall_s[slowest] > _MIN_STRAGGLER_FACTOR * float(np.median(wall_s))
+    return f"rank {slowest}" if is_much_slower else None
 
 
 def _record_location(
-    places: dict[str, str], moved: Callable[[Timed], None] | None, rank: Timed
+    locations: dict[str, str], previous_hook: Callable[[Timed], None] | None, rank: Timed
 ) -> None:
-    """Store in `places` where in the code the rank's phase begins, then call `moved`, which would
-    have been called instead.
+    """The trace's hook for a rank that changes its phase: store in `locations` the source line at
+    which the new phase begins, then call the hook that this one has replaced.
     """
     phase = rank.trace.names[rank.phase]
-    if phase not in places:
-        place = span_location(sys._getframe(1))
-        if place is not None:
-            places[phase] = place
-    if moved is not None:
-        moved(rank)
+    if phase not in locations and (location := span_location(sys._getframe(1))) is not None:
+        locations[phase] = location
+    if previous_hook is not None:
+        previous_hook(rank)
 
 
-def _merge_pieces(run: VirtualRun, pieces: Sequence[Piece], local: Set[str]) -> list[Stretch]:
-    """Join neighbouring pieces of one process in one phase. A stretch gets the activity that took
-    most of its time.
+def _merge_pieces(
+    run: VirtualRun, pieces: Sequence[Piece], loop_phases: Set[str]
+) -> list[PathSegment]:
+    """Join neighbouring pieces of the critical path that are of one process in one phase. A segment
+    gets the activity that took most of its time.
     """
-    found: list[Stretch] = []
-    before = 0.0
-    for (process, phase), row in groupby(pieces, key=lambda each: (each.process, each.phase)):
-        from_s, activities = before, dict[What, float]()
-        for piece in row:
-            what = _activity(piece, local)
-            activities[what] = activities.get(what, 0.0) + piece.until - before
-            before = piece.until
-        most = max(activities, key=lambda what: activities[what])
-        found.append(Stretch(run.name_of(process), phase or SERVING, most, from_s, before))
-    return found
+    segments = []
+    elapsed_s = 0.0
+    for (process, phase), group in groupby(pieces, key=lambda piece: (piece.process, piece.phase)):
+        from_s, activity_s = elapsed_s, dict[What, float]()
+        for piece in group:
+            activity = _activity(piece, loop_phases)
+            activity_s[activity] = activity_s.get(activity, 0.0) + piece.until - elapsed_s
+            elapsed_s = piece.until
+        longest = max(activity_s, key=lambda activity: activity_s[activity])
+        who, phase = run.name_of(process), phase or SERVING
+        segments.append(
+            PathSegment(who=who, phase=phase, what=longest, from_s=from_s, until_s=elapsed_s)
+        )
+    return segments
 
 
-def _activity(piece: Piece, local: Set[str]) -> What:
-    """Return a piece's activity. Local loops are simulated as waiting, but count as CPU."""
-    return "cpu" if piece.phase in local else piece.what
+def _activity(piece: Piece, loop_phases: Set[str]) -> What:
+    """Return what a piece of the critical path spent its time on. A plan's local loops, whose
+    phases are `loop_phases`, are simulated as waiting but count as CPU.
+    """
+    return "cpu" if piece.phase in loop_phases else piece.what
+
+
+def simulate_sizes(
+    spec: ProfileSpec, cluster: Cluster, locations: dict[str, str], progress: Progress
+) -> dict[int, TimeBreakdown]:
+    """Simulate all sizes and the target, and return where the time goes by size.
+
+    The target is extrapolated from the other sizes if simulating it would take too much CPU or
+    memory. `locations` is filled with the line of code where each phase begins.
+    """
+    breakdowns: dict[int, TimeBreakdown] = {}
+    cpu_s: list[tuple[int, float]] = []
+    rss_growth: list[tuple[int, float]] = []
+    max_bytes = psutil.virtual_memory().available * MAX_MEMORY_SHARE
+    initial_rss = peak_rss_bytes()
+    for n in spec.simulated_sizes:
+        is_required = n <= max(spec.n)
+        is_too_long = _predict_simulation_cost(cpu_s, n, MIN_CPU_S) > MAX_SIMULATION_S
+        is_too_large = _predict_simulation_cost(rss_growth, n, MIN_GROWTH_BYTES) > max_bytes
+        if not is_required and (is_too_long or is_too_large):
+            break
+        stage, share = f"virtual time: {n} ranks", sum(breakdowns) / sum(spec.simulated_sizes)
+        progress(stage, share)
+
+        def on_events(events: int, stage: str = stage, share: float = share) -> None:
+            progress(f"{stage}, {events:,} events", share)
+
+        start_s = process_time()
+        try:  # the locations are recorded at the first size only
+            breakdowns[n] = simulate_breakdown(
+                spec, n, cluster, None if breakdowns else locations, on_events
+            )
+        except TooManyEvents as error:
+            if not is_required:
+                break
+            raise HarnessError(
+                f"{n} ranks are too many to be played in virtual time ({error}): name smaller "
+                "sizes with -np"
+            ) from error
+        cpu_s.append((n, process_time() - start_s))
+        rss_growth.append((n, float(peak_rss_bytes() - initial_rss)))
+    if spec.target not in breakdowns:
+        breakdowns[spec.target] = extrapolate_breakdown(breakdowns, spec.target)
+    return breakdowns
+
+
+def _predict_simulation_cost(costs: Sequence[tuple[int, float]], n: int, min_cost: float) -> float:
+    """Extrapolate the CPU or memory of simulating `n` ranks, at least linearly, from the last two
+    pairs (size, cost) in `costs`.
+
+    Returns 0 if the last cost is below `min_cost`, which is too little to predict from.
+    """
+    if len(costs) < 2:
+        return 0.0
+    (smaller, smaller_cost), (last, last_cost) = costs[-2:]
+    if last_cost < min_cost or smaller_cost <= 0:
+        return 0.0
+    exponent = max(1.0, exponent_between(smaller, smaller_cost, last, last_cost))
+    return float(last_cost * (n / last) ** exponent)
+
+
+def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeBreakdown:
+    """Return where the time would go at `n` ranks if each phase went on growing as before.
+
+    Within a phase, the time is divided among activities as at the largest size, because that
+    depends at each size on which rank happens to come last.
+    """
+    phases: dict[tuple[str, str], dict[int, float]] = {}
+    servers: dict[str, dict[int, float]] = {}
+    for size, breakdown in breakdowns.items():
+        for part, part_s in breakdown.parts.items():
+            seconds = phases.setdefault((part.entity, part.phase), dict.fromkeys(breakdowns, 0.0))
+            seconds[size] += part_s
+        for role, served_s in breakdown.served_s.items():
+            servers.setdefault(role, {})[size] = served_s
+    largest = breakdowns[max(breakdowns)]
+    factors = {key: predict_growth_factor(seconds, n) for key, seconds in phases.items()}
+    parts = {
+        part: part_s * factors[part.entity, part.phase] for part, part_s in largest.parts.items()
+    }
+    served = {
+        role: cpu_s * predict_growth_factor(servers[role], n)
+        for role, cpu_s in largest.served_s.items()
+    }
+    return TimeBreakdown(sum(parts.values()), parts, [], largest.stragglers, served)

@@ -13,12 +13,14 @@ from emucoll.plans.steps import Plan
 
 
 def plan_locations(plan: Plan) -> dict[str, str]:
-    """Return by phase the code that a plan only names: its loops, formation and AllGathers."""
-    found = {each.phase: code_location(each.work.code) for each in plan.locals}
-    found["bootstrap"] = code_location(type(plan.formation).form)
+    """Return by phase the source location of a plan's local loops, ring formation (bootstrap) and
+    AllGather schedules.
+    """
+    locations = {loop.phase: code_location(loop.work.code) for loop in plan.locals}
+    locations["bootstrap"] = code_location(type(plan.formation).form)
     for gather in plan.gathers:
-        found[gather.phase] = code_location(type(gather.schedule).exchanges)
-    return {phase: place for phase, place in found.items() if place is not None}
+        locations[gather.phase] = code_location(type(gather.schedule).exchanges)
+    return {phase: location for phase, location in locations.items() if location is not None}
 
 
 def code_location(code: Callable[..., Any]) -> str | None:
@@ -31,27 +33,28 @@ def code_location(code: Callable[..., Any]) -> str | None:
     return None if file is None else _format_location(file, line, code.__qualname__)
 
 
-def span_location(inside: FrameType | None) -> str | None:
-    """Return the place of the `with` statement whose span is being entered.
+def span_location(frame: FrameType | None) -> str | None:
+    """Return the source location of the `with` statement that is entering a trace span.
 
-    `inside` is a frame that the span's `__enter__` has called. Returns None where a span is being
-    left.
+    `frame` is any frame below the span's `__enter__` on the call stack. Returns None if the span is
+    being left instead.
     """
-    while inside is not None and inside.f_code.co_name not in ("__enter__", "__exit__"):
-        inside = inside.f_back
-    if inside is None or inside.f_code.co_name == "__exit__" or inside.f_back is None:
+    while frame is not None and frame.f_code.co_name not in ("__enter__", "__exit__"):
+        frame = frame.f_back
+    if frame is None or frame.f_code.co_name == "__exit__" or frame.f_back is None:
         return None
-    frame = inside.f_back
-    return _format_location(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_qualname)
+    caller = frame.f_back
+    return _format_location(caller.f_code.co_filename, caller.f_lineno, caller.f_code.co_qualname)
 
 
 def _format_location(file: str, line: int, name: str) -> str:
-    """Format a place as `file:line in name`."""
     return f"{_short_path(file)}:{line} in {name}"
 
 
 def _short_path(file: str) -> str:
-    """Return the path relative to the folder in which Python found the file, as users know it."""
+    """Return the path relative to the innermost folder of sys.path, or the current one, that has
+    it.
+    """
     folders = [os.path.abspath(folder) for folder in (*sys.path, os.getcwd())]
     inside = [folder for folder in folders if file.startswith(folder + os.sep)]
     return os.path.relpath(file, max(inside, key=len)) if inside else file

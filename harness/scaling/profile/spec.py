@@ -1,12 +1,14 @@
 """The input of `emucoll profile`, and its checks."""
 
-from typing import Any, Literal
+from collections.abc import Callable
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.runtime.validation import refuse_impossible
+from emucoll.harness.scaling.project.spec import DEADLINE_S, check_range
 from emucoll.harness.spec.launch import Launch, refuse_attach
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -15,16 +17,17 @@ from emucoll.harness.spec.run import INT_MAX, NO_ALLGATHER, Spec, check, is_endp
 from emucoll.loading import find_plan
 from emucoll.plans.steps import Gather
 
+Progress: TypeAlias = Callable[[str, float], None]
+"""A callback that receives the current stage of a profile, and the share of the work that is done.
+"""
 MAX_SIZES, MAX_REPEATS = 32, 100
 STEPS = 64
 """The default for the most steps of an AllGather that a measured run does."""
-DEADLINE_S = 1e9
-"""The deadline of simulated runs in seconds: none of them reaches it."""
 _SIZE_RATIO = 4
 """The ratio between neighbouring sizes that are simulated on the way to the target."""
 _MAX_QUICK_BYTES = 1 << 20
 """The bytes per rank up to which a cut-through AllGather is always run whole. A rank takes so few
-in a few reads, however many steps they came by, so a part of the steps would say nothing about all.
+in a few reads, however many steps they came by, so a part of the steps cannot be scaled to all.
 """
 
 
@@ -81,10 +84,10 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         The sizes on the way are a quarter of the next one each, so that together they take a third
         of the target's time.
         """
-        found = [self.target]
-        while found[0] // _SIZE_RATIO > max(self.n):
-            found.insert(0, found[0] // _SIZE_RATIO)
-        return [*sorted(self.n), *(n for n in found if n > max(self.n))]
+        to_target = [self.target]
+        while to_target[0] // _SIZE_RATIO > max(self.n):
+            to_target.insert(0, to_target[0] // _SIZE_RATIO)
+        return [*sorted(self.n), *(n for n in to_target if n > max(self.n))]
 
     def real_run_spec(self, n: int) -> Spec:
         """Return the spec of a run of `n` ranks on this machine. Long AllGathers are cut to
@@ -105,22 +108,27 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             launch=self.launch,
             driver=self.driver,
         )
-        resolved, ends = resolve(spec), (min(self.n), max(self.n))
-        long = [
-            each.schedule
-            for each in resolved.plan.gathers
-            if each.limited and not self._is_quick(each)
-        ]
-        fewest, most = (max((each.rounds(size) for each in long), default=0) for size in ends)
-        if most <= self.steps:
-            return spec
-        if not resolved.asks_for_barrier:
-            return msgspec.structs.replace(spec, steps=self.steps)
-        extents = [extent_of(msgspec.structs.replace(spec, nranks=size)) for size in ends]
-        steps = self.steps
-        if len({resolved.plan.has_addresses(extent, steps) for extent in extents}) > 1:
-            steps = max(1, min(steps, fewest - 1))  # a barrier is left out everywhere or nowhere
-        return msgspec.structs.replace(spec, steps=steps)
+        return msgspec.structs.replace(spec, steps=self._step_limit(spec))
+
+    def _step_limit(self, spec: Spec) -> int | None:
+        """Return the number of steps after which the AllGathers of `spec` are cut short, the same
+        for all sizes; None if they are short enough to run whole.
+        """
+        resolved = resolve(spec)
+        plan, sizes = resolved.plan, (min(self.n), max(self.n))
+        slow = [gather for gather in plan.gathers if gather.limited and not self._is_quick(gather)]
+        at_smallest, at_largest = (
+            max((gather.schedule.rounds(n) for gather in slow), default=0) for n in sizes
+        )
+        if at_largest <= self.steps:
+            return None
+        if resolved.asks_for_barrier:
+            # A barrier needs the peers' addresses, which an AllGather that is cut short may not
+            # deliver. For the sizes to be comparable, it must be left out of all or of none.
+            extents = [extent_of(msgspec.structs.replace(spec, nranks=n)) for n in sizes]
+            if len({plan.has_addresses(extent, self.steps) for extent in extents}) > 1:
+                return max(1, min(self.steps, at_smallest - 1))
+        return self.steps
 
     def _is_quick(self, gather: Gather) -> bool:
         """Return whether running all steps of the AllGather is about as fast as running only
@@ -145,7 +153,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def _run_fields(self) -> dict[str, Any]:
-        """Return the fields of a Spec that say what is run: a plan, or its parts."""
+        """Return the fields of a Spec that select what is run: a plan, or its parts."""
         parts = {
             name: value
             for name in ("formation", "allgather", "record_bytes")
@@ -158,7 +166,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_profile(spec: ProfileSpec) -> None:
-    """Raise UsageError for input that makes no sense, or from which no growth can be told."""
+    """Raise UsageError for input that makes no sense, or to which no growth can be fitted."""
     refuse_attach(spec.launch, "a profile")
     if spec.plan is not None and (spec.formation or spec.allgather or spec.record_bytes):
         raise UsageError(
@@ -166,19 +174,17 @@ def check_profile(spec: ProfileSpec) -> None:
             "--formation, --allgather and --record-bytes out"
         )
     if not 2 <= len(spec.n) <= MAX_SIZES:
+        noun = "size" if len(spec.n) == 1 else "sizes"
         raise UsageError(
-            f"-np names {len(spec.n)} size{'s' * (len(spec.n) != 1)}: expected 2 to {MAX_SIZES}, "
+            f"-np names {len(spec.n)} {noun}: expected 2 to {MAX_SIZES}, "
             f"and {MIN_SIZES} to tell n from n², as in -np 128,256,512,1024,2048"
         )
-    for name, value, low, high in (
-        *(("-np", n, 2, INT_MAX) for n in spec.n),
-        ("--target", spec.target, max(spec.n), INT_MAX),
-        ("--repeat", spec.repeat, 1, MAX_REPEATS),
-        ("--steps", spec.steps, 1, INT_MAX),
-        ("--seed", spec.seed, 0, 2**63 - 1),
-    ):
-        if not low <= value <= high:
-            raise UsageError(f"{name} is {value}: expected {low} to {high}")
+    for n in spec.n:
+        check_range("-np", n, 2, INT_MAX)
+    check_range("--target", spec.target, max(spec.n), INT_MAX)
+    check_range("--repeat", spec.repeat, 1, MAX_REPEATS)
+    check_range("--steps", spec.steps, 1, INT_MAX)
+    check_range("--seed", spec.seed, 0, 2**63 - 1)
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if is_endpoint(server):
             raise UsageError(

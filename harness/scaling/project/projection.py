@@ -35,7 +35,13 @@ from emucoll.harness.scaling.project.schema import (
     SpeedUp,
 )
 from emucoll.harness.scaling.project.simulate import Simulators, Task, Times, simulate
-from emucoll.harness.scaling.project.spec import ProjectSpec, check, hosts_of, rank_order_warnings
+from emucoll.harness.scaling.project.spec import (
+    DEADLINE_S,
+    ProjectSpec,
+    check,
+    hosts_of,
+    rank_order_warnings,
+)
 from emucoll.harness.spec.group_plan import default_init
 from emucoll.harness.spec.layouts import Grouping, kinds_of, with_any_size
 from emucoll.harness.spec.profiles.clusters import (
@@ -64,8 +70,6 @@ LOW_QUANTILE, HIGH_QUANTILE = 0.05, 0.95
 """The quantiles of the draws that limit the interval."""
 _ENOUGH_DRAWS = 20
 """The fewest draws for which one is expected to fall beyond each end of the interval."""
-DEADLINE_S = 1e9
-"""The deadline of simulated runs, in virtual seconds: so long that none reaches it."""
 _VALUE_CHANGE = 0.02
 """The relative change of a value with which its influence is measured."""
 _MIN_ELASTICITY_SHOWN = 0.01

@@ -20,7 +20,9 @@ from emucoll.loading import find_plan
 ORDERS = ("host", "rack", "random")
 """The rank orders that have a name. `hosts_of` explains them."""
 MAX_SIZES, MAX_DRAWS = 32, 10_000
-"""The largest accepted numbers of sizes and of draws."""
+"""The largest accepted numbers of sizes and of samples (--draws)."""
+DEADLINE_S = 1e9
+"""The deadline of simulated runs, in virtual seconds: so long that none reaches it."""
 
 
 class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,7 +64,7 @@ def check(spec: ProjectSpec) -> None:
     if not spec.n:
         raise UsageError("-np is missing: expected numbers of ranks, as in -np 8192,98304")
     check_sampling(spec.n, spec.draws, spec.seed)
-    _check_range("--channels", spec.channels, 1, MAX_CHANNELS)
+    check_range("--channels", spec.channels, 1, MAX_CHANNELS)
     for plan in spec.plan:
         refuse_unknown("plan", plan)
         find_plan(plan)
@@ -78,12 +80,13 @@ def check_sampling(sizes: tuple[int, ...], draws: int, seed: int, min_ranks: int
     if len(sizes) > MAX_SIZES:
         raise UsageError(f"-np names {len(sizes)} sizes: expected at most {MAX_SIZES}")
     for n in sizes:
-        _check_range("-np", n, min_ranks, INT_MAX)
-    _check_range("--draws", draws, 0, MAX_DRAWS)
-    _check_range("--seed", seed, 0, 2**63 - 1)
+        check_range("-np", n, min_ranks, INT_MAX)
+    check_range("--draws", draws, 0, MAX_DRAWS)
+    check_range("--seed", seed, 0, 2**63 - 1)
 
 
-def _check_range(name: str, value: int | None, low: int, high: int) -> None:
+def check_range(name: str, value: int | None, low: int, high: int) -> None:
+    """Raise UsageError if the option `name` has a value outside of `low` to `high`."""
     if value is not None and not low <= value <= high:
         raise UsageError(f"{name} is {value}: expected {low} to {high}")
 

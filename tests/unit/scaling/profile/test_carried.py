@@ -2,8 +2,7 @@
 
 import pytest
 
-from emucoll.harness.scaling.profile.run import extrapolated_blame
-from emucoll.harness.scaling.profile.simulate import Blame, Part
+from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown, extrapolate_breakdown
 
 CPU, BYTES, STEPS = (
     Part("store", "serve", "cpu"),
@@ -16,7 +15,7 @@ def test_who_comes_last_changes_and_phases_go_on_growing() -> None:
     """A server's CPU and its link are busy at once: either may be what is waited for."""
     cpu_of = {128: 0.9, 256: 0.1, 512: 0.0001, 1024: 0.5}
     blames = {
-        n: Blame(
+        n: TimeBreakdown(
             2.0 * n,
             {CPU: n * share, BYTES: n * (1 - share), STEPS: 1.0 * n},
             [],
@@ -24,7 +23,7 @@ def test_who_comes_last_changes_and_phases_go_on_growing() -> None:
         )
         for n, share in cpu_of.items()
     }
-    there = extrapolated_blame(blames, 98_304)
+    there = extrapolate_breakdown(blames, 98_304)
     assert there.parts == pytest.approx({CPU: 49_152, BYTES: 49_152, STEPS: 98_304})
     assert there.total_s == pytest.approx(2 * 98_304)
     assert there.served_s == pytest.approx({"store": 2 * 98_304})

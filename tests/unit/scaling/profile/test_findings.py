@@ -12,7 +12,7 @@ from emucoll.harness.scaling.profile.findings import (
     PhaseTimes,
     estimate_exponent,
     fastest_growing,
-    law_over_sizes,
+    fit_complexity,
     ranked_findings,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import (
@@ -22,8 +22,8 @@ from emucoll.harness.scaling.profile.known_bottlenecks import (
     ring_bottleneck,
 )
 from emucoll.harness.scaling.profile.measure import Metric, Series
-from emucoll.harness.scaling.profile.schema import Finding
-from emucoll.harness.scaling.profile.simulate import Blame, Part, Stretch
+from emucoll.harness.scaling.profile.schema import Finding, PathSegment
+from emucoll.harness.scaling.profile.simulate import Part, TimeBreakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.loading import find_plan
 from emucoll.sim.path import What
@@ -40,9 +40,11 @@ def evidence(series: Series, alone: str | None = None, ring_s: float = 1.0) -> E
     blames, seconds = {}, {}
     for n in (*SIZES, 1024, TARGET):
         seconds[n] = ring_s * n / TARGET
-        stretch = Stretch("rank 0", RING[1], what, 0.0, seconds[n])
+        stretch = PathSegment(
+            who="rank 0", phase=RING[1], what=what, from_s=0.0, until_s=seconds[n]
+        )
         owner = {} if alone is None else {RING: alone}
-        blames[n] = Blame(seconds[n], {Part(*RING, what): seconds[n]}, [stretch], owner)
+        blames[n] = TimeBreakdown(seconds[n], {Part(*RING, what): seconds[n]}, [stretch], owner)
     timed = PhaseTimes(*RING, seconds, {what: seconds[TARGET]})
     return Evidence(spec, series, [timed], blames, {RING[1]: "rings.py:7 in Ring.exchanges"})
 
@@ -67,13 +69,13 @@ def test_what_was_played_is_named_with_its_place() -> None:
 def test_what_others_hide_at_the_target_keeps_its_law(seen: float, law: str) -> None:
     """Somebody else is waited for meanwhile. More than the law says is another threshold."""
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 1e-4 * TARGET * seen}
-    assert law_over_sizes(PhaseTimes("store", "serve", seconds, {"bytes": 1.0})) == law
+    assert fit_complexity(PhaseTimes("store", "serve", seconds, {"bytes": 1.0})) == law
 
 
 def test_what_was_not_played_tells_no_law() -> None:
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 2e-4 * TARGET}
     timed = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}, skipped_size=TARGET)
-    assert law_over_sizes(timed) == "n"
+    assert fit_complexity(timed) == "n"
     assert estimate_exponent(timed) == pytest.approx((1.0, 1.0, 1.0))
 
 
@@ -127,7 +129,7 @@ def test_allgathers_are_told_of_by_the_one_that_takes_the_most() -> None:
         ProfileSpec(n=SIZES, target=TARGET, formation="tcpstore", allgather="bruck"),
         {},
         [PhaseTimes("rank", GATHERS, seconds, {"steps": 1.0}, gathers)],
-        {n: Blame(s, {}, []) for n, s in seconds.items()},
+        {n: TimeBreakdown(s, {}, []) for n, s in seconds.items()},
         {"bootstrap.addresses": "rings.py:7 in Ring", "bootstrap.allgather": "bruck.py:7 in Bruck"},
     )
     [finding] = ranked_findings(found)
@@ -160,7 +162,9 @@ def test_a_loop_that_is_declared_may_take_longer_here(times: float, is_told: boo
     loops = {n: [times * 1e-8 * n**2] * 3 for n in SIZES}
     seconds = {n: 1e-8 * n**2 for n in (*SIZES, TARGET)}
     played = PhaseTimes("rank", phase, seconds, {"cpu": 1.0})
-    found = replace(evidence(measured(loops, "rank", phase, "cpu")), spec=spec, timed=[played])
+    found = replace(
+        evidence(measured(loops, "rank", phase, "cpu")), spec=spec, phase_times=[played]
+    )
     assert ("measured" in {each.kind for each in ranked_findings(found)}) is is_told
 
 
@@ -171,7 +175,7 @@ def test_a_server_nobody_waits_for_is_told_of_if_it_takes_more_than_it_is_charge
     """One rank is late, say: all that a store does is done by then, and on no path."""
     served = {n: [1e-3 * n] * 3 for n in SIZES}
     found = evidence(measured(served, "store", "serve", "cpu"))
-    found.blames[TARGET] = replace(found.at_target, served_s={"store": charged_s})
+    found.breakdowns[TARGET] = replace(found.at_target, served_s={"store": charged_s})
     assert ("store" in {each.entity for each in ranked_findings(found)}) is is_told
 
 
@@ -199,7 +203,7 @@ def test_why_there_is_no_law(seconds: dict[int, float], says: str) -> None:
     found = evidence({}, ring_s=seconds[TARGET])
     spec = msgspec.structs.replace(found.spec, n=tuple(sorted(seconds))[:-1])
     timed = PhaseTimes(*RING, seconds, {"steps": seconds[TARGET]})
-    assert says in ranked_findings(replace(found, spec=spec, timed=[timed]))[0].text
+    assert says in ranked_findings(replace(found, spec=spec, phase_times=[timed]))[0].text
 
 
 def test_what_may_not_grow_is_no_law_of_growth() -> None:

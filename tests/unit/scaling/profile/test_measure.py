@@ -12,9 +12,9 @@ from emucoll.harness.scaling.profile.measure import (
     Metric,
     Series,
     TargetRegime,
+    extract_metrics,
     filter_to_target_regime,
     record_largest_run,
-    values_of,
 )
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.resolved import resolve
@@ -111,7 +111,7 @@ def test_cpu_is_that_of_one_root() -> None:
     spec = Spec(nranks=512, formation="nccl-multiroot")
     root = Work(messages=1, bytes=1, connections=1, cpu_s=2.0)
     result = RunResult(ok=True, exit_code=0, work=WorkByRole(root=root))
-    assert values_of(spec, result)[ROOT] == 0.5
+    assert extract_metrics(spec, result)[ROOT] == 0.5
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_messages_are_those_of_whole_allgathers() -> None:
     """Of 255 steps, each a size and a block, 16 were run; the formation's are as they were."""
     spec = Spec(nranks=256, formation="nccl-root", allgather="ring", record_bytes=28, steps=16)
     work = WorkByRole(ranks=Work(messages=1000 + 256 * 2 * 16, bytes=0, connections=1))
-    values = values_of(spec, RunResult(ok=True, exit_code=0, work=work))
+    values = extract_metrics(spec, RunResult(ok=True, exit_code=0, work=work))
     assert values[Metric("rank", "all", "messages")] == 1000 + 256 * 2 * 255
     assert values[Metric("rank", "all", "bytes")] == 256 * (255 - 16) * (4 + 28)
 

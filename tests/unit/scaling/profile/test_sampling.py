@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from emucoll.harness.runtime.tcp import worker
-from emucoll.harness.scaling.profile import samplers as tools
+from emucoll.harness.scaling.profile import samplers
 from emucoll.harness.scaling.profile.hot_functions import hottest_function, self_counts, self_times
 from emucoll.harness.scaling.profile.samplers import (
     SAMPLE_INTERVAL_S,
@@ -191,7 +191,7 @@ def test_perf_sees_what_runs_without_python() -> None:
                 pass
             busy.kill()
             found = sampler.collect()
-    assert not sampler.unseen
+    assert not sampler.unsampled
     assert any("deflate (libz" in stack for stack in found["root"])
 
 
@@ -216,11 +216,11 @@ def test_without_perf_the_others_are_sampled(
         while time.process_time() < until:
             pass
         assert set(sampler.collect()) == {"controller"}
-    assert "install linux-perf" in sampler.unseen["store"]
+    assert "install linux-perf" in sampler.unsampled["store"]
 
 
 def test_without_py_spy_it_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(tools.sys, "executable", str(tmp_path / "python"))
+    monkeypatch.setattr(samplers.sys, "executable", str(tmp_path / "python"))
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SamplingFailed, match="pip install py-spy"):
         Sampler()
@@ -230,7 +230,7 @@ def test_where_it_may_not_look_it_says_so(monkeypatch: pytest.MonkeyPatch, tmp_p
     fake = tmp_path / "py-spy"
     fake.write_text("#!/bin/sh\necho 'Error: Permission Denied: Try running again'\nexit 1\n")
     fake.chmod(0o755)
-    monkeypatch.setattr(tools.sys, "executable", str(tmp_path / "python"))
+    monkeypatch.setattr(samplers.sys, "executable", str(tmp_path / "python"))
     with Sampler() as sampler:
         sampler.attach({"worker 0": os.getpid()})
         with pytest.raises(SamplingFailed, match="CAP_SYS_PTRACE"):
