@@ -72,7 +72,7 @@ def test_parts_add_up_to_the_mean_of_the_totals() -> None:
 
 
 def test_a_seed_repeats_and_low_is_below_high(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(engine, "LAW_SIZES", (48, 80, 96))
+    monkeypatch.setattr(engine, "GROWTH_SIZES", (48, 80, 96))
     spec = ProjectSpec(plan=("ncclx", "nccl-2.22.3"), n=(64, 128), cluster=CLUSTER, draws=2)
     first, again = project(spec), project(spec)
     assert first.plans == again.plans
@@ -96,7 +96,7 @@ def test_a_size_has_its_interval_whatever_else_is_asked_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """From 257 ranks on they stagger: what that draws is none of 64 ranks'."""
-    monkeypatch.setattr(engine, "LAW_SIZES", ())
+    monkeypatch.setattr(engine, "GROWTH_SIZES", ())
     alone, beside = (
         project(ProjectSpec(plan=("nccl-2.30.7",), n=n, cluster=CLUSTER, draws=3)).plans[0]
         for n in ((64,), (64, 300))

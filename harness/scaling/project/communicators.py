@@ -1,5 +1,5 @@
-"""How long one communicator of a process group takes once its members are all there, and what it
-opens. Of groups that lie alike on their hosts, one is simulated for all.
+"""Simulates how long one communicator of a process group takes once all its members have arrived,
+and what it opens. Groups that are placed alike on their hosts share one simulation.
 """
 
 from collections.abc import Sequence
@@ -39,44 +39,53 @@ class Communicators:
         """`setting` is that of all ranks."""
         self._resolved, self._setting = resolved, setting
         self._hosts: list[int] = setting.hosts.tolist()
-        self._known: dict[tuple[Extent, int, bool], Communicator] = {}
+        self._by_shape: dict[tuple[Extent, int, bool], Communicator] = {}
 
-    def of(self, members: Sequence[int]) -> Communicator:
-        """Return the communicator of these ranks."""
+    def for_members(self, members: Sequence[int]) -> Communicator:
+        """Return the communicator of the ranks `members`. It is simulated once for all groups that
+        are placed alike.
+        """
         extent = self._resolved.groups.extent_of(members)
         hosts = {self._hosts[member] for member in members}
         per_rack = self._setting.costs.hosts_per_rack
-        shape = extent, len(hosts), min(hosts) // per_rack == max(hosts) // per_rack
-        if shape not in self._known:
-            self._known[shape] = self._simulate(extent, self._setting.hosts[list(members)])
-        return self._known[shape]
+        is_in_one_rack = min(hosts) // per_rack == max(hosts) // per_rack
+        shape = extent, len(hosts), is_in_one_rack
+        if shape not in self._by_shape:
+            self._by_shape[shape] = self._simulate(extent, self._setting.hosts[list(members)])
+        return self._by_shape[shape]
 
     def colors_s(self) -> float:
-        """Return the time of the AllGather over all ranks with which a split begins."""
+        """Return the time of the AllGather of colors and keys over all ranks, with which
+        ncclCommSplit begins.
+        """
         n, schedule = self._resolved.spec.nranks, self._resolved.plan.gathers[0].schedule
         costs = self._setting.costs
         wiring = wires(self._setting.hosts, costs)
-        played = play(schedule, schedule.rounds(n), SPLIT_INFO_BYTES, np.zeros(n), costs, wiring)
-        return float(played.finish.max())
+        simulated = play(schedule, schedule.rounds(n), SPLIT_INFO_BYTES, np.zeros(n), costs, wiring)
+        return float(simulated.finish.max())
 
     def _simulate(self, extent: Extent, hosts: Hosts) -> Communicator:
-        """Simulate a group as a job of its own. Raises HarnessError if that fails."""
+        """Simulate the initialization of one group, whose members are on `hosts`, as a job of its
+        own. Raises HarnessError if that fails.
+        """
         groups, n = self._resolved.groups, extent.nranks
+        # A group without NCCL roots is simulated with them, but only the time of its steps is used.
         formation = groups.formation if isinstance(groups.formation, NcclRoot) else NcclMultiRoot()
         plan = replace(groups.plan, front=None, formation=formation, steps=groups.steps_of(extent))
         spec = msgspec.structs.replace(
             groups.spec, nranks=n, ranks_per_host=extent.ranks_per_host, groups=(), group_init=None
         )
         nroots = count_roots(formation, n, None)
-        alone = Resolved(spec, plan, formation.name, extent, nroots)
-        outcome = VirtualRun(alone, replace(self._setting, hosts=hosts)).run()
+        job = Resolved(spec, plan, formation.name, extent, nroots)
+        outcome = VirtualRun(job, replace(self._setting, hosts=hosts)).run()
         if isinstance(outcome.trouble, Interruption):
             raise KeyboardInterrupt
         if outcome.trouble is not None or outcome.formation_s is None:
             raise HarnessError(f"a group of {n} ranks in virtual time failed: {outcome.trouble}")
         (finished,) = outcome.finished.values()
-        in_barrier = sum(size * (size - 1).bit_length() for size in extent.host_map.sizes)
-        connections = 2 * n + in_barrier * sum(isinstance(step, Barrier) for step in plan.steps)
+        # In a barrier, each of a host's ranks connects once in each of its ceil(log2(size)) rounds.
+        per_barrier = sum(size * (size - 1).bit_length() for size in extent.host_map.sizes)
+        connections = 2 * n + per_barrier * sum(isinstance(step, Barrier) for step in plan.steps)
         if formation is groups.formation:
             formation_s = outcome.formation_s
             connections += nroots if nroots > 1 else 0  # owners check in with two roots
@@ -89,4 +98,5 @@ class Communicators:
         """Return the time from connecting to the farthest member until it has read a message."""
         costs = self._setting.costs
         latency_s = costs.latency_between(int(hosts.min()), int(hosts.max()))
+        # The latency passes three times: for the SYN, the SYN-ACK and the message.
         return costs.connect_s + 3 * latency_s + costs.send_s + costs.accept_s + costs.recv_s

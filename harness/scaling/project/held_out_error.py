@@ -21,8 +21,7 @@ from emucoll.harness.results.codec import decode
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.project.schema import Evidence
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.validate.schema import ValidatedPoint, ValidateResult
-from emucoll.harness.scaling.validate.spec import LATENCY_BOUND
+from emucoll.harness.scaling.validate_schema import LATENCY_BOUND, ValidatedPoint, ValidateResult
 from emucoll.loading import find_plan
 
 COUNTED_QUANTITIES = ("formation", "step")
@@ -31,7 +30,7 @@ the whole.
 """
 
 
-class Grounds(NamedTuple):
+class ModelEvidence(NamedTuple):
     """The evidence for each part of the plans, and warnings about the user's validations."""
 
     evidence: list[Evidence]
@@ -39,40 +38,41 @@ class Grounds(NamedTuple):
 
 
 def formation_part(formation: Formation) -> str:
-    """Return the name of a formation in the evidence. A user's own is named after its class, so
-    that it cannot be mistaken for a built-in one.
+    """Return the name under which validation results list a ring formation (bootstrap). A user's
+    own is named after its class, so that it cannot be mistaken for a built-in one.
     """
-    kind = type(formation)
-    if any(type(each) is kind for each in FORMATIONS.values()):
+    cls = type(formation)
+    if any(type(builtin) is cls for builtin in FORMATIONS.values()):
         return formation.name
-    return f"{kind.__module__}:{kind.__qualname__}"
+    return f"{cls.__module__}:{cls.__qualname__}"
 
 
 def allgather_part(schedule: Schedule) -> str:
-    """Return the name of an AllGather in the evidence. A user's own begins with `own`, so that it
-    cannot be mistaken for a built-in one.
+    """Return the name under which validation results list an AllGather. A user's own begins with
+    `own`, so that it cannot be mistaken for a built-in one.
     """
     return schedule.name if schedule in ALLGATHERS.values() else f"own {schedule.name}"
 
 
-def parts_of(plan: str) -> list[str]:
+def plan_parts(plan_name: str) -> list[str]:
     """Return the names of a plan's formation and AllGathers, which are the parts that a validation
     can check.
     """
-    found = find_plan(plan)
-    schedules = (allgather_part(gather.schedule) for gather in found.gathers)
-    return list(dict.fromkeys((formation_part(found.formation), *schedules)))
+    plan = find_plan(plan_name)
+    schedules = (allgather_part(gather.schedule) for gather in plan.gathers)
+    return list(dict.fromkeys((formation_part(plan.formation), *schedules)))
 
 
-def find_evidence(spec: ProjectSpec) -> Grounds:
-    """Return the evidence for each part of the plans. Raises Undecided if a part was never checked,
-    and UsageError if a file is not a result of `emucoll validate`.
+def find_evidence(spec: ProjectSpec) -> ModelEvidence:
+    """Return the model's error in held-out runs for each part (formation or AllGather) of the
+    plans. Raises Undecided if a part was never checked, and UsageError if a file is not a result of
+    `emucoll validate`.
     """
-    parts = list(dict.fromkeys(part for plan in spec.plan for part in parts_of(plan)))
+    parts = list(dict.fromkeys(part for plan in spec.plan for part in plan_parts(plan)))
     given = {name: _read_validation(name) for name in spec.validation}
     results = [*_bundled_validations(), *given.values()]
-    decided = [result for result in results if _doubt_about(result) is None]
-    decided_parts = [part for part in parts if _points_of(part, decided)]
+    decided = [result for result in results if _describe_doubt(result) is None]
+    decided_parts = [part for part in parts if _evidence_points(part, decided)]
     warnings = [
         warning
         for name, result in given.items()
@@ -80,13 +80,13 @@ def find_evidence(spec: ProjectSpec) -> Grounds:
     ]
     evidence = []
     for part in parts:
-        points = _points_of(part, decided) or _points_of(part, results)
+        points = _evidence_points(part, decided) or _evidence_points(part, results)
         if not points:
-            users = [plan for plan in spec.plan if part in parts_of(plan)]
+            plans = [plan for plan in spec.plan if part in plan_parts(plan)]
             raise Undecided(
-                f"{', '.join(users)}: the model of {part} was never checked against a run, so its "
+                f"{', '.join(plans)}: the model of {part} was never checked against a run, so its "
                 f"projection would have no basis: run emucoll validate --regime latency-bound "
-                f"{_validate_option_for(part, users[0])} --out FILE, then add --validation "
+                f"{_validate_option_for(part, plans[0])} --out FILE, then add --validation "
                 "FILE here" + "".join(f"; {warning.text}" for warning in warnings)
             )
         evidence.append(
@@ -98,11 +98,11 @@ def find_evidence(spec: ProjectSpec) -> Grounds:
                 worst=max(abs(point.error) for point in points),
             )
         )
-    return Grounds(evidence, warnings)
+    return ModelEvidence(evidence, warnings)
 
 
-def _points_of(part: str, results: Sequence[ValidateResult]) -> list[ValidatedPoint]:
-    """Return the checks in `results` that count as evidence for `part`."""
+def _evidence_points(part: str, results: Sequence[ValidateResult]) -> list[ValidatedPoint]:
+    """Return the latency-bound measurements in `results` of `part`, a formation or an AllGather."""
     return [
         point
         for result in results
@@ -113,7 +113,7 @@ def _points_of(part: str, results: Sequence[ValidateResult]) -> list[ValidatedPo
     ]
 
 
-def _doubt_about(result: ValidateResult) -> str | None:
+def _describe_doubt(result: ValidateResult) -> str | None:
     """Return how a validation ended if its measurements cannot be trusted, and otherwise None."""
     # A decided validation is not `ok` if it could not be saved, which does not affect its figures.
     if result.decided or (result.ok and result.decided is None):
@@ -130,8 +130,8 @@ def _validation_warning(
     """Warn if the user's validation `name` is doubtful, or checks none of `parts`. `decided_parts`
     are those for which a trustworthy validation exists.
     """
-    doubt = _doubt_about(result)
-    checked = [part for part in parts if _points_of(part, [result])]
+    doubt = _describe_doubt(result)
+    checked = [part for part in parts if _evidence_points(part, [result])]
     if doubt is None and checked:
         return None
     if unsupported := [part for part in checked if part not in decided_parts]:

@@ -2,7 +2,7 @@
 the cluster's uncertain values change the result.
 
 The requested sizes are simulated in full. For the interval, the same plans are simulated with
-values drawn from their ranges, but with at most MAX_DRAWN_RANKS ranks. For a larger size, each
+values sampled from their ranges, but with at most MAX_SAMPLED_RANKS ranks. For a larger size, each
 phase is taken to change by the same factor as there, since it consists of the same steps, serial
 servers and loops at both sizes. All results are marked `projected`.
 """
@@ -11,6 +11,7 @@ import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +24,7 @@ from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import group_warnings, plan_warnings
 from emucoll.harness.runtime.validation import check_group_options
 from emucoll.harness.scaling.project.groups import KindFigures
-from emucoll.harness.scaling.project.held_out_error import Grounds, find_evidence, parts_of
+from emucoll.harness.scaling.project.held_out_error import ModelEvidence, find_evidence, plan_parts
 from emucoll.harness.scaling.project.published import published_points, published_ratio
 from emucoll.harness.scaling.project.schema import (
     Evidence,
@@ -38,8 +39,8 @@ from emucoll.harness.scaling.project.simulate import Simulators, Task, Times, si
 from emucoll.harness.scaling.project.spec import (
     DEADLINE_S,
     ProjectSpec,
+    assign_hosts,
     check,
-    hosts_of,
     rank_order_warnings,
 )
 from emucoll.harness.spec.group_plan import default_init
@@ -49,7 +50,6 @@ from emucoll.harness.spec.profiles.clusters import (
     Hosts,
     Setting,
     find_cluster,
-    sequential_hosts,
 )
 from emucoll.harness.spec.profiles.inputs import Input, Origin
 from emucoll.harness.spec.profiles.loader import Value
@@ -58,33 +58,40 @@ from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.run import check as check_run
 from emucoll.loading import find_plan
 
-MAX_DRAWN_RANKS = 2048
-"""The largest number of ranks with which drawn values are simulated."""
-LAW_SIZES = (512, 1024, 2048, 4096, 8192)
-"""The sizes that are simulated in addition, to find laws of growth, if they are below the largest
+MAX_SAMPLED_RANKS = 2048
+"""The largest number of ranks with which sampled values are simulated."""
+GROWTH_SIZES = (512, 1024, 2048, 4096, 8192)
+"""The sizes that are simulated in addition, to fit complexities, if they are below the largest
 requested one.
 """
 MIN_SIZES = 5
-"""The number of sizes that are simulated at least, for the laws of growth."""
+"""The number of sizes that are simulated at least, to fit complexities."""
 LOW_QUANTILE, HIGH_QUANTILE = 0.05, 0.95
-"""The quantiles of the draws that limit the interval."""
-_ENOUGH_DRAWS = 20
-"""The fewest draws for which one is expected to fall beyond each end of the interval."""
+"""The quantiles of the samples that limit the interval."""
+_MIN_SAMPLES = 20
+"""The fewest samples for which one is expected to fall beyond each end of the interval."""
 _VALUE_CHANGE = 0.02
 """The relative change of a value with which its influence is measured."""
 _MIN_ELASTICITY_SHOWN = 0.01
 """The smallest influence that is reported."""
 _MIN_SHARE_TO_SCALE = 1e-6
 """Parts below this share of the total are not scaled: their factor would be meaningless."""
+_SIMULATED_SECTIONS = ("latency", "cpu", "network", "loops", "pytorch")
+"""The sections of a cluster profile whose values influence a simulation."""
 
-Array = npt.NDArray[np.float64]
+Array: TypeAlias = npt.NDArray[np.float64]
+PhaseFactors: TypeAlias = dict[str, Array]
+"""By phase, the factor by which each variant of the cluster changes the phase's exclusive time."""
+PlanAndSize: TypeAlias = tuple[str, int]
 
 
 def spec_of(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
-    """Return the run whose simulation shows how long `plan` takes with `n` ranks. Raises UsageError
-    if the groups do not fit.
+    """Return the spec of a simulated run of `plan` with `n` ranks on `cluster`, with the options of
+    `spec`. Raises UsageError if the groups do not fit.
     """
+    # Sizes that were added to fit growth keep the groups only if these scale with the ranks.
     grouping = spec.groups if n in spec.n else with_any_size(spec.groups) or ()
+    per_host = cluster.gpus_per_host if spec.ranks_per_host is None else spec.ranks_per_host
     return Spec(
         nranks=n,
         plan=plan,
@@ -92,9 +99,7 @@ def spec_of(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
         allgather=None,
         record_bytes=None,
         channels=spec.channels,
-        ranks_per_host=cluster.gpus_per_host
-        if spec.ranks_per_host is None
-        else spec.ranks_per_host,
+        ranks_per_host=per_host,
         nvls=has_nvls(plan, cluster.has_nvls if spec.nvls is None else spec.nvls),
         groups=kinds_of(grouping, n),
         group_init=spec.group_init or (default_init(plan) if grouping else None),
@@ -124,27 +129,22 @@ def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> floa
     spec = ProjectSpec(plan=(plan,), n=(n,), cluster=cluster, draws=0, validation=validation)
     check(spec)
     find_evidence(spec)
-    found = find_cluster(cluster, n)
-    found.check_room(n, found.gpus_per_host)
-    setting = setting_of(found, sequential_hosts(n, found.gpus_per_host))
-    return simulate(Task(spec_of(plan, n, spec, found), setting)).total_s
+    model = find_cluster(cluster, n)
+    model.check_room(n, model.gpus_per_host)
+    return simulate(make_task(plan, n, spec, model)).total_s
+
+
+def make_task(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Task:
+    """Return the simulation of `plan` with `n` ranks on `cluster`, placed as `spec` asks."""
+    hosts = assign_hosts(spec.rank_order, n, cluster, spec.seed, spec.ranks_per_host)
+    return Task(spec_of(plan, n, spec, cluster), setting_of(cluster, hosts))
 
 
 def setting_of(cluster: Cluster, hosts: Hosts) -> Setting:
-    """Return the conditions of a run on the cluster. All AllGathers are simulated in rounds for all
-    ranks at once, and nothing but times is recorded.
+    """Return the simulator's setting for ranks on `hosts` of the cluster. All AllGathers are
+    vectorized, whatever their size, and nothing but times is recorded.
     """
     return replace(cluster.setting(hosts), played_above=0, times_alone=True)
-
-
-@dataclass(frozen=True)
-class DrawFactors:
-    """How much each draw changes one plan at one size."""
-
-    factors: dict[str, Array]
-    """The ratio of each part's time in every draw to its time with the cluster's own values. See
-    `exclusive_times`.
-    """
 
 
 def project(
@@ -153,50 +153,46 @@ def project(
     *,
     explains: bool = True,
 ) -> ProjectResult:
-    """Project all plans to all sizes. `progress` is told what is done and which share of it, from 0
-    to 1. Unless it `explains`, nothing is simulated for laws and sensitivities. Raises UsageError,
-    Undecided.
+    """Project all plans of `spec` to all its sizes.
+
+    `progress` receives the current stage and the share of it that is done, from 0 to 1. With
+    `explains` False, the extra simulations for complexities and sensitivities are skipped. Raises
+    UsageError, Undecided.
     """
     check(spec)
     cluster = find_cluster(spec.cluster, max(spec.n))
-    grounds = find_evidence(spec)
+    validations = find_evidence(spec)
     _check_runs(spec, cluster)
     order_warnings = rank_order_warnings(spec)
-    sizes = _sizes(spec) if explains else sorted(spec.n)
+    sizes = _sizes_for_growth(spec) if explains else sorted(spec.n)
     with Simulators() as simulators:
-        simulated = _Simulations(spec, cluster, simulators, progress)
-        centres = simulated.simulate_sizes(sizes)
-        drawn = simulated.simulate_draws() if spec.draws else {}
-        sensitivities = simulated.sensitivities(centres) if spec.draws and explains else []
-    plans = [
-        _project_plan(
-            spec,
-            plan,
-            n,
-            sizes,
-            centres,
-            drawn.get((plan, ranks_for_draws(n, spec.groups))),
-            grounds.evidence,
-        )
-        for plan in spec.plan
-        for n in spec.n
-    ]
+        simulations = _Simulations(spec, cluster, simulators, progress)
+        nominal = simulations.simulate_sizes(sizes)
+        sampled = simulations.simulate_samples() if spec.draws else {}
+        sensitivities = simulations.sensitivities(nominal) if spec.draws and explains else []
+    plans = []
+    for plan in spec.plan:
+        by_size = {n: nominal[plan, n] for n in sizes}
+        plans += [
+            _project_plan(spec, plan, n, by_size, sampled.get((plan, n)), validations.evidence)
+            for n in spec.n
+        ]
     return ProjectResult(
         kind="projected",
         spec=spec,
         environment=read_environment(LOOP),
         seed=spec.seed,
         ok=True,
-        warnings=[*order_warnings, *_warnings(spec, cluster, grounds)],
+        warnings=[*order_warnings, *_warnings(spec, cluster, validations)],
         cluster=cluster.profile.text,
         inputs=inputs_of(cluster.profile.values),
         plans=plans,
         left_out=[
             name for name in NCCL_INIT_PHASES if any(name in plan.left_out for plan in plans)
         ],
-        speed_ups=_speed_ups(spec, centres, drawn),
+        speed_ups=_speed_ups(spec, nominal, sampled),
         sensitivities=sensitivities,
-        grounds=grounds.evidence,
+        grounds=validations.evidence,
         published=published_points(spec.plan),
     )
 
@@ -208,34 +204,38 @@ def _check_runs(spec: ProjectSpec, cluster: Cluster) -> None:
             check_run(run := spec_of(plan, n, spec, cluster))
             cluster.check_room(n, run.ranks_per_host)
             check_group_options(resolve(run))
-    hosts_of(spec.rank_order, max(spec.n), cluster, spec.seed, spec.ranks_per_host)
+    assign_hosts(spec.rank_order, max(spec.n), cluster, spec.seed, spec.ranks_per_host)
 
 
-def ranks_for_draws(n: int, groups: Grouping = ()) -> int:
-    """Return the number of ranks with which drawn values are simulated for a projection to `n`
-    ranks. A layout keeps two replicas, and a file's groups have no other size.
+def _sampling_size(n: int, groups: Grouping) -> int:
+    """Return the number of ranks with which samples of the cluster's values are simulated for a
+    projection to `n` ranks.
     """
     if not groups:
-        return min(MAX_DRAWN_RANKS, n)
+        return min(MAX_SAMPLED_RANKS, n)
     layout = with_any_size(groups)
-    return n if layout is None else min(n, max(2, MAX_DRAWN_RANKS // layout.unit) * layout.unit)
+    if layout is None:  # groups from a file exist at one size only
+        return n
+    replicas = max(2, MAX_SAMPLED_RANKS // layout.unit)
+    return min(n, replicas * layout.unit)
 
 
-def _sizes(spec: ProjectSpec) -> list[int]:
-    """Return the requested sizes, and as many smaller ones as a law of growth needs."""
+def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
+    """Return the requested sizes, and as many smaller ones as are needed to fit a complexity."""
     largest = max(spec.n)
     if (layout := with_any_size(spec.groups)) is not None:
         replicas = (largest // layout.unit >> halvings for halvings in range(MIN_SIZES))
         return sorted({*spec.n, *(count * layout.unit for count in replicas if count > 1)})
-    if spec.groups:
+    if spec.groups:  # groups from a file exist at one size only
         return sorted(spec.n)
-    # A rank alone on the last host slows a whole ring, so unequal hosts come in whole turns.
-    turn = sum(spec.ranks_per_host) if isinstance(spec.ranks_per_host, tuple) else 1
-    sizes = {*spec.n, *(n - n % turn for n in LAW_SIZES if turn <= n < largest)}
-    part = largest // 2
-    while len(sizes) < MIN_SIZES and part > 1:
-        sizes.add(part - part % turn or part)
-        part //= 2
+    # A rank alone on the last host slows a whole ring, so where --ranks-per-host is a
+    # pattern of unequal hosts, the added sizes are multiples of its period.
+    period = sum(spec.ranks_per_host) if isinstance(spec.ranks_per_host, tuple) else 1
+    sizes = {*spec.n, *(n - n % period for n in GROWTH_SIZES if period <= n < largest)}
+    smaller = largest // 2
+    while len(sizes) < MIN_SIZES and smaller > 1:
+        sizes.add(smaller - smaller % period or smaller)
+        smaller //= 2
     return sorted(sizes)
 
 
@@ -248,127 +248,112 @@ class _Simulations:
     simulators: Simulators
     progress: Callable[[str, float], None]
 
-    def simulate_sizes(self, sizes: Sequence[int]) -> dict[tuple[str, int], Times]:
-        """Simulate every plan at every size, and return the times by plan and size. The largest
-        runs come first, so that none of them occupies a single core at the end.
-        """
-        wanted = [(plan, n) for n in sorted(sizes, reverse=True) for plan in self.spec.plan]
-        tasks = [self._task(plan, n, self.cluster) for plan, n in wanted]
-        shares = np.cumsum([n for _, n in wanted]) / sum(n for _, n in wanted)
-        times = self.simulators.simulate_all(
-            tasks, lambda count: self.progress("sizes", float(shares[count - 1]))
-        )
-        return dict(zip(wanted, times, strict=True))
+    def simulate_sizes(self, sizes: Sequence[int]) -> dict[PlanAndSize, Times]:
+        """Simulate every plan at every size with the cluster's nominal values."""
+        results = self._simulate("sizes", sizes, [self.cluster])
+        return {key: times for key, (times,) in results.items()}
 
-    def simulate_draws(self) -> dict[tuple[str, int], DrawFactors]:
-        """Simulate every plan with draws of the cluster's uncertain values, and return their
-        influence by plan and size.
+    def simulate_samples(self) -> dict[PlanAndSize, PhaseFactors]:
+        """Simulate every plan with samples of the cluster's uncertain values, and return by plan
+        and requested size how each sample changes the phases.
         """
         clusters = sample_clusters(self.cluster, self.spec.draws, self.spec.seed)
-        return self._simulate_variants(
-            "draws", {ranks_for_draws(n, self.spec.groups) for n in self.spec.n}, clusters
-        )
+        return self._simulate_variants("draws", self.spec.n, clusters)
 
-    def sensitivities(self, centres: dict[tuple[str, int], Times]) -> list[Sensitivity]:
-        """Return the influence of each uncertain value on each plan's total at the largest size. It
-        is scaled to that size in the same way as the draws.
+    def sensitivities(self, nominal: dict[PlanAndSize, Times]) -> list[Sensitivity]:
+        """Return the influence of each uncertain value on each plan's total at the largest size, by
+        raising one value at a time. `nominal` has the times with the unchanged values.
         """
-        values, largest = self.cluster.profile.values, max(self.spec.n)
-        uncertain = [key for key, value in values.items() if _is_uncertain(key, value)]
-        nudged = []
-        for key in uncertain:
-            value = values[key]._replace(value=values[key].value * (1 + _VALUE_CHANGE))
-            nudged.append(with_values(self.cluster, {**values, key: value}))
-        found = []
-        for (plan, _), changed in self._simulate_variants(
-            "sensitivities", {ranks_for_draws(largest, self.spec.groups)}, nudged
-        ).items():
-            centre = centres[plan, largest]
-            totals = total_time_per_draw(centre, changed)
-            assert totals is not None
-            for key, total_s in zip(uncertain, totals, strict=True):
-                elasticity = math.log(float(total_s) / centre.total_s) / math.log(1 + _VALUE_CHANGE)
+        values = self.cluster.profile.values
+        raised = {
+            key: value._replace(value=value.value * (1 + _VALUE_CHANGE))
+            for key, value in values.items()
+            if _is_uncertain(key, value)
+        }
+        clusters = [with_values(self.cluster, {**values, key: raised[key]}) for key in raised]
+        changes = self._simulate_variants("sensitivities", [max(self.spec.n)], clusters)
+        influential = []
+        for (plan, n), factors in changes.items():
+            times = nominal[plan, n]
+            for key, total_s in zip(raised, total_time_per_draw(times, factors), strict=True):
+                elasticity = math.log(float(total_s) / times.total_s) / math.log(1 + _VALUE_CHANGE)
                 if abs(elasticity) >= _MIN_ELASTICITY_SHOWN:
-                    found.append(
-                        Sensitivity(plan=plan, n=largest, value=key, elasticity=elasticity)
+                    influential.append(
+                        Sensitivity(plan=plan, n=n, value=key, elasticity=elasticity)
                     )
-        return found
+        return influential
 
     def _simulate_variants(
-        self, what: str, sizes: set[int], changed: Sequence[Cluster]
-    ) -> dict[tuple[str, int], DrawFactors]:
-        """Simulate every plan on each of the `changed` clusters, and return the influence of the
-        changes by plan and size.
+        self, stage: str, sizes: Sequence[int], variants: Sequence[Cluster]
+    ) -> dict[PlanAndSize, PhaseFactors]:
+        """Return by plan and size how each of the cluster's `variants` changes the phases. Large
+        sizes take the factors of a smaller one, which is cheaper to simulate.
         """
-        wanted = [(plan, n) for n in sorted(sizes, reverse=True) for plan in self.spec.plan]
-        clusters = [self.cluster, *changed]
-        tasks = [self._task(plan, n, each) for plan, n in wanted for each in clusters]
-        shares = np.cumsum([task.spec.nranks for task in tasks])
-        times = self.simulators.simulate_all(
-            tasks, lambda count: self.progress(what, float(shares[count - 1] / shares[-1]))
-        )
-        its = (times[at : at + len(clusters)] for at in range(0, len(times), len(clusters)))
-        return {key: factors_of(each[0], each[1:]) for key, each in zip(wanted, its, strict=True)}
+        stand_ins = {n: _sampling_size(n, self.spec.groups) for n in sizes}
+        results = self._simulate(stage, set(stand_ins.values()), [self.cluster, *variants])
+        factors = {key: factors_of(nominal, varied) for key, (nominal, *varied) in results.items()}
+        return {(plan, n): factors[plan, stand_ins[n]] for plan in self.spec.plan for n in sizes}
 
-    def _task(self, plan: str, n: int, cluster: Cluster) -> Task:
-        """Return the simulation of `plan` with `n` ranks on `cluster`."""
-        hosts = hosts_of(
-            self.spec.rank_order, n, self.cluster, self.spec.seed, self.spec.ranks_per_host
+    def _simulate(
+        self, stage: str, sizes: Iterable[int], clusters: Sequence[Cluster]
+    ) -> dict[PlanAndSize, list[Times]]:
+        """Simulate every plan at every size on each of `clusters`, and return the times in the
+        order of the clusters. `stage` is the name that the progress display shows.
+        """
+        # The largest runs come first, so that none of them occupies a single core at the end.
+        runs = [(plan, n) for n in sorted(sizes, reverse=True) for plan in self.spec.plan]
+        tasks = [make_task(plan, n, self.spec, cluster) for plan, n in runs for cluster in clusters]
+        ranks_done = np.cumsum([task.spec.nranks for task in tasks])
+        times = self.simulators.simulate_all(
+            tasks, lambda count: self.progress(stage, float(ranks_done[count - 1] / ranks_done[-1]))
         )
-        return Task(spec_of(plan, n, self.spec, cluster), setting_of(cluster, hosts))
+        in_order = iter(times)
+        return {run: [next(in_order) for _ in clusters] for run in runs}
 
 
 def _is_uncertain(key: str, value: Value) -> bool:
-    """Return whether the value has a range and influences a simulation."""
-    return value.low < value.high and key.partition(".")[0] in (
-        "latency",
-        "cpu",
-        "network",
-        "loops",
-        "pytorch",
-    )
+    """Return whether a value of a cluster profile has a range and influences a simulation."""
+    return value.low < value.high and key.partition(".")[0] in _SIMULATED_SECTIONS
 
 
-def sample_clusters(cluster: Cluster, draws: int, seed: int) -> list[Cluster]:
-    """Return `draws` copies of the cluster whose uncertain values are drawn from their ranges (see
-    `quantile`), independently of each other.
+def sample_clusters(cluster: Cluster, count: int, seed: int) -> list[Cluster]:
+    """Return `count` copies of the cluster whose uncertain values are sampled from their ranges
+    (see `quantile`), independently of each other.
 
-    The draws form a Latin hypercube: the distribution of each value is divided into as many equally
-    likely sections as there are draws, and one draw lies in each. So even few draws cover both
-    ends.
+    The samples form a Latin hypercube: the distribution of each value is divided into `count`
+    equally likely sections, and one sample lies in each. So even few samples cover both ends.
     """
-    numbers = random.Random(f"project {seed}")
-    drawn = {
-        key: [quantile(value, where) for where in _stratified_sample(draws, numbers)]
-        for key, value in cluster.profile.values.items()
-        if _is_uncertain(key, value)
-    }
-    return [
-        with_values(cluster, {**cluster.profile.values, **dict(zip(drawn, each, strict=True))})
-        for each in zip(*drawn.values(), strict=True)
-    ] or [cluster] * draws  # there are no combinations if no value is uncertain
+    rng = random.Random(f"project {seed}")
+    samples = [dict(cluster.profile.values) for _ in range(count)]
+    for key, value in cluster.profile.values.items():
+        if _is_uncertain(key, value):
+            for values, probability in zip(samples, _stratified_sample(count, rng), strict=True):
+                values[key] = quantile(value, probability)
+    return [with_values(cluster, values) for values in samples]
 
 
-def _stratified_sample(count: int, numbers: random.Random) -> list[float]:
+def _stratified_sample(count: int, rng: random.Random) -> list[float]:
     """Return `count` random numbers in random order, one from each of `count` equal sections
     between 0 and 1.
     """
-    order = list(range(count))
-    numbers.shuffle(order)
-    return [(each + numbers.random()) / count for each in order]
+    sections = list(range(count))
+    rng.shuffle(sections)
+    return [(section + rng.random()) / count for section in sections]
 
 
-def quantile(value: Value, where: float) -> Value:
-    """Return an uncertain value at the quantile `where`, from 0 to 1, of its distribution.
+def quantile(value: Value, probability: float) -> Value:
+    """Return an uncertain value at the quantile `probability`, from 0 to 1, of its distribution.
 
     Half of the distribution lies on either side of the most likely value, and is uniform there on a
     logarithmic scale, or on a linear one if the range reaches 0. If the range extends to one side
     only, the other half lies at the value itself.
     """
-    low, high = (value.low, value.value) if where < 0.5 else (value.value, value.high)
-    part = 2 * where - (where >= 0.5)
-    found = low * (high / low) ** part if low > 0 else low + (high - low) * part
-    return value._replace(value=found)
+    if probability < 0.5:
+        low, high, fraction = value.low, value.value, 2 * probability
+    else:
+        low, high, fraction = value.value, value.high, 2 * probability - 1
+    amount = low * (high / low) ** fraction if low > 0 else low + (high - low) * fraction
+    return value._replace(value=amount)
 
 
 def with_values(cluster: Cluster, values: dict[str, Value]) -> Cluster:
@@ -376,175 +361,159 @@ def with_values(cluster: Cluster, values: dict[str, Value]) -> Cluster:
     return replace(cluster, profile=cluster.profile._replace(values=values))
 
 
-def factors_of(centre: Times, drawn: Sequence[Times]) -> DrawFactors:
-    """Return the factor by which each draw changes each part's time, relative to `centre`, the run
-    with the cluster's nominal values.
+def factors_of(nominal: Times, variants: Sequence[Times]) -> PhaseFactors:
+    """Return by phase the ratio of its exclusive time in each of `variants` to that in `nominal`,
+    the run with the cluster's nominal values.
     """
-    names, of_draws = exclusive_times(centre), [exclusive_times(each) for each in drawn]
-    least_s = _MIN_SHARE_TO_SCALE * centre.total_s
+    variants_s = [exclusive_times(times) for times in variants]
+    min_s = _MIN_SHARE_TO_SCALE * nominal.total_s
     factors = {}
-    for name, seconds in names.items():
-        values = np.array([each.get(name, 0.0) for each in of_draws])
-        factors[name] = values / seconds if seconds > least_s else np.ones(len(drawn))
-    return DrawFactors(factors)
+    for phase, nominal_s in exclusive_times(nominal).items():
+        varied_s = np.array([phase_s.get(phase, 0.0) for phase_s in variants_s])
+        factors[phase] = varied_s / nominal_s if nominal_s > min_s else np.ones(len(variants))
+    return factors
 
 
 def exclusive_times(times: Times) -> dict[str, float]:
     """Return the mean time of each phase without the phases within it. These parts add up to the
     mean of the ranks' total times.
     """
-    within: dict[str, float] = {}
+    nested_s: dict[str, float] = {}
     for name, outer in times.within.items():
         if outer is not None:
-            within[outer] = within.get(outer, 0.0) + times.phases[name]
-    return {name: seconds - within.get(name, 0.0) for name, seconds in times.phases.items()}
+            nested_s[outer] = nested_s.get(outer, 0.0) + times.phases[name]
+    return {name: seconds - nested_s.get(name, 0.0) for name, seconds in times.phases.items()}
 
 
 def _project_plan(
     spec: ProjectSpec,
     plan: str,
     n: int,
-    sizes: Sequence[int],
-    centres: dict[tuple[str, int], Times],
-    drawn: DrawFactors | None,
-    grounds: Sequence[Evidence],
+    by_size: dict[int, Times],
+    factors: PhaseFactors | None,
+    evidence: Sequence[Evidence],
 ) -> ProjectedPlan:
-    """Return the prediction for one plan at one size. `drawn` is None if nothing was drawn."""
-    times = centres[plan, n]
-    known = [size for size in sizes if size <= max(spec.n)]
+    """Return the prediction for one plan with `n` ranks.
+
+    `by_size` has the plan's simulated times at `n` and at the other sizes, to which complexities
+    are fitted. `factors` are the effects of the sampled clusters; None if there are no intervals.
+    """
+    times = by_size[n]
     phases = []
+    low = high = None
     for name, outer in times.within.items():
-        low, high = _interval(_phase_time_per_draw(times, drawn, name))
-        law = law_of(known, [centres[plan, size].phases.get(name, 0.0) for size in known])
+        if factors is not None:
+            low, high = quantile_interval(_phase_time_per_sample(times, factors, name))
+        complexity = law_of(list(by_size), [run.phases.get(name, 0.0) for run in by_size.values()])
         phases.append(
             ProjectedPhase(
                 name=name,
                 seconds=times.phases[name],
                 low_s=low,
                 high_s=high,
-                law=law.text,
+                law=complexity.text,
                 within=outer,
             )
         )
-    low, high = _interval(total_time_per_draw(times, drawn))
-    held_out = [each.error for each in grounds if each.part in parts_of(plan)]
-    groups = [
-        _project_kind(kind, {size: centres[plan, size] for size in known}) for kind in times.groups
-    ]
+    if factors is not None:
+        low, high = quantile_interval(total_time_per_draw(times, factors))
+    errors = [checked.error for checked in evidence if checked.part in plan_parts(plan)]
+    groups = [_project_groups(figures, by_size) for figures in times.groups]
+    leaf_phases = [name for name in times.phases if name not in times.within.values()]
     return ProjectedPlan(
         groups=groups,
         group_init=(spec.group_init or default_init(plan)) if groups else None,
-        dominant_kind=max(groups, key=lambda each: each.seconds).kind if groups else None,
+        dominant_kind=max(groups, key=lambda group: group.seconds).kind if groups else None,
         name=plan,
         n=n,
         total_s=times.total_s,
         low_s=low,
         high_s=high,
-        held_out_error=max(held_out) if held_out else None,
-        largest_phase=max(_leaf_phases(times), key=lambda name: times.phases[name]),
+        held_out_error=max(errors, default=None),
+        largest_phase=max(leaf_phases, key=lambda name: times.phases[name]),
         phases=phases,
         left_out=left_out_phases(times.phases),
     )
 
 
-def _project_kind(kind: KindFigures, by_size: dict[int, Times]) -> ProjectedGroups:
-    """Return one kind of groups, with the laws of its figures over the sizes."""
-    same = {
-        n: each for n, times in by_size.items() for each in times.groups if each.kind == kind.kind
+def _project_groups(figures: KindFigures, by_size: dict[int, Times]) -> ProjectedGroups:
+    """Return the `figures` of one kind of process groups, with the complexity of each over the
+    simulated sizes.
+    """
+    of_kind = {
+        n: other
+        for n, times in by_size.items()
+        for other in times.groups
+        if other.kind == figures.kind
     }
     return ProjectedGroups(
-        kind=kind.kind,
-        count=kind.groups,
-        size=kind.size,
-        seconds=kind.seconds,
-        connections=kind.connections,
-        requests=kind.requests,
-        descriptors=kind.descriptors,
+        kind=figures.kind,
+        count=figures.groups,
+        size=figures.size,
+        seconds=figures.seconds,
+        connections=figures.connections,
+        requests=figures.requests,
+        descriptors=figures.descriptors,
         laws={
-            name: law_of(list(same), [getattr(each, name) for each in same.values()]).text
+            name: law_of(list(of_kind), [getattr(other, name) for other in of_kind.values()]).text
             for name in ("seconds", "connections", "requests", "descriptors")
         },
     )
 
 
-def _leaf_phases(times: Times) -> list[str]:
-    """Return the phases that contain no others."""
-    outer = set(times.within.values())
-    return [name for name in times.phases if name not in outer]
-
-
-def _phase_time_per_draw(times: Times, drawn: DrawFactors | None, phase: str) -> Array | None:
-    """Return the time of one phase in every draw, including the phases within it."""
-    if drawn is None:
-        return None
-    return _sum(
-        seconds * drawn.factors[name]
+def _phase_time_per_sample(times: Times, factors: PhaseFactors, phase: str) -> Array:
+    """Return the time of `phase`, including the phases within it, in each sample of the cluster."""
+    scaled = (
+        seconds * factors[name]
         for name, seconds in exclusive_times(times).items()
-        if name in drawn.factors and (name == phase or name.startswith(f"{phase}."))
+        if name in factors and (name == phase or name.startswith(f"{phase}."))
     )
+    return sum(scaled, start=np.zeros(1))
 
 
-def total_time_per_draw(times: Times, drawn: DrawFactors | None) -> Array | None:
-    """Return the total time in every draw."""
-    if drawn is None:
-        return None
-    here = exclusive_times(times)
-    mean_s = sum(here.values())
-    whole = _sum(
-        seconds * drawn.factors[name] for name, seconds in here.items() if name in drawn.factors
-    )
-    return whole * (times.total_s / mean_s) if mean_s else whole
+def total_time_per_draw(times: Times, factors: PhaseFactors) -> Array:
+    """Return the total of `times` in each sample of the cluster, after scaling each phase by that
+    sample's factor.
+    """
+    phase_s = exclusive_times(times)
+    scaled = (seconds * factors[name] for name, seconds in phase_s.items() if name in factors)
+    scaled_mean_s: Array = sum(scaled, start=np.zeros(1))
+    # The phases add up to the mean over the ranks, but the total is the time of the last rank.
+    mean_s = sum(phase_s.values())
+    return scaled_mean_s * (times.total_s / mean_s) if mean_s else scaled_mean_s
 
 
-def _sum(arrays: Iterable[Array]) -> Array:
-    """Return the sum of arrays, entry by entry; a single 0 if there are none."""
-    total: Array = np.zeros(1)
-    for each in arrays:
-        total = total + each
-    return total
-
-
-def _interval(values: Array | None) -> tuple[float | None, float | None]:
-    """Return the limits of the interval, or None for both if nothing was drawn."""
-    if values is None:
-        return None, None
-    low, high = np.quantile(values, (LOW_QUANTILE, HIGH_QUANTILE))
+def quantile_interval(samples: Array | Sequence[float]) -> tuple[float, float]:
+    """Return the interval from LOW_QUANTILE to HIGH_QUANTILE of the samples."""
+    low, high = np.quantile(samples, (LOW_QUANTILE, HIGH_QUANTILE))
     return float(low), float(high)
 
 
 def _speed_ups(
-    spec: ProjectSpec,
-    centres: dict[tuple[str, int], Times],
-    drawn: dict[tuple[str, int], DrawFactors],
+    spec: ProjectSpec, nominal: dict[PlanAndSize, Times], sampled: dict[PlanAndSize, PhaseFactors]
 ) -> list[SpeedUp]:
-    """Compare each plan with the slowest one at the same size. Both used the same draws."""
-    found = []
-    for n in spec.n if len(spec.plan) > 1 else ():
-        base = max(spec.plan, key=lambda plan: centres[plan, n].total_s)
+    """Compare each plan with the slowest one at the same size. The interval is that of the ratios
+    sample by sample, since all plans were simulated on the same sampled clusters.
+    """
+    speed_ups = []
+    for n in spec.n:
+        base = max(spec.plan, key=lambda plan: nominal[plan, n].total_s)
         for plan in spec.plan:
             if plan == base:
                 continue
             low = high = None
-            if drawn:
-                at = ranks_for_draws(n, spec.groups)
-                ours, theirs = (
-                    total_time_per_draw(centres[each, n], drawn[each, at]) for each in (plan, base)
-                )
-                assert ours is not None and theirs is not None
-                low, high = _interval(theirs / ours)
-            ratio = centres[base, n].total_s / centres[plan, n].total_s
-            found.append(
+            if sampled:
+                base_s = total_time_per_draw(nominal[base, n], sampled[base, n])
+                plan_s = total_time_per_draw(nominal[plan, n], sampled[plan, n])
+                low, high = quantile_interval(base_s / plan_s)
+            ratio = nominal[base, n].total_s / nominal[plan, n].total_s
+            published = published_ratio(base, plan, n)
+            speed_ups.append(
                 SpeedUp(
-                    plan=plan,
-                    base=base,
-                    n=n,
-                    ratio=ratio,
-                    low=low,
-                    high=high,
-                    published=published_ratio(base, plan, n),
+                    plan=plan, base=base, n=n, ratio=ratio, low=low, high=high, published=published
                 )
             )
-    return found
+    return speed_ups
 
 
 def inputs_of(values: Mapping[str, Value], origin: Origin = "profile") -> list[Input]:
@@ -560,17 +529,19 @@ def inputs_of(values: Mapping[str, Value], origin: Origin = "profile") -> list[I
             because=value.why if value.source is not None else f"assumed: {value.why}",
         )
         for key, value in values.items()
-        if key != "nvlink_multicast"  # no number
+        if key != "nvlink_multicast"  # text, not a number
     ]
 
 
-def _warnings(spec: ProjectSpec, cluster: Cluster, grounds: Grounds) -> list[RunWarning]:
-    """Warn of what the evidence for the model does not cover."""
+def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -> list[RunWarning]:
+    """Return the warnings of a projection: of its plans and groups, of sizes beyond the validated
+    ones, of few samples, and of assumed values.
+    """
     warnings = [warning for plan in spec.plan for warning in plan_warnings(plan)]
-    warnings += grounds.warnings
+    warnings += validations.warnings
     if spec.groups:
         warnings += group_warnings(spec_of(spec.plan[0], max(spec.n), spec, cluster))
-    largest = max((part.largest_n for part in grounds.evidence), default=0)
+    largest = max((part.largest_n for part in validations.evidence), default=0)
     if max(spec.n) > largest:
         text = (
             f"the model was checked against runs of at most {largest} ranks whose messages were "
@@ -578,10 +549,10 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, grounds: Grounds) -> list[Run
             "and what a framework does in front lie outside of that"
         )
         warnings.append(RunWarning(code="extrapolated", text=text))
-    if 0 < spec.draws < _ENOUGH_DRAWS:
+    if 0 < spec.draws < _MIN_SAMPLES:
         text = (
             f"{spec.draws} draws are few for an interval that holds 90 % of them: --draws "
-            f"{_ENOUGH_DRAWS} or more"
+            f"{_MIN_SAMPLES} or more"
         )
         warnings.append(RunWarning(code="few-draws", text=text))
     assumed = [key for key, value in cluster.profile.values.items() if value.source is None]

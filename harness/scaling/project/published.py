@@ -1,5 +1,5 @@
 """Initialization times that others have published, from `profiles/published/init-times.toml`, and
-what the model's inputs owe to them.
+which of the model's inputs were derived from them.
 """
 
 from collections.abc import Sequence
@@ -79,5 +79,7 @@ def published_ratio(base: str, plan: str, n: int) -> float | None:
     """Return the published time of the plan `base` divided by that of `plan`, or None if one of
     them is unknown.
     """
-    seconds = {each.plan: each.seconds for each in published_points((base, plan)) if each.n == n}
+    seconds = {
+        point.plan: point.seconds for point in published_points((base, plan)) if point.n == n
+    }
     return seconds[base] / seconds[plan] if base in seconds and plan in seconds else None

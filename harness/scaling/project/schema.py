@@ -1,5 +1,5 @@
-"""The document emucoll.project/1: how long plans would take at each size, phase by phase, and what
-that is based on.
+"""The JSON schema emucoll.project/1: how long plans would take at each size, phase by phase, and
+what that is based on.
 
 Times are in seconds. Nothing is calculated here.
 """
@@ -21,14 +21,12 @@ class ProjectedPhase(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     seconds: float
     low_s: float | None = None
-    """The 5 % quantile over the draws of the cluster's uncertain values. None: nothing was
-    drawn.
-    """
+    """The 5 % quantile over the samples of the cluster's uncertain values. None without samples."""
     high_s: float | None = None
     """The 95 % quantile."""
     law: str
-    """The law by which the phase grows with the ranks, as a sum of terms. The term that is largest
-    at the largest size comes first.
+    """The complexity of the phase in the number of ranks, as a sum of terms. The term that is
+    largest at the largest size comes first.
     """
     within: str | None = None
     """The name of the phase that contains this one."""
@@ -46,7 +44,7 @@ class ProjectedGroups(msgspec.Struct, frozen=True, kw_only=True):
     requests: int
     descriptors: int
     laws: dict[str, str]
-    """The law of each of these four figures, by its name, as data parallelism grows."""
+    """The complexity of each of these four figures, by its name, as data parallelism grows."""
 
 
 class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,9 +56,7 @@ class ProjectedPlan(msgspec.Struct, frozen=True, kw_only=True):
     total_s: float
     """Seconds from the start until the last rank has finished."""
     low_s: float | None = None
-    """The 5 % quantile over the draws of the cluster's uncertain values. None: nothing was
-    drawn.
-    """
+    """The 5 % quantile over the samples of the cluster's uncertain values. None without samples."""
     high_s: float | None = None
     """The 95 % quantile."""
     held_out_error: float | None = None

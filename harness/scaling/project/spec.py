@@ -1,5 +1,6 @@
 """The specification of `emucoll project`, and the placement of its ranks on hosts."""
 
+import math
 import os
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from emucoll.hosts import RanksPerHost
 from emucoll.loading import find_plan
 
 ORDERS = ("host", "rack", "random")
-"""The rank orders that have a name. `hosts_of` explains them."""
+"""The rank orders that have a name. `assign_hosts` explains them."""
 MAX_SIZES, MAX_DRAWS = 32, 10_000
 """The largest accepted numbers of sizes and of samples (--draws)."""
 DEADLINE_S = 1e9
@@ -38,8 +39,8 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     channels: int | None = None
     """The number of channels. None: the plan's own."""
     draws: int = 100
-    """The number of draws of the cluster's uncertain values, from which the interval follows. 0:
-    there is no interval.
+    """The number of samples of the cluster's uncertain values, from which the interval follows.
+    With 0 there is no interval.
     """
     validation: tuple[str, ...] = ()
     """Files with results of `emucoll validate`, which are used in addition to the included ones."""
@@ -76,7 +77,7 @@ def check(spec: ProjectSpec) -> None:
 
 
 def check_sampling(sizes: tuple[int, ...], draws: int, seed: int, min_ranks: int = 1) -> None:
-    """Raise UsageError for sizes, a number of draws or a seed that are out of range."""
+    """Raise UsageError for sizes, a number of samples (--draws) or a seed that are out of range."""
     if len(sizes) > MAX_SIZES:
         raise UsageError(f"-np names {len(sizes)} sizes: expected at most {MAX_SIZES}")
     for n in sizes:
@@ -91,7 +92,7 @@ def check_range(name: str, value: int | None, low: int, high: int) -> None:
         raise UsageError(f"{name} is {value}: expected {low} to {high}")
 
 
-def hosts_of(
+def assign_hosts(
     order: str, nranks: int, cluster: Cluster, seed: int, ranks_per_host: RanksPerHost | None = None
 ) -> Hosts:
     """Return the host of each rank.
@@ -101,9 +102,9 @@ def hosts_of(
     UsageError.
     """
     per_host = cluster.gpus_per_host
-    filled = sequential_hosts(nranks, ranks_per_host or per_host)
+    sequential = sequential_hosts(nranks, ranks_per_host or per_host)
     if order == "host":
-        return filled
+        return sequential
     if ranks_per_host not in (None, per_host) and order != "random":
         raise UsageError(
             f"--rank-order {order} fills hosts its own way: leave --ranks-per-host out"
@@ -111,7 +112,7 @@ def hosts_of(
     if order == "rack":
         return _round_robin_hosts(nranks, per_host, cluster.hosts_per_rack)
     if order == "random":
-        return np.random.default_rng(seed).permutation(filled)
+        return np.random.default_rng(seed).permutation(sequential)
     if "/" not in order and not Path(order).suffix and not os.path.isfile(order):
         raise UsageError(f"--rank-order {order}: expected {', '.join(ORDERS)} or a file")
     return read_rank_order(order, nranks, cluster)
@@ -124,14 +125,14 @@ def rank_order_warnings(spec: ProjectSpec) -> list[RunWarning]:
 
 
 def _round_robin_hosts(nranks: int, per_host: int, hosts_per_rack: int) -> Hosts:
-    """Return the host of each rank in the order `rack`. Raises UsageError if the cluster has no
-    racks.
+    """Return the host of each rank if the ranks of each rack are dealt to its hosts in turn. Raises
+    UsageError if the cluster has no racks.
     """
     if hosts_per_rack == 1:
         raise UsageError("--rank-order rack: the cluster has no racks: it has no hosts_per_rack")
     hosts = []
     for first in range(0, nranks, per_host * hosts_per_rack):
-        here = min(nranks - first, per_host * hosts_per_rack)
-        used = -(-here // per_host)
-        hosts.append(first // per_host + np.arange(here, dtype=np.int64) % used)
+        rack_ranks = min(nranks - first, per_host * hosts_per_rack)
+        rack_hosts = math.ceil(rack_ranks / per_host)
+        hosts.append(first // per_host + np.arange(rack_ranks, dtype=np.int64) % rack_hosts)
     return np.concatenate(hosts)

@@ -35,18 +35,20 @@ message's delay.
 
 
 def predict_latency_bound(
-    spec: Spec, costs: Mapping[str, float], gathers: bool
+    spec: Spec, costs: Mapping[str, float], checks_allgather: bool
 ) -> dict[str, float]:
-    """Predict a run whose messages are late, in seconds.
+    """Predict a run whose messages are delayed, by simulating it with this machine's calibrated
+    `costs`.
 
-    If it `gathers`, the result is the time of one step of its AllGather. Otherwise it is the time
-    until the ring has formed, and that of each phase of the formation. Raises HarnessError if the
-    simulation fails.
+    With `checks_allgather`, return the seconds of one step of its AllGather. Otherwise return the
+    seconds until the ring has formed, and those of each phase of the formation. Raises HarnessError
+    if the simulation fails.
     """
-    message_s, resolved = costs["cpu.message"] / 2, resolve(spec)
+    resolved = resolve(spec)
+    message_s = costs["cpu.message"] / 2  # half for the sender, half for the receiver
     peers = resolved.plan.gathers[-1].schedule.peers(spec.nranks)
     connect_s = costs["cpu.connect"]
-    if gathers and peers:  # each connection is opened and closed for one message
+    if checks_allgather and peers:  # each connection is opened and closed for one message
         connect_s = costs["cpu.peer"] - costs["cpu.accept"] - 2 * costs["cpu.message"]
     setting = Setting(
         hosts=sequential_hosts(spec.nranks, spec.ranks_per_host),
@@ -68,21 +70,21 @@ def predict_latency_bound(
     result = run_on_cluster(resolve(virtual), setting)
     if not result.ok:
         raise HarnessError(f"the model of {spec.formation} and {spec.allgather} failed")
-    return latency_bound_times(result, gathers)
+    return latency_bound_times(result, checks_allgather)
 
 
-def latency_bound_times(result: RunResult, gathers: bool) -> dict[str, float]:
-    """Return the quantities that `predict_latency_bound` predicts, from the result of a run, real
-    or simulated.
+def latency_bound_times(result: RunResult, checks_allgather: bool) -> dict[str, float]:
+    """Return from a real or simulated run the seconds of one AllGather step if `checks_allgather`,
+    and otherwise those of ring formation (bootstrap) and of its longer phases.
     """
-    if gathers:
+    if checks_allgather:
         gather = result.allgathers[-1]
         return {STEP: (gather.seconds or 0.0) / (gather.steps or 1)}
     assert result.formation is not None
     times = {FORMATION: result.formation.seconds or 0.0}
     for phase in result.phases:
-        inside = phase.within == "bootstrap" and phase.name not in NON_FORMATION_PHASES
-        if inside and (phase.mean_s or 0.0) >= MIN_PREDICTED_PHASE_S:
+        is_formation = phase.within == "bootstrap" and phase.name not in NON_FORMATION_PHASES
+        if is_formation and (phase.mean_s or 0.0) >= MIN_PREDICTED_PHASE_S:
             times[phase.name] = phase.mean_s or 0.0
     return times
 
@@ -128,24 +130,24 @@ def count_operations(spec: Spec) -> Counts:
     if outcome.trouble is not None or outcome.formation_s is None:
         raise HarnessError(f"the model of {spec.formation} failed")
     counters = [network.counters for network in run.networks]
-    gathered = traffic(run.resolved)
+    gathered = _allgather_traffic(run.resolved)
     store = outcome.servers.get("store")
     return Counts(
-        connects=sum(each.connects for each in counters),
-        accepts=sum(each.accepts for each in counters),
-        messages=sum(each.messages for each in counters) - gathered.messages,
+        connects=sum(counter.connects for counter in counters),
+        accepts=sum(counter.accepts for counter in counters),
+        messages=sum(counter.messages for counter in counters) - gathered.messages,
         requests=0 if store is None else store.work.requests or 0,
         check_ins=sum(network.counters.accepts for network in run.root_networks),
         timers_s=outcome.formation_s,
     )
 
 
-def traffic(resolved: Resolved) -> Traffic:
+def _allgather_traffic(resolved: Resolved) -> Traffic:
     """Return what all ranks together send in the last AllGather."""
     spec, gather = resolved.spec, resolved.plan.gathers[-1]
     rounds = gather.rounds(spec.nranks, spec.steps)
-    each = gather.schedule.traffic(spec.nranks, rounds, gather.record_bytes)
-    return Traffic(*(spec.nranks * one for one in each))
+    per_rank = gather.schedule.traffic(spec.nranks, rounds, gather.record_bytes)
+    return Traffic(*(spec.nranks * amount for amount in per_rank))
 
 
 def predict_formation(
@@ -168,18 +170,18 @@ def predict_allgather(spec: Spec, costs: Mapping[str, float], cores: int) -> dic
     AllGather whose ranks share `cores`.
     """
     resolved = resolve(spec)
-    gather, sent = resolved.plan.gathers[-1], traffic(resolved)
-    if gather.schedule.peers(spec.nranks):
+    gather, sent = resolved.plan.gathers[-1], _allgather_traffic(resolved)
+    rounds = gather.rounds(spec.nranks, spec.steps)
+    if gather.schedule.peers(spec.nranks):  # each message opens a connection of its own
         cpu_s = sent.messages * costs["cpu.peer"]
         cpu_s += sent.sent_bytes * costs["cpu.cut_through_byte"]
     elif gather.schedule.flow == "cut-through":
-        entering = lay_out(resolved).workers * gather.rounds(spec.nranks, spec.steps)
+        blocks_into_workers = lay_out(resolved).workers * rounds
         cpu_s = spec.nranks * costs["cpu.cut_through"]
-        cpu_s += entering * costs["cpu.cut_through_block"]
+        cpu_s += blocks_into_workers * costs["cpu.cut_through_block"]
         cpu_s += sent.sent_bytes * costs["cpu.cut_through_byte"]
     else:
         message_s = costs["cpu.message"]
-        rounds = gather.rounds(spec.nranks, spec.steps)
         if both_ways(gather.schedule, spec.nranks, rounds):
             message_s += costs["cpu.contention"]
         cpu_s = sent.messages * message_s + sent.sent_bytes * costs["cpu.byte"]

@@ -19,23 +19,20 @@ from emucoll.harness.scaling.calibrate.host_profile import find_host
 from emucoll.harness.scaling.calibrate.measure import Calibrator, Sizes
 from emucoll.harness.scaling.project.held_out_error import allgather_part, formation_part
 from emucoll.harness.scaling.project.published import TIMING_LINE_PHASES, is_miss
-from emucoll.harness.scaling.validate import predict as model
+from emucoll.harness.scaling.validate import predict
 from emucoll.harness.scaling.validate.predict import CPU, STEP, WALL
 from emucoll.harness.scaling.validate.published import compare_published, excess_over_trend_s
-from emucoll.harness.scaling.validate.schema import (
+from emucoll.harness.scaling.validate.spec import check, held_out_runs
+from emucoll.harness.scaling.validate_schema import (
+    EMULATION,
+    LATENCY_BOUND,
     PublishedPhase,
     PublishedRow,
     RatioPoint,
+    Regime,
     ValidatedPoint,
     ValidateResult,
-)
-from emucoll.harness.scaling.validate.spec import (
-    EMULATION,
-    LATENCY_BOUND,
-    Regime,
     ValidateSpec,
-    check,
-    held_out_runs,
 )
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
@@ -55,7 +52,7 @@ class _Case:
     """One kind of run with its measurements."""
 
     regime: Regime
-    gathers: bool
+    checks_allgather: bool
     """True if its AllGather is checked, False if its formation is."""
     spec: Spec
     measured: list[dict[str, float]] = field(default_factory=list)
@@ -65,59 +62,44 @@ class _Case:
 
 
 def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None) -> ValidateResult:
-    """Check the model as `spec` says. Raises UsageError, HarnessError, and RunFailed if a run
-    fails.
+    """Compare the model with runs on this machine, or with published times if `spec` asks for
+    that. `sizes` are those of the calibration. Raises UsageError, HarnessError, and RunFailed if a
+    run fails.
     """
     check(spec)
     environment = read_environment(LOOP)
     if spec.published:
-        comparison = compare_published(lambda what, share: progress.step(what, share, "", None))
+        totals, ratios, phases = compare_published(
+            lambda stage, share: progress.step(stage, share, "", None)
+        )
         return ValidateResult(
             kind="projected",
             spec=spec,
             environment=environment,
             ok=True,
-            warnings=[
-                *_out_of_range_warnings(comparison.totals),
-                *_cancellation_warnings(comparison.phases),
-            ],
-            published=comparison.totals,
-            published_ratios=comparison.ratios,
-            published_phases=comparison.phases,
+            warnings=[*_out_of_range_warnings(totals), *_cancellation_warnings(phases)],
+            published=totals,
+            published_ratios=ratios,
+            published_phases=phases,
         )
     host = None if spec.calibration is None else find_host(spec.calibration)
-    cases = [_Case(*each) for each in held_out_runs(spec)]
-    measuring = Calibrator(sizes or Sizes()) if host is None else None
-    others = BackgroundLoad()
-    calibrations: list[Mapping[str, float]] = []
+    cases = [_Case(*held_out) for held_out in held_out_runs(spec)]
+    calibrator = Calibrator(sizes or Sizes()) if host is None else None
+    background = BackgroundLoad()
+    calibrations = _run_cases(cases, spec.repeat, calibrator, progress)
     if host is not None:
-        calibrations.append({name: each.value for name, each in host.measured.items()})
-    for index in range(spec.repeat):
-        size = None
-        for number, case in enumerate(cases):
-            done = (index + number / len(cases)) / spec.repeat
-            told = f"repeat {index + 1} of {spec.repeat}: "
-            if measuring is not None and size != (case.regime, case.spec.nranks):
-                progress.step("validating", done, f"{told}calibration", None)
-                calibrations += [costs_of(each) for each in measuring.measure_repeats(1, Silent())]
-            size = case.regime, case.spec.nranks
-            progress.step("validating", done, told + _describe_run(case.spec), None)
-            _measure(case)
-    points = [
-        point
-        for case in cases
-        for point in _compare_with_model(case, calibrations, environment.cores)
-    ]
-    warnings = _warnings(points, others.share())
-    differs = None if host is None else host.describe_difference(environment)
-    if differs is not None:
-        warnings.append(RunWarning(code="other-machine", text=differs))
-    undecided = [each.text for each in warnings if each.code in ("busy", "not-latency-bound")]
+        calibrations = [{name: cost.value for name, cost in host.measured.items()}]
+    cores = environment.cores
+    points = [point for case in cases for point in _compare_with_model(case, calibrations, cores)]
+    warnings = _warnings(points, background.share())
+    if host is not None and (difference := host.describe_difference(environment)) is not None:
+        warnings.append(RunWarning(code="other-machine", text=difference))
+    doubts = [warning.text for warning in warnings if warning.code in ("busy", "not-latency-bound")]
     error = None
-    if undecided:
+    if doubts:
         error = RunError(
             what="it could not be decided whether the model is right",
-            evidence="; ".join(undecided),
+            evidence="; ".join(doubts),
             next="run it again when nothing else runs",
         )
     return ValidateResult(
@@ -133,6 +115,26 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
         ratios=_ratios(points),
         decided=error is None,
     )
+
+
+def _run_cases(
+    cases: Sequence[_Case], repeats: int, calibrator: Calibrator | None, progress: Progress
+) -> list[Mapping[str, float]]:
+    """Run and measure all cases, `repeats` times over. With a `calibrator`, calibrate the machine
+    before each new regime and size, and return the costs of every calibration.
+    """
+    calibrations: list[Mapping[str, float]] = []
+    for repeat in range(repeats):
+        label, previous = f"repeat {repeat + 1} of {repeats}", None
+        for index, case in enumerate(cases):
+            done = (repeat + index / len(cases)) / repeats
+            if calibrator is not None and previous != (case.regime, case.spec.nranks):
+                progress.step("validating", done, f"{label}: calibration", None)
+                calibrations += map(costs_of, calibrator.measure_repeats(1, Silent()))
+            previous = case.regime, case.spec.nranks
+            progress.step("validating", done, f"{label}: {_describe_run(case.spec)}", None)
+            _measure(case)
+    return calibrations
 
 
 def _out_of_range_warnings(rows: Sequence[PublishedRow]) -> list[RunWarning]:
@@ -176,32 +178,34 @@ def _describe_run(spec: Spec) -> str:
 
 
 def _measure(case: _Case) -> None:
-    """Run a case once and keep its measurements. Raises RunFailed."""
+    """Run a case once, and append its times and its use of the cores to it. Raises RunFailed."""
     result = run(case.spec, Silent())
     if not result.ok:
         raise RunFailed(result)
     assert result.environment is not None
     cores_s = (result.total_s or 0.0) * result.environment.cores
     work = result.work
-    cpu_s = sum(each.cpu_s or 0.0 for each in (work.ranks, work.root, work.store) if each)
+    cpu_s = sum(role.cpu_s or 0.0 for role in (work.ranks, work.root, work.store) if role)
     case.busy.append(cpu_s / cores_s if cores_s else 0.0)
     if case.regime == LATENCY_BOUND:
-        case.measured.append(model.latency_bound_times(result, case.gathers))
+        case.measured.append(predict.latency_bound_times(result, case.checks_allgather))
     else:
-        case.measured.append(_emulation_times(result, case.gathers))
+        case.measured.append(_emulation_times(result, case.checks_allgather))
 
 
-def _emulation_times(result: RunResult, gathers: bool) -> dict[str, float]:
-    """Return the CPU time and the duration of the part of the run that is checked, in seconds."""
-    cpu = {phase.name: phase.cpu_s or 0.0 for phase in result.phases}
-    if gathers:
+def _emulation_times(result: RunResult, checks_allgather: bool) -> dict[str, float]:
+    """Return the CPU seconds and the duration of a run's last AllGather if `checks_allgather`, and
+    otherwise of its ring formation (bootstrap), servers included.
+    """
+    phase_cpu_s = {phase.name: phase.cpu_s or 0.0 for phase in result.phases}
+    if checks_allgather:
         gather = result.allgathers[-1]
-        return {CPU: cpu[gather.phase or RING], WALL: gather.seconds or 0.0}
+        return {CPU: phase_cpu_s[gather.phase or RING], WALL: gather.seconds or 0.0}
     assert result.formation is not None
-    gathering_s = sum(cpu.get(name, 0.0) for name in model.NON_FORMATION_PHASES)
-    ranks_s = cpu["bootstrap"] + cpu.get("loop", 0.0) - gathering_s
+    gathering_s = sum(phase_cpu_s.get(name, 0.0) for name in predict.NON_FORMATION_PHASES)
+    ranks_s = phase_cpu_s["bootstrap"] + phase_cpu_s.get("loop", 0.0) - gathering_s
     servers = (result.work.root, result.work.store)
-    servers_s = sum(each.cpu_s or 0.0 for each in servers if each is not None)
+    servers_s = sum(server.cpu_s or 0.0 for server in servers if server is not None)
     return {CPU: ranks_s + servers_s, WALL: result.formation.seconds or 0.0}
 
 
@@ -216,38 +220,42 @@ def _predict(
     """
     spec = case.spec
     if case.regime == LATENCY_BOUND:
-        middle = {name: each.value for name, each in cost_ranges(calibrations).items()}
-        return model.predict_latency_bound(spec, middle, case.gathers)
-    if case.gathers:
-        said = [model.predict_allgather(spec, costs, cores) for costs in calibrations]
+        median_costs = {name: cost.value for name, cost in cost_ranges(calibrations).items()}
+        return predict.predict_latency_bound(spec, median_costs, case.checks_allgather)
+    if case.checks_allgather:
+        predictions = [predict.predict_allgather(spec, costs, cores) for costs in calibrations]
     else:
-        counts = model.count_operations(spec)
-        said = [model.predict_formation(spec, counts, costs, cores) for costs in calibrations]
-    return {what: median(each[what] for each in said) for what in said[0]}
+        counts = predict.count_operations(spec)
+        predictions = [
+            predict.predict_formation(spec, counts, costs, cores) for costs in calibrations
+        ]
+    return {name: median(prediction[name] for prediction in predictions) for name in predictions[0]}
 
 
 def _compare_with_model(
     case: _Case, calibrations: Sequence[Mapping[str, float]], cores: int
 ) -> list[ValidatedPoint]:
     """Compare the measurements of a case with the model's predictions."""
-    spec, predicted, points = case.spec, _predict(case, calibrations, cores), []
-    plan = resolve(spec).plan
+    plan, predicted = resolve(case.spec).plan, _predict(case, calibrations, cores)
+    points = []
     for phase in case.measured[0]:
-        measured = [each[phase] for each in case.measured if phase in each]
+        measured = [repeat[phase] for repeat in case.measured if phase in repeat]
         if phase not in predicted or len(measured) < len(case.measured):
             continue  # so short that only some runs report it
-        middle = median(measured)
+        median_s = median(measured)
         points.append(
             ValidatedPoint(
                 regime=case.regime,
-                formation=None if case.gathers else formation_part(plan.formation),
-                allgather=allgather_part(plan.gathers[-1].schedule) if case.gathers else None,
-                n=spec.nranks,
+                formation=None if case.checks_allgather else formation_part(plan.formation),
+                allgather=allgather_part(plan.gathers[-1].schedule)
+                if case.checks_allgather
+                else None,
+                n=case.spec.nranks,
                 phase=phase,
                 predicted_s=predicted[phase],
-                measured_s=middle,
-                spread=(max(measured) - min(measured)) / middle if middle else 0.0,
-                error=(predicted[phase] - middle) / middle if middle else 0.0,
+                measured_s=median_s,
+                spread=(max(measured) - min(measured)) / median_s if median_s else 0.0,
+                error=(predicted[phase] - median_s) / median_s if median_s else 0.0,
                 repeats=len(measured),
                 cores_busy=median(case.busy),
             )
@@ -259,15 +267,15 @@ def _ratios(points: Sequence[ValidatedPoint]) -> list[RatioPoint]:
     """Compare the steps of the bidirectional rings, which follow NCCL's, with those of the plain
     ring.
     """
-    steps = {(each.allgather, each.n): each for each in points if each.phase == STEP}
-    found = []
-    for (allgather, n), each in steps.items():
+    steps = {(point.allgather, point.n): point for point in points if point.phase == STEP}
+    ratios = []
+    for (allgather, n), point in steps.items():
         base = steps.get((RATIO_BASE, n))
         if base is None or allgather is None or not allgather.startswith("ring-bidir"):
             continue
-        predicted = each.predicted_s / base.predicted_s
-        measured = each.measured_s / base.measured_s
-        found.append(
+        predicted = point.predicted_s / base.predicted_s
+        measured = point.measured_s / base.measured_s
+        ratios.append(
             RatioPoint(
                 n=n,
                 allgather=allgather,
@@ -277,34 +285,34 @@ def _ratios(points: Sequence[ValidatedPoint]) -> list[RatioPoint]:
                 error=(predicted - measured) / measured,
             )
         )
-    return found
+    return ratios
 
 
-def _warnings(points: Sequence[ValidatedPoint], others: float) -> list[RunWarning]:
-    """Warn of conditions that limit what the result tells. `others` is the share of the cores' time
-    that other processes used.
+def _warnings(points: Sequence[ValidatedPoint], background_load: float) -> list[RunWarning]:
+    """Warn of conditions that make the measured `points` unreliable or limit their meaning.
+    `background_load` is the share of the cores' time that other processes used.
     """
     warnings = []
-    if others > MAX_LOAD_OF_OTHERS:
+    if background_load > MAX_LOAD_OF_OTHERS:
         text = (
-            f"other processes took {others:.0%} of the cores' time meanwhile: what was measured "
-            "includes their effect; run it again when nothing else runs"
+            f"other processes took {background_load:.0%} of the cores' time meanwhile: what was "
+            "measured includes their effect; run it again when nothing else runs"
         )
         warnings.append(RunWarning(code="busy", text=text))
     busy = [
-        f"{each.formation or each.allgather} at {each.n}"
-        for each in points
-        if each.regime == LATENCY_BOUND and (each.cores_busy or 0.0) > MAX_LATENCY_BOUND_LOAD
+        f"{point.formation or point.allgather} at {point.n}"
+        for point in points
+        if point.regime == LATENCY_BOUND and (point.cores_busy or 0.0) > MAX_LATENCY_BOUND_LOAD
     ]
     if busy:
         text = (
             f"the cores were busy for more than half of the time: {', '.join(dict.fromkeys(busy))}"
         )
         warnings.append(RunWarning(code="not-latency-bound", text=text))
-    if not any(each.regime == EMULATION and each.phase in (CPU, WALL) for each in points):
-        return warnings
-    text = (
-        "seconds of the regime `emulation` are those of ranks that share these cores, and say "
-        "nothing of a cluster's"
-    )
-    return [*warnings, RunWarning(code="emulation", text=text)]
+    if any(point.regime == EMULATION and point.phase in (CPU, WALL) for point in points):
+        text = (
+            "seconds of the regime `emulation` are those of ranks that share these cores, and say "
+            "nothing of a cluster's"
+        )
+        warnings.append(RunWarning(code="emulation", text=text))
+    return warnings

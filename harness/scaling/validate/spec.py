@@ -1,25 +1,18 @@
 """The specification of `emucoll validate`, and the runs that it needs."""
 
 from collections.abc import Iterator
-from typing import Literal, TypeAlias
 
-import msgspec
-
-from emucoll.collectives import ALLGATHERS
 from emucoll.errors import UsageError
-from emucoll.formation import FORMATIONS
+from emucoll.harness.scaling.validate_schema import EMULATION as EMULATION
+from emucoll.harness.scaling.validate_schema import LATENCY_BOUND as LATENCY_BOUND
+from emucoll.harness.scaling.validate_schema import REGIMES
+from emucoll.harness.scaling.validate_schema import Regime as Regime
+from emucoll.harness.scaling.validate_schema import ValidateSpec as ValidateSpec
 from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.loading import find_formation, find_schedule
 
-Regime: TypeAlias = Literal["emulation", "latency-bound"]
-"""The conditions under which runs are measured, explained at the next two constants."""
-EMULATION: Regime = "emulation"
-"""The regime in which n ranks share this machine's cores, which are busy all the time."""
-LATENCY_BOUND: Regime = "latency-bound"
-"""The regime in which messages arrive late and cores wait, as on a cluster."""
-REGIMES: tuple[Regime, ...] = (EMULATION, LATENCY_BOUND)
 MAX_REPEAT = 100
 """The largest accepted number of repeats."""
 HOP_DELAY_S = 0.020
@@ -36,40 +29,6 @@ SIZES: dict[Regime, tuple[int, ...]] = {EMULATION: (2048, 4096), LATENCY_BOUND: 
 """The numbers of ranks in each regime."""
 _DEADLINE_S = 300.0
 """The deadline of each run, in seconds."""
-
-
-class ValidateSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The parts of the model to check."""
-
-    regime: tuple[str, ...] = REGIMES
-    formation: tuple[str, ...] = ()
-    """The formations to check: names, or paths to the user's own. If `allgather` is empty as well,
-    all built-in ones are checked.
-    """
-    allgather: tuple[str, ...] = ()
-    """The AllGathers to check, in the same way."""
-    repeat: int = 5
-    """The number of times that each run is repeated."""
-    calibration: str | None = None
-    """The name or file of an earlier calibration. None: this machine is calibrated between the
-    runs.
-    """
-    published: bool = False
-    """True to compare the model with published times instead of runs."""
-    out: str | None = None
-    """The file in which the result is saved. None: it is not saved."""
-
-    @property
-    def formations(self) -> tuple[str, ...]:
-        """The names of the formations to check."""
-        everything = not self.formation and not self.allgather
-        return tuple(FORMATIONS) if everything else self.formation
-
-    @property
-    def allgathers(self) -> tuple[str, ...]:
-        """The names of the AllGathers to check."""
-        everything = not self.formation and not self.allgather
-        return tuple(ALLGATHERS) if everything else self.allgather
 
 
 def check(spec: ValidateSpec) -> None:
@@ -90,39 +49,40 @@ def check(spec: ValidateSpec) -> None:
 
 
 def held_out_runs(spec: ValidateSpec) -> Iterator[tuple[Regime, bool, Spec]]:
-    """Yield the runs, each with its regime and True if it checks its AllGather, False if it checks
-    its formation. The latter run a single step of an AllGather.
+    """Yield (regime, checks_allgather, spec) for each run with which the model is checked. A run
+    that checks its ring formation (bootstrap) instead does a single step of its AllGather.
     """
     for regime in REGIMES:
         if regime not in spec.regime:
             continue
+        is_delayed = regime == LATENCY_BOUND
         for n in SIZES[regime]:
             for formation in spec.formations:
-                late_s = CONNECTING_HOP_DELAY_S if regime == LATENCY_BOUND else 0.0
-                yield regime, False, _make_run_spec(n, late_s, formation=formation, steps=1)
+                delay_s = CONNECTING_HOP_DELAY_S if is_delayed else 0.0
+                yield regime, False, _make_run_spec(n, delay_s, formation=formation, steps=1)
             for allgather in spec.allgathers:
-                steps = STEPS if regime == EMULATION else None
+                steps = None if is_delayed else STEPS
                 connects = bool(find_schedule(allgather).peers(n))
-                late_s = CONNECTING_HOP_DELAY_S if connects else HOP_DELAY_S
-                late_s = late_s if regime == LATENCY_BOUND else 0.0
-                yield regime, True, _make_run_spec(n, late_s, allgather=allgather, steps=steps)
+                delay_s = CONNECTING_HOP_DELAY_S if connects else HOP_DELAY_S
+                delay_s = delay_s if is_delayed else 0.0
+                yield regime, True, _make_run_spec(n, delay_s, allgather=allgather, steps=steps)
 
 
 def _make_run_spec(
     n: int,
-    late_s: float,
+    delay_s: float,
     formation: str = "tcpstore",
     allgather: str = "ring",
     steps: int | None = None,
 ) -> Spec:
-    """Return the specification of one run. `late_s` is the delay of each message in seconds."""
+    """Return the specification of one run. `delay_s` is the delay of each message in seconds."""
     return Spec(
         nranks=n,
         formation=formation,
         allgather=allgather,
         record_bytes=28,
         steps=steps,
-        hop_delay_s=late_s,
+        hop_delay_s=delay_s,
         driver="python",  # whose costs a calibration measures
         deadline_s=_DEADLINE_S,
         handshake_s=_DEADLINE_S,

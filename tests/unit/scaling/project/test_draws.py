@@ -37,7 +37,7 @@ def test_half_of_the_distribution_is_on_either_side(
     assert quantile(value, where).value == pytest.approx(found)
 
 
-def test_draws_stay_in_range_and_reach_every_part_of_it() -> None:
+def test_samples_stay_in_range_and_cover_every_section() -> None:
     cluster = find_cluster("h100-roce-98k", 98304)
     drawn = sample_clusters(cluster, DRAWS, 1)
     assert len(drawn) == DRAWS
@@ -54,7 +54,7 @@ def test_draws_stay_in_range_and_reach_every_part_of_it() -> None:
     assert moved > 5
 
 
-def test_values_are_drawn_each_by_itself_and_repeat_by_seed() -> None:
+def test_values_are_sampled_independently_and_repeat_by_seed() -> None:
     cluster = find_cluster("h100-roce-98k", 98304)
 
     def columns(seed: int) -> dict[str, list[float]]:
@@ -69,5 +69,5 @@ def test_values_are_drawn_each_by_itself_and_repeat_by_seed() -> None:
     assert abs(np.corrcoef(latency, send)[0, 1]) < 0.5
 
 
-def test_no_draws_are_none() -> None:
+def test_zero_samples_give_no_clusters() -> None:
     assert sample_clusters(find_cluster("h100-roce-98k", 8), 0, 1) == []

@@ -13,8 +13,7 @@ from emucoll.harness.results.schema import RunError
 from emucoll.harness.scaling.project.held_out_error import find_evidence
 from emucoll.harness.scaling.project.projection import warnings_of
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.scaling.validate.schema import ValidatedPoint, ValidateResult
-from emucoll.harness.scaling.validate.spec import Regime
+from emucoll.harness.scaling.validate_schema import Regime, ValidatedPoint, ValidateResult
 from emucoll.plans import PLANS
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.project.spec import ProjectSpec, check, hosts_of
+from emucoll.harness.scaling.project.spec import ProjectSpec, assign_hosts, check
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 from tests.cli.command import CHECKOUT
 
@@ -27,12 +27,12 @@ def racked(tmp_path: Path) -> Cluster:
 
 def test_by_host_seven_of_eight_hops_stay_inside() -> None:
     cluster = find_cluster("h100-roce-16k", 1024)
-    hosts = hosts_of("host", 1024, cluster, 1)
+    hosts = assign_hosts("host", 1024, cluster, 1)
     assert np.count_nonzero(hosts == np.roll(hosts, 1)) == 1024 * 7 // 8
 
 
-def test_dealt_within_a_rack_none_does(racked: Cluster) -> None:
-    hosts = hosts_of("rack", 28, racked, 1).tolist()
+def test_by_rack_no_hop_stays_inside_a_host(racked: Cluster) -> None:
+    hosts = assign_hosts("rack", 28, racked, 1).tolist()
     assert hosts[:12] == [0, 1, 2] * 4
     assert hosts[12:24] == [3, 4, 5] * 4
     assert hosts[24:] == [6] * 4
@@ -40,18 +40,18 @@ def test_dealt_within_a_rack_none_does(racked: Cluster) -> None:
 
 
 def test_shuffled_hosts_are_as_full_and_a_seed_repeats(racked: Cluster) -> None:
-    hosts = hosts_of("random", 32, racked, 1)
+    hosts = assign_hosts("random", 32, racked, 1)
     assert np.bincount(hosts).tolist() == [4] * 8
     assert hosts.tolist() != sorted(hosts)
-    assert hosts_of("random", 32, racked, 1).tolist() == hosts.tolist()
-    assert hosts_of("random", 32, racked, 2).tolist() != hosts.tolist()
+    assert assign_hosts("random", 32, racked, 1).tolist() == hosts.tolist()
+    assert assign_hosts("random", 32, racked, 2).tolist() != hosts.tolist()
 
 
 @pytest.mark.parametrize("text", ["0 0 1 1 0 0\n1 1", "[0, 0, 1, 1, 0, 0, 1, 1, 7]"])
-def test_a_file_says_where(tmp_path: Path, racked: Cluster, text: str) -> None:
+def test_a_rank_order_file_assigns_hosts(tmp_path: Path, racked: Cluster, text: str) -> None:
     path = tmp_path / "order"
     path.write_text(text)
-    assert hosts_of(str(path), 8, racked, 1).tolist() == [0, 0, 1, 1, 0, 0, 1, 1]
+    assert assign_hosts(str(path), 8, racked, 1).tolist() == [0, 0, 1, 1, 0, 0, 1, 1]
 
 
 @pytest.mark.parametrize(
@@ -65,11 +65,13 @@ def test_a_file_says_where(tmp_path: Path, racked: Cluster, text: str) -> None:
         ("0 1 2 -1", "expected hosts from 0 to 7"),
     ],
 )
-def test_a_wrong_file_is_told(tmp_path: Path, racked: Cluster, text: str, says: str) -> None:
+def test_an_invalid_rank_order_file_is_a_usage_error(
+    tmp_path: Path, racked: Cluster, text: str, says: str
+) -> None:
     path = tmp_path / "order.txt"
     path.write_text(text)
     with pytest.raises(UsageError, match=r"--rank-order .*order.txt") as raised:
-        hosts_of(str(path), 4, racked, 1)
+        assign_hosts(str(path), 4, racked, 1)
     assert says in str(raised.value)
 
 
@@ -77,16 +79,16 @@ def test_a_host_is_not_overfilled(tmp_path: Path, racked: Cluster) -> None:
     path = tmp_path / "order.txt"
     path.write_text("1 " * 5)
     with pytest.raises(UsageError, match="host 1 has 5 ranks: expected at most 4"):
-        hosts_of(str(path), 5, racked, 1)
+        assign_hosts(str(path), 5, racked, 1)
 
 
-def test_orders_that_are_none_are_told(racked: Cluster) -> None:
+def test_an_invalid_rank_order_is_a_usage_error(racked: Cluster) -> None:
     with pytest.raises(UsageError, match="expected host, rack, random or a file"):
-        hosts_of("hosts", 4, racked, 1)
+        assign_hosts("hosts", 4, racked, 1)
     with pytest.raises(UsageError, match="No such file"):
-        hosts_of("./hosts", 4, racked, 1)
+        assign_hosts("./hosts", 4, racked, 1)
     with pytest.raises(UsageError, match="has no racks"):
-        hosts_of("rack", 4, find_cluster("ethernet-64", 4), 1)
+        assign_hosts("rack", 4, find_cluster("ethernet-64", 4), 1)
 
 
 @pytest.mark.parametrize(
@@ -103,7 +105,7 @@ def test_orders_that_are_none_are_told(racked: Cluster) -> None:
         ({"plan": ()}, "--plan is missing"),
     ],
 )
-def test_what_no_cluster_makes_sense_of(spec: dict[str, object], says: str) -> None:
+def test_an_invalid_spec_is_a_usage_error(spec: dict[str, object], says: str) -> None:
     given = {"plan": ("ncclx",), "n": (8,), "cluster": "ethernet-64", **spec}
     with pytest.raises(UsageError, match=says):
         check(ProjectSpec(**given))  # type: ignore[arg-type]

@@ -13,7 +13,8 @@ from emucoll.harness.scaling.validate.predict import (
     predict_formation,
     predict_latency_bound,
 )
-from emucoll.harness.scaling.validate.spec import LATENCY_BOUND, ValidateSpec, held_out_runs
+from emucoll.harness.scaling.validate.spec import held_out_runs
+from emucoll.harness.scaling.validate_schema import LATENCY_BOUND, ValidateSpec
 from emucoll.harness.spec.run import Spec
 from tests import measured as known
 
@@ -63,10 +64,10 @@ def test_where_messages_are_late_they_decide() -> None:
     late_s = 0.5
     for allgather, exchanges in (("ring", 2), ("ring-bidir", 3), ("ring-bidir-headerless", 1)):
         spec = spec_of(9, allgather=allgather, steps=None, hop_delay_s=late_s)
-        step_s = predict_latency_bound(spec, COSTS, gathers=True)[STEP]
+        step_s = predict_latency_bound(spec, COSTS, checks_allgather=True)[STEP]
         assert step_s == pytest.approx(exchanges * late_s, rel=0.01)
     spec = spec_of(9, formation="nccl-root", hop_delay_s=late_s)
-    assert predict_latency_bound(spec, COSTS, gathers=False)[FORMATION] == pytest.approx(
+    assert predict_latency_bound(spec, COSTS, checks_allgather=False)[FORMATION] == pytest.approx(
         3 * late_s, rel=0.01
     )
 
@@ -74,7 +75,7 @@ def test_where_messages_are_late_they_decide() -> None:
 def test_ranks_of_a_worker_share_its_core() -> None:
     """With messages hardly late a step takes as long as all ranks' messages on two cores."""
     spec = spec_of(64, allgather="ring", steps=32, hop_delay_s=1e-9, workers=2)
-    step_s = predict_latency_bound(spec, COSTS, gathers=True)[STEP]
+    step_s = predict_latency_bound(spec, COSTS, checks_allgather=True)[STEP]
     assert step_s == pytest.approx(64 * 2 * known.MESSAGE / 2, rel=0.1)
 
 

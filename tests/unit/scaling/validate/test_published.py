@@ -5,13 +5,13 @@ import pytest
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.scaling.project.published import published_values
 from emucoll.harness.scaling.project.simulate import Simulators, Task, Times
-from emucoll.harness.scaling.validate import published as beside_published
+from emucoll.harness.scaling.validate import published as comparison
 from emucoll.harness.scaling.validate.published import (
+    compare_phases,
+    compare_ratios,
+    compare_totals,
     excess_over_trend_s,
-    fit,
-    phases_of,
-    ratios_of,
-    rows_of,
+    fit_constant,
     scaled_total_s,
 )
 from emucoll.harness.scaling.validate.report import render_validate
@@ -20,8 +20,7 @@ from emucoll.harness.scaling.validate.run import (
     _out_of_range_warnings,
     validate,
 )
-from emucoll.harness.scaling.validate.schema import ValidateResult
-from emucoll.harness.scaling.validate.spec import ValidateSpec
+from emucoll.harness.scaling.validate_schema import ValidateResult, ValidateSpec
 from emucoll.harness.spec.profiles.loader import Value
 
 SIZES = (8192, 32768, 98304)
@@ -39,10 +38,10 @@ def line(per_rank: float) -> dict[int, float]:
     return {n: per_rank * n for n in SIZES}
 
 
-def test_what_the_model_has_is_left_with_no_residual() -> None:
+def test_totals_that_match_the_model_have_no_residual() -> None:
     exact = published(*(3.0 + 1e-3 * n for n in SIZES))
     draws = [line(each) for each in (0.9e-3, 1e-3, 1.1e-3)]
-    rows = rows_of("nccl", exact, fit(line(1e-3), draws, 3.0 + 8.192))
+    rows = compare_totals("nccl", exact, fit_constant(line(1e-3), draws, 3.0 + 8.192))
     assert [row.knob_value_s for row in rows] == pytest.approx([3.0] * 3)
     assert [row.residual for row in rows] == pytest.approx([0.0] * 3, abs=1e-12)
     assert all(row.inside for row in rows)
@@ -51,15 +50,19 @@ def test_what_the_model_has_is_left_with_no_residual() -> None:
     assert rows[2].low_s < rows[2].published_s < rows[2].high_s
 
 
-def test_a_miss_is_a_miss() -> None:
-    rows = rows_of("nccl", published(11.2, 40.0, 300.0), fit(line(1e-3), [line(1e-3)] * 3, 11.2))
+def test_totals_outside_the_interval_are_marked() -> None:
+    rows = compare_totals(
+        "nccl", published(11.2, 40.0, 300.0), fit_constant(line(1e-3), [line(1e-3)] * 3, 11.2)
+    )
     assert [row.inside for row in rows] == [True, False, False]
     assert rows[2].residual == pytest.approx((98.304 + 11.2 - 8.192) / 300.0 - 1)
 
 
-def test_what_no_sum_of_growing_parts_can_explain_is_bounded() -> None:
+def test_a_total_above_the_line_between_its_neighbours_is_reported() -> None:
     """Between 10 s and 100.112 s the line is at 34.576 s."""
-    rows = rows_of("nccl", published(10.0, 40.0, 100.112), fit(line(1e-3), [line(1e-3)], 10.0))
+    rows = compare_totals(
+        "nccl", published(10.0, 40.0, 100.112), fit_constant(line(1e-3), [line(1e-3)], 10.0)
+    )
     assert [excess_over_trend_s(rows, row) for row in rows] == pytest.approx([0.0, 5.424, 0.0])
     (warning,) = _out_of_range_warnings(rows)
     assert "nccl at 32768 lies 5.4 s above the line between its neighbours" in warning.text
@@ -69,16 +72,20 @@ def test_the_ratio_of_two_systems_is_surer_than_either() -> None:
     """A cluster that is twice as slow is so for both."""
     draws = [line(each) for each in (1e-3, 2e-3)]
     fitted = {
-        "nccl": fit(line(3e-3), [{n: 3 * s for n, s in each.items()} for each in draws], 0.0),
-        "ncclx": fit(line(1e-3), draws, 0.0),
+        "nccl": fit_constant(
+            line(3e-3), [{n: 3 * s for n, s in each.items()} for each in draws], 0.0
+        ),
+        "ncclx": fit_constant(line(1e-3), draws, 0.0),
     }
-    for ratio in ratios_of(fitted, published_values()):
+    for ratio in compare_ratios(fitted, published_values()):
         assert (ratio.low, ratio.projected, ratio.high) == pytest.approx((3.0, 3.0, 3.0))
     assert ratio.published == pytest.approx(265 / 24)
 
 
 def test_a_constant_is_never_negative() -> None:
-    (row, *_) = rows_of("nccl", published(1.0, 2.0, 3.0), fit(line(1e-3), [line(1e-3)], 1.0))
+    (row, *_) = compare_totals(
+        "nccl", published(1.0, 2.0, 3.0), fit_constant(line(1e-3), [line(1e-3)], 1.0)
+    )
     assert (row.knob_value_s, row.projected_s) == (0.0, pytest.approx(8.192))
 
 
@@ -92,7 +99,7 @@ def simulated(task: Task) -> Times:
 @pytest.fixture
 def compared(monkeypatch: pytest.MonkeyPatch) -> ValidateResult:
     """The result of `validate --published` if plans took the times of `simulated`."""
-    monkeypatch.setattr(beside_published, "simulate", simulated)
+    monkeypatch.setattr(comparison, "simulate", simulated)
     monkeypatch.setattr(
         Simulators, "simulate_all", lambda _self, tasks, _done: [simulated(task) for task in tasks]
     )
@@ -133,10 +140,10 @@ def test_the_timing_line_is_compared_phase_by_phase(compared: ValidateResult) ->
     [(45.0, 10.0), (50.0, 20.0), (20.0, 200.0)],
     ids=["both agree", "one misses", "the total misses too"],
 )
-def test_errors_that_do_not_cancel_are_not_said_to(bootstrap_s: float, allgathers_s: float) -> None:
+def test_no_warning_for_errors_that_do_not_cancel(bootstrap_s: float, allgathers_s: float) -> None:
     phases = {"bootstrap": bootstrap_s, "allgathers": allgathers_s}
     times = Times(bootstrap_s + allgathers_s + 2, phases, dict.fromkeys(phases))
-    assert _cancellation_warnings(phases_of(times, published_values())) == []
+    assert _cancellation_warnings(compare_phases(times, published_values())) == []
 
 
 @pytest.mark.scale
@@ -145,7 +152,7 @@ def test_the_model_misses_nccls_largest_total_and_the_phases_of_the_timing_line(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The expected times are sums of the cluster file's values."""
-    monkeypatch.setattr(beside_published, "DRAWS", 4)
+    monkeypatch.setattr(comparison, "SAMPLES", 4)
     result = validate(ValidateSpec(published=True), Silent())
     n = 98304
     pairs = n * n / 2
