@@ -159,9 +159,9 @@ class LibncclRoot:
         )
         if result == _INVALID_USAGE or _NO_INTERFACE in detail.lower():
             family = os.environ.get("NCCL_SOCKET_FAMILY")
-            family_note = f" of family {family} (NCCL_SOCKET_FAMILY)" if family else ""
+            suffix = f" of family {family} (NCCL_SOCKET_FAMILY)" if family else ""
             raise UsageError(
-                f"{message}. Has interface {self._interface} an address{family_note} other than ::1?"
+                f"{message}. Has interface {self._interface} an address{suffix} other than ::1?"
             )
         raise HarnessError(message)
 

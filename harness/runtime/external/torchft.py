@@ -204,10 +204,10 @@ def _detect_release(path: str, module: Any, installed: Path) -> Release:
     quorum_fields = _MESSAGES["QuorumResult"] + (f" {_HANDLES}" if has_handles else "")
     for message, names in {**_MESSAGES, "QuorumResult": quorum_fields}.items():
         fields = {name for name in dir(getattr(module, message, None)) if not name.startswith("_")}
-        if mismatch := sorted(fields ^ set(names.split())):
+        if changed := sorted(fields ^ set(names.split())):
             raise UsageError(
                 f"{path} is a torchft that emucoll can't speak with: {message} differs in "
-                f"{', '.join(mismatch)} from those of 0.2.0 and the nightly of 2026.10.26. {_REMEDY}"
+                f"{', '.join(changed)} from those of 0.2.0 and the nightly of 2026.10.26. {_REMEDY}"
             )
     releases = [
         _DIST_INFO.fullmatch(folder.name) for folder in installed.glob("torchft*.dist-info")

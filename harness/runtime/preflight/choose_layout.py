@@ -147,7 +147,7 @@ def refusal_message(layout: Layout) -> str:
 
 
 def _initial_usage(demand: Demand, machine: Machine, costs: Costs | None) -> Case:
-    """Return the usage with one worker and no start window. Raises UsageError for counts below 1."""
+    """Return the usage with one worker and no window. Raises UsageError for counts below 1."""
     for flag, value in (("-np", demand.nranks), ("--workers", demand.workers)):
         if value is not None and value < 1:
             raise UsageError(f"{flag} is {value}: expected at least 1")

@@ -92,10 +92,9 @@ def _make_limit(
     ok = have is None or need <= have
     if have is None:
         available = f"{source}: none known here, so not checked"
-    elif used is None:
-        available = f"have {_format_amount(have, unit)} ({source})"
     else:
-        available = f"have {_format_amount(have, unit)} ({source}, {_format_amount(used, unit)} of it in use)"
+        in_use = "" if used is None else f", {_format_amount(used, unit)} of it in use"
+        available = f"have {_format_amount(have, unit)} ({source}{in_use})"
     because = f"{calculation} = {_format_amount(need, unit)}; {available}"
     return Limit(
         name=name,
@@ -404,6 +403,7 @@ def _check_connection_tables(usage: Case) -> Iterator[Limit]:
     machine, per_rank = usage.machine, usage.connections_per_rank
     tracked, need = machine.conntrack_count, usage.connections
     closed = usage.connections - usage.nranks  # only each rank's ring connection stays open
+    ranks = pluralize(usage.nranks, "rank")
     second_check_ins = f" + {usage.roots:,} ranks' second check-in" if usage.roots > 1 else ""
     if_full = "a full table drops packets"
     if not tracked:
@@ -412,7 +412,7 @@ def _check_connection_tables(usage: Case) -> Iterator[Limit]:
         "conntrack",
         machine.conntrack_max,
         need,
-        f"{pluralize(usage.nranks, 'rank')} × {pluralize(per_rank, 'connection')}{second_check_ins}",
+        f"{ranks} × {pluralize(per_rank, 'connection')}{second_check_ins}",
         f"sysctl -w net.netfilter.nf_conntrack_max={need + (tracked or 0)}",
         severity="refuse" if tracked else "warn",
         source="nf_conntrack_max",
@@ -423,7 +423,7 @@ def _check_connection_tables(usage: Case) -> Iterator[Limit]:
         "time_wait",
         machine.tcp_max_tw_buckets,
         closed,
-        f"{pluralize(usage.nranks, 'rank')} × {per_rank - 1} closed while forming{second_check_ins}",
+        f"{ranks} × {per_rank - 1} closed while forming{second_check_ins}",
         f"sysctl -w net.ipv4.tcp_max_tw_buckets={closed}",
         severity="warn",
         source="net.ipv4.tcp_max_tw_buckets",
@@ -455,8 +455,8 @@ def _check_memory(usage: Case) -> Iterator[Limit]:
         machine.cgroup_memory_limit_bytes,
         need,
         calculation,
-        f"the cgroup's memory.max at {advised_limit} (docker: --memory, systemd: MemoryMax), or fewer "
-        "ranks",
+        f"the cgroup's memory.max at {advised_limit} (docker: --memory, systemd: MemoryMax), or "
+        "fewer ranks",
         source="memory limit of the cgroup",
         used=used,
         unit="bytes",
@@ -467,8 +467,8 @@ def _describe_memory_need(usage: Case) -> str:
     """Return how the needed memory was calculated."""
     costs = usage.costs
     return (
-        f"{pluralize(usage.workers, 'worker')} × ({format_size(costs.worker_base_bytes)} + table of "
-        f"{format_size(usage.table_bytes)}) + {pluralize(usage.nranks, 'rank')} × "
+        f"{pluralize(usage.workers, 'worker')} × ({format_size(costs.worker_base_bytes)} + "
+        f"table of {format_size(usage.table_bytes)}) + {pluralize(usage.nranks, 'rank')} × "
         f"{format_size(usage.bytes_per_rank)} + "
         f"{format_size(usage.server_memory_bytes)} of servers and controller + kernel: "
         f"{pluralize(usage.sockets, 'socket')} × {format_size(costs.kernel_bytes_per_socket)} and "

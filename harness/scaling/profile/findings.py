@@ -481,6 +481,5 @@ def estimate_exponent(times: PhaseTimes) -> Exponent | None:
     if len(points) < 2:
         return None
     *smaller, largest = points
-    # Adding 0.0 turns -0.0, which would be printed with its sign, into 0.0.
-    exponents = [exponent_between(*point, *largest) + 0.0 for point in smaller]
+    exponents = [exponent_between(*point, *largest) for point in smaller]
     return Exponent(exponents[-1], min(exponents), max(exponents))

@@ -100,6 +100,18 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
     return RunsSummary(totals_s, sorted(saturated), hot_keys, left_out)
 
 
+class _Regime(NamedTuple):
+    """The side of each known threshold on which a size lies."""
+
+    staggers: bool
+    """Whether ranks delay their check-in with the root."""
+    id_exchange: tuple[bool, bool]
+    """Whether ranks fetch several unique ids from the store, and whether PyTorch's store needs
+    several reads for that request.
+    """
+    root_fullness: str
+
+
 class TargetRegime:
     """Selects the sizes that are on the target size's side of all known thresholds.
 
@@ -115,8 +127,8 @@ class TargetRegime:
         """Return the measured sizes from which the metric can be extrapolated to the target."""
         return {n for n in self._spec.n if self._matches_target(metric, self._regimes[n])}
 
-    def _matches_target(self, metric: Metric, regime: "_Regime") -> bool:
-        """Return whether `regime` is on the target's side of the threshold that affects `metric`."""
+    def _matches_target(self, metric: Metric, regime: _Regime) -> bool:
+        """Return whether `regime` is on the target's side of the metric's threshold, if any."""
         target = self._regimes[self._spec.target]
         is_rank = metric.entity == "rank"
         if is_rank and metric.phase.startswith("bootstrap.delay"):
@@ -180,18 +192,6 @@ then nearly that of a full one.
 """
 _STORE_READS_BYTES = 4096
 """The most bytes that PyTorch's own store reads at once; emucoll's reads all that is there."""
-
-
-class _Regime(NamedTuple):
-    """The side of each known threshold on which a size lies."""
-
-    staggers: bool
-    """Whether ranks delay their check-in with the root."""
-    id_exchange: tuple[bool, bool]
-    """Whether ranks fetch several unique ids from the store, and whether PyTorch's store needs
-    several reads for that request.
-    """
-    root_fullness: str
 
 
 def _find_regime(spec: ProfileSpec, n: int) -> _Regime:

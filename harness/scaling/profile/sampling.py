@@ -159,7 +159,7 @@ class Sampler:
         return file.read_text(errors="replace").strip() if file.exists() else ""
 
     def _log_file(self, name: str) -> Path:
-        """Return the file with the stdout and stderr of the tool that samples the process `name`."""
+        """Return the file with the output of the tool that samples the process `name`."""
         return Path(self._folder.name) / f"{name}.log"
 
     def _samples_file(self, name: str) -> Path:

@@ -60,7 +60,7 @@ def test_the_linker_s_places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert find_library() == path
 
 
-def test_none_says_what_to_do() -> None:
+def test_a_missing_library_is_reported_with_a_remedy() -> None:
     with pytest.raises(UsageError, match=r"pip install nvidia-nccl-cu12.*or give the path"):
         find_library()
 

@@ -62,7 +62,9 @@ def loaded(monkeypatch: pytest.MonkeyPatch, path: Path, what: Any) -> tuple[Rele
     return Torchft(str(path)).release, files[0]
 
 
-def test_every_way_to_say_where_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_path_may_be_an_extension_a_wheel_or_a_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = install(tmp_path / "all", EXTENSION, "torchft-0.2.0")
     wheel = pack(folder, tmp_path / "torchft.whl")
     for path in (folder, folder / "torchft", folder / "torchft" / EXTENSION, wheel):
@@ -70,7 +72,7 @@ def test_every_way_to_say_where_it_is(tmp_path: Path, monkeypatch: pytest.Monkey
         assert found == (Release("torchft 0.2.0", has_handles=False), EXTENSION)
 
 
-def test_releases_are_told_by_their_messages(
+def test_releases_are_recognized_by_their_messages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nightly = module(f"{RESULT} reconfigure_handles")
@@ -100,7 +102,7 @@ def test_other_messages_are_refused(
         loaded(monkeypatch, install(tmp_path / "other"), what)
 
 
-def test_where_there_is_none(tmp_path: Path) -> None:
+def test_a_path_without_a_usable_extension_is_a_usage_error(tmp_path: Path) -> None:
     other = install(tmp_path / "other", "_torchft.cpython-27-x86_64-linux-gnu.so")
     torn = tmp_path / "torn.whl"
     torn.write_bytes(b"PK")

@@ -135,7 +135,7 @@ def test_cores_do_not_demand_what_memory_cannot_give() -> None:
     assert 2 < plan.workers < 32
 
 
-def test_a_machine_that_tells_nothing_refuses_nothing_but_what_the_wire_cannot_say() -> None:
+def test_with_unknown_limits_only_the_wire_format_blocks_a_run() -> None:
     plan = choose_layout(tcpstore(98_304), Machine())
     assert plan.fits
     assert (plan.workers, plan.window) == (1, None)

@@ -191,7 +191,7 @@ from tests.unit.runtime.preflight.builders import (
         ),
     ],
 )
-def test_a_limit_that_is_not_kept(
+def test_an_exceeded_limit_has_its_amounts_and_remedy(
     name: str,
     demand: Demand,
     changes: dict[str, Any],

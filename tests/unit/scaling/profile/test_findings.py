@@ -1,4 +1,4 @@
-"""From evidence to findings: noise does not outrank what was played, what grows clearly does."""
+"""From evidence to findings: noise does not outrank simulated time, but clear growth does."""
 
 from dataclasses import replace
 
@@ -57,7 +57,7 @@ def first(series: Series) -> Finding:
     return ranked_findings(evidence(series))[0]
 
 
-def test_what_was_played_is_named_with_its_place() -> None:
+def test_a_simulated_phase_is_reported_with_its_source_location() -> None:
     finding = first({})
     assert (finding.entity, finding.phase, finding.law) == ("rank", "bootstrap.ring", "n")
     assert finding.share_at_target == 1.0
@@ -66,13 +66,13 @@ def test_what_was_played_is_named_with_its_place() -> None:
 
 
 @pytest.mark.parametrize(("seen", "law"), [(0.75, "n"), (0.3, "none fits"), (1.5, "none fits")])
-def test_what_others_hide_at_the_target_keeps_its_law(seen: float, law: str) -> None:
+def test_a_phase_partly_hidden_at_the_target_keeps_its_complexity(seen: float, law: str) -> None:
     """Somebody else is waited for meanwhile. More than the law says is another threshold."""
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 1e-4 * TARGET * seen}
     assert fit_complexity(PhaseTimes("store", "serve", seconds, {"bytes": 1.0})) == law
 
 
-def test_what_was_not_played_tells_no_law() -> None:
+def test_an_extrapolated_size_is_not_fitted() -> None:
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 2e-4 * TARGET}
     timed = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}, skipped_size=TARGET)
     assert fit_complexity(timed) == "n"
@@ -89,7 +89,7 @@ def test_what_was_not_played_tells_no_law() -> None:
         ("nccl-2.30.7", "fewer of them, without the sizes"),
     ],
 )
-def test_no_plan_is_told_what_it_does_already(plan: str, fix: str) -> None:
+def test_allgather_remedies_in_use_are_not_advised(plan: str, fix: str) -> None:
     assert ring_bottleneck(find_plan(plan).gathers, 64).fix == fix
 
 
@@ -114,14 +114,14 @@ def test_no_plan_is_told_what_it_does_already(plan: str, fix: str) -> None:
         ("nccl-2.28.9", 1, BottleneckQuery("rank", "allgathers.ring_check", "cpu"), None),
     ],
 )
-def test_nor_of_its_other_steps(
+def test_other_remedies_in_use_are_not_advised(
     plan: str, nroots: int, asked: BottleneckQuery, fix: str | None
 ) -> None:
     found = find_bottleneck(asked, find_plan(plan), nroots)
     assert (None if found is None else found.fix[: len(fix or "")]) == fix
 
 
-def test_allgathers_are_told_of_by_the_one_that_takes_the_most() -> None:
+def test_the_slowest_allgather_gives_location_and_advice() -> None:
     """A schedule's place and advice, not those of whichever comes last."""
     gathers = {"bootstrap.addresses": 0.97, "bootstrap.allgather": 0.03}
     seconds = {n: n / TARGET for n in (*SIZES, TARGET)}
@@ -137,14 +137,14 @@ def test_allgathers_are_told_of_by_the_one_that_takes_the_most() -> None:
     assert (finding.known_fix or "").startswith("both ways round")
 
 
-def test_noise_of_one_repeat_does_not_outrank_it() -> None:
+def test_noisy_cpu_does_not_outrank_simulated_time() -> None:
     draws = np.random.default_rng(3)
     for _ in range(20):
         noise = {n: [float(draws.uniform(0.0005, 0.002)) * n / 64] for n in SIZES}
         assert first(measured(noise, "root", "serve", "cpu")).phase == "bootstrap.ring"
 
 
-def test_a_clear_square_does() -> None:
+def test_clearly_quadratic_cpu_outranks_simulated_time() -> None:
     draws = np.random.default_rng(3)
     clear = {n: (1e-6 * n**2 * draws.normal(1, 0.02, 3)).tolist() for n in SIZES}
     finding = first(measured(clear, "rank", "bootstrap.check", "cpu"))
@@ -154,8 +154,8 @@ def test_a_clear_square_does() -> None:
     assert 0 < (finding.share_at_target or 0) < 1
 
 
-@pytest.mark.parametrize(("times", "is_told"), [(2.0, False), (4.0, True)])
-def test_a_loop_that_is_declared_may_take_longer_here(times: float, is_told: bool) -> None:
+@pytest.mark.parametrize(("times", "is_reported"), [(2.0, False), (4.0, True)])
+def test_a_loop_that_is_declared_may_take_longer_here(times: float, is_reported: bool) -> None:
     """It is charged in virtual time, by a cluster's file, and this machine may be slower."""
     spec = ProfileSpec(n=SIZES, target=TARGET, plan="nccl-2.30.7")
     phase = "rest.same_process"
@@ -165,21 +165,21 @@ def test_a_loop_that_is_declared_may_take_longer_here(times: float, is_told: boo
     found = replace(
         evidence(measured(loops, "rank", phase, "cpu")), spec=spec, phase_times=[played]
     )
-    assert ("measured" in {each.kind for each in ranked_findings(found)}) is is_told
+    assert ("measured" in {each.kind for each in ranked_findings(found)}) is is_reported
 
 
-@pytest.mark.parametrize(("charged_s", "is_told"), [(0.0, True), (0.3, True), (1.0, False)])
-def test_a_server_nobody_waits_for_is_told_of_if_it_takes_more_than_it_is_charged(
-    charged_s: float, is_told: bool
+@pytest.mark.parametrize(("charged_s", "is_reported"), [(0.0, True), (0.3, True), (1.0, False)])
+def test_a_server_off_the_path_is_reported_if_it_exceeds_its_simulated_cpu(
+    charged_s: float, is_reported: bool
 ) -> None:
     """One rank is late, say: all that a store does is done by then, and on no path."""
     served = {n: [1e-3 * n] * 3 for n in SIZES}
     found = evidence(measured(served, "store", "serve", "cpu"))
     found.breakdowns[TARGET] = replace(found.at_target, served_s={"store": charged_s})
-    assert ("store" in {each.entity for each in ranked_findings(found)}) is is_told
+    assert ("store" in {each.entity for each in ranked_findings(found)}) is is_reported
 
 
-def test_both_shares_are_told_where_two_laws_fit() -> None:
+def test_each_fitting_complexity_has_its_share() -> None:
     """And what it is for one rank, and for all that wait for it."""
     alike = {n: [1e-3 * n * np.log2(n) ** 0.5 * each for each in (0.7, 1, 1.3)] for n in SIZES}
     finding = first(measured(alike, "store", "serve", "cpu"))
@@ -199,14 +199,14 @@ def test_both_shares_are_told_where_two_laws_fit() -> None:
         ({128: 0.0, 256: 0.0, 512: 0.0, 1024: 2.0, TARGET: 200.0}, "begins above most sizes"),
     ],
 )
-def test_why_there_is_no_law(seconds: dict[int, float], says: str) -> None:
+def test_the_text_explains_a_missing_complexity(seconds: dict[int, float], says: str) -> None:
     found = evidence({}, ring_s=seconds[TARGET])
     spec = msgspec.structs.replace(found.spec, n=tuple(sorted(seconds))[:-1])
     timed = PhaseTimes(*RING, seconds, {"steps": seconds[TARGET]})
     assert says in ranked_findings(replace(found, spec=spec, phase_times=[timed]))[0].text
 
 
-def test_what_may_not_grow_is_no_law_of_growth() -> None:
+def test_nearly_flat_cpu_is_reported_as_constant_first() -> None:
     """Up to the target, a logarithm of such a factor is hardly more than a constant."""
     flat = {n: [1e3 * (1 + 0.01 * np.log2(n)) * each for each in (0.9, 1, 1.1)] for n in SIZES}
     finding = first(measured(flat, "rank", "bootstrap.check", "cpu"))
@@ -215,7 +215,7 @@ def test_what_may_not_grow_is_no_law_of_growth() -> None:
     assert ", does not grow, or as log n" in finding.text
 
 
-def test_what_may_be_most_of_it_is_told_however_little_it_may_be() -> None:
+def test_uncertain_excess_cpu_is_a_finding_and_shares_add_up() -> None:
     """It is in the whole of which all shares are."""
     values = {16: 7e-5, 32: 8e-5, 64: 1.9e-4, 128: 7.2e-4, 256: 1.8e-3}
     noisy = {n: [0.6 * value, 1.4 * value] for n, value in values.items()}
@@ -224,7 +224,7 @@ def test_what_may_be_most_of_it_is_told_however_little_it_may_be() -> None:
     assert sum(each.share_at_target or 0.0 for each in findings) == pytest.approx(1.0)
 
 
-def test_what_a_server_computes_counts_beside_what_was_played() -> None:
+def test_a_cheap_server_is_no_finding() -> None:
     cheap = {n: [1e-7 * n] * 3 for n in SIZES}
     assert {
         each.entity for each in ranked_findings(evidence(measured(cheap, "store", "serve", "cpu")))

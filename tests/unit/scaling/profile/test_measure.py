@@ -74,11 +74,11 @@ def test_nobody_staggers_up_to_128_ranks_in_2_22() -> None:
     assert list(found[SEND]) == list(SIZES)
 
 
-def test_nor_up_to_256_since() -> None:
+def test_later_releases_do_not_stagger_up_to_256_ranks() -> None:
     assert list(kept("nccl-2.27.7")[DELAY]) == [512, 1024]
 
 
-def test_with_a_root_for_128_ranks_never() -> None:
+def test_ranks_never_stagger_with_a_root_per_128() -> None:
     found = kept("nccl-2.27.7+multiroot")
     assert list(found[DELAY]) == list(SIZES)
     assert list(found[STORE]) == [256, 512, 1024]
@@ -90,7 +90,7 @@ def test_a_root_has_as_much_to_do_from_128_ranks_on() -> None:
     assert list(kept("nccl-2.27.7")[ROOT]) == list(SIZES)
 
 
-def test_nor_do_roots_count_that_are_not_full() -> None:
+def test_sizes_whose_roots_are_not_full_are_unusable() -> None:
     """Two for 160 ranks have 80 each, three for 320 have 107, five for 640 have 128."""
     sizes = (160, 320, 640, 1280)
     spec = ProfileSpec(n=sizes, target=98_304, plan="nccl-2.27.7+multiroot")

@@ -41,7 +41,7 @@ not a line
 """
 
 
-def test_what_a_run_does_not_do_is_left_out(tmp_path: Path) -> None:
+def test_stacks_outside_bring_ups_are_dropped(tmp_path: Path) -> None:
     (tmp_path / "raw").write_text(RAW)
     assert keep_bring_up_stacks(PySpy("py-spy").stacks(tmp_path / "raw")) == {
         "main (a.py:1);serve (b.py:2);read (b.py:9)": 12,
@@ -64,7 +64,7 @@ SCRIPT = """\
 """
 
 
-def test_a_stack_of_perf_is_turned_round() -> None:
+def test_perf_stacks_are_folded_outermost_first() -> None:
     assert fold_perf_stacks(SCRIPT) == {
         "start_thread (libc.so.6);deflate (libz.so.1.2.13);without a symbol (libz.so.1.2.13)": 1,
         "c10d::detail::Daemon<int (*)(int), true>::run() (libtorch_cpu.so);"
@@ -130,7 +130,7 @@ def test_the_hottest_is_the_innermost_of_emucolls() -> None:
     assert self_counts(few, few.counts)["zip (z.py:1)"] == 5
 
 
-def test_what_is_kept_comes_back(tmp_path: Path) -> None:
+def test_samples_survive_saving_and_loading(tmp_path: Path) -> None:
     assert load_samples(str(tmp_path)) is None
     samples = Samples(sampled=[sampled("root", 7, {"a (x.py:1)": 1})])
     save_samples(samples, str(tmp_path))
@@ -195,7 +195,7 @@ def test_perf_sees_what_runs_without_python() -> None:
     assert any("deflate (libz" in stack for stack in found["root"])
 
 
-def test_a_loop_that_waits_is_not_at_work() -> None:
+def test_idle_samples_of_the_event_loop_are_dropped() -> None:
     """Of 400 samples, each 5 ms, 1 s of CPU explains 200: of those in the loop 50 were work."""
     waits = "main (a.py:1);Runner.run (asyncio/runners.py:86)"
     works = f"{waits};serve (emucoll/s.py:1)"
@@ -219,14 +219,16 @@ def test_without_perf_the_others_are_sampled(
     assert "install linux-perf" in sampler.unsampled["store"]
 
 
-def test_without_py_spy_it_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_py_spy_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(samplers.sys, "executable", str(tmp_path / "python"))
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SamplingFailed, match="pip install py-spy"):
         Sampler()
 
 
-def test_where_it_may_not_look_it_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_ptrace_permission_is_reported(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     fake = tmp_path / "py-spy"
     fake.write_text("#!/bin/sh\necho 'Error: Permission Denied: Try running again'\nexit 1\n")
     fake.chmod(0o755)

@@ -1,4 +1,4 @@
-"""Where the time of a target goes that cannot be played."""
+"""The extrapolation of a target that is too large to simulate."""
 
 import pytest
 
@@ -11,7 +11,7 @@ CPU, BYTES, STEPS = (
 )
 
 
-def test_who_comes_last_changes_and_phases_go_on_growing() -> None:
+def test_phases_are_extrapolated_whole_and_split_as_at_the_largest_size() -> None:
     """A server's CPU and its link are busy at once: either may be what is waited for."""
     cpu_of = {128: 0.9, 256: 0.1, 512: 0.0001, 1024: 0.5}
     blames = {
