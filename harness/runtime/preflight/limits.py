@@ -1,8 +1,9 @@
 """Check each limit of a machine that a layout could exceed, and explain the calculation and the
 remedy.
 
-Each check is a pure function of a `Case`. A limit that could not be read is reported as unknown and
-never blocks a run. Every number in a text is the one that was compared, or a term of it.
+Each check is a pure function of a layout's resource usage. A limit that could not be read is
+reported as unknown and never blocks a run. Every number in a text is the one that was compared, or
+a term of it.
 
 This module must not choose a layout.
 """
@@ -298,8 +299,8 @@ def _check_addresses(usage: Case) -> Iterator[Limit]:
 
 
 def _check_ports(usage: Case) -> Iterator[Limit]:
-    """Check the ports of one address. `Case.half_port_range` explains how the kernel divides their
-    range.
+    """Check the ephemeral ports of one source address: all of them, the half that the kernel
+    prefers for listeners, and those left for outgoing connections.
     """
     machine, half, connections = usage.machine, usage.half_port_range, usage.server_connections
     per_rank = usage.demand.listeners_per_rank

@@ -52,11 +52,7 @@ from emucoll.harness.scaling.profile.measure import (
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.sampling import sample
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
-from emucoll.harness.scaling.profile.simulate import (
-    SERVING,
-    TimeBreakdown,
-    simulate_sizes,
-)
+from emucoll.harness.scaling.profile.simulate import SERVING, TimeBreakdown, simulate_sizes
 from emucoll.harness.scaling.profile.source_lines import plan_locations
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress, check_profile
 from emucoll.harness.scaling.project.projection import inputs_of, with_values

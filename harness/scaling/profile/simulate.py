@@ -17,16 +17,11 @@ import psutil
 from emucoll.errors import HarnessError, TooManyEvents
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.exact_growth import exponent_between, predict_growth_factor
-from emucoll.harness.results.schema import (
-    RunFailed,
-    RunResult,
-)
+from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.runtime.failure.errors import diagnose
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.profile.schema import (
-    PathSegment,
-)
+from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.scaling.profile.source_lines import span_location
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.scaling.project.projection import setting_of

@@ -45,12 +45,7 @@ from emucoll.harness.scaling.project.spec import (
 )
 from emucoll.harness.spec.group_plan import default_init
 from emucoll.harness.spec.layouts import Grouping, kinds_of, with_any_size
-from emucoll.harness.spec.profiles.clusters import (
-    Cluster,
-    Hosts,
-    Setting,
-    find_cluster,
-)
+from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting, find_cluster
 from emucoll.harness.spec.profiles.inputs import Input, Origin
 from emucoll.harness.spec.profiles.loader import Value
 from emucoll.harness.spec.resolved import has_nvls, resolve
