@@ -1,5 +1,5 @@
-"""The results of runs: their schema, the environment they ran in, and their files.
+"""Defines, stores and analyses the results of runs.
 
-Nothing here measures or formats: engines fill results in, and the packages `text` and `page` show
+Nothing here measures or formats: `runtime` fills results in, and each command's `report.py` shows
 them. Nothing here imports click or rich, which are slow to load.
 """

@@ -1,23 +1,20 @@
-"""Converts documents to JSON and back. A document's `schema` field names its type; the commands
-decide which types they accept.
+"""Converts results to JSON and back. A result's `schema` field names its type; the commands decide
+which types they accept.
 """
 
 import contextlib
 import re
-from typing import TypeVar
 
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.forward_compatibility import decode_newer
+from emucoll.harness.results.forward_compatibility import AnyDocument, decode_newer
 from emucoll.harness.results.schema import Document, RunResult
 from emucoll.harness.spec.text_files import to_utf8
 
-AnyDocument = TypeVar("AnyDocument", bound=Document)
-
 
 class _Tagged(msgspec.Struct):
-    """The field that every document begins with."""
+    """The field that every result's JSON begins with."""
 
     schema: str
 
@@ -31,7 +28,7 @@ _INNERMOST_LIST = re.compile(rb"\[\n[^][{}]*\]")
 
 
 def to_json(result: Document) -> bytes:
-    """Return the document as indented JSON with a newline at its end."""
+    """Return the result as indented JSON with a newline at its end."""
     try:
         encoded = msgspec.json.encode(result)
     except UnicodeEncodeError:  # a name on the command line that is not UTF-8
@@ -40,15 +37,15 @@ def to_json(result: Document) -> bytes:
 
 
 def to_diffable_json(result: Document) -> bytes:
-    """Return the document as JSON with each innermost list on one line, for files under version
+    """Return the result as JSON with each innermost list on one line, for files under version
     control.
     """
     return _INNERMOST_LIST.sub(_on_one_line, to_json(result))
 
 
-def _on_one_line(found: re.Match[bytes]) -> bytes:
-    """Return the matched list on one line."""
-    return re.sub(rb"\n *", b"", re.sub(rb",\n *", b", ", found[0]))
+def _on_one_line(json_list: re.Match[bytes]) -> bytes:
+    """Join the lines of an indented JSON list."""
+    return re.sub(rb"\n *", b"", re.sub(rb",\n *", b", ", json_list[0]))
 
 
 def _escape_unencodable(value: object) -> object:
@@ -65,8 +62,8 @@ def _escape_unencodable(value: object) -> object:
 
 
 def schema_of(data: bytes) -> str:
-    """Return the schema that the document in `data` names, such as "emucoll.run/1". Raises
-    UsageError if `data` is no JSON document that names one.
+    """Return the `schema` field of the JSON in `data`, such as "emucoll.run/1". Raises UsageError
+    if `data` is not JSON or has no such field.
     """
     if _HUGE_INTEGER.search(data):
         raise UsageError("not a result of emucoll: a number in it has more than 300 digits")
@@ -79,9 +76,9 @@ def schema_of(data: bytes) -> str:
 
 
 def decode(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
-    """Return the document in `data`.
+    """Decode the JSON in `data` as a result of the type `expected`.
 
-    Values that only a newer release knows are kept, and a warning is added to the document. Raises
+    Values that only a newer release knows are kept, and a warning is added to the result. Raises
     UsageError if `data` is not JSON, has another schema, or lacks a required field.
     """
     data = to_utf8(data)

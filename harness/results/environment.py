@@ -54,7 +54,7 @@ def environment_differences(base: Environment | None, candidate: Environment | N
     if base is None or candidate is None:
         return []
     pairs = ((name, getattr(base, name), getattr(candidate, name)) for name in _COMPARED_FIELDS)
-    return [f"{name} {one} and {other}" for name, one, other in pairs if one != other]
+    return [f"{name} {first} and {second}" for name, first, second in pairs if first != second]
 
 
 def read_environment(loop_name: str) -> Environment:
@@ -63,17 +63,17 @@ def read_environment(loop_name: str) -> Environment:
         version=__version__,
         python=platform.python_version(),
         kernel=f"{platform.system()} {platform.release()}",
-        cores=_cores(),
+        cores=_usable_cores(),
         memory_bytes=_memory_bytes(),
-        nofile=_nofile(),
+        nofile=_max_open_files(),
         loop=loop_name,
         cpu_model=_cpu_model(),
         load_average=_load_average(),
-        command=_command(),
+        command=_command_line(),
     )
 
 
-def _command() -> str | None:
+def _command_line() -> str | None:
     """Return the command line, or None if the running program is not emucoll's command."""
     program = Path(sys.argv[0])
     if not any(map(program.match, ("emucoll", "emucoll/__main__.py", "harness/cli/main.py"))):
@@ -81,7 +81,7 @@ def _command() -> str | None:
     return shlex.join(["emucoll", *sys.argv[1:]])
 
 
-def _cores() -> int:
+def _usable_cores() -> int:
     """Return the number of cores that this process may run on."""
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
@@ -96,12 +96,12 @@ def _memory_bytes() -> int | None:
         return None
 
 
-def _nofile() -> int | None:
+def _max_open_files() -> int | None:
     """Return the hard limit of open files; where it is unlimited, the kernel's own limit."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if hard != resource.RLIM_INFINITY:
         return hard
-    nr_open = _first_line_of("/proc/sys/fs/nr_open")
+    nr_open = _read_first_line("/proc/sys/fs/nr_open")
     return int(nr_open) if nr_open else None
 
 
@@ -126,7 +126,7 @@ def _load_average() -> float | None:
         return None
 
 
-def _first_line_of(path: str) -> str | None:
+def _read_first_line(path: str) -> str | None:
     """Return the first line of a file, or None if the file cannot be read."""
     try:
         return Path(path).read_text(encoding="ascii", errors="replace").split("\n", 1)[0].strip()

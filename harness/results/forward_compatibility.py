@@ -1,9 +1,8 @@
-"""Reads documents that newer releases of emucoll wrote, as far as this release can.
+"""Reads results that newer releases of emucoll wrote, as far as this release can.
 
 Keys keep their meaning from release to release, but a key may have new values: a new kind of fault,
 resource or phase. An unknown string is kept unchanged; an object of an unknown type is left out. In
-both cases a warning is added to the document. Every other mismatch is an error, as in a document of
-this release.
+both cases a warning is added to the result. Every other mismatch is an error.
 """
 
 import types
@@ -17,9 +16,9 @@ from emucoll.harness.spec.names import refuse_unknown
 from emucoll.harness.spec.run import NO_ALLGATHER
 
 NOT_KNOWN = "not-known"
-"""The code of the warning that a document has values which this release does not know."""
+"""The code of the warning that a result has values which this release does not know."""
 _LEFT_OUT = object()
-"""Stands for a value of an unknown type, which is left out of the document."""
+"""Stands for a value of an unknown type, which is left out of the result."""
 _MAX_VALUES_NAMED = 5
 """The number of unknown values that the warning names; it only counts the rest."""
 _EMPTY = (b"null", b"[]", b"{}")
@@ -28,7 +27,7 @@ _EMPTY = (b"null", b"[]", b"{}")
 AnyDocument = TypeVar("AnyDocument", bound=Document)
 AnyStruct = TypeVar("AnyStruct", bound=msgspec.Struct)
 _Unknown: TypeAlias = dict[str, list[str]]
-"""The places in the document where each unknown value stands, by value."""
+"""The JSON paths at which each unknown value occurs, by value."""
 
 
 class AlgorithmNames(Protocol):
@@ -43,69 +42,60 @@ class AlgorithmNames(Protocol):
 
 
 def decode_newer(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
-    """Return the document in `data`, with a warning that lists the values which this release does
-    not know.
+    """Decode a result that a newer release wrote, and add a warning that lists the values which
+    this release does not know.
 
-    Raises msgspec.DecodeError if the document does not fit for another reason.
+    Raises msgspec.DecodeError if the JSON does not fit `expected` for another reason.
     """
     unknown: _Unknown = {}
-    document = _convert_struct(msgspec.json.decode(data), expected, "", unknown)
-    warning = RunWarning(code=NOT_KNOWN, text=_warning_text(unknown, writer_release(document)))
-    document.warnings = [*document.warnings, warning]
-    return document
+    result = _convert_struct(msgspec.json.decode(data), expected, "", unknown)
+    warning = RunWarning(code=NOT_KNOWN, text=_warning_text(unknown, writer_release(result)))
+    result.warnings = [*result.warnings, warning]
+    return result
 
 
-def writer_release(document: Document) -> str:
-    """Return the release of emucoll that wrote the document, as text."""
-    environment = document.environment
+def writer_release(result: Document) -> str:
+    """Return the release of emucoll that wrote the result, as text for a message."""
+    environment = result.environment
     return "a newer emucoll" if environment is None else f"emucoll {environment.version}"
 
 
 def unknown_names(spec: AlgorithmNames) -> list[str]:
     """Return the plan, or the formation and the AllGather, that `spec` names and this release does
-    not have.
+    not have, each as text such as `plan 'nccl-3.0'`.
     """
-    if spec.plan is not None:
-        return [] if _is_known("plan", spec.plan) else [f"plan {spec.plan!r}"]
-    found = []
-    if spec.formation is not None and not _is_known("formation", spec.formation):
-        found.append(f"formation {spec.formation!r}")
-    if (
-        spec.allgather
-        and spec.allgather != NO_ALLGATHER
-        and not _is_known("AllGather", spec.allgather)
-    ):
-        found.append(f"AllGather {spec.allgather!r}")
-    return found
-
-
-def _is_known(what: Literal["plan", "formation", "AllGather"], name: str) -> bool:
-    """Return whether this release has a plan, formation or AllGather of this name."""
-    try:
-        refuse_unknown(what, name)
-    except UsageError:
-        return False
-    return True
+    names: dict[Literal["plan", "formation", "AllGather"], str | None] = {"plan": spec.plan}
+    if spec.plan is None:
+        allgather = None if spec.allgather in ("", NO_ALLGATHER) else spec.allgather
+        names = {"formation": spec.formation, "AllGather": allgather}
+    unknown = []
+    for kind, name in names.items():
+        try:
+            if name is not None:
+                refuse_unknown(kind, name)
+        except UsageError:
+            unknown.append(f"{kind} {name!r}")
+    return unknown
 
 
 def unknown_keys(data: bytes, expected: type[msgspec.Struct]) -> list[str]:
-    """Return the keys of the document in `data` that hold something and are no fields of
+    """Return the top-level keys of the JSON in `data` that are not empty and are no fields of
     `expected`.
     """
-    known = {each.encode_name for each in msgspec.structs.fields(expected)}
+    known = {field.encode_name for field in msgspec.structs.fields(expected)}
     known.add(expected.__struct_config__.tag_field or "")
-    parts = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
     return [
-        name for name, value in parts.items() if name not in known and bytes(value) not in _EMPTY
+        name for name, value in members.items() if name not in known and bytes(value) not in _EMPTY
     ]
 
 
 def _warning_text(unknown: _Unknown, writer: str) -> str:
-    """Return the text of the warning about unknown values."""
+    """Return the warning that lists the unknown values. `writer` is the release that wrote them."""
     texts = []
-    for word, places in list(unknown.items())[:_MAX_VALUES_NAMED]:
-        more = f" and {len(places) - 1} more places" if len(places) > 1 else ""
-        texts.append(f"{word!r} in {places[0]}{more}")
+    for value, json_paths in list(unknown.items())[:_MAX_VALUES_NAMED]:
+        more = f" and {len(json_paths) - 1} more places" if len(json_paths) > 1 else ""
+        texts.append(f"{value!r} in {json_paths[0]}{more}")
     if len(unknown) > _MAX_VALUES_NAMED:
         texts.append(f"{len(unknown) - _MAX_VALUES_NAMED} more words")
     return (
@@ -114,76 +104,85 @@ def _warning_text(unknown: _Unknown, writer: str) -> str:
     )
 
 
-def _convert(value: Any, expected: Any, place: str, unknown: _Unknown) -> Any:
-    """Convert `value` to the type `expected`, or return `_LEFT_OUT` if its type is not known."""
+def _convert(value: Any, expected: Any, json_path: str, unknown: _Unknown) -> Any:
+    """Convert a JSON value to the type `expected` like `msgspec.convert`, but tolerate unknown
+    literals and tags, and record their paths in `unknown`. Return `_LEFT_OUT` for an object with an
+    unknown tag.
+    """
     try:
         return msgspec.convert(value, expected)
     except msgspec.ValidationError:
-        form, arguments = get_origin(expected), get_args(expected)
-        if form is Literal and isinstance(value, str):
-            unknown.setdefault(value, []).append(place)
+        # Descend into the value to find the part that does not fit.
+        origin, arguments = get_origin(expected), get_args(expected)
+        if origin is Literal and isinstance(value, str):
+            unknown.setdefault(value, []).append(json_path)
             return value
-        if form in (Union, types.UnionType):
-            return _convert_union(value, arguments, place, unknown)
-        if form in (list, tuple) and isinstance(value, list) and arguments[1:] in ((), (...,)):
+        if origin in (Union, types.UnionType):
+            return _convert_union(value, arguments, json_path, unknown)
+        is_homogeneous = arguments[1:] in ((), (...,))  # list[T] or tuple[T, ...]
+        if origin in (list, tuple) and isinstance(value, list) and is_homogeneous:
             items = (
-                _convert(each, arguments[0], f"{place}[{at}]", unknown)
-                for at, each in enumerate(value)
+                _convert(item, arguments[0], f"{json_path}[{index}]", unknown)
+                for index, item in enumerate(value)
             )
-            return form(each for each in items if each is not _LEFT_OUT)
-        if form is dict and isinstance(value, dict):
+            return origin(item for item in items if item is not _LEFT_OUT)
+        if origin is dict and isinstance(value, dict):
+            key_type, item_type = arguments
             return {
-                _convert(key, arguments[0], place, unknown): _convert(
-                    each, arguments[1], f"{place}.{key}", unknown
+                _convert(key, key_type, json_path, unknown): _convert(
+                    item, item_type, f"{json_path}.{key}", unknown
                 )
-                for key, each in value.items()
+                for key, item in value.items()
             }
         if isinstance(expected, type) and issubclass(expected, msgspec.Struct):
-            return _convert_struct(value, expected, place, unknown)
+            return _convert_struct(value, expected, json_path, unknown)
         raise
 
 
-def _convert_union(value: Any, expected: tuple[Any, ...], place: str, unknown: _Unknown) -> Any:
-    """Convert `value` to one of several types. Among structs with tags its tag decides; among other
-    types the first one that has its form is used.
+def _convert_union(value: Any, members: tuple[Any, ...], json_path: str, unknown: _Unknown) -> Any:
+    """Convert a JSON value to one of a union's `members`: for tagged structs the one with its tag,
+    otherwise the first of its JSON type. An unknown tag is recorded in `unknown`, and the value
+    becomes None if the union allows that, else `_LEFT_OUT`.
     """
     structs = [
-        each for each in expected if isinstance(each, type) and issubclass(each, msgspec.Struct)
+        member
+        for member in members
+        if isinstance(member, type) and issubclass(member, msgspec.Struct)
     ]
     if isinstance(value, dict) and structs:
         tag_field = structs[0].__struct_config__.tag_field
         if tag_field is None:
-            return _convert(value, structs[0], place, unknown)
+            return _convert(value, structs[0], json_path, unknown)
         tag = value.get(tag_field)
-        for each in structs:
-            if each.__struct_config__.tag == tag:
-                return _convert(value, each, place, unknown)
+        for member in structs:
+            if member.__struct_config__.tag == tag:
+                return _convert(value, member, json_path, unknown)
         if isinstance(tag, str):
-            unknown.setdefault(tag, []).append(f"{place}.{tag_field}")
-            return None if type(None) in expected else _LEFT_OUT
-    for each in expected:
-        form = get_origin(each)
-        if (form is Literal and isinstance(value, str)) or form is type(value):
-            return _convert(value, each, place, unknown)
-    return msgspec.convert(value, Union[expected])  # noqa: UP007  # raises, and says why
+            unknown.setdefault(tag, []).append(f"{json_path}.{tag_field}")
+            return None if type(None) in members else _LEFT_OUT
+    for member in members:
+        origin = get_origin(member)
+        if (origin is Literal and isinstance(value, str)) or origin is type(value):
+            return _convert(value, member, json_path, unknown)
+    return msgspec.convert(value, Union[members])  # noqa: UP007 # raises with msgspec's message
 
 
 def _convert_struct(
-    value: Any, expected: type[AnyStruct], place: str, unknown: _Unknown
+    value: Any, expected: type[AnyStruct], json_path: str, unknown: _Unknown
 ) -> AnyStruct:
     """Convert a JSON object field by field. Raises msgspec.ValidationError if a required field is
     missing.
     """
     if not isinstance(value, dict):
-        return msgspec.convert(value, expected)  # raises, and says why
-    found = {}
-    for each in msgspec.structs.fields(expected):
-        inner = f"{place}.{each.encode_name}".removeprefix(".")
-        taken: Any = _LEFT_OUT
-        if each.encode_name in value:
-            taken = _convert(value[each.encode_name], each.type, inner, unknown)
-        if taken is not _LEFT_OUT:
-            found[each.name] = taken
-        elif each.required or each.encode_name in value:
-            raise msgspec.ValidationError(f"Object missing required field `{inner}`")
-    return expected(**found)
+        return msgspec.convert(value, expected)  # raises with msgspec's message
+    fields = {}
+    for field in msgspec.structs.fields(expected):
+        field_path = f"{json_path}.{field.encode_name}".removeprefix(".")
+        converted: Any = _LEFT_OUT
+        if field.encode_name in value:
+            converted = _convert(value[field.encode_name], field.type, field_path, unknown)
+        if converted is not _LEFT_OUT:
+            fields[field.name] = converted
+        elif field.required or field.encode_name in value:
+            raise msgspec.ValidationError(f"Object missing required field `{field_path}`")
+    return expected(**fields)

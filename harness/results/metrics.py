@@ -1,16 +1,14 @@
-"""The metrics by which runs are compared, each with a name. Their values are taken from results
-almost as they are.
+"""Extracts from a result the named metrics by which runs are compared.
 
 Metrics of kind "exact" count the protocol's own work and have no noise; all others are measured.
 """
 
-from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Literal, NamedTuple, TypeAlias
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.work import Work
+from emucoll.harness.results.work import Work, sum_known
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
 
@@ -25,7 +23,7 @@ _RUN_METRICS = (
     *("rss_bytes_per_rank", "peak_rss_bytes", "descriptors_per_rank"),
 )
 """Metrics of the whole run, for all its roles together."""
-_ROLE_METRICS = tuple(f"{role}.{what}" for role in _ROLES for what in (*COUNTS, "cpu_s"))
+_ROLE_METRICS = tuple(f"{role}.{name}" for role in _ROLES for name in (*COUNTS, "cpu_s"))
 """Metrics of one role, such as `store.requests`."""
 
 
@@ -39,56 +37,34 @@ class Metric(NamedTuple):
 
 def metrics_of(result: RunResult) -> dict[str, Metric]:
     """Return the metrics that a run has, by names such as `ranks.messages`, `store.cpu_s` or
-    `bootstrap.ring.cpu_s`.
+    `bootstrap.ring.cpu_s`. Those without a value are left out.
     """
-    formation = result.formation
-    found: dict[str, Metric | None] = {
-        "total_s": _metric_or_none(result.total_s, "s", "time"),
-        "formation_s": _metric_or_none(
-            None if formation is None else formation.seconds, "s", "time"
-        ),
-        "transfers": _metric_or_none(
-            _sum_known(each.transfers for each in result.allgathers), "", "exact"
-        ),
-        "rounds": _metric_or_none(
-            _sum_known(each.steps for each in result.allgathers), "", "exact"
-        ),
-        "wrong": _metric_or_none(result.wrong, "", "exact"),
-        "rss_bytes_per_rank": _metric_or_none(result.memory.rss_bytes_per_rank, "B", "memory"),
-        "peak_rss_bytes": _metric_or_none(result.memory.peak_rss_bytes, "B", "memory"),
-        "descriptors_per_rank": _metric_or_none(result.descriptors.held_per_rank, "", "exact"),
-    }
-    roles = {"ranks": result.work.ranks, "root": result.work.root, "store": result.work.store}
-    for role, work in roles.items():
-        if work is not None:
-            found |= _metrics_of_role(role, work)
+    is_simulated = result.kind == "simulated"
+    metrics: dict[str, Metric] = {}
+
+    def add(name: str, value: float | None, unit: str = "", kind: Kind = "exact") -> None:
+        if value is not None:
+            # Simulated values have no noise.
+            metrics[name] = Metric(float(value), unit, "exact" if is_simulated else kind)
+
+    add("total_s", result.total_s, "s", "time")
+    add("formation_s", None if result.formation is None else result.formation.seconds, "s", "time")
+    add("transfers", sum_known(allgather.transfers for allgather in result.allgathers))
+    add("rounds", sum_known(allgather.steps for allgather in result.allgathers))
+    add("wrong", result.wrong)
+    add("rss_bytes_per_rank", result.memory.rss_bytes_per_rank, "B", "memory")
+    add("peak_rss_bytes", result.memory.peak_rss_bytes, "B", "memory")
+    add("descriptors_per_rank", result.descriptors.held_per_rank)
+    for role in _ROLES:
+        work = getattr(result.work, role) or Work()
+        for count in COUNTS:
+            add(f"{role}.{count}", getattr(work, count))
+        add(f"{role}.cpu_s", work.cpu_s, "s", "cpu")
     for phase in result.phases:
-        found[f"{phase.name}.cpu_s"] = _metric_or_none(phase.cpu_s, "s", "cpu")
-        if result.kind == "simulated":
-            found[f"{phase.name}.mean_s"] = _metric_or_none(phase.mean_s, "s", "time")
-    there = {name: metric for name, metric in found.items() if metric is not None}
-    if result.kind == "simulated":  # simulated values have no noise
-        return {name: metric._replace(kind="exact") for name, metric in there.items()}
-    return there
-
-
-def _metrics_of_role(role: str, work: Work) -> dict[str, Metric | None]:
-    """Return the metrics of one role's work, by name."""
-    counts = {
-        f"{role}.{name}": _metric_or_none(getattr(work, name), "", "exact") for name in COUNTS
-    }
-    return {**counts, f"{role}.cpu_s": _metric_or_none(work.cpu_s, "s", "cpu")}
-
-
-def _metric_or_none(value: float | None, unit: str, kind: Kind) -> Metric | None:
-    """Return a metric, or None if its value is not known."""
-    return None if value is None else Metric(float(value), unit, kind)
-
-
-def _sum_known(values: Iterable[int | None]) -> int | None:
-    """Return the sum of the values that are known, or None if none is."""
-    known = [each for each in values if each is not None]
-    return sum(known) if known else None
+        add(f"{phase.name}.cpu_s", phase.cpu_s, "s", "cpu")
+        if is_simulated:
+            add(f"{phase.name}.mean_s", phase.mean_s, "s", "time")
+    return metrics
 
 
 def is_count(name: str) -> bool:
@@ -113,10 +89,11 @@ def expand_metric_name(name: str) -> list[str]:
     every role; a phase's metric, or a pattern such as `*.mean_s`, is returned unchanged. Raises
     UsageError if no metric has this name.
     """
-    begin = name.partition(".")[0]
-    is_misspelt = begin not in _ROLES and get_close_matches(begin, _ROLES, cutoff=0.8)
-    of_phase = name.endswith((".cpu_s", ".mean_s")) and begin not in _ROLES and not is_misspelt
-    if is_common_metric(name) or of_phase or "*" in name:
+    prefix = name.partition(".")[0]
+    # A phase may have any name, but one that resembles a role's is taken for a typo.
+    resembles_role = bool(get_close_matches(prefix, _ROLES, cutoff=0.8))
+    is_phase_metric = name.endswith((".cpu_s", ".mean_s")) and not resembles_role
+    if is_common_metric(name) or is_phase_metric or "*" in name:
         return [name]
     if name in (*COUNTS, "cpu_s"):
         return [f"{role}.{name}" for role in _ROLES]

@@ -13,21 +13,22 @@ NCCL_INIT_PHASES = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "grap
 
 
 def left_out_phases(phases: Collection[str]) -> list[str]:
-    """Return the phases of a real initialization that are not among `phases`."""
+    """Return the phases of a real NCCL initialization that are not among `phases`."""
     return [name for name in NCCL_INIT_PHASES if name not in phases]
 
 
 def largest_phase(result: RunResult) -> Phase | None:
-    """Return the phase that takes the most of a rank's total, with its mean less those of the
-    phases within it. emucoll's own barrier does not count, because no real job has it.
+    """Return the phase with the most self time, with `mean_s` set to that time: its mean less those
+    of the phases within it. emucoll's own barrier does not count, because no real job has it.
     """
-    own_s = {phase.name: phase.mean_s or 0.0 for phase in result.phases}
+    self_s = {phase.name: phase.mean_s or 0.0 for phase in result.phases}
     for phase in result.phases:
-        if phase.within in own_s:
-            own_s[phase.within] -= phase.mean_s or 0.0
-    counted = [
-        replace(phase, mean_s=own_s[phase.name])
+        if phase.within in self_s:
+            self_s[phase.within] -= phase.mean_s or 0.0
+    candidates = [
+        replace(phase, mean_s=self_s[phase.name])
         for phase in result.phases
-        if phase.name not in EMUCOLL_ONLY_PHASES and (phase.within is None or phase.within in own_s)
+        if phase.name not in EMUCOLL_ONLY_PHASES
+        and (phase.within is None or phase.within in self_s)
     ]
-    return max(counted, key=lambda phase: own_s[phase.name], default=None)
+    return max(candidates, key=lambda phase: self_s[phase.name], default=None)

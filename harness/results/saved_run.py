@@ -1,7 +1,6 @@
 """Loads a saved run with all its spans, for the commands that examine a run afterwards.
 
-Missing files, and files that do not belong together, raise a UsageError that says what to do.
-Nothing is calculated here.
+Missing files, and files that do not belong together, raise a UsageError with advice.
 """
 
 from collections.abc import Sequence
@@ -52,23 +51,18 @@ def load_recorded(directory: str) -> RecordedRun:
         raise UsageError(
             f"--from {directory}: the run has no recording: {explain_no_recording(result)}"
         )
-    spec = result.spec
-    external = () if spec is None else spec.external_ranks
-    nranks = 0 if spec is None else spec.nranks
-    ranks = np.delete(np.arange(nranks), list(external)).tolist()
-    totals = times.get("total", np.empty(0))
-    if spec is None or len(totals) != nranks or not ranks:
+    spec, totals = result.spec, times.get("total", np.empty(0))
+    ranks = [] if spec is None else sorted(set(range(spec.nranks)) - set(spec.external_ranks))
+    if spec is None or len(totals) != spec.nranks or not ranks:
         raise UsageError(
             f"--from {directory}: its files do not belong together; run again with --out"
         )
     return RecordedRun(result, spec, recording, ranks, totals[ranks])
 
 
-def check_ranks_recorded(run: RecordedRun, asked: Sequence[int]) -> None:
-    """Raise UsageError if one of the ranks `asked` for does not exist or was an external
-    program.
-    """
-    for rank in asked:
+def check_ranks_recorded(run: RecordedRun, requested: Sequence[int]) -> None:
+    """Raise UsageError if a `requested` rank does not exist or was an external program."""
+    for rank in requested:
         if rank >= run.spec.nranks:
             raise UsageError(
                 f"--ranks: there is no rank {rank}, expected 0 to {run.spec.nranks - 1}"

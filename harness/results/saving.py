@@ -18,29 +18,23 @@ def lock_directory(directory: str | os.PathLike[str] | None) -> Iterator[None]:
     do nothing if `directory` is None. The lock is the kernel's (flock), so it ends with this
     process and leaves no file.
 
-    Raises UsageError if another command has locked the folder, or if the folder cannot be written
-    to.
+    Raises UsageError if another command has locked the folder, or if it cannot be written to.
     """
     with ExitStack() as stack:
         if directory is not None:
             check_writable(directory)
             descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
             stack.callback(os.close, descriptor)
-            _lock(descriptor, os.fspath(directory))
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise UsageError(
+                    f"another command is writing its results to {os.fspath(directory)!r}: choose "
+                    "another --out, or wait until it has ended"
+                ) from None
+            except OSError:  # some network file systems cannot lock folders
+                pass
         yield
-
-
-def _lock(descriptor: int, directory: str) -> None:
-    """Lock an open folder. Raises UsageError if another process has locked it."""
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise UsageError(
-            f"another command is writing its results to {directory!r}: choose another --out, or "
-            "wait until it has ended"
-        ) from None
-    except OSError:  # some network file systems cannot lock folders
-        return
 
 
 NOT_SAVED = "not-saved"

@@ -1,9 +1,9 @@
-"""The fields that all JSON documents have, and the documents that no other folder defines:
+"""The fields that every command's JSON has, and the schemas that no command's folder defines:
 emucoll.run/1, emucoll.doctor/1, emucoll.names/1, emucoll.stacks/1 and emucoll.export/1.
 
 Every key is always present, with null where there is no value; unknown keys, of later versions, are
 ignored. Times are in seconds and sizes in bytes; `algbw` and `busbw` are defined as in nccl-tests,
-in its GB/s (10^9 bytes per second). This module only defines data.
+in its GB/s (10^9 bytes per second).
 """
 
 from typing import ClassVar, Literal, TypeAlias
@@ -64,10 +64,10 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Document(msgspec.Struct, kw_only=True, tag_field="schema"):
-    """The fields of every JSON document."""
+    """The base of every command's JSON result, with the fields that they all have."""
 
     schema: ClassVar[str]
-    """The type of the document and the version of its format, such as "emucoll.run/1"."""
+    """The type of the result and the version of its format, such as "emucoll.run/1"."""
 
     kind: Literal["measured", "simulated", "projected"] | None = None
     spec: Spec | None = None
@@ -115,7 +115,7 @@ class AllGather(msgspec.Struct, frozen=True, kw_only=True):
     note: str | None = None
     """A sentence about what this AllGather does not show."""
     driver: Literal["compiled", "python", "both"] | None = None
-    """What has stepped the ranks; None in virtual time."""
+    """The loop that ran the ranks' steps; None in virtual time."""
     compiled_ranks: int | None = None
     """The number of ranks that never needed the Python driver."""
 
@@ -162,8 +162,8 @@ class FullQueue(msgspec.Struct, frozen=True, kw_only=True):
     """The accept queue of a listener that was full when a peer asked for a connection."""
 
     who: str
-    """The listener's process: `store`, `root 0`, `rank 7`; `root or store` if the kernel does not
-    tell them apart.
+    """The listener's process: `store`, `root 0`, `rank 7`; `root or store` if the kernel's counters
+    do not distinguish them.
     """
     backlog: int
     """The number of connections that the queue holds."""
@@ -211,7 +211,7 @@ class Group(msgspec.Struct, frozen=True, kw_only=True):
     requests: int | None = None
     wrong: int | None = None
     descriptors: int | None = None
-    """Those that all members together keep for these groups."""
+    """The file descriptors that all members together keep open for these groups."""
 
 
 class BringUp(msgspec.Struct, frozen=True, kw_only=True):
@@ -311,7 +311,7 @@ class RunFailed(Exception):
     """Raised when a run that a command needs for its measurements did not end well."""
 
     def __init__(self, result: RunResult) -> None:
-        """`result` is the failed run, and says why."""
+        """`result` is the failed run, whose `error` has the reason."""
         super().__init__("a run did not end well")
         self.result = result
 
@@ -330,7 +330,7 @@ class Limit(msgspec.Struct, frozen=True, kw_only=True):
     remedy: str | None = None
     fits: bool | None = None
     severity: Literal["refuse", "warn", "info"] | None = None
-    """The consequence if the limit does not suffice: the run is refused, its result has a warning,
+    """The consequence if the limit does not suffice: the run is rejected, its result has a warning,
     or `emucoll doctor` only mentions it.
     """
 
@@ -436,16 +436,16 @@ def bandwidth(
     """
     if seconds <= 0:
         return None, None
-    received = transfers / nranks * record_bytes
-    return (received + record_bytes) / seconds / 1e9, received / seconds / 1e9
+    received_bytes = transfers / nranks * record_bytes
+    return (received_bytes + record_bytes) / seconds / 1e9, received_bytes / seconds / 1e9
 
 
 def error_from_exception(error: EmucollError) -> RunError:
-    """Return the error that an exception's message describes: its first line says what happened,
-    and the following lines are the evidence.
+    """Convert an exception to a RunError: the first line of its message is what happened, and the
+    following lines are the evidence.
     """
-    what, _, evidence = str(error).partition("\n")
-    return RunError(what=what, evidence=evidence or None)
+    first_line, _, evidence = str(error).partition("\n")
+    return RunError(what=first_line, evidence=evidence or None)
 
 
 def failure_result(

@@ -2,7 +2,7 @@
 
 A run's directory holds result.json, ranks.npz (each rank's time per phase), recording.npz (see
 `emucoll.harness.results.recording`), pids.json and, if there are external ranks, rendezvous.json.
-The directories of `emucoll ett`, `project` and `sweep` hold result.json and a picture. `emucoll
+The directories of `emucoll ett`, `project` and `sweep` hold result.json and a chart. `emucoll
 report` adds report.html and, if functions were sampled, a flame graph and a speedscope file for
 each role.
 
@@ -51,7 +51,8 @@ _KEPT_NAME_CHARACTERS = 50
 """The number of characters of a file's name that its temporary name keeps. A character may take
 four bytes, and a name at most 255.
 """
-_PICTURES = (
+_DATA_FILES = (RESULT_FILE, RANKS_FILE, RECORDING_FILE, SAMPLES_FILE, PIDS_FILE, RENDEZVOUS_FILE)
+_REPORT_FILES = (
     PICTURE_FILE,
     PROJECTION_FILE,
     GALLERY_FILE,
@@ -99,18 +100,8 @@ def check_writable(directory: str | os.PathLike[str]) -> None:
     """Create `directory` and its parents, and write a test file, so that a run does not find out at
     its end that its result cannot be saved. Existing files stay. Raises UsageError.
     """
-    path = Path(directory)
-    probe = path / f".emucoll-{os.getpid()}.tmp"
-    try:
-        path.mkdir(parents=True, exist_ok=True)
-        with probe.open("wb") as file:
-            file.write(b"?")
-        probe.unlink()
-    except (OSError, ValueError) as error:  # ValueError: a NUL in the name
-        _remove(probe)
-        raise UsageError(
-            f"cannot write results to {_quoted(path)}: {_reason(error)}; choose another --out"
-        ) from error
+    with _as_usage_error(f"cannot write results to {_quoted(directory)}", "; choose another --out"):
+        _write_test_file(Path(directory) / f".emucoll-{os.getpid()}.tmp")
 
 
 def prepare_directory(directory: str | os.PathLike[str]) -> None:
@@ -118,16 +109,8 @@ def prepare_directory(directory: str | os.PathLike[str]) -> None:
     that they cannot be taken for those of the run that begins now. Raises UsageError.
     """
     check_writable(directory)
-    for name in (
-        RESULT_FILE,
-        RANKS_FILE,
-        RECORDING_FILE,
-        SAMPLES_FILE,
-        PIDS_FILE,
-        RENDEZVOUS_FILE,
-        *_PICTURES,
-    ):
-        _remove(Path(directory) / name)
+    for name in (*_DATA_FILES, *_REPORT_FILES):
+        _remove_quietly(Path(directory) / name)
 
 
 def save(
@@ -142,38 +125,27 @@ def save(
     `ranks` has for each phase an array of seconds whose index is the rank; the entry of an external
     rank is NaN. Raises UsageError.
     """
-    for phase, times in ranks.items():
-        assert times.ndim == 1, (
-            f"phase {phase}: expected one time per rank, not the shape {times.shape}"
-        )
-    path = Path(directory)
-    packed = io.BytesIO()
-    np.savez(packed, **_savez_arguments(ranks))
-    try:
+    path, packed_times = Path(directory), _pack_rank_times(ranks)
+    with _as_usage_error(f"cannot write results to {_quoted(path)}"):
         path.mkdir(parents=True, exist_ok=True)
+        # result.json is removed first and written last: where it exists, the rest belongs to it.
         (path / RESULT_FILE).unlink(missing_ok=True)
         if recording is not None:
-            _write(path / RECORDING_FILE, recording)
-        _write(path / RANKS_FILE, packed.getbuffer())
-        _write(path / RESULT_FILE, to_json(result))
-    except (OSError, ValueError) as error:
-        raise UsageError(f"cannot write results to {_quoted(path)}: {_reason(error)}") from error
+            _write_atomically(path / RECORDING_FILE, recording)
+        _write_atomically(path / RANKS_FILE, packed_times)
+        _write_atomically(path / RESULT_FILE, to_json(result))
 
 
 def save_with_picture(
-    result: Document,
-    picture: str,
-    directory: str | os.PathLike[str],
-    name: str = PICTURE_FILE,
+    result: Document, html: str, directory: str | os.PathLike[str], name: str = PICTURE_FILE
 ) -> None:
-    """Write result.json and a picture, an HTML page, to `directory`. Raises UsageError."""
-    path = Path(directory)
-    prepare_directory(path)
-    try:
-        _write(path / name, picture.encode(errors="backslashreplace"))
-        _write(path / RESULT_FILE, to_json(result))
-    except (OSError, ValueError) as error:
-        raise UsageError(f"cannot write results to {_quoted(path)}: {_reason(error)}") from error
+    """Write result.json, and the `html` of its chart as `name`, to `directory`. Files of an earlier
+    result are removed. Raises UsageError.
+    """
+    prepare_directory(directory)
+    with _as_usage_error(f"cannot write results to {_quoted(directory)}"):
+        _write_atomically(Path(directory) / name, html.encode(errors="backslashreplace"))
+        _write_atomically(Path(directory) / RESULT_FILE, to_json(result))
 
 
 def check_file_writable(file: str, flag: str = "--out") -> None:
@@ -182,27 +154,15 @@ def check_file_writable(file: str, flag: str = "--out") -> None:
     names `flag` as the option that chooses the place.
     """
     path = Path(file)
-    probe = _temporary_path(path)
-    try:
+    with _as_usage_error(f"cannot write {_quoted(path)}", f"; choose another place with {flag}"):
         _check_regular_file(path)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with probe.open("wb") as opened:
-            opened.write(b"?")
-        probe.unlink()
-    except (OSError, ValueError) as error:
-        _remove(probe)
-        raise UsageError(
-            f"cannot write {_quoted(path)}: {_reason(error)}; choose another place with {flag}"
-        ) from error
+        _write_test_file(_temporary_path(path))
 
 
 def save_file(data: bytes, file: str) -> None:
-    """Write `data` to a file. Raises UsageError."""
-    path = Path(file)
-    try:
-        _write(path, data)
-    except (OSError, ValueError) as error:
-        raise UsageError(f"cannot write {_quoted(path)}: {_reason(error)}") from error
+    """Write `data` to a file, whole or not at all. Raises UsageError."""
+    with _as_usage_error(f"cannot write {_quoted(file)}"):
+        _write_atomically(Path(file), data)
 
 
 def save_lines(lines: Iterable[str], file: str) -> None:
@@ -210,17 +170,13 @@ def save_lines(lines: Iterable[str], file: str) -> None:
     UsageError.
     """
     path = Path(file)
-    try:
+    with _as_usage_error(f"--out {file}"):
         if path.is_dir():
-            _check_regular_file(path)
-        with (
-            _open_atomically(path)
-            if path.is_file() or not path.exists()
-            else path.open("wb") as opened
-        ):
+            raise OSError(errno.EINVAL, "it is a folder")
+        # A pipe or a device is written in place, since a rename would replace it.
+        is_special = path.exists() and not path.is_file()
+        with path.open("wb") if is_special else _open_atomically(path) as opened:
             opened.writelines(line.encode() for line in lines)
-    except (OSError, ValueError) as error:
-        raise UsageError(f"--out {file}: {_reason(error)}") from error
 
 
 def save_pids(pids: Pids, directory: str | os.PathLike[str]) -> None:
@@ -235,15 +191,13 @@ def save_rendezvous(rendezvous: Rendezvous, directory: str | os.PathLike[str]) -
 
 def remove_rendezvous(directory: str | os.PathLike[str]) -> None:
     """Remove rendezvous.json, because no rank can join a run that has ended."""
-    _remove(Path(directory) / RENDEZVOUS_FILE)
+    _remove_quietly(Path(directory) / RENDEZVOUS_FILE)
 
 
 def _save_json(value: msgspec.Struct, path: Path) -> None:
     """Write a struct as indented JSON. Raises UsageError."""
-    try:
-        _write(path, msgspec.json.format(msgspec.json.encode(value)) + b"\n")
-    except (OSError, ValueError) as error:
-        raise UsageError(f"cannot write {_quoted(path)}: {_reason(error)}") from error
+    with _as_usage_error(f"cannot write {_quoted(path)}"):
+        _write_atomically(path, msgspec.json.format(msgspec.json.encode(value)) + b"\n")
 
 
 def load(directory: str | os.PathLike[str]) -> tuple[RunResult, dict[str, npt.NDArray[np.float64]]]:
@@ -259,20 +213,47 @@ def load(directory: str | os.PathLike[str]) -> tuple[RunResult, dict[str, npt.ND
     except UsageError as error:
         raise UsageError(f"{_quoted(path / RESULT_FILE)}: {error}") from error
     except Exception as error:  # zipfile, zlib and numpy have a dozen kinds for a damaged archive
-        raise UsageError(f"cannot read the results in {_quoted(path)}: {_reason(error)}") from error
+        raise UsageError(
+            f"cannot read the results in {_quoted(path)}: {_error_reason(error)}"
+        ) from error
     return result, ranks
 
 
-def _savez_arguments(ranks: Mapping[str, npt.NDArray[np.float64]]) -> dict[str, Any]:
-    """Return the arrays as keyword arguments of `np.savez`, with a type that numpy never
-    pickles.
-    """
+def _pack_rank_times(ranks: Mapping[str, npt.NDArray[np.float64]]) -> memoryview:
+    """Return the content of ranks.npz, which has an array of seconds by rank for each phase."""
     assert not {"file", "allow_pickle"} & set(ranks), "numpy takes these names for itself"
-    return {phase: np.asarray(times, dtype=np.float64) for phase, times in ranks.items()}
+    arrays: dict[str, Any] = {}
+    for phase, times in ranks.items():
+        assert times.ndim == 1, f"phase {phase}: expected one time per rank, not {times.shape}"
+        arrays[phase] = np.asarray(times, dtype=np.float64)  # a type that numpy never pickles
+    packed = io.BytesIO()
+    np.savez(packed, **arrays)
+    return packed.getbuffer()
 
 
-def _write(path: Path, data: bytes | memoryview) -> None:
-    """Write a file whole or not at all."""
+@contextlib.contextmanager
+def _as_usage_error(prefix: str, advice: str = "") -> Iterator[None]:
+    """Turn a file system error within the block into a UsageError, whose message has the reason
+    between `prefix` and `advice`.
+    """
+    try:
+        yield
+    except (OSError, ValueError) as error:  # ValueError: a NUL in the name
+        raise UsageError(f"{prefix}: {_error_reason(error)}{advice}") from error
+
+
+def _write_test_file(path: Path) -> None:
+    """Create the folder of `path`, write a byte to `path`, and remove it. Raises OSError."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(b"?")
+        path.unlink()
+    except BaseException:
+        _remove_quietly(path)
+        raise
+
+
+def _write_atomically(path: Path, data: bytes | memoryview) -> None:
     with _open_atomically(path) as file:
         file.write(data)
 
@@ -291,7 +272,7 @@ def _open_atomically(path: Path) -> Iterator[BinaryIO]:
             os.fsync(file.fileno())
         temporary.replace(path)
     except BaseException:
-        _remove(temporary)
+        _remove_quietly(temporary)
         raise
 
 
@@ -309,22 +290,19 @@ def _temporary_path(path: Path) -> Path:
     return path.parent / f".{name}-{os.getpid()}.tmp"
 
 
-def _remove(path: Path) -> None:
-    # A failure here would hide the error that led here, which says more.
-    """Remove a file if it exists. Errors are ignored."""
+def _remove_quietly(path: Path) -> None:
+    """Remove a file if it exists. Errors are ignored: they would hide the one that led here."""
     with contextlib.suppress(OSError, ValueError):
         path.unlink(missing_ok=True)
 
 
-def _quoted(path: Path) -> str:
-    """Return the path in quotes, for error messages."""
-    return repr(str(path))
+def _quoted(path: str | os.PathLike[str]) -> str:
+    """Return the normalized path in quotes, for error messages."""
+    return repr(str(Path(path)))
 
 
-def _reason(error: Exception) -> str:
-    """Return the shortest useful description of an error."""
-    return (
-        (error.strerror if isinstance(error, OSError) else None)
-        or str(error)
-        or type(error).__name__
-    )
+def _error_reason(error: Exception) -> str:
+    """Return the shortest useful description of an error, such as `Permission denied`."""
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return str(error) or type(error).__name__

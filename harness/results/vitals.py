@@ -1,4 +1,4 @@
-"""What a process tells a live page about itself. This module only defines data."""
+"""The figures that a process reports about itself to the live page."""
 
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ CPU, MEMORY = "CPU", "memory"
 
 
 class Slow(NamedTuple):
-    """A rank or replica, what it does, and for how many seconds it has."""
+    """One of the slowest ranks or replicas: its name, what it is doing, and for how long."""
 
     who: str
     what: str

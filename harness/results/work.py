@@ -24,10 +24,13 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def total(works: Iterable[Work]) -> Work:
-    """Return the sum of each count over those `works` that have it."""
-    kept = list(works)
-    sums = {}
-    for name in Work.__struct_fields__:
-        counts = [count for work in kept if (count := getattr(work, name)) is not None]
-        sums[name] = sum(counts) if counts else None
-    return Work(**sums)
+    """Add up the work of several processes, field by field. A field that none has stays None."""
+    parts = list(works)
+    fields = Work.__struct_fields__
+    return Work(**{name: sum_known(getattr(part, name) for part in parts) for name in fields})
+
+
+def sum_known(values: Iterable[int | None]) -> int | None:
+    """Return the sum of the values that are not None, or None if all are."""
+    known = [value for value in values if value is not None]
+    return sum(known) if known else None

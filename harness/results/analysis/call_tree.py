@@ -1,7 +1,7 @@
-"""Merge sampled stacks into a tree of calls, predict the tree at another size function by function,
-remove what is too small to be seen, and export stacks in speedscope's file format.
+"""Merges sampled stacks into a call tree for flame graphs, extrapolates the tree to another number
+of ranks, and exports stacks in speedscope's file format.
 
-A tree is a set of arrays in which each node comes after its parent. Node 0 is the whole. Pure.
+A tree is a set of parallel lists in which each node comes after its parent. Node 0 is the root.
 """
 
 import re
@@ -45,86 +45,92 @@ class FunctionGrowth(NamedTuple):
 
 
 UNKNOWN_GROWTH = FunctionGrowth(1.0, None)
-"""The growth of a function without a known law: its time is taken to stay the same."""
+"""The growth of a function for which none was fitted: its time is taken to stay the same."""
 
 
 def merge(
-    whole: str,
+    root_name: str,
     stacks: Iterable[Sequence[str]],
     seconds: Iterable[float],
-    laws: Mapping[str, FunctionGrowth] | None = None,
-    other: FunctionGrowth = UNKNOWN_GROWTH,
+    growths: Mapping[str, FunctionGrowth] | None = None,
+    default_growth: FunctionGrowth = UNKNOWN_GROWTH,
 ) -> Flame:
-    """Return the tree of `stacks`, whose outermost function comes first, with `seconds` for each
-    stack.
+    """Merge sampled `stacks` (outermost function first), which took `seconds` each, into a tree.
 
-    `whole` is the name of the root. With `laws`, which are given by function, times are predicted
-    for the target, and functions without a law grow as `other`.
+    With `growths`, by function name, each stack's time is extrapolated by the growth of its
+    innermost function, or by `default_growth` if that function has none.
     """
-    names, parents, own_s, known_s, weighed, depths = [whole], [-1], [0.0], [0.0], [0.0], [0]
-    places: dict[tuple[int, str], int] = {}
-    for stack, spent_s in zip(stacks, seconds, strict=True):
-        at = 0
+    names, parents, depths, self_s = [root_name], [-1], [0], [0.0]
+    # For the mean exponents: the time whose exponent is known, and that time × its exponent.
+    known_s, weighted_exponents = [0.0], [0.0]
+    children: dict[tuple[int, str], int] = {}
+    for stack, sampled_s in zip(stacks, seconds, strict=True):
+        node = 0
         for function in stack:
-            below = places.setdefault((at, function), len(names))
-            if below == len(names):
+            child = children.setdefault((node, function), len(names))
+            if child == len(names):  # a new node
                 names.append(function)
-                parents.append(at)
-                depths.append(depths[at] + 1)
-                for column in (own_s, known_s, weighed):
+                parents.append(node)
+                depths.append(depths[node] + 1)
+                for column in (self_s, known_s, weighted_exponents):
                     column.append(0.0)
-            at = below
-        law = other if laws is None else laws.get(names[at], other)
-        own_s[at] += spent_s * law.factor
-        if law.exponent is not None:
-            known_s[at] += spent_s * law.factor
-            weighed[at] += spent_s * law.factor * law.exponent
-    total_s = _subtree_sums(parents, own_s)
-    known_s, weighed = _subtree_sums(parents, known_s), _subtree_sums(parents, weighed)
+            node = child
+        growth = growths.get(names[node], default_growth) if growths else default_growth
+        scaled_s = sampled_s * growth.factor
+        self_s[node] += scaled_s
+        if growth.exponent is not None:
+            known_s[node] += scaled_s
+            weighted_exponents[node] += scaled_s * growth.exponent
+    total_s = _subtree_sums(parents, self_s)
+    known_s = _subtree_sums(parents, known_s)
+    weighted_exponents = _subtree_sums(parents, weighted_exponents)
     exponents = [
-        exponent / of_s if of_s > 0 and of_s >= spent_s / 2 else None
-        for exponent, of_s, spent_s in zip(weighed, known_s, total_s, strict=True)
+        weighted / known if known > 0 and known >= total / 2 else None
+        for weighted, known, total in zip(weighted_exponents, known_s, total_s, strict=True)
     ]
-    return Flame(names, parents, own_s, total_s, exponents, depths)
+    return Flame(names, parents, self_s, total_s, exponents, depths)
 
 
 def _subtree_sums(parents: Sequence[int], values: Sequence[float]) -> list[float]:
     """Return for each node the sum of its value and those of all nodes below it."""
     sums = list(values)
-    for at in range(len(parents) - 1, 0, -1):
-        sums[parents[at]] += sums[at]
+    # Children come after their parents, so backwards a node is complete before it is added.
+    for node in range(len(parents) - 1, 0, -1):
+        sums[parents[node]] += sums[node]
     return sums
 
 
-def prune(flame: Flame, least_share: float = 0.001, most: int = 3000) -> Flame:
-    """Return the tree without nodes below `least_share` of the whole, and with at most `most`
-    nodes, the largest ones. The time of removed nodes stays in the totals of their parents.
+def prune(tree: Flame, least_share: float = 0.001, max_nodes: int = 3000) -> Flame:
+    """Return the tree without nodes below `least_share` of the total time, and with only the
+    `max_nodes` largest. The time of removed nodes stays in the totals of their parents.
     """
-    whole_s = flame.total_s[0]
-    large = [at for at in range(1, len(flame.names)) if flame.total_s[at] >= least_share * whole_s]
+    min_s = least_share * tree.total_s[0]
+    large = [node for node in range(1, len(tree.names)) if tree.total_s[node] >= min_s]
     # A parent is never smaller than its children, and comes before them: it is kept if they are.
-    large.sort(key=lambda at: (-flame.total_s[at], at))
-    kept = [0, *sorted(large[: most - 1])]
-    places = {old: new for new, old in enumerate(kept)}
+    large.sort(key=lambda node: (-tree.total_s[node], node))
+    kept = [0, *sorted(large[: max_nodes - 1])]
+    new_index = {old: new for new, old in enumerate(kept)}
     return Flame(
-        [flame.names[at] for at in kept],
-        [-1, *(places[flame.parents[at]] for at in kept[1:])],
-        [flame.own_s[at] for at in kept],
-        [flame.total_s[at] for at in kept],
-        [flame.exponents[at] for at in kept],
-        [flame.depths[at] for at in kept],
+        [tree.names[node] for node in kept],
+        [-1, *(new_index[tree.parents[node]] for node in kept[1:])],
+        [tree.own_s[node] for node in kept],
+        [tree.total_s[node] for node in kept],
+        [tree.exponents[node] for node in kept],
+        [tree.depths[node] for node in kept],
     )
 
 
 def unknown_share(
-    stacks: Iterable[Sequence[str]], counts: Iterable[float], laws: Mapping[str, FunctionGrowth]
+    stacks: Iterable[Sequence[str]], counts: Iterable[float], growths: Mapping[str, FunctionGrowth]
 ) -> float:
-    """Return the share of the samples whose innermost function has no law."""
-    known, whole = 0.0, 0.0
+    """Return the share of the samples whose innermost function is not in `growths`. `counts` has
+    the number of samples of each stack.
+    """
+    known, total = 0.0, 0.0
     for stack, count in zip(stacks, counts, strict=True):
-        whole += count
-        known += count if stack and stack[-1] in laws else 0
-    return 1 - known / whole if whole else 0.0
+        total += count
+        known += count if stack and stack[-1] in growths else 0
+    return 1 - known / total if total else 0.0
 
 
 class Profile(NamedTuple):
@@ -138,17 +144,17 @@ class Profile(NamedTuple):
 
 
 def speedscope(name: str, profiles: Sequence[Profile], exporter: str) -> dict[str, Any]:
-    """Return a document in speedscope's format, with a profile of type "sampled" for each of
+    """Return the JSON of a speedscope file, with a profile of type "sampled" for each of
     `profiles`. The last one is shown when the file is opened.
     """
-    frames: dict[str, int] = {}
-    told = []
+    frame_indices: dict[str, int] = {}
+    exported = []
     for profile in profiles:
         samples = [
-            [frames.setdefault(function, len(frames)) for function in stack]
+            [frame_indices.setdefault(function, len(frame_indices)) for function in stack]
             for stack in profile.stacks
         ]
-        told.append(
+        exported.append(
             {
                 "type": "sampled",
                 "name": profile.name,
@@ -161,18 +167,16 @@ def speedscope(name: str, profiles: Sequence[Profile], exporter: str) -> dict[st
         )
     return {
         "$schema": SPEEDSCOPE_SCHEMA,
-        "shared": {"frames": [_frame(function) for function in frames]},
-        "profiles": told,
+        "shared": {"frames": [_speedscope_frame(function) for function in frame_indices]},
+        "profiles": exported,
         "name": name,
-        "activeProfileIndex": max(0, len(told) - 1),
+        "activeProfileIndex": max(0, len(exported) - 1),
         "exporter": exporter,
     }
 
 
-def _frame(function: str) -> dict[str, Any]:
-    """Return a speedscope frame. The file and line are left out if `function` does not name
-    them.
-    """
+def _speedscope_frame(function: str) -> dict[str, Any]:
+    """Convert `name (file:line)`, or a bare function name, to a speedscope frame."""
     parts = _FRAME.fullmatch(function)
     if parts is None:
         return {"name": function}

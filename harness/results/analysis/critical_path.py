@@ -1,23 +1,23 @@
-"""Find the critical path of a measured run: the chain of work and waits that ended last.
+"""Finds the critical path of a recorded run: the chain of work and waits that ended last.
 
 The search goes from the end of the run back to its start. If a rank waited for a peer that began
 later, the time since then counts as this wait, and the chain continues with the peer. Otherwise the
-time counts as the rank's own work. So each moment of the run belongs to exactly one stretch of the
-chain.
+time counts as the rank's own work. So each moment of the run belongs to exactly one segment.
 
 A root's time is its own while it had something to do. Before that it waited for the next rank to
-check in, or for a rank whose connection was on its way. Messages carry no times, since their bytes
-are the real ones, so the time at which a message was sent is known from its sender's spans alone.
-Pure.
+check in, or for a rank whose connection was on its way. Messages carry no timestamps, since their
+bytes are those of the real protocol, so a send time is known only from the sender's spans.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from itertools import groupby
+from operator import attrgetter
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.harness.results.analysis import heatmap as heat
+from emucoll.harness.results.spans import Recording, ServerSpans
 from emucoll.spans import ANSWER, NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE, SERVED
 
 _SERVERS = {PEER_ROOT: "root", PEER_STORE: "store"}
@@ -32,7 +32,7 @@ talking to another root.
 
 
 class PathSegment(NamedTuple):
-    """One stretch of the critical path."""
+    """One segment of the critical path."""
 
     who: str
     """The rank or server whose time it was: `rank 7`, `root 0` (`root` where it recorded no spans)
@@ -52,34 +52,8 @@ class PathSegment(NamedTuple):
     until_s: float
 
 
-class Spans(heat.Spans, Protocol):
-    """The spans of all ranks, including the peer for which a rank waited in each."""
-
-    @property
-    def peer(self) -> npt.NDArray[np.int32]: ...  # noqa: D102
-    @property
-    def served(self) -> "ServerSpans | None": ...  # noqa: D102
-
-
-class ServerSpans(Protocol):
-    """The recorded work of servers, by the rank that they served, as in
-    `emucoll.harness.results.recording`.
-    """
-
-    @property
-    def server(self) -> npt.NDArray[np.int32]: ...  # noqa: D102
-    @property
-    def phase(self) -> npt.NDArray[np.uint16]: ...  # noqa: D102
-    @property
-    def peer(self) -> npt.NDArray[np.int32]: ...  # noqa: D102
-    @property
-    def begin(self) -> npt.NDArray[np.float64]: ...  # noqa: D102
-    @property
-    def end(self) -> npt.NDArray[np.float64]: ...  # noqa: D102
-
-
-class _Leaf(NamedTuple):
-    """A stretch of a rank's time in which its innermost span stays the same."""
+class _Interval(NamedTuple):
+    """A period of one rank's time in which its innermost span stays the same."""
 
     phase: int
     """The index of the span's name."""
@@ -88,70 +62,64 @@ class _Leaf(NamedTuple):
     begin: float
     """The time at which the span began."""
     since: float
-    """The time at which this stretch began. It is later than `begin` if the span had others inside
+    """The time at which this interval began. It is later than `begin` if the span had others inside
     it before.
     """
     end: float
 
 
 def find_critical_path(
-    spans: Spans,
-    meetings: Mapping[str, str],
-    together: Callable[[str, int], Sequence[int] | None] = lambda _phase, _rank: None,
+    spans: Recording,
+    sync_phases: Mapping[str, str],
+    participants: Callable[[str, int], Sequence[int] | None] = lambda _phase, _rank: None,
     full_queues: Collection[str] = (),
 ) -> list[PathSegment]:
-    """Return the critical path in the order of time. It is empty if there are no spans.
+    """Return the critical path in the order of time, found by walking back from the last rank to
+    finish. It is empty if there are no spans.
 
-    `meetings` are the phases that no rank leaves before all have entered them, each with what
-    happens there: the `steps` of an AllGather, which are not told apart, or a `barrier`. `together`
-    returns the ranks that a rank meets in a phase, or None for all ranks. `full_queues` names those
-    of `root` and `store` whose accept queue was full.
+    `sync_phases` maps the phases that no rank leaves before all have entered to their kind: the
+    `steps` of an AllGather, or a `barrier`. `participants(phase, rank)` returns the ranks that
+    synchronize with `rank` there, or None for all. `full_queues` names the servers (`root`,
+    `store`) whose accept queue was full.
     """
     if not len(spans.rank):
         return []
-    index = _SpanIndex(spans, meetings, together, full_queues)
-    found: list[PathSegment] = []
-    rank, now = index.last_to_finish()
-    here = set[int]()
-    """The ranks that the chain has visited at this moment. A rank that is reached again in a circle
-    has waited for no other.
-    """
+    index = _SpanIndex(spans, sync_phases, participants, full_queues)
+    backwards: list[PathSegment] = []
+    last_span = spans.end.argmax()
+    rank, now = int(spans.rank[last_span]), float(spans.end[last_span])
+    visited_now: set[int] = set()  # detects ranks that wait for each other in a cycle
     while now > 0:
-        here.add(rank)
-        leaf = index.leaf(rank, now)
-        if leaf is None:  # before its first span, or it is external and has none
-            phase = "admission" if index.has_spans(rank) else "external"
-            found.append(PathSegment(f"rank {rank}", phase, "own", 0.0, now))
+        visited_now.add(rank)
+        interval = index.interval_before(rank, now)
+        if interval is None:  # before its first span, or it is external and has none
+            phase = "admission" if len(index.spans_of_rank(rank)) else "external"
+            backwards.append(PathSegment(f"rank {rank}", phase, "own", 0.0, now))
             break
-        name = spans.names[leaf.phase]
-        cause = index.cause(rank, leaf)
-        if cause.since >= now and cause.rank not in here:
-            rank = cause.rank
-            continue
-        if cause.since >= now:
-            cause = _own_work_cause(rank, leaf)
-        found.append(PathSegment(cause.who or f"rank {rank}", name, cause.what, cause.since, now))
+        cause = index.find_cause(rank, interval)
+        if cause.since >= now:  # the wait took no time
+            if cause.rank not in visited_now:
+                rank = cause.rank
+                continue
+            cause = _Cause(rank, interval.since, "own")
+        owner, phase = cause.server or f"rank {rank}", spans.names[interval.phase]
+        backwards.append(PathSegment(owner, phase, cause.kind, cause.since, now))
         rank, now = cause.rank, cause.since
-        here.clear()
-    return _merge_segments(found[::-1])
+        visited_now.clear()
+    return _merge_segments(backwards[::-1])
 
 
 class _Cause(NamedTuple):
-    """The reason why a stretch ended when it did, and not earlier."""
+    """The reason why an interval ended when it did, and not earlier."""
 
     rank: int
-    """The rank with which the chain continues."""
+    """The rank with which the critical path continues."""
     since: float
-    """The time from which the chain continues backwards."""
-    what: str
+    """The time from which the path continues backwards."""
+    kind: str
     """The kind of work or wait since then, as in `PathSegment.what`."""
-    who: str | None = None
+    server: str | None = None
     """The server whose time it was. None: it was the time of the rank that waited."""
-
-
-def _own_work_cause(rank: int, leaf: _Leaf) -> _Cause:
-    """Return the cause of a stretch that is the rank's own work."""
-    return _Cause(rank, leaf.since, "own")
 
 
 class _SpanIndex:
@@ -159,9 +127,9 @@ class _SpanIndex:
 
     def __init__(
         self,
-        spans: Spans,
-        meetings: Mapping[str, str],
-        together: Callable[[str, int], Sequence[int] | None],
+        spans: Recording,
+        sync_phases: Mapping[str, str],
+        participants: Callable[[str, int], Sequence[int] | None],
         full_queues: Collection[str],
     ) -> None:
         """Index the spans. The other parameters are those of `find_critical_path`."""
@@ -169,112 +137,106 @@ class _SpanIndex:
         self._full_queues = full_queues
         # Of spans that begin and end together the inner one ended first, and has to come last.
         inner_last = -np.arange(len(spans.rank))
-        order = np.lexsort((inner_last, -spans.end, spans.begin, spans.rank))
-        self._order = order
-        ranks = spans.rank[order]
-        count = int(ranks[-1]) + 1
-        self._first = np.searchsorted(ranks, np.arange(count + 1))
-        self._meetings = {
-            number: meetings[name] for number, name in enumerate(spans.names) if name in meetings
+        self._order = np.lexsort((inner_last, -spans.end, spans.begin, spans.rank))
+        self._nranks = int(spans.rank.max()) + 1
+        self._rank_offsets = np.searchsorted(spans.rank[self._order], np.arange(self._nranks + 1))
+        """Where each rank's spans begin in `_order`."""
+        self._sync_phases = {
+            phase: sync_phases[name]
+            for phase, name in enumerate(spans.names)
+            if name in sync_phases
         }
-        self._together = together
+        self._participants = participants
         self._last_to_enter: dict[tuple[int, int | None], tuple[int, float]] = {}
         served = spans.served
         self._roots = None
         if served is not None and (served.server >= 0).any():  # a real root records no spans
             self._roots = _RootActivity(spans, served)
 
-    def last_to_finish(self) -> tuple[int, float]:
-        """Return the rank that finished last, and when it did."""
-        at = int(self._spans.end.argmax())
-        return int(self._spans.rank[at]), float(self._spans.end[at])
+    def spans_of_rank(self, rank: int) -> npt.NDArray[np.intp]:
+        """Return the indices of a rank's spans, by start time. An external rank has none."""
+        if rank >= self._nranks:
+            return np.empty(0, np.intp)
+        return self._order[self._rank_offsets[rank] : self._rank_offsets[rank + 1]]
 
-    def has_spans(self, rank: int) -> bool:
-        """Return whether the rank recorded spans. An external rank has none."""
-        return rank + 1 < len(self._first) and bool(self._first[rank] < self._first[rank + 1])
+    def interval_before(self, rank: int, now: float) -> _Interval | None:
+        """Return the interval that `rank` was in just before `now`; None before its first span."""
+        spans, indices = self._spans, self.spans_of_rank(rank)
+        begins, ends = spans.begin[indices], spans.end[indices]
+        open_spans = indices[(begins < now) & (ends >= now)]
+        earlier_ends = ends[ends < now]
+        since = float(earlier_ends.max()) if len(earlier_ends) else 0.0
+        if not len(open_spans):  # time between two spans is the rank's own
+            return _Interval(0, NO_PEER, since, since, now) if len(earlier_ends) else None
+        innermost = open_spans[-1]
+        phase, peer = int(spans.phase[innermost]), int(spans.peer[innermost])
+        begin = float(spans.begin[innermost])
+        return _Interval(phase, peer, begin, max(begin, since), now)
 
-    def leaf(self, rank: int, now: float) -> _Leaf | None:
-        """Return the stretch that a rank was in just before `now`; None if there was none."""
-        if not self.has_spans(rank):
-            return None
-        spans = self._spans
-        of_rank = self._order[self._first[rank] : self._first[rank + 1]]
-        begins, ends = spans.begin[of_rank], spans.end[of_rank]
-        inside = np.flatnonzero((begins < now) & (ends >= now))
-        before = ends[ends < now]
-        since = float(before.max()) if len(before) else 0.0
-        if not len(inside):  # between two spans: the time is its own
-            return None if not len(before) else _Leaf(0, NO_PEER, since, since, now)
-        at = of_rank[inside[-1]]  # the innermost of the spans that contain `now`
-        begin = float(spans.begin[at])
-        return _Leaf(int(spans.phase[at]), int(spans.peer[at]), begin, max(begin, since), now)
+    def find_cause(self, rank: int, interval: _Interval) -> _Cause:
+        """Return what `rank` waited for in this interval: a server, the last rank to enter a
+        barrier or AllGather, a peer's message, or nothing but its own work.
+        """
+        roots, peer = self._roots, interval.peer
+        if roots is not None and (root_work := roots.cause_of_wait(rank, interval)) is not None:
+            return root_work
+        if interval.phase in self._sync_phases or peer == PEER_ALL:
+            last_rank, entered_s = self._find_last_to_enter(interval.phase, rank)
+            kind = self._sync_phases.get(interval.phase, "message")
+            return _Cause(last_rank, interval.since if last_rank == rank else entered_s, kind)
+        if self._waits_for_accept_queue(rank, interval):
+            return _Cause(rank, interval.since, "syn-retry", _SERVERS[peer])
+        if peer == PEER_ROOT and roots is not None and not roots.has_begun_serving(rank, interval):
+            return _Cause(rank, interval.since, "message")
+        if peer in _SERVERS:
+            return _Cause(rank, interval.since, "serve", _SERVERS[peer])
+        if peer not in (NO_PEER, rank) and peer < self._nranks:
+            sent_s = self._latest_send_time(peer, rank, interval)
+            if sent_s > interval.since:
+                return _Cause(peer, sent_s, "message")
+        return _Cause(rank, interval.since, "own")
 
-    def cause(self, rank: int, leaf: _Leaf) -> _Cause:
-        """Return the reason why this stretch of `rank` ended when it did."""
-        if (
-            self._roots is not None
-            and (served := self._roots.cause_of_wait(rank, leaf)) is not None
-        ):
-            return served
-        if leaf.phase in self._meetings or leaf.peer == PEER_ALL:
-            last, since = self._last_to_begin(leaf.phase, rank)
-            what = self._meetings.get(leaf.phase, "message")
-            return _Cause(*((last, since) if last != rank else (rank, leaf.since)), what)
-        if self._waits_for_accept_queue(rank, leaf):
-            return _Cause(rank, leaf.since, "syn-retry", _SERVERS[leaf.peer])
-        if (
-            leaf.peer == PEER_ROOT
-            and self._roots is not None
-            and not self._roots.has_begun_serving(rank, leaf)
-        ):
-            return _Cause(rank, leaf.since, "message")
-        if leaf.peer in _SERVERS:
-            return _Cause(rank, leaf.since, "serve", _SERVERS[leaf.peer])
-        if leaf.peer == NO_PEER or leaf.peer == rank or leaf.peer + 1 >= len(self._first):
-            return _own_work_cause(rank, leaf)
-        sent = self._latest_send_time(leaf.peer, rank, leaf)
-        return (
-            _Cause(leaf.peer, sent, "message") if sent > leaf.since else _own_work_cause(rank, leaf)
-        )
-
-    def _waits_for_accept_queue(self, rank: int, leaf: _Leaf) -> bool:
-        """Return whether the rank spent this stretch on repeated requests for a connection to a
-        server.
+    def _waits_for_accept_queue(self, rank: int, interval: _Interval) -> bool:
+        """Return whether the rank spent this interval retransmitting its SYN to a server.
 
         That is so if it is the rank's first wait for a server whose accept queue was full, and if
-        the wait is at least as long as the kernel takes to ask again.
+        the wait is at least as long as the kernel takes to retransmit.
         """
-        if _SERVERS.get(leaf.peer) not in self._full_queues:
+        if _SERVERS.get(interval.peer) not in self._full_queues:
             return False
-        of_rank = self._order[self._first[rank] : self._first[rank + 1]]
-        with_server = self._spans.begin[of_rank][self._spans.peer[of_rank] == leaf.peer]
-        is_first = leaf.begin <= float(with_server.min(initial=leaf.begin))
-        return is_first and leaf.end - leaf.since >= _FIRST_SYN_RETRY_S
+        indices = self.spans_of_rank(rank)
+        wait_begins = self._spans.begin[indices][self._spans.peer[indices] == interval.peer]
+        is_first = interval.begin <= float(wait_begins.min(initial=interval.begin))
+        return is_first and interval.end - interval.since >= _FIRST_SYN_RETRY_S
 
-    def _latest_send_time(self, peer: int, rank: int, leaf: _Leaf) -> float:
-        """Return the latest time at which `peer` can have sent the message that ended this stretch
-        of `rank`: the end of its last span with `rank` or, if there is none in the stretch, of its
+    def _latest_send_time(self, peer: int, rank: int, interval: _Interval) -> float:
+        """Return the latest time at which `peer` can have sent the message that ended this interval
+        of `rank`: the end of its last span with `rank` or, if there is none in the interval, of its
         last span with any rank.
         """
-        of_peer = self._order[self._first[peer] : self._first[peer + 1]]
-        ends = self._spans.end[of_peer]
-        with_rank = (self._spans.peer[of_peer] == rank) & (ends > leaf.since) & (ends <= leaf.end)
-        before = ends[with_rank] if with_rank.any() else ends[ends <= leaf.end]
-        return float(before.max()) if len(before) else 0.0
+        indices = self.spans_of_rank(peer)
+        ends = self._spans.end[indices]
+        in_time = ends <= interval.end
+        with_rank = in_time & (ends > interval.since) & (self._spans.peer[indices] == rank)
+        candidates = ends[with_rank] if with_rank.any() else ends[in_time]
+        return float(candidates.max()) if len(candidates) else 0.0
 
-    def _last_to_begin(self, phase: int, rank: int) -> tuple[int, float]:
-        """Return which rank came last to a phase that `rank` was in, and when. Only ranks that
-        `rank` meets there count.
+    def _find_last_to_enter(self, phase: int, rank: int) -> tuple[int, float]:
+        """Return which of the ranks that synchronize with `rank` in a phase entered it last, and
+        when. The answer is cached for the whole group.
         """
-        members = self._together(self._spans.names[phase], rank)
-        key = phase, None if members is None else members[0]
-        if key not in self._last_to_enter:
-            of_phase = np.flatnonzero(self._spans.phase == phase)
+        members = self._participants(self._spans.names[phase], rank)
+        phase_and_group = phase, None if members is None else members[0]
+        if phase_and_group not in self._last_to_enter:
+            indices = np.flatnonzero(self._spans.phase == phase)
             if members is not None:
-                of_phase = of_phase[np.isin(self._spans.rank[of_phase], members)]
-            at = of_phase[self._spans.begin[of_phase].argmax()]
-            self._last_to_enter[key] = int(self._spans.rank[at]), float(self._spans.begin[at])
-        return self._last_to_enter[key]
+                indices = indices[np.isin(self._spans.rank[indices], members)]
+            last = indices[self._spans.begin[indices].argmax()]
+            self._last_to_enter[phase_and_group] = (
+                int(self._spans.rank[last]),
+                float(self._spans.begin[last]),
+            )
+        return self._last_to_enter[phase_and_group]
 
 
 class _RootActivity:
@@ -282,68 +244,73 @@ class _RootActivity:
     delayed.
     """
 
-    def __init__(self, spans: Spans, served: ServerSpans) -> None:
-        """Index the roots' work, and find when each root had nothing to do."""
+    def __init__(self, spans: Recording, served: ServerSpans) -> None:
+        """Sort the roots' spans by root and time, and find when each root was idle. The arrays have
+        one entry per span, in which a root served one rank.
+        """
         order = np.lexsort((served.begin, served.server))
-        order = order[served.server[order] >= 0]
+        order = order[served.server[order] >= 0]  # the store has a negative number
         self._root, self._peer = served.server[order], served.peer[order]
-        self._begin, self._end = served.begin[order], served.end[order]
+        self._begin, ends = served.begin[order], served.end[order]
         is_answer = served.phase[order] == spans.names.index(SERVED[ANSWER])
         answers = np.flatnonzero(is_answer)
-        self._answers = dict(zip(self._peer[answers].tolist(), answers.tolist(), strict=True))
-        before = np.concatenate([[-np.inf], self._end[:-1]])
-        before[np.flatnonzero(np.diff(self._root, prepend=-1))] = -np.inf
-        came = _last_request_s(spans, self._peer, self._end)
-        paused = (came < before) & (self._begin - before > _MAX_CORE_WAIT_S)
-        self._last_request_s = np.where(paused, self._begin, came)
-        self._idle = np.flatnonzero(~is_answer & (self._last_request_s >= before))
-        """The check-ins before which a root had nothing to do."""
-        first = np.full(int(self._peer.max(initial=0)) + 1, np.inf)
-        np.minimum.at(first, self._peer, self._begin)
-        self._began = first
+        self._answer_by_rank = dict(
+            zip(self._peer[answers].tolist(), answers.tolist(), strict=True)
+        )
 
-    def has_begun_serving(self, rank: int, leaf: _Leaf) -> bool:
-        """Return whether a root had begun to serve `rank` before this stretch ended."""
-        return rank < len(self._began) and bool(self._began[rank] < leaf.end)
+        previous_ends = np.concatenate([[-np.inf], ends[:-1]])
+        first_of_each_root = np.flatnonzero(np.diff(self._root, prepend=-1))
+        previous_ends[first_of_each_root] = -np.inf
+        requested_s = _last_request_times(spans, self._peer, ends)
+        # After a long pause the request cannot have been queued: it arrived when it was served.
+        arrived_late = (requested_s < previous_ends) & (
+            self._begin - previous_ends > _MAX_CORE_WAIT_S
+        )
+        self._arrival_s = np.where(arrived_late, self._begin, requested_s)
+        self._busy_starts = np.flatnonzero(~is_answer & (self._arrival_s >= previous_ends))
+        """The check-ins that arrived at an idle root."""
 
-    def cause_of_wait(self, rank: int, leaf: _Leaf) -> _Cause | None:
-        """Return the cause of a wait for a root's answer; None if no root's answer came in this
-        stretch.
+        self._first_served_s = np.full(int(self._peer.max(initial=0)) + 1, np.inf)
+        np.minimum.at(self._first_served_s, self._peer, self._begin)
 
-        The time since the root was last idle is the root's own. The chain continues with the rank
-        whose check-in ended that idleness.
+    def has_begun_serving(self, rank: int, interval: _Interval) -> bool:
+        """Return whether a root had begun to serve `rank` before this interval ended."""
+        return rank < len(self._first_served_s) and bool(self._first_served_s[rank] < interval.end)
+
+    def cause_of_wait(self, rank: int, interval: _Interval) -> _Cause | None:
+        """Return why a root answered `rank` only in this interval; None if none answered in it.
+
+        The time since the root was last idle is the root's. The critical path continues with the
+        rank whose check-in began that busy period.
         """
-        answer = self._answers.get(rank)
-        if answer is None or not leaf.since <= self._begin[answer] < leaf.end:
+        answer = self._answer_by_rank.get(rank)
+        if answer is None or not interval.since <= self._begin[answer] < interval.end:
             return None
-        first = int(self._idle[np.searchsorted(self._idle, answer, side="right") - 1])
-        who = f"root {self._root[answer]}"
-        return _Cause(int(self._peer[first]), float(self._last_request_s[first]), "serve", who)
+        check_in = self._busy_starts[np.searchsorted(self._busy_starts, answer, side="right") - 1]
+        root = f"root {self._root[answer]}"
+        return _Cause(int(self._peer[check_in]), float(self._arrival_s[check_in]), "serve", root)
 
 
-def _last_request_s(
-    spans: Spans, ranks: npt.NDArray[np.int32], by: npt.NDArray[np.float64]
+def _last_request_times(
+    spans: Recording, ranks: npt.NDArray[np.int32], until_s: npt.NDArray[np.float64]
 ) -> npt.NDArray[np.float64]:
-    """Return for each of `ranks` when it began its last request to a root before the time in `by`.
-    Without a request that is the time in `by` itself.
+    """Return for each i when `ranks[i]` began its last request to a root up to `until_s[i]`, or
+    `until_s[i]` itself if it made none.
     """
-    asked = np.flatnonzero(spans.peer == PEER_ROOT)
-    if not len(asked):
-        return by
-    asked = asked[np.lexsort((spans.begin[asked], spans.rank[asked]))]
-    whole_s = 2 * max(float(by.max(initial=0.0)), float(spans.end.max(initial=0.0)), 1e-9)
-    keys = spans.rank[asked] + spans.begin[asked] / whole_s
-    at = asked[np.maximum(np.searchsorted(keys, ranks + by / whole_s, side="right") - 1, 0)]
-    return np.where(spans.rank[at] == ranks, spans.begin[at], by)
+    requests = np.flatnonzero(spans.peer == PEER_ROOT)
+    if not len(requests):
+        return until_s
+    requests = requests[np.lexsort((spans.begin[requests], spans.rank[requests]))]
+    # Times are scaled to below 1 and added to the rank, so that one binary search finds both.
+    scale_s = 2 * max(float(until_s.max(initial=0.0)), float(spans.end.max(initial=0.0)), 1e-9)
+    keys = spans.rank[requests] + spans.begin[requests] / scale_s
+    positions = np.searchsorted(keys, ranks + until_s / scale_s, side="right") - 1
+    latest = requests[np.maximum(positions, 0)]
+    return np.where(spans.rank[latest] == ranks, spans.begin[latest], until_s)
 
 
-def _merge_segments(found: list[PathSegment]) -> list[PathSegment]:
-    """Merge consecutive stretches that differ only in their times."""
-    joined: list[PathSegment] = []
-    for each in found:
-        last = joined[-1] if joined else None
-        if last is not None and last[:3] == each[:3]:
-            joined[-1] = last._replace(until_s=each.until_s)
-        else:
-            joined.append(each)
-    return joined
+def _merge_segments(segments: list[PathSegment]) -> list[PathSegment]:
+    """Merge consecutive segments that differ only in their times."""
+    by_activity = groupby(segments, key=attrgetter("who", "phase", "what"))
+    groups = (list(group) for _, group in by_activity)
+    return [group[0]._replace(until_s=group[-1].until_s) for group in groups]

@@ -1,8 +1,8 @@
-"""Find how a noise-free quantity grows with the number of ranks, as a sum of terms such as n or n
+"""Finds how a noise-free quantity grows with the number of ranks, as a sum of terms such as n or n
 log n with factors of 0 or more.
 
 Only sums count that are everywhere within TOLERANCE of the values. Of these the one with the fewest
-terms is chosen, and among equally short ones the closest. Pure.
+terms is chosen, and among equally short ones the closest.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -22,13 +22,11 @@ TERMS: dict[str, Callable[[Array], Array]] = {
     "n log n": lambda n: n * np.log2(n),
     "n²": lambda n: n**2,
 }
-"""The terms that a law may consist of, by name."""
+"""The terms that a sum may consist of, by name."""
 TOLERANCE = 0.03
-"""The largest relative error of a law that counts as right."""
+"""The largest relative error of a sum that is accepted."""
 MIN_SHARE_SHOWN = 0.03
-"""The smallest share of the whole, at the largest size, with which a term is named in a
-law's text.
-"""
+"""The smallest share of the value at the largest size with which a term is named in the text."""
 NONE_FITS = "none fits"
 """The text where no sum of up to three terms is within TOLERANCE."""
 NOT_ENOUGH_SIZES = "not enough sizes"
@@ -36,11 +34,11 @@ NOT_ENOUGH_SIZES = "not enough sizes"
 ALL_ZERO = "0"
 """The text where all values are 0."""
 MIN_SIZES = 4
-"""The number of sizes that a law needs."""
+"""The number of sizes that a fit needs."""
 
 
 class Law(NamedTuple):
-    """A sum of terms. Without shares there is no law, and `text` says why."""
+    """A fitted sum of terms. If `shares` is empty nothing fits, and `text` has the reason."""
 
     text: str
     """The names of its terms, for example `n² + n`. The term that is largest at the largest size
@@ -50,33 +48,35 @@ class Law(NamedTuple):
     """The share of each term in the whole at the largest size."""
 
     def growth_factor(self, largest: int, n: int) -> float:
-        """Return the ratio of the value at `n` ranks to the value at the largest size."""
-        ends = np.array([largest, n], dtype=float)
-        at = {name: TERMS[name](ends) for name in self.shares}
-        return float(sum(share * at[name][1] / at[name][0] for name, share in self.shares.items()))
+        """Return the ratio of the value at `n` ranks to the value at `largest`, the largest size
+        that was fitted.
+        """
+        factor = 0.0
+        for name, share in self.shares.items():
+            at_largest, at_n = TERMS[name](np.array([largest, n], dtype=float))
+            factor += share * at_n / at_largest
+        return float(factor)
 
 
 def law_of(sizes: Sequence[int], values: Sequence[float]) -> Law:
-    """Return the law by which `values` grow with `sizes`, which ascend."""
-    n, y = np.array(sizes, dtype=float), np.array(values, dtype=float)
-    if not y.any():
+    """Fit noise-free `values` at ascending numbers of ranks with the shortest sum of TERMS, such as
+    `n² + n`, that is within TOLERANCE of all of them.
+    """
+    n, observed = np.array(sizes, dtype=float), np.array(values, dtype=float)
+    if not observed.any():
         return Law(ALL_ZERO, {})
     if len(n) < MIN_SIZES:
         return Law(NOT_ENOUGH_SIZES, {})
-    if (y <= 0).any():
+    if (observed <= 0).any():
         return Law(NONE_FITS, {})
-    for count in (1, 2, 3):
-        fits = [_fit(names, n, y) for names in combinations(TERMS, count)]
-        error, names, factors = min(fits, key=lambda fit: fit[0])
+    for term_count in (1, 2, 3):
+        fits = [_fit_terms(names, n, observed) for names in combinations(TERMS, term_count)]
+        error, factors = min(fits, key=lambda fit: fit[0])
         if error <= TOLERANCE:
-            last = {
-                name: factor * float(TERMS[name](n[-1:])[0])
-                for name, factor in zip(names, factors, strict=True)
-            }
-            shares = {name: value / sum(last.values()) for name, value in last.items()}
-            shown = sorted(
-                (name for name in shares if shares[name] >= MIN_SHARE_SHOWN), key=shares.__getitem__
-            )
+            at_largest = {name: factors[name] * float(TERMS[name](n)[-1]) for name in factors}
+            shares = {name: value / sum(at_largest.values()) for name, value in at_largest.items()}
+            shown = [name for name in shares if shares[name] >= MIN_SHARE_SHOWN]
+            shown.sort(key=lambda name: shares[name])
             return Law(" + ".join(reversed(shown)), shares)
     return Law(NONE_FITS, {})
 
@@ -84,36 +84,35 @@ def law_of(sizes: Sequence[int], values: Sequence[float]) -> Law:
 def predict_growth_factor(by_size: Mapping[int, float], n: int) -> float:
     """Return the ratio of the expected value at `n` ranks to the value at the largest size.
 
-    It follows the law of the largest sizes. If there is none, it follows the power by which the
-    value grew between the last two sizes, limited to between n⁰ and n².
+    It follows the sum of terms that fits the largest sizes. If none does, it follows the power by
+    which the value grew between the last two sizes, limited to between n⁰ and n².
     """
-    known_at = [(size, value) for size, value in sorted(by_size.items()) if value > 0]
-    if not known_at:
+    points = [(size, value) for size, value in sorted(by_size.items()) if value > 0]
+    if not points:
         return 1.0
-    largest, _ = known_at[-1]
-    sizes, values = zip(*known_at[-MIN_SIZES:], strict=True)
-    law = law_of(sizes, values)
-    if law.shares:
-        return law.growth_factor(largest, n)
-    slope = exponent_between(*known_at[-2], *known_at[-1]) if len(known_at) > 1 else 1.0
+    largest, _ = points[-1]
+    sizes, values = zip(*points[-MIN_SIZES:], strict=True)
+    growth = law_of(sizes, values)
+    if growth.shares:
+        return growth.growth_factor(largest, n)
+    slope = exponent_between(*points[-2], *points[-1]) if len(points) > 1 else 1.0
     return float((n / largest) ** min(max(slope, 0.0), 2.0))
 
 
-def exponent_between(fewer: float, before: float, more: float, after: float) -> float:
-    """Return the p with which a value grows as nᵖ, if it is `before` at `fewer` ranks and `after`
-    at `more`.
-    """
-    return log(after / before) / log(more / fewer)
+def exponent_between(n1: float, value1: float, n2: float, value2: float) -> float:
+    """Return the exponent p of the curve c·nᵖ through (`n1`, `value1`) and (`n2`, `value2`)."""
+    return log(value2 / value1) / log(n2 / n1)
 
 
-def _fit(names: tuple[str, ...], n: Array, y: Array) -> tuple[float, tuple[str, ...], Array]:
-    """Return the largest relative error of the best sum of these terms, their names, and their
-    factors.
+def _fit_terms(names: Sequence[str], n: Array, observed: Array) -> tuple[float, dict[str, float]]:
+    """Fit a sum of the named TERMS to the values `observed` at sizes `n`, by non-negative least
+    squares. Return the largest relative error, and each term's factor.
     """
     from scipy.optimize import nnls  # here, since it takes 60 MiB that most commands do not need
 
-    terms = np.stack([TERMS[name](n) / y for name in names], axis=1)
+    # Dividing by the observed values makes the errors relative, and the target all ones.
+    terms = np.stack([TERMS[name](n) / observed for name in names], axis=1)
     scale = terms.max(axis=0)
     factors, _ = nnls(terms / scale, np.ones(len(n)))
     error = float(np.abs(terms / scale @ factors - 1).max())
-    return error, names, factors / scale
+    return error, dict(zip(names, factors / scale, strict=True))

@@ -1,4 +1,4 @@
-"""The curve that a growth law draws from the largest measured size to the target size. Pure."""
+"""Computes the curve that a chart shows from the largest measured size to the target size."""
 
 import numpy as np
 
@@ -9,23 +9,24 @@ _POINTS = 40
 
 
 def curve(
-    law: str, largest: tuple[int, float], target: tuple[int, float]
+    complexity: str, largest: tuple[int, float], target: tuple[int, float]
 ) -> tuple[list[float], list[float]] | None:
-    """Return the sizes and values of a curve through `largest` and `target`, which are both (ranks,
-    value).
+    """Return the sizes and values of a curve from `largest` to `target`, which are both (ranks,
+    value); None if no curve joins them.
 
-    The curve is a constant plus the term of `law`, or a power of n if TERMS has no such law. Return
-    None if no curve leads from one to the other.
+    The curve is a constant plus the term of TERMS that `complexity` names, or else a power of n.
     """
-    (fewer, begin), (more, end) = largest, target
-    if fewer >= more or begin <= 0 or end <= 0:
+    (first_n, first_value), (last_n, last_value) = largest, target
+    if first_n >= last_n or first_value <= 0 or last_value <= 0:
         return None
-    n = np.geomspace(fewer, more, _POINTS)
-    term = TERMS.get(law)
+    n = np.geomspace(first_n, last_n, _POINTS)
+    term = TERMS.get(complexity)
     if term is None:
-        values = begin * (end / begin) ** (np.log(n / fewer) / np.log(more / fewer))
+        values = first_value * (last_value / first_value) ** (
+            np.log(n / first_n) / np.log(last_n / first_n)
+        )
         return n.tolist(), values.tolist()
     shape = term(n)
     rise = shape[-1] - shape[0]
     share = (shape - shape[0]) / rise if rise else np.linspace(0.0, 1.0, _POINTS)
-    return n.tolist(), (begin + (end - begin) * share).tolist()
+    return n.tolist(), (first_value + (last_value - first_value) * share).tolist()

@@ -1,14 +1,13 @@
-"""Weigh ways to grow, laws and others, by how well they explain measured values, and predict other
-sizes from all of them.
+"""Weighs growth models by how well they explain measured values, and predicts other sizes from all
+of them (Bayesian model averaging).
 
-Each way to grow is a mixture of two shapes that are 1 at the largest size: a constant and a law, a
-constant and a power, a constant and a step, or two laws. Its level and the share of the lesser
-shape are unknown. The likelihood of a way is the mean over all shares, so that a way with more
-freedom has no advantage from it. No single way is chosen: several may be possible. Laws are known
-here by their shape alone, not by name. Pure.
+Each model is a mixture of two shapes that are 1 at the largest size: a constant and a term such as
+n log n, a constant and a power, a constant and a step, or two terms. Its level and the share of the
+slower shape are unknown. The likelihood of a model is the mean over all shares, so that a model
+with more freedom has no advantage from it. No single model is chosen: several may be possible.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
@@ -21,8 +20,8 @@ POWERS = np.round(np.arange(0.25, 3.01, 0.025), 3)
 _LOG_ODDS = np.arange(-12.0, 7.01, 0.05)
 """The logarithms of share / (1 - share) for each of `_SHARES`."""
 _SHARES = 1 / (1 + np.exp(-_LOG_ODDS))
-"""The considered shares of the lesser shape at the largest size. Two neighbours differ by at most 5
-%.
+"""The shares of the slower shape, at the largest size, that are considered. Two neighbours differ
+by at most 5 %.
 """
 _UNIFORM_PRIOR = _SHARES * (1 - _SHARES)
 """Weights that make all shares between 0 and 1 equally likely."""
@@ -31,13 +30,11 @@ _LOG_UNIFORM_PRIOR = 1 - _SHARES
 _WEIGHTS = (
     _UNIFORM_PRIOR / _UNIFORM_PRIOR.sum() / 2 + _LOG_UNIFORM_PRIOR / _LOG_UNIFORM_PRIOR.sum() / 2
 )
-"""The prior odds of each share: half of them spread evenly from 0 to 1, half on small shares,
-however small.
-"""
+"""The prior of each share: half of it is uniform from 0 to 1, half is log-uniform."""
 _NORMAL_QUANTILES = np.array([-1.64, -0.67, 0.0, 0.67, 1.64])
 """Five values that stand for a standard normal distribution."""
 _MAX_LOG_WEIGHT_GAP = 20.0
-"""How far below the best a logarithmic weight may be before it is ignored. Even all ignored ways
+"""How far below the best a logarithmic weight may be before it is ignored. Even all ignored models
 together would not count.
 """
 MIN_DEGREES_OF_FREEDOM, MAX_DEGREES_OF_FREEDOM = 2, 20
@@ -49,30 +46,39 @@ even to noise that is known exactly, since the systematic error is only assumed.
 
 
 class GrowthModels(NamedTuple):
-    """Candidate growth models ("ways"), each a mixture of two shapes. The arrays have a row for
-    each model and a column for each size.
+    """Candidate growth models, each a mixture of two shapes. The arrays have a row for each model
+    and a column for each size.
     """
 
-    lesser: Floats
+    slower: Floats
     """The shape that grows more slowly."""
-    greater: Floats
+    faster: Floats
     """The shape that grows faster."""
 
 
 class Measurements(NamedTuple):
     """The measured values, one for each size."""
 
+    n: Floats
+    """The sizes, in ranks."""
     values: Floats
-    off: Floats
+    relative_errors: Floats
     """The relative standard error of each value."""
-    freedom: float
+    noise_dof: float
     """The degrees of freedom with which the errors are known: the number of measured values beyond
     one for each size, or infinity if the caller knows the errors.
     """
 
+    def without(self, index: int) -> "Measurements":
+        """Return these measurements without the size at `index`."""
+        keep = np.arange(len(self.n)) != index
+        return Measurements(
+            self.n[keep], self.values[keep], self.relative_errors[keep], self.noise_dof
+        )
+
 
 class _Likelihoods(NamedTuple):
-    """The likelihood of each way (a row) with each share (a column), given the measured values."""
+    """The likelihood of the measured values under each model (a row) with each share (a column)."""
 
     logs: Floats
     """The logarithm of the likelihood, with the weight of the share included."""
@@ -81,16 +87,16 @@ class _Likelihoods(NamedTuple):
 
 
 def mix_with_constant(shapes: Sequence[Floats]) -> GrowthModels:
-    """Return the mixtures of a constant with each of `shapes`."""
-    greater = np.stack(shapes)
-    return GrowthModels(np.ones_like(greater), greater)
+    """Return a model for each of `shapes`: the mixture of a constant with that shape."""
+    faster = np.stack(shapes)
+    return GrowthModels(np.ones_like(faster), faster)
 
 
 def mix_pairs(shapes: Sequence[Floats]) -> GrowthModels:
-    """Return the mixtures of each two of `shapes`, which are ordered from slow to fast growth."""
-    lesser, greater = np.triu_indices(len(shapes), 1)
+    """Return a model for each pair of `shapes`, which are ordered from slow to fast growth."""
+    slower, faster = np.triu_indices(len(shapes), 1)
     rows = np.stack(shapes)
-    return GrowthModels(rows[lesser], rows[greater])
+    return GrowthModels(rows[slower], rows[faster])
 
 
 def power_models(n: Floats, largest: float) -> GrowthModels:
@@ -101,61 +107,65 @@ def power_models(n: Floats, largest: float) -> GrowthModels:
 
 
 def step_models(n: Floats, sizes: Floats) -> GrowthModels:
-    """Return the ways to grow that jump up at one of `sizes`. Apart from the jump, a value is
-    constant or grows as `n`.
+    """Return the models, evaluated at `n`, that jump up at one of the measured `sizes`. Apart from
+    the jump, a model is constant or linear.
     """
-    after = np.stack([np.where(n >= size, 1.0, 0.0) for size in sizes[1:]])
-    flat, rising = np.ones_like(after), np.tile(n / sizes[-1], (len(after), 1))
-    return GrowthModels(np.concatenate([flat, rising]), np.concatenate([after, rising * after]))
+    steps = np.stack([np.where(n >= size, 1.0, 0.0) for size in sizes[1:]])
+    flat, linear = np.ones_like(steps), np.tile(n / sizes[-1], (len(steps), 1))
+    return GrowthModels(np.concatenate([flat, linear]), np.concatenate([steps, linear * steps]))
 
 
-def log_evidence(ways: GrowthModels, measured: Measurements) -> Floats:
-    """Return the logarithm of each way's likelihood, as the mean over its shares."""
-    return np.asarray(np.logaddexp.reduce(_compute_likelihoods(ways, measured).logs, axis=-1))
+def log_evidence(models: GrowthModels, measured: Measurements) -> Floats:
+    """Return the logarithm of each model's likelihood, averaged over the mixing shares."""
+    return np.asarray(np.logaddexp.reduce(_compute_likelihoods(models, measured).logs, axis=-1))
 
 
 def predict_range(
-    families: Sequence[tuple[GrowthModels, GrowthModels]], measured: Measurements, odds: float
+    families: Iterable[tuple[GrowthModels, GrowthModels]], measured: Measurements, coverage: float
 ) -> tuple[float, float, float]:
-    """Return the low end, the median and the high end of what all families predict for one size.
-    The truth lies between the ends with probability `odds`.
+    """Predict the value at one size from all models, each weighted by its likelihood. Return the
+    low end, the median and the high end of the interval that has probability `coverage`.
 
-    A family is a pair of the same ways to grow: once at the measured sizes, and once at the size to
-    predict, as one column. All families have the same weight, however many ways they contain.
+    A family is a pair of the same models: evaluated at the measured sizes, and at the size to
+    predict. All families have the same prior weight, however many models they contain.
     """
-    logs, said = [], []
-    for known, asked in families:
-        likely = _compute_likelihoods(known, measured)
-        there = _log_mixtures(asked)[..., 0]
-        logs.append((likely.logs - np.log(len(likely.logs))).ravel())
-        said.append((likely.levels + there).ravel())
-    off = _NORMAL_QUANTILES / np.sqrt(np.sum(1 / measured.off**2))  # errors of the level
-    weights, values = np.concatenate(logs), np.concatenate(said)
-    counts = weights > weights.max() - _MAX_LOG_WEIGHT_GAP
-    weights = np.repeat(weights[counts], len(off))
-    values = (values[counts, None] + off).ravel()
-    order = np.argsort(values)
-    sums = np.cumsum(np.exp(weights[order] - weights.max()))
-    wanted = np.array([(1 - odds) / 2, 0.5, (1 + odds) / 2]) * sums[-1]
-    low, middle, high = np.exp(values[order][np.searchsorted(sums, wanted)])
-    return float(low), float(middle), float(high)
+    weight_parts, prediction_parts = [], []
+    for at_measured, at_target in families:
+        likelihoods = _compute_likelihoods(at_measured, measured)
+        weight_parts.append((likelihoods.logs - np.log(len(likelihoods.logs))).ravel())
+        prediction_parts.append((likelihoods.levels + _log_mixtures(at_target)[..., 0]).ravel())
+    log_weights, log_values = np.concatenate(weight_parts), np.concatenate(prediction_parts)
+    # The fitted level is itself uncertain, so each prediction is spread over a few quantiles.
+    level_errors = _NORMAL_QUANTILES / np.sqrt(np.sum(1 / measured.relative_errors**2))
+    relevant = log_weights > log_weights.max() - _MAX_LOG_WEIGHT_GAP
+    log_weights = np.repeat(log_weights[relevant], len(level_errors))
+    log_values = (log_values[relevant, None] + level_errors).ravel()
+    # Weighted quantiles of the predictions.
+    order = np.argsort(log_values)
+    cumulative = np.cumsum(np.exp(log_weights[order] - log_weights.max()))
+    quantiles = np.array([(1 - coverage) / 2, 0.5, (1 + coverage) / 2]) * cumulative[-1]
+    low, median, high = np.exp(log_values[order][np.searchsorted(cumulative, quantiles)])
+    return float(low), float(median), float(high)
 
 
-def _log_mixtures(ways: GrowthModels) -> Floats:
-    """Return the logarithm of the mixtures, by way, share and size."""
+def _log_mixtures(models: GrowthModels) -> Floats:
+    """Return the logarithm of `share × slower + (1 - share) × faster`, as an array indexed by
+    model, share and size.
+    """
     share = _SHARES[:, None]
-    mixed = share * ways.lesser[:, None, :] + (1 - share) * ways.greater[:, None, :]
+    mixed = share * models.slower[:, None, :] + (1 - share) * models.faster[:, None, :]
     return np.asarray(np.log(mixed))
 
 
-def _compute_likelihoods(ways: GrowthModels, measured: Measurements) -> _Likelihoods:
-    """Compare each way and share with the measured values. Student's t distribution accounts for
-    errors that are themselves only known from a few values.
+def _compute_likelihoods(models: GrowthModels, measured: Measurements) -> _Likelihoods:
+    """Return the likelihood of each model with each mixing share, at its best-fitting level.
+
+    The errors follow Student's t distribution, since their size is known only from a few values.
     """
-    precision = 1 / measured.off**2
-    apart = np.log(measured.values) - _log_mixtures(ways)
-    levels = apart @ precision / precision.sum()
-    chis = (apart - levels[..., None]) ** 2 @ precision
-    freedom = min(max(measured.freedom, MIN_DEGREES_OF_FREEDOM), MAX_DEGREES_OF_FREEDOM)
-    logs = -(freedom + len(measured.values) - 1) / 2 * np.log1p(chis / freedom)
+    precision = 1 / measured.relative_errors**2
+    log_ratios = np.log(measured.values) - _log_mixtures(models)
+    levels = log_ratios @ precision / precision.sum()
+    chi_squared = (log_ratios - levels[..., None]) ** 2 @ precision
+    dof = min(max(measured.noise_dof, MIN_DEGREES_OF_FREEDOM), MAX_DEGREES_OF_FREEDOM)
+    logs = -(dof + len(measured.values) - 1) / 2 * np.log1p(chi_squared / dof)
     return _Likelihoods(logs + np.log(_WEIGHTS), levels)

@@ -1,43 +1,28 @@
-"""Summarize the spans of many ranks as a picture of few cells, each showing the phase in which most
-of its ranks were; and select the spans of single ranks.
+"""Summarizes the spans of many ranks as a heat map, in which each cell shows the phase that most of
+its ranks were in, and selects the spans of single ranks.
 
-A rank's phase is that of its innermost span. Each column of the picture shows the middle of its
-time, so a span that lies between two such moments is in no cell. Everything is arithmetic on
-arrays: 2 million spans take seconds.
+A rank's phase is that of its innermost span. Each column samples the middle of its period, so a
+span that lies between two such moments is in no cell. Everything is vectorized: 2 million spans
+take seconds.
 """
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
+
+from emucoll.harness.results.spans import Recording
+
+_Integers = npt.NDArray[np.int64]
 
 NO_PHASE = 0
 """The value of a cell whose ranks are in no phase: not started, between two phases, or done."""
 
 
-class Spans(Protocol):
-    """The spans of all ranks, as in `emucoll.harness.results.recording`. Those of each rank are in
-    the order of their ends.
-    """
-
-    @property
-    def names(self) -> list[str]: ...  # noqa: D102
-    @property
-    def rank(self) -> npt.NDArray[np.int32]: ...  # noqa: D102
-    @property
-    def phase(self) -> npt.NDArray[np.uint16]: ...  # noqa: D102
-    @property
-    def begin(self) -> npt.NDArray[np.float64]: ...  # noqa: D102
-    @property
-    def end(self) -> npt.NDArray[np.float64]: ...  # noqa: D102
-
-
 @dataclass(frozen=True)
 class Heatmap:
-    """A picture with a row for each group of ranks and a column for each period."""
+    """A grid with a row for each group of ranks and a column for each period."""
 
     cells: npt.NDArray[np.int32]
     """The phase of each cell: `NO_PHASE`, or 1 plus an index into the spans' names."""
@@ -69,94 +54,87 @@ class Lane:
     """The number of spans that are missing, which are the shortest."""
 
 
-def build_heatmap(all_spans: Spans, columns: int = 400, rows: int = 300) -> Heatmap | None:
-    """Return the picture of all spans; None if there are none."""
-    if not len(all_spans.rank):
+def build_heatmap(spans: Recording, columns: int = 400, rows: int = 300) -> Heatmap | None:
+    """Return a grid of rank groups by time, in which each cell has the phase that most of its ranks
+    were in; None if there are no spans.
+    """
+    if not len(spans.rank):
         return None
-    nranks = int(all_spans.rank.max()) + 1
-    from_s = min(0.0, float(all_spans.begin.min()))
-    until_s = max(float(all_spans.end.max()), from_s + 1e-9)
-    per_s = columns / (until_s - from_s)
-    first = np.ceil((all_spans.begin - from_s) * per_s - 0.5).astype(np.int64)
-    last = np.ceil((all_spans.end - from_s) * per_s - 0.5).astype(np.int64)
+    nranks = int(spans.rank.max()) + 1
+    rows = min(rows, nranks)
+    rank_edges = np.ceil(np.arange(rows + 1) * nranks / rows).astype(np.int64)
+    from_s = min(0.0, float(spans.begin.min()))
+    until_s = max(float(spans.end.max()), from_s + 1e-9)
+    # A span covers the columns whose middle lies within it.
+    columns_per_s = columns / (until_s - from_s)
+    first_column = np.ceil((spans.begin - from_s) * columns_per_s - 0.5).astype(np.int64)
+    widths = np.ceil((spans.end - from_s) * columns_per_s - 0.5).astype(np.int64) - first_column
     # A rank's spans are in the order of their ends. In reverse, outer spans come first, and inner
     # ones are painted over them.
-    seen = np.flatnonzero(last > first)[::-1]
-    rank_edges = -(-np.arange(min(rows, nranks) + 1, dtype=np.int64) * nranks // min(rows, nranks))
-    row = np.searchsorted(rank_edges, all_spans.rank[seen], side="right") - 1
-    by_row = np.argsort(row, kind="stable")
-    seen, bounds = seen[by_row], np.searchsorted(row[by_row], np.arange(len(rank_edges)))
-    values = len(all_spans.names) + 1
-    cells = np.zeros((len(rank_edges) - 1, columns), dtype=np.int32)
-    shares = np.zeros(values)
-    for at, (low, high) in enumerate(pairwise(rank_edges)):
-        spans = seen[bounds[at] : bounds[at + 1]]
-        grid = _phase_grid(
-            all_spans, spans, first[spans], last[spans], int(low), int(high), columns
+    visible = np.flatnonzero(widths > 0)[::-1]
+    span_rows = np.searchsorted(rank_edges, spans.rank[visible], side="right") - 1
+    by_row = np.argsort(span_rows, kind="stable")
+    spans_by_row = np.split(visible[by_row], np.searchsorted(span_rows[by_row], np.arange(1, rows)))
+
+    value_count = len(spans.names) + 1  # the phases, and NO_PHASE
+    cells = np.zeros((rows, columns), dtype=np.int32)
+    totals = np.zeros(value_count)
+    for row, indices in enumerate(spans_by_row):
+        first_rank, end_rank = rank_edges[row : row + 2]
+        starts = (spans.rank[indices].astype(np.int64) - first_rank) * columns + first_column[
+            indices
+        ]
+        grid = np.full((end_rank - first_rank, columns), NO_PHASE, dtype=np.int64)
+        _fill_ranges(
+            grid.ravel(), starts, widths[indices], spans.phase[indices].astype(np.int64) + 1
         )
-        counts = np.bincount(
-            (grid + values * np.arange(columns)).ravel(), minlength=values * columns
-        )
-        by_column = counts.reshape(columns, values)
-        cells[at] = by_column.argmax(axis=1)
-        shares += by_column.sum(axis=0)
-    edges_s = np.linspace(from_s, until_s, columns + 1)
-    return Heatmap(cells, edges_s, rank_edges, shares / (nranks * columns))
+        # Each column gets bins of its own, so that one bincount makes all their histograms.
+        bins = (grid + value_count * np.arange(columns)).ravel()
+        counts = np.bincount(bins, minlength=value_count * columns).reshape(columns, value_count)
+        cells[row] = counts.argmax(axis=1)
+        totals += counts.sum(axis=0)
+    time_edges_s = np.linspace(from_s, until_s, columns + 1)
+    return Heatmap(cells, time_edges_s, rank_edges, totals / (nranks * columns))
 
 
-def _phase_grid(
-    all_spans: Spans,
-    spans: npt.NDArray[np.int64],
-    first: npt.NDArray[np.int64],
-    last: npt.NDArray[np.int64],
-    low: int,
-    high: int,
-    columns: int,
-) -> npt.NDArray[np.int64]:
-    """Return 1 plus the innermost phase for each of the ranks from `low` up to `high`, and for each
-    column. 0: no phase.
+def _fill_ranges(
+    array: _Integers, starts: _Integers, lengths: _Integers, values: _Integers
+) -> None:
+    """Set `array[start : start + length] = value` for all ranges, vectorized. Where ranges overlap,
+    the later one wins.
     """
-    grid = np.zeros((high - low, columns), dtype=np.int64)
-    lengths = last - first
-    starts = (all_spans.rank[spans].astype(np.int64) - low) * columns + first
-    before = np.cumsum(lengths) - lengths
-    # The cells of all spans one after another. Where two are the same, numpy keeps the last.
-    at = np.repeat(starts - before, lengths) + np.arange(int(lengths.sum()))
-    grid.ravel()[at] = np.repeat(all_spans.phase[spans].astype(np.int64) + 1, lengths)
-    return grid
+    offsets = np.cumsum(lengths) - lengths
+    indices = np.repeat(starts - offsets, lengths) + np.arange(int(lengths.sum()))
+    array[indices] = np.repeat(values, lengths)
 
 
 def rank_totals_s(
-    all_spans: Spans, before: Collection[str] = ()
+    spans: Recording, excluded_phases: Collection[str] = ()
 ) -> tuple[list[int], npt.NDArray[np.float64]]:
     """Return, in ascending order, the ranks that have spans, and for each the seconds from the
-    begin of its first span to the end of its last.
-
-    Phases in `before`, which precede a rank's own time, do not count.
+    start of its first span to the end of its last. Spans of `excluded_phases` do not count.
     """
-    own = ~np.isin(
-        all_spans.phase, [at for at, name in enumerate(all_spans.names) if name in before]
-    )
-    nranks = int(all_spans.rank.max(initial=-1)) + 1
+    excluded = [phase for phase, name in enumerate(spans.names) if name in excluded_phases]
+    counted = ~np.isin(spans.phase, excluded)
+    nranks = int(spans.rank.max(initial=-1)) + 1
     began, ended = np.full(nranks, np.inf), np.full(nranks, -np.inf)
-    np.minimum.at(began, all_spans.rank[own], all_spans.begin[own])
-    np.maximum.at(ended, all_spans.rank[own], all_spans.end[own])
-    there = np.flatnonzero(np.isfinite(began))
-    return there.tolist(), (ended - began)[there]
+    np.minimum.at(began, spans.rank[counted], spans.begin[counted])
+    np.maximum.at(ended, spans.rank[counted], spans.end[counted])
+    ranks = np.flatnonzero(np.isfinite(began))
+    return ranks.tolist(), (ended - began)[ranks]
 
 
-def lane(all_spans: Spans, rank: int, most: int = 500) -> Lane:
-    """Return the spans of `rank`, at most the `most` longest."""
-    spans = np.flatnonzero(all_spans.rank == rank)[::-1]
-    lengths = all_spans.end[spans] - all_spans.begin[spans]
-    kept = np.sort(np.argsort(-lengths, kind="stable")[:most])
-    spans = spans[kept]
-    begin, end = all_spans.begin[spans], all_spans.end[spans]
-    around = (begin[:, None] <= begin) & (end[:, None] >= end)
-    around = np.triu(around, k=1)  # only spans before it in the order can contain it
-    depth = around.sum(axis=0)
-    own_s = end - begin
-    for at in np.flatnonzero(depth):
-        own_s[np.flatnonzero(around[:, at])[-1]] -= end[at] - begin[at]
-    left_out = len(lengths) - len(kept)
-    return Lane(rank, all_spans.phase[spans], begin, end, depth, own_s, left_out)
+def lane(spans: Recording, rank: int, max_spans: int = 500) -> Lane:
+    """Return the `max_spans` longest spans of `rank`, with their nesting depth and self time."""
+    indices = np.flatnonzero(spans.rank == rank)[::-1]  # reversed, outer spans come first
+    lengths = spans.end[indices] - spans.begin[indices]
+    kept = indices[np.sort(np.argsort(-lengths, kind="stable")[:max_spans])]
+    begin, end = spans.begin[kept], spans.end[kept]
+    # contains[i, j]: span i contains span j, which is possible only for i < j.
+    contains = np.triu((begin[:, None] <= begin) & (end[:, None] >= end), k=1)
+    depth = contains.sum(axis=0)
+    self_s = end - begin
+    for child in np.flatnonzero(depth):
+        parent = np.flatnonzero(contains[:, child])[-1]
+        self_s[parent] -= end[child] - begin[child]
+    return Lane(rank, spans.phase[kept], begin, end, depth, self_s, len(indices) - len(kept))

@@ -1,4 +1,4 @@
-"""Choose the ranks of a run that are worth a look, and name them. Pure."""
+"""Chooses the ranks of a run that are worth a look, and labels them."""
 
 import re
 from collections.abc import Sequence
@@ -19,36 +19,36 @@ def extremes(ranks: Sequence[int], totals: npt.NDArray[np.float64]) -> dict[str,
     if not len(ranks):
         return {}
     by_total = np.argsort(totals, kind="stable")
-    places = {"slowest": -1, "median": (len(ranks) - 1) // 2, "fastest": 0}
-    return {note: ranks[by_total[place]] for note, place in places.items()}
+    positions = {"slowest": -1, "median": (len(ranks) - 1) // 2, "fastest": 0}
+    return {label: ranks[by_total[position]] for label, position in positions.items()}
 
 
 def name_ranks(
     ranks: Sequence[int],
     totals: npt.NDArray[np.float64],
     ranks_per_host: RanksPerHost,
-    asked: Sequence[int] | None,
+    requested: Sequence[int] | None,
 ) -> dict[int, str]:
-    """Return the ranks to show in ascending order, with names such as `rank 57 (slowest)`.
+    """Return labels such as `rank 57 (slowest)` for the ranks to show, in ascending order.
 
-    They are the ranks in `asked` or, if that is None, rank 0, the slowest, the median, the fastest
-    and the leaders of the first hosts. `ranks` are all ranks in ascending order, which include
-    those in `asked`, and `totals` are their seconds.
+    These are the `requested` ranks or, if that is None, the slowest, the median, the fastest, and
+    the leaders (first ranks) of the first hosts. `ranks` are all ranks, ascending, and `totals`
+    their seconds.
     """
     hosts = HostMap(max(ranks, default=0) + 1, ranks_per_host)
     notes: dict[int, list[str]] = {}
     for note, rank in extremes(ranks, totals).items():
         notes.setdefault(rank, []).append(note)
-    if asked is None:
+    if requested is None:
         leaders = (hosts.ranks_of(host).start for host in range(MAX_LEADERS_SHOWN))
-        asked = [*notes, *set(leaders).intersection(ranks)]
-    names = {}
-    for rank in sorted(set(asked)):
-        said = notes.get(rank, [])
+        requested = [*notes, *set(leaders).intersection(ranks)]
+    labels = {}
+    for rank in sorted(set(requested)):
+        rank_notes = notes.get(rank, [])
         if rank == hosts.beside(rank).start and ranks_per_host != 1:
-            said = [*said, f"leader of host {hosts.host_of(rank)}"]
-        names[rank] = f"rank {rank} ({', '.join(said)})" if said else f"rank {rank}"
-    return names
+            rank_notes = [*rank_notes, f"leader of host {hosts.host_of(rank)}"]
+        labels[rank] = f"rank {rank} ({', '.join(rank_notes)})" if rank_notes else f"rank {rank}"
+    return labels
 
 
 def natural_sort_key(name: str) -> list[tuple[bool, int | str]]:

@@ -1,9 +1,7 @@
-"""Arrange a rank's spans as trees, so that they can be drawn one below the other.
+"""Arranges a rank's spans as trees, so that a trace viewer can stack them.
 
-Spans are given in the order in which they ended. Most of them nest. Spans of Tasks that a rank runs
-concurrently may overlap, and are put into different lanes.
-
-Pure. Times are numbers of any unit.
+Spans are given in the order in which they ended, with times in any unit. Most of them nest. Spans
+of tasks that a rank runs concurrently may overlap, and are put into different lanes.
 """
 
 from collections.abc import Iterable
@@ -32,26 +30,26 @@ def nest(spans: Iterable[tuple[str, int, int]]) -> list[list[SpanTree]]:
     lanes: list[list[SpanTree]] = []
     for index, (name, begin, end) in enumerate(spans):
         for lane in lanes:
-            count = _count_enclosed(lane, name, begin)
-            if count is not None:
+            enclosed = _count_enclosed(lane, name, begin)
+            if enclosed is not None:
                 break
-        else:
-            lane, count = [], 0
+        else:  # it overlaps a span in every lane
+            lane, enclosed = [], 0
             lanes.append(lane)
-        split = len(lane) - count
-        within = lane[split:]
+        split = len(lane) - enclosed
+        children = lane[split:]
         del lane[split:]
-        lane.append(SpanTree(index, name, begin, end, within))
+        lane.append(SpanTree(index, name, begin, end, children))
     return lanes
 
 
 def _count_enclosed(lane: list[SpanTree], name: str, begin: int) -> int | None:
-    """Return how many of the lane's last spans lie within a span that ends now; None if one of them
-    overlaps it.
+    """Return how many of the lane's last spans lie within the span `name`, which starts at `begin`
+    and ends after all of them; None if one of them overlaps it only partly.
     """
     count = 0
     for other in reversed(lane):
-        # An empty span at the outer one's start came before it, unless its name says otherwise.
+        # An empty span at the outer one's start came before it, unless its name is a child's.
         is_within = other.begin == begin and other.name.startswith(f"{name}.")
         if other.end < begin or (other.end == begin and not is_within):
             break

@@ -1,13 +1,13 @@
-"""Turn the samples of servers and workers into curves over time: totals become rates, levels stay
-as they are.
+"""Turns the samples of servers and workers into curves over time: running totals become rates, and
+gauges stay as they are.
 
-A curve is a staircase: a value holds from its time until the next. Times are in seconds since the
-start barrier, and earlier samples are left out. Pure.
+A curve is a step function: a value holds from its time until the next. Times are in seconds since
+the start barrier, and earlier samples are left out.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 @dataclass(frozen=True)
 class Counter:
-    """One curve. The arrays have one entry for each stair."""
+    """One curve. The arrays have one entry for each step."""
 
     name: str
     unit: str
@@ -25,16 +25,13 @@ class Counter:
     """The values, in `unit`."""
 
 
-@dataclass(frozen=True)
-class _Column:
+class _Column(NamedTuple):
     """How one column of a recording is shown."""
 
     name: str
     unit: str
     form: Literal["rate", "level"]
-    """`rate` for a total that is shown as its change per second, `level` for a value that is shown
-    as it is.
-    """
+    """`rate` for a running total that is shown as its change per second, `level` for a gauge."""
     factor: float = 1.0
     """The factor that converts the recorded unit to the shown one."""
 
@@ -53,36 +50,23 @@ _COLUMNS = {
 
 
 def counters_of(series: Mapping[str, npt.NDArray[np.float64]]) -> list[Counter]:
-    """Return the curves of one process from its columns in a recording
-    (`emucoll.harness.results.recording`).
+    """Convert one process's samples to curves. `series` has the sample times under `t`, and an
+    array for each sampled column.
     """
-    t = series["t"]
-    found = []
-    for column, shown in _COLUMNS.items():
-        values = series.get(column)
+    times = series["t"]
+    elapsed_s = np.diff(times)
+    usable = (elapsed_s > 0) & (times[1:] > 0)  # the periods between samples that end after time 0
+    first = max(0, int(np.searchsorted(times, 0.0, side="right")) - 1)  # the sample valid at time 0
+    counters = []
+    for key, column in _COLUMNS.items():
+        samples = series.get(key)
         # A column that could not always be read has fewer values, whose times are unknown.
-        if values is None or len(values) != len(t):
+        if samples is None or len(samples) != len(times):
             continue
-        curve = _rate(t, values) if shown.form == "rate" else _level(t, values)
-        found.append(Counter(shown.name, shown.unit, curve[0], shown.factor * curve[1]))
-    return found
-
-
-def _rate(
-    t: npt.NDArray[np.float64], totals: npt.NDArray[np.float64]
-) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
-    """Return the times and the mean rate between each two samples."""
-    passed_s = np.diff(t)
-    shown = (passed_s > 0) & (t[1:] > 0)
-    rates = np.diff(totals)[shown] / passed_s[shown]
-    return np.maximum(t[:-1][shown], 0.0), rates
-
-
-def _level(
-    t: npt.NDArray[np.float64], values: npt.NDArray[np.float64]
-) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
-    """Return the times and values as sampled. The last sample before the start counts as the value
-    at the start.
-    """
-    first = max(0, int(np.searchsorted(t, 0.0, side="right")) - 1)
-    return np.maximum(t[first:], 0.0), values[first:]
+        if column.form == "rate":
+            at_s, values = times[:-1][usable], np.diff(samples)[usable] / elapsed_s[usable]
+        else:
+            at_s, values = times[first:], samples[first:]
+        at_s = np.maximum(at_s, 0.0)
+        counters.append(Counter(column.name, column.unit, at_s, column.factor * values))
+    return counters

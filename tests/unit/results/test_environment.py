@@ -10,7 +10,7 @@ from emucoll.harness.results import environment
 from emucoll.harness.results.environment import read_environment
 
 
-def test_it_says_what_this_machine_says() -> None:
+def test_environment_matches_this_machine() -> None:
     here = read_environment("uvloop")
     assert here.version == emucoll.__version__
     assert here.python == platform.python_version()
@@ -37,19 +37,19 @@ def test_cores_are_those_of_the_affinity(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_an_unlimited_hard_limit_is_what_the_kernel_allows(monkeypatch: pytest.MonkeyPatch) -> None:
     unlimited = (1024, resource.RLIM_INFINITY)
     monkeypatch.setattr(resource, "getrlimit", lambda which: unlimited)
-    monkeypatch.setattr(environment, "_first_line_of", lambda path: "1048576")
+    monkeypatch.setattr(environment, "_read_first_line", lambda path: "1048576")
     assert read_environment("asyncio").nofile == 1048576
-    monkeypatch.setattr(environment, "_first_line_of", lambda path: None)
+    monkeypatch.setattr(environment, "_read_first_line", lambda path: None)
     assert read_environment("asyncio").nofile is None
 
 
-def test_what_the_system_does_not_tell_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*args: object, **more: object) -> None:
+def test_unavailable_values_are_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*args: object, **more: object) -> None:
         raise OSError("not here")
 
-    monkeypatch.setattr(os, "getloadavg", refuse)
-    monkeypatch.setattr(os, "sysconf", refuse)
-    monkeypatch.setattr(Path, "open", refuse)
+    monkeypatch.setattr(os, "getloadavg", fail)
+    monkeypatch.setattr(os, "sysconf", fail)
+    monkeypatch.setattr(Path, "open", fail)
     monkeypatch.setattr(platform, "processor", lambda: "")
     here = read_environment("asyncio")
     assert (here.load_average, here.memory_bytes, here.cpu_model) == (None, None, None)

@@ -45,9 +45,9 @@ def written(**changes: Any) -> bytes:
         ({"spec__inject": [{"target": "rank", "rank": 3, "what": "forget"}]}, "forget"),
     ],
 )
-def test_a_word_that_is_not_known_is_told(changes: dict[str, Any], word: str) -> None:
+def test_an_unknown_value_gives_a_warning(changes: dict[str, Any], word: str) -> None:
     result = from_json(written(**changes))
-    [warning] = [each for each in result.warnings if each.code == NOT_KNOWN]
+    [warning] = [entry for entry in result.warnings if entry.code == NOT_KNOWN]
     assert repr(word) in warning.text
     result.warnings.remove(warning)
     before = whole_run()
@@ -58,14 +58,14 @@ def test_a_word_that_is_not_known_is_told(changes: dict[str, Any], word: str) ->
     )
 
 
-def test_what_is_known_beside_it_is_kept() -> None:
+def test_known_values_beside_an_unknown_one_are_kept() -> None:
     faults = [{"target": "switch"}, {"target": "rank", "rank": 3, "what": "raise"}]
     result = from_json(written(spec__inject=faults))
     assert result.spec is not None
     assert result.spec.inject == (RankFault(rank=3, what="raise"),)
 
 
-def test_a_word_in_many_places_is_told_once() -> None:
+def test_a_repeated_unknown_value_is_reported_once() -> None:
     finding = {
         "entity": "rank",
         "phase": "bootstrap",
@@ -88,7 +88,7 @@ def test_a_word_in_many_places_is_told_once() -> None:
     "changes",
     [{"nranks": "many"}, {"phases": [{"mean_s": 1.0}]}, {"phases__0__kind": 7}, {"phases": {}}],
 )
-def test_a_mistake_stays_one(changes: dict[str, Any]) -> None:
+def test_other_mismatches_are_still_errors(changes: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match="not a result of emucoll"):
         from_json(written(**changes))
 
@@ -101,13 +101,13 @@ def test_names_and_keys_that_are_not_known() -> None:
     assert unknown_keys(written(racks=[{"name": "a"}], tunnels=[]), RunResult) == ["racks"]
 
 
-def test_a_comparison_says_what_it_does_not_know(tmp_path: Path) -> None:
+def test_a_comparison_warns_of_unknown_values(tmp_path: Path) -> None:
     file = tmp_path / "newer.json"
     file.write_bytes(written(phases__0__kind="emulated"))
     pair = classify_operands([str(file), str(file)])
     assert isinstance(pair, Pair)
     told = [
-        each.text for each in compare_runs(pair, force=False).warnings if each.code == NOT_KNOWN
+        entry.text for entry in compare_runs(pair, force=False).warnings if entry.code == NOT_KNOWN
     ]
     assert len(told) == 1
     assert "'emulated'" in told[0]
@@ -120,4 +120,4 @@ def test_an_index_of_stored_runs_with_a_column_more(tmp_path: Path) -> None:
         index.execute("ALTER TABLE runs ADD COLUMN racks")
     library.add_to_index({"two": (1, whole_run())})
     found, count = library.find({})
-    assert ([each.id for each in found], count) == (["one", "two"], 2)
+    assert ([entry.id for entry in found], count) == (["one", "two"], 2)

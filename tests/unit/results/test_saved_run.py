@@ -34,7 +34,7 @@ def refused(directory: Path) -> str:
     return str(error.value)
 
 
-def test_what_was_kept(kept: Path) -> None:
+def test_a_saved_run_is_loaded(kept: Path) -> None:
     run = load_recorded(str(kept))
     result, times = load(kept)
     recording = load_recording(str(kept))
@@ -59,9 +59,9 @@ def test_a_run_without_recording(copied: Path, tmp_path: Path) -> None:
     assert "it failed before its end, and such a run keeps no recording" in refused(copied)
 
 
-def test_damaged_and_of_two_runs(copied: Path) -> None:
+def test_damaged_or_mismatched_files_are_rejected(copied: Path) -> None:
     result, times = load(copied)
-    save(result, {name: each[1:] for name, each in times.items()}, copied)
+    save(result, {name: seconds[1:] for name, seconds in times.items()}, copied)
     assert "its files do not belong together" in refused(copied)
     save(result, times, copied)
     (copied / "recording.npz").write_bytes(b"PK")
@@ -69,7 +69,7 @@ def test_damaged_and_of_two_runs(copied: Path) -> None:
         load_recorded(str(copied))
 
 
-def test_ranks_that_are_none_or_ran_elsewhere(copied: Path) -> None:
+def test_missing_and_external_ranks_are_rejected(copied: Path) -> None:
     result, times = load(copied)
     assert result.spec is not None
     result.spec = structs.replace(result.spec, external_ranks=(2, 7))

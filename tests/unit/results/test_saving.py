@@ -20,7 +20,7 @@ def test_a_second_writer_is_refused_until_the_first_has_ended(tmp_path: Path) ->
         assert list((tmp_path / "out").iterdir()) == []
 
 
-def test_what_cannot_be_saved_is_told() -> None:
+def test_a_failed_save_gives_a_warning() -> None:
     def save() -> None:
         raise UsageError("No space left on device")
 

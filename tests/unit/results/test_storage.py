@@ -41,7 +41,7 @@ def test_what_was_saved_is_loaded(tmp_path: Path) -> None:
     assert files(tmp_path / "out" / "deep") == ["ranks.npz", "result.json"]
 
 
-def test_the_files_need_nothing_of_ours(tmp_path: Path) -> None:
+def test_files_are_readable_without_emucoll(tmp_path: Path) -> None:
     save(failure_result("x"), RANKS, tmp_path)
     assert json.loads((tmp_path / "result.json").read_text())["schema"] == "emucoll.run/1"
     with np.load(tmp_path / "ranks.npz") as ranks:
@@ -112,7 +112,7 @@ def test_a_result_is_only_there_when_its_times_are(
     assert files(tmp_path) == ["ranks.npz"]
 
 
-def test_times_of_another_shape_are_our_own_fault(tmp_path: Path) -> None:
+def test_times_of_another_shape_fail_an_assertion(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="bootstrap"):
         save(failure_result("x"), {"bootstrap": np.zeros((2, 2))}, tmp_path)
 
@@ -184,7 +184,7 @@ def test_a_file_may_have_the_longest_name_that_there_is(tmp_path: Path, name: st
 
 
 @pytest.mark.parametrize("name", ["x" * 300, "a\0b", "file/below", "."])
-def test_a_file_that_cannot_be_is_refused_before(tmp_path: Path, name: str) -> None:
+def test_an_unwritable_file_is_rejected_in_advance(tmp_path: Path, name: str) -> None:
     (tmp_path / "file").write_text("mine")
     with pytest.raises(UsageError, match=r"cannot write .*; choose another place with --out"):
         check_file_writable(f"{tmp_path}/{name}")

@@ -21,7 +21,7 @@ STACKS = [["main", "a", "b"], ["main", "a"], ["main", "c"], ["main", "a", "b"], 
 SECONDS = [1.0, 2.0, 4.0, 8.0, 16.0]
 
 
-def told(flame: Flame) -> dict[str, tuple[float, float]]:
+def exported(flame: Flame) -> dict[str, tuple[float, float]]:
     """By the way to a node its own and its whole time."""
     ways = [flame.names[0]]
     for name, parent in list(zip(flame.names, flame.parents, strict=True))[1:]:
@@ -29,9 +29,9 @@ def told(flame: Flame) -> dict[str, tuple[float, float]]:
     return dict(zip(ways, zip(flame.own_s, flame.total_s, strict=True), strict=True))
 
 
-def test_what_was_seen_alike_is_one() -> None:
+def test_equal_stacks_are_merged() -> None:
     flame = merge("all", STACKS, SECONDS)
-    assert told(flame) == {
+    assert exported(flame) == {
         "all": (16, 31),
         "all/main": (0, 15),
         "all/main/a": (2, 11),
@@ -42,15 +42,20 @@ def test_what_was_seen_alike_is_one() -> None:
     assert flame.exponents == [None] * 5
 
 
-def test_a_function_that_calls_itself_is_as_deep_as_it_was() -> None:
+def test_recursion_keeps_its_depth() -> None:
     flame = merge("all", [["f", "f", "f"], ["f"]], [1.0, 1.0])
-    assert told(flame) == {"all": (0, 2), "all/f": (1, 2), "all/f/f": (0, 1), "all/f/f/f": (1, 1)}
+    assert exported(flame) == {
+        "all": (0, 2),
+        "all/f": (1, 2),
+        "all/f/f": (0, 1),
+        "all/f/f/f": (1, 1),
+    }
 
 
-def test_each_function_grows_by_its_own_law() -> None:
+def test_each_function_is_extrapolated_by_its_own_growth() -> None:
     laws = {"b": FunctionGrowth(10.0, 2.0), "a": FunctionGrowth(2.0, 1.0)}
     flame = merge("all", STACKS[:4], SECONDS[:4], laws)
-    ways = told(flame)
+    ways = exported(flame)
     assert ways["all/main/a/b"] == (90, 90)
     assert ways["all/main/a"] == (4, 94)
     assert ways["all/main/c"] == (4, 4), "of which nothing is known: as before"
@@ -61,7 +66,7 @@ def test_each_function_grows_by_its_own_law() -> None:
     assert exponents["all"] == exponents["all/main"] == exponents["all/main/a"]
 
 
-def test_of_what_is_mostly_unknown_no_exponent_is_told() -> None:
+def test_no_exponent_if_most_of_the_time_has_none() -> None:
     laws = {"a": FunctionGrowth(1.0, 1.0)}
     assert merge("all", [["a"], ["b"]], [1.0, 3.0], laws).exponents == [None, 1.0, None]
     assert merge("all", [["a"], ["b"]], [3.0, 1.0], laws).exponents == [1.0, 1.0, None]
@@ -69,9 +74,9 @@ def test_of_what_is_mostly_unknown_no_exponent_is_told() -> None:
     assert unknown_share([], [], laws) == 0.0
 
 
-def test_what_is_small_goes_and_stays_in_the_totals() -> None:
+def test_pruned_nodes_stay_in_the_totals() -> None:
     flame = prune(merge("all", STACKS, SECONDS), least_share=0.2)
-    assert told(flame) == {
+    assert exported(flame) == {
         "all": (16, 31),
         "all/main": (0, 15),
         "all/main/a": (2, 11),
@@ -84,12 +89,12 @@ def test_what_is_small_goes_and_stays_in_the_totals() -> None:
     st.integers(1, 12),
     st.floats(0.0, 0.5),
 )
-def test_a_cut_tree_is_one(stacks: list[list[str]], most: int, least: float) -> None:
+def test_a_pruned_tree_is_consistent(stacks: list[list[str]], most: int, least: float) -> None:
     whole = merge("all", stacks, [1.0] * len(stacks))
     flame = prune(whole, least, most)
     assert len(flame.names) <= most
     assert flame.total_s[0] == len(stacks)
-    assert set(told(flame).items()) <= set(told(whole).items())
+    assert set(exported(flame).items()) <= set(exported(whole).items())
     for at, parent in enumerate(flame.parents):
         assert parent < at
         below = sum(flame.total_s[i] for i, each in enumerate(flame.parents) if each == at)

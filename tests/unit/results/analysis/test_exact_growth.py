@@ -42,7 +42,7 @@ def test_shares_are_those_at_the_largest_size() -> None:
     assert law.shares["n²"] == pytest.approx(quadratic / (quadratic + linear), rel=1e-6)
 
 
-def test_what_no_sum_gives_is_said() -> None:
+def test_the_reason_is_given_if_no_sum_fits() -> None:
     assert law_of(SIZES, growing(lambda n: n**-0.5)).text == NONE_FITS
     assert law_of(SIZES, [1.0, 5.0, 1.0, 5.0, 1.0, 5.0]).text == NONE_FITS
     assert law_of(SIZES, [0.0] * 6).text == ALL_ZERO
@@ -61,5 +61,5 @@ def test_what_no_sum_gives_is_said() -> None:
         ({1024: 0.0}, 1.0),
     ],
 )
-def test_what_is_beyond_the_sizes_goes_on_growing(by_size: dict[int, float], times: float) -> None:
+def test_growth_is_extrapolated_beyond_the_sizes(by_size: dict[int, float], times: float) -> None:
     assert predict_growth_factor(by_size, 2048) == pytest.approx(times)

@@ -41,7 +41,7 @@ def counts(values: np.ndarray, repeats: int, draws: int = 20) -> Counter[str]:
     "law", [pytest.param(law, marks=() if law in FEW else pytest.mark.broad) for law in TERMS]
 )
 @pytest.mark.parametrize("constant", [0.0, 0.1, 1.0])
-def test_the_law_is_found_and_the_exponent_in_its_interval(law: str, constant: float) -> None:
+def test_complexity_and_exponent_are_recovered(law: str, constant: float) -> None:
     draws = [fit_growth(SIZES, noisy(series(law, constant), 5, seed)) for seed in range(20)]
     assert sum(bool(told.fits) and told.fits[0].law == law for told in draws) >= 14
     assert sum(law in {fit.law for fit in told.fits} for told in draws) >= 19
@@ -74,11 +74,11 @@ def test_without_noise_it_is_exact(law: str) -> None:
         [5.0, 4.0, 3.0, 2.0, 1.0],
     ],
 )
-def test_what_no_law_makes_has_none(values: list[float]) -> None:
+def test_irregular_growth_fits_no_class(values: list[float]) -> None:
     assert counts(np.array(values), 5)["none fits"] >= 19
 
 
-def test_a_power_that_is_no_law_has_its_exponent() -> None:
+def test_a_power_between_classes_has_its_exponent() -> None:
     told = fit_growth(SIZES, noisy(np.array(SIZES, dtype=float) ** 1.5, 5, 1))
     assert told.answer == "none fits"
     assert told.exponent is not None
@@ -90,7 +90,7 @@ def test_a_step_has_no_exponent() -> None:
     assert told == type(told)("none fits")
 
 
-def test_laws_that_cannot_be_told_apart_stand_together() -> None:
+def test_indistinguishable_classes_are_all_reported() -> None:
     """A constant that is twice what grows, once each: n and n log n look alike."""
     told = fit_growth(SIZES, noisy(series("n", 2.0), 1, 3))
     assert {"n", "n log n"} <= {fit.law for fit in told.fits}
@@ -103,7 +103,7 @@ def test_few_sizes_are_not_enough() -> None:
     assert fit_growth((64, 64, 128, 256, 512), [[1.0]] * 5).answer == "not enough evidence"
 
 
-def test_nothing_has_no_law() -> None:
+def test_all_zeros_have_no_class() -> None:
     assert fit_growth(SIZES, [[0.0, 0.0]] * 5).answer == "nothing"
     assert fit_growth(SIZES, [[0.0], [0.0], [0.0], [0.0], [1.0]]).answer == "none fits"
 
@@ -121,17 +121,17 @@ def counted(means: list[float], seed: int) -> tuple[list[list[float]], list[floa
     return [[float(count)] for count in seen], [count**-0.5 if count else np.inf for count in seen]
 
 
-def test_few_samples_say_less_than_many() -> None:
+def test_few_samples_give_a_wider_interval() -> None:
     """Growing as n, from 20 counts (22 % off) to 320: noise that one number for all has not."""
     draws = [
         fit_growth(SIZES, *counted([20 * n / SIZES[0] for n in SIZES], seed)) for seed in range(40)
     ]
     assert sum("n" in {fit.law for fit in told.fits} for told in draws) >= 36
     exponents = [told.exponent for told in draws if told.exponent is not None]
-    assert sum(each.low - 0.005 <= 1 <= each.high + 0.005 for each in exponents) >= 36
+    assert sum(case.low - 0.005 <= 1 <= case.high + 0.005 for case in exponents) >= 36
 
 
-def test_what_is_known_stands_in_for_what_repetitions_show() -> None:
+def test_known_errors_replace_estimated_ones() -> None:
     samples = noisy(series("n", 0.1), 2, 1)
     few, many = (fit_growth(SIZES, samples, [off] * len(SIZES)).exponent for off in (0.2, 0.0))
     assert few is not None
@@ -141,7 +141,7 @@ def test_what_is_known_stands_in_for_what_repetitions_show() -> None:
 
 def test_a_size_at_which_nothing_was_counted_is_left_out() -> None:
     seen = [[0.0], [4.0], [8.0], [16.0], [32.0], [64.0]]
-    off = [np.inf, *(each[0] ** -0.5 for each in seen[1:])]
+    off = [np.inf, *(case[0] ** -0.5 for case in seen[1:])]
     without = fit_growth(SIZES, seen[1:], off[1:])
     assert fit_growth((64, *SIZES), seen, off) == without
     assert without.fits[0].law == "n"
@@ -149,7 +149,7 @@ def test_a_size_at_which_nothing_was_counted_is_left_out() -> None:
     assert fit_growth(SIZES, seen[:5], off[:5]).answer == "not enough evidence"
 
 
-def test_what_was_counted_no_more_at_the_largest_size_has_no_law() -> None:
+def test_zero_at_the_largest_size_fits_no_class() -> None:
     assert fit_growth((*SIZES, 4096), [[4.0]] * 5 + [[0.0]], [0.5] * 6).answer == "none fits"
 
 
@@ -162,9 +162,9 @@ def test_a_size_that_is_given_twice_is_known_better() -> None:
     assert twice.high - twice.low < 0.8 * (once.high - once.low)
 
 
-def test_laws_are_right_and_intervals_hold_over_many_series() -> None:
+def test_classes_and_intervals_hold_over_many_series() -> None:
     """60 series, four times over: as in `tests/interop/test_growth_laws.py`."""
-    told = [(each, fit_growth(each.sizes, each.samples)) for each in drawn(seed=2, times=4)]
+    told = [(case, fit_growth(case.sizes, case.samples)) for case in drawn(seed=2, times=4)]
     lawful = [pair for pair in told if pair[0].kind in TERMS]
     others = [pair for pair in told if pair[0].kind not in TERMS]
     share = {
@@ -183,22 +183,22 @@ def test_laws_are_right_and_intervals_hold_over_many_series() -> None:
 
 
 @pytest.mark.parametrize(("repeats", "noise"), [(5, 0.05), (1, 0.05), (3, 0.2)])
-def test_what_is_said_of_a_larger_size_has_a_range_that_holds(repeats: int, noise: float) -> None:
+def test_the_predicted_range_covers_the_truth(repeats: int, noise: float) -> None:
     """Of 16 to 64 times as many ranks as were measured, steps and sums of two laws included."""
     covered, exponents = [], []
-    for each in drawn(seed=3, repeats=repeats, noise=noise):
-        told = fit_growth(each.sizes, each.samples)
-        said = told.at(TARGET)
-        assert said is not None
-        assert said.low <= said.value <= said.high
-        covered.append(0.97 * said.low <= each.at_target <= 1.03 * said.high)
-        if each.exponent is not None:
-            exponents.append(is_covered(each, told))
+    for case in drawn(seed=3, repeats=repeats, noise=noise):
+        told = fit_growth(case.sizes, case.samples)
+        predicted = told.at(TARGET)
+        assert predicted is not None
+        assert predicted.low <= predicted.value <= predicted.high
+        covered.append(0.97 * predicted.low <= case.at_target <= 1.03 * predicted.high)
+        if case.exponent is not None:
+            exponents.append(is_covered(case, told))
     assert np.mean(covered) >= 0.9
     assert np.mean(exponents) >= 0.9
 
 
-def test_noise_that_no_repetition_shows_says_little_of_a_larger_size() -> None:
+def test_hidden_noise_widens_the_predicted_range() -> None:
     """A server's CPU at few ranks, once each, 30 % off."""
     values = np.array([[0.011], [0.009], [0.017], [0.013], [0.026]])
     noise, clear = (
@@ -207,20 +207,20 @@ def test_noise_that_no_repetition_shows_says_little_of_a_larger_size() -> None:
     )
     assert noise is not None
     assert noise.high > 30 * noise.low
-    said = clear.at(98304)
-    assert said is not None
-    assert said.high < 3 * said.low
+    predicted = clear.at(98304)
+    assert predicted is not None
+    assert predicted.high < 3 * predicted.low
 
 
-def test_a_law_with_no_noise_says_one_thing_of_a_larger_size() -> None:
+def test_noise_free_growth_has_a_narrow_range() -> None:
     told = fit_growth(SIZES, [[v, v] for v in series("n²", 0.2)], [0.0] * 5)
-    said = told.at(98304)
-    assert said is not None
-    assert said.value == told.fits[0].at(98304)
-    assert said.low < said.value < said.high < 2 * said.low
+    predicted = told.at(98304)
+    assert predicted is not None
+    assert predicted.value == told.fits[0].at(98304)
+    assert predicted.low < predicted.value < predicted.high < 2 * predicted.low
 
 
-def test_what_has_no_law_says_something_of_a_larger_size() -> None:
+def test_growth_without_a_class_is_still_extrapolated() -> None:
     power = fit_growth(SIZES, noisy(np.array(SIZES, dtype=float) ** 1.5, 5, 1)).at(SIZES[-1] * 4)
     assert power is not None
     assert power.low <= 8 * SIZES[-1] ** 1.5 <= power.high < 1.3 * power.low
@@ -229,6 +229,6 @@ def test_what_has_no_law_says_something_of_a_larger_size() -> None:
     assert 4.5 < step.low <= step.high < 5.5
 
 
-def test_nothing_says_nothing_of_a_larger_size() -> None:
+def test_no_prediction_without_usable_values() -> None:
     assert fit_growth(SIZES, [[0.0]] * 5).at(98304) is None
     assert fit_growth(SIZES[:4], [[1.0]] * 4).at(98304) is None

@@ -12,7 +12,7 @@ from emucoll.harness.results.analysis.growth_curve import curve
         ("none fits", lambda n: n**1.5),
     ],
 )
-def test_a_line_goes_through_both_ends_in_the_shape_of_its_law(law: str, at: object) -> None:
+def test_the_curve_joins_both_ends_in_the_shape_of_its_class(law: str, at: object) -> None:
     assert callable(at)
     line = curve(law, (64, at(64)), (4096, at(4096)))
     assert line is not None
@@ -24,5 +24,7 @@ def test_a_line_goes_through_both_ends_in_the_shape_of_its_law(law: str, at: obj
 @pytest.mark.parametrize(
     ("largest", "target"), [((64, 1.0), (64, 1.0)), ((64, 0.0), (128, 1.0)), ((64, 1.0), (128, 0))]
 )
-def test_no_line_where_none_leads(largest: tuple[int, float], target: tuple[int, float]) -> None:
+def test_no_curve_for_impossible_ends(
+    largest: tuple[int, float], target: tuple[int, float]
+) -> None:
     assert curve("n", largest, target) is None

@@ -74,18 +74,20 @@ def test_every_cell_is_as_painted_one_by_one(spans: list[tuple[int, int, int, in
     seen = build_heatmap(recorded(*given_), columns=40, rows=6)
     assert seen is not None
     width = seen.time_edges_s[1]
-    for rank in range(max(each[0] for each in spans) + 1):
+    for rank in range(max(entry[0] for entry in spans) + 1):
         for column in range(40):
             middle = (column + 0.5) * width
             over = [
-                each[1] + 1 for each in given_ if each[0] == rank and each[2] <= middle < each[3]
+                entry[1] + 1
+                for entry in given_
+                if entry[0] == rank and entry[2] <= middle < entry[3]
             ]
             assert seen.cells[rank, column] == (over[0] if over else NO_PHASE)
 
 
-def test_nothing_recorded_is_no_picture() -> None:
+def test_an_empty_recording_has_no_heatmap() -> None:
     assert build_heatmap(recorded()) is None
-    assert [len(each) for each in rank_totals_s(recorded())] == [0, 0]
+    assert [len(entry) for entry in rank_totals_s(recorded())] == [0, 0]
 
 
 def test_a_rank_spends_time_from_its_first_span_to_the_end_of_its_last() -> None:
@@ -96,7 +98,7 @@ def test_a_rank_spends_time_from_its_first_span_to_the_end_of_its_last() -> None
     assert seconds.tolist() == [2.5, 10.0]
 
 
-def test_a_lane_has_the_outer_spans_first_and_says_what_it_leaves_out() -> None:
+def test_a_lane_has_outer_spans_first_and_counts_omitted_ones() -> None:
     recording = recorded(
         (0, 1, 2.0, 4.0), (1, 0, 0.0, 9.0), (0, 1, 4.0, 4.5), (0, 0, 1.0, 6.0), (0, 2, 6.0, 8.0)
     )
@@ -105,6 +107,6 @@ def test_a_lane_has_the_outer_spans_first_and_says_what_it_leaves_out() -> None:
     assert whole.depth.tolist() == [0, 0, 1, 1]
     assert whole.own_s.tolist() == [2.0, 2.5, 0.5, 2.0]
     assert whole.left_out == 0
-    longest = lane(recording, 0, most=2)
+    longest = lane(recording, 0, max_spans=2)
     assert (longest.end - longest.begin).tolist() == [2.0, 5.0]
     assert longest.left_out == 2

@@ -14,28 +14,28 @@ SPANS = st.lists(
 
 
 def walk(nodes: list[SpanTree]) -> list[SpanTree]:
-    return [each for node in nodes for each in (node, *walk(node.within))]
+    return [span for node in nodes for span in (node, *walk(node.within))]
 
 
 def shape(nodes: list[SpanTree]) -> list[object]:
-    return [(each.name, shape(each.within)) if each.within else each.name for each in nodes]
+    return [(span.name, shape(span.within)) if span.within else span.name for span in nodes]
 
 
 @given(SPANS)
 def test_every_span_is_there_and_none_overlaps(spans: list[tuple[str, int, int]]) -> None:
     lanes = nest(spans)
-    found = sorted(walk([node for lane in lanes for node in lane]), key=lambda each: each.index)
-    assert [each.index for each in found] == list(range(len(spans)))
-    for each, (name, begin, end) in zip(found, spans, strict=True):
-        assert (each.name, each.begin, each.end) == (name, begin, end)
-    siblings = [*lanes, *(each.within for each in found)]
+    found = sorted(walk([node for lane in lanes for node in lane]), key=lambda span: span.index)
+    assert [span.index for span in found] == list(range(len(spans)))
+    for span, (name, begin, end) in zip(found, spans, strict=True):
+        assert (span.name, span.begin, span.end) == (name, begin, end)
+    siblings = [*lanes, *(span.within for span in found)]
     for row in siblings:
         assert all(one.end <= other.begin for one, other in pairwise(row))
-    assert all(each.begin <= inner.begin for each in found for inner in each.within)
-    assert all(inner.end <= each.end for each in found for inner in each.within)
+    assert all(span.begin <= inner.begin for span in found for inner in span.within)
+    assert all(inner.end <= span.end for span in found for inner in span.within)
 
 
-def test_without_length_it_is_where_its_name_says() -> None:
+def test_an_empty_span_nests_by_its_name() -> None:
     spans = [("a.b", 0, 0), ("a.c", 0, 3), ("a", 0, 4), ("d", 4, 4)]
     [lane] = nest(spans)
     assert shape(lane) == [("a", ["a.b", "a.c"]), "d"]

@@ -13,7 +13,7 @@ def test_the_extremes() -> None:
     assert extremes([], np.array([])) == {}
 
 
-def test_without_a_choice() -> None:
+def test_default_ranks_are_labelled() -> None:
     assert name_ranks(range(10), TOTALS, 4, None) == {
         0: "rank 0 (leader of host 0)",
         1: "rank 1 (fastest)",
@@ -24,12 +24,12 @@ def test_without_a_choice() -> None:
     }
 
 
-def test_of_a_choice_what_is_known() -> None:
+def test_requested_ranks_are_labelled() -> None:
     names = name_ranks(range(10), TOTALS, 1, (7, 3))
     assert list(names.items()) == [(3, "rank 3 (slowest)"), (7, "rank 7")]
 
 
-def test_ranks_that_ran_elsewhere_are_not_looked_at() -> None:
+def test_external_ranks_are_skipped() -> None:
     ranks = [1, 2, 5, 6, 7]
     names = name_ranks(ranks, np.array([3.0, 1.0, 2.0, 5.0, 4.0]), 2, None)
     assert names == {
@@ -39,13 +39,13 @@ def test_ranks_that_ran_elsewhere_are_not_looked_at() -> None:
     }
 
 
-def test_one_rank_is_all_of_it() -> None:
+def test_a_single_rank_is_every_extreme() -> None:
     assert name_ranks([0], np.array([1.0]), 8, None) == {
         0: "rank 0 (slowest, median, fastest, leader of host 0)"
     }
 
 
-def test_numbers_count_as_such() -> None:
+def test_numbers_in_names_sort_numerically() -> None:
     names = ["worker 10", "store", "worker 9", "root", "worker 100"]
     assert sorted(names, key=natural_sort_key) == [
         "root",
