@@ -7,12 +7,13 @@ from collections.abc import Callable, Sequence
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.check.run import modules_of
+from emucoll.harness.scaling.check.run import list_user_modules
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
-    checked_out,
+    Tree,
     is_revision,
+    temporary_worktree,
     working_tree,
 )
 from emucoll.harness.scaling.compare.operands import Pair, Runs
@@ -20,7 +21,7 @@ from emucoll.harness.scaling.compare.operands import Pair, Runs
 
 def are_revisions(names: Sequence[str]) -> bool:
     """Return whether `names` are two git revisions and not files."""
-    return len(names) == 2 and all(not os.path.exists(n) and is_revision(n) for n in names)
+    return len(names) == 2 and all(not os.path.exists(name) and is_revision(name) for name in names)
 
 
 def run_revisions(
@@ -35,31 +36,24 @@ def run_revisions(
     Raises UsageError if a revision cannot be checked out, or cannot run its own code.
     """
     here = working_tree()
-    results: tuple[list[RunResult], list[RunResult]] = ([], [])
+    schedule = [run for turn in range(repeat) for run in runs if turn == 0 or not run.is_simulated]
+    pairs: list[dict[Tree, RunResult]] = []
     with (
-        checked_out(here, base) as old,
-        checked_out(here, candidate) as new,
-        SideBySide(here, [old, new], modules_of(runs)) as side_by_side,
+        temporary_worktree(here, base) as old,
+        temporary_worktree(here, candidate) as new,
+        SideBySide(here, [old, new], list_user_modules(runs)) as side_by_side,
     ):
-        trees = old, new
-        pending = [
-            run
-            for number in range(repeat)
-            for run in runs
-            if number == 0 or run.spec.world != "virtual"
-        ]
-        for done, run in enumerate(pending):
-            progress(" ".join(run.words), done / len(pending))
-            order = 1 if done % 2 else -1  # the tree that starts first alternates
-            pair = side_by_side.run([(tree, run.words) for tree in trees[::order]])[::order]
-            missing = set.intersection(*(side_by_side.imports[tree].missing for tree in trees))
-            if missing and not any(result.ok for result in pair):
+        for done, run in enumerate(schedule):
+            progress(" ".join(run.words), done / len(schedule))
+            # The tree that starts first alternates.
+            pairs += side_by_side.run_in_all_trees([run.words], reverse=done % 2 == 0)
+            missing = side_by_side.imports[old].missing & side_by_side.imports[new].missing
+            if missing and not any(result.ok for result in pairs[-1].values()):
                 raise UsageError(
                     f"neither revision has the module {min(missing)}, which a run imports\n"
                     "commit it to both, or move it out of the repository and put it on PYTHONPATH"
                 )
-            for side, result in zip(results, pair, strict=True):
-                side.append(result)
-        names = old.name, new.name
-    before, after = (Runs(*side, is_sweep=True) for side in zip(names, results, strict=True))
+    before, after = (
+        Runs(tree.name, [pair[tree] for pair in pairs], is_sweep=True) for tree in (old, new)
+    )
     return Pair(before, after, in_pairs=True)

@@ -13,6 +13,7 @@ pairs each, in the same minutes).
 import os
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 ROTATION_INTERVAL_S = 0.02
@@ -29,14 +30,16 @@ class Process(Protocol):
 
 
 def partition_cores(count: int) -> list[list[int]]:
-    """Return the cores with which each of `count` processes begins: separate ones, or all cores for
-    each process if there are fewer cores than processes.
+    """Split this process's cores into `count` equal sets. If there are fewer cores than that, every
+    set has all of them.
     """
     cores = sorted(os.sched_getaffinity(0))
-    share = len(cores) // count
-    if not share:
+    per_process = len(cores) // count
+    if not per_process:
         return [cores] * count
-    return [cores[start : start + share] for start in range(0, share * count, share)]
+    return [
+        cores[start : start + per_process] for start in range(0, per_process * count, per_process)
+    ]
 
 
 def rotate_cores(processes: Sequence[Process]) -> None:
@@ -49,26 +52,18 @@ def rotate_cores(processes: Sequence[Process]) -> None:
     while any(process.poll() is None for process in processes):
         for process, cores in zip(processes, core_sets, strict=True):
             for thread in _thread_ids(process.pid):
-                try:
+                with suppress(OSError):  # the thread has ended
                     os.sched_setaffinity(thread, cores)
-                except OSError:  # the thread has ended
-                    continue
         time.sleep(ROTATION_INTERVAL_S)
         core_sets.append(core_sets.pop(0))
 
 
 def _thread_ids(pid: int) -> Iterator[int]:
     """Yield the ids of all threads of a process and of its descendants."""
-    try:
-        names = os.listdir(f"/proc/{pid}/task")
-    except OSError:
-        return
-    for name in names:
-        yield int(name)
-        try:
-            with open(f"/proc/{pid}/task/{name}/children") as children:
-                pids = children.read().split()
-        except OSError:
-            continue
-        for child in pids:
-            yield from _thread_ids(int(child))
+    # A process or thread may end at any time, and its files in /proc go with it.
+    with suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            yield int(thread)
+            with suppress(OSError), open(f"/proc/{pid}/task/{thread}/children") as children:
+                for child in children.read().split():
+                    yield from _thread_ids(int(child))

@@ -1,9 +1,8 @@
-"""The program of the server process that `emucoll.harness.scaling.check.forkserver_client` starts
-by this file's path. It imports a tree's emucoll once, and forks a process for each command that it
-reads from stdin.
+"""The fork server that `forkserver_client` starts by this file's path. It imports a checkout's
+emucoll once, and forks a process for each command that it reads from stdin.
 
-The tree may be of any revision. So this program depends on nothing in emucoll except where its
-command line begins, and ignores errors that the command itself will report better.
+The checkout may be of any revision. So this program imports emucoll's modules only by name, tries
+the names of each layout, and ignores errors that the command itself will report better.
 """
 
 import gc
@@ -23,6 +22,7 @@ _FORKSERVER_MODULES = (
     ),
     ("emucoll.harness.control.forker", "emucoll.harness.control.forking"),  # up to 0.2.0
 )
+"""The modules with `fork_here` and `serve` of the runtime's own fork server, in each layout."""
 
 
 def serve() -> None:
@@ -32,17 +32,18 @@ def serve() -> None:
     sys.path[0] = os.getcwd()  # as `python -m` has it
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the server ends when its stdin is closed
-    _fork_run_helper()
+    _start_worker_forkserver()
     for module in sys.argv[1:]:
         with suppress(Exception, SystemExit):
             importlib.import_module(module)
     gc.freeze()  # a command's garbage collection skips what is imported so far
+    # Move the protocol away from stdin and stdout, so that commands cannot disturb it.
     requests, answers = os.fdopen(os.dup(0), "rb", 0), os.dup(1)
     os.dup2(os.open(os.devnull, os.O_RDWR), 0)
     os.dup2(2, 1)
     for line in iter(requests.readline, b""):
         pid = os.fork()
-        if not pid:
+        if pid == 0:
             requests.close()
             os.close(answers)
             for number, handler in handlers.items():
@@ -54,36 +55,36 @@ def serve() -> None:
         os.write(answers, b"%d\n" % os.waitstatus_to_exitcode(status))
 
 
-def _fork_run_helper() -> None:
-    """Fork the helper that will start the processes of all commands' runs, before this process
-    imports modules that those do not need. Only this process returns; the helper ends in here.
+def _start_worker_forkserver() -> None:
+    """Fork the runtime's own fork server, which starts the workers and servers of all runs, before
+    this process imports modules that those do not need. Only the parent returns from here.
     """
     for client, server in _FORKSERVER_MODULES:
         try:
             control = importlib.import_module(client).fork_here()
         except (Exception, SystemExit):
             continue  # in the oldest revisions each run starts Python instead
-        if control is not None:
+        if control is not None:  # this is the child
             importlib.import_module(server).serve(control)
         return
 
 
 def _run_command(
-    arguments: list[str], cwd: str, environment: dict[str, str], out: str, err: str
+    arguments: list[str], cwd: str, environment: dict[str, str], stdout_path: str, stderr_path: str
 ) -> None:
     """Run the command in this process, with its own streams, environment and folder. Ends by
     SystemExit.
     """
-    for number, path in ((1, out), (2, err)):
+    for descriptor, path in ((1, stdout_path), (2, stderr_path)):
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
-        os.dup2(file, number)
+        os.dup2(file, descriptor)
         os.close(file)
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(cwd)
     sys.path[0] = cwd
     sys.argv = ["emucoll", *arguments]
-    tempfile.tempdir = None
+    tempfile.tempdir = None  # cached from the server's TMPDIR
     _entry_point()()
 
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from emucoll.errors import HarnessError
-from emucoll.harness.scaling.check import forkserver as forking
+from emucoll.harness.scaling.check import forkserver
 
 
 class ForkedCommand:
@@ -28,20 +28,20 @@ class ForkedCommand:
         self.returncode: int | None = None
 
     def wait(self, timeout: float | None = None) -> int:
-        """See subprocess.Popen.wait."""
+        """Wait for the command and return its exit code. Raises subprocess.TimeoutExpired."""
         if self.returncode is None:
             self.returncode = self._server.wait_for_exit(timeout)
         return self.returncode
 
     def poll(self) -> int | None:
-        """See subprocess.Popen.poll."""
+        """Return the command's exit code, or None while it runs."""
         try:
             return self.wait(0.0)
         except subprocess.TimeoutExpired:
             return None
 
     def terminate(self) -> None:
-        """See subprocess.Popen.terminate."""
+        """Send SIGTERM to the command, unless it has ended."""
         if self.poll() is None:
             os.kill(self.pid, signal.SIGTERM)
 
@@ -58,7 +58,7 @@ class ForkServer:
         command.
         """
         self._process = subprocess.Popen(
-            [sys.executable, forking.__file__, *modules],
+            [sys.executable, forkserver.__file__, *modules],
             cwd=folder,
             # Threads of OpenBLAS would not survive a fork.
             env={**environment, "OPENBLAS_NUM_THREADS": "1"},
@@ -67,8 +67,8 @@ class ForkServer:
             bufsize=0,
             process_group=0,  # so that Ctrl-C reaches only the process that started the server
         )
-        self._last: ForkedCommand | None = None
-        self.is_idle = True
+        self._command: ForkedCommand | None = None
+        self._is_idle = True
         self.pid = self._process.pid
         """The process id of the server. The processes that a command starts descend from the
         server, not from the command.
@@ -76,30 +76,35 @@ class ForkServer:
 
     def poll(self) -> int | None:
         """Return None while a command runs, and an exit code otherwise."""
-        return 0 if self._last is None else self._last.poll()
+        return 0 if self._command is None else self._command.poll()
 
     def start(
         self,
         arguments: Sequence[str],
         folder: str | os.PathLike[str],
         environment: Mapping[str, str],
-        out: str | os.PathLike[str],
-        err: str | os.PathLike[str],
+        stdout_path: str | os.PathLike[str],
+        stderr_path: str | os.PathLike[str],
         cores: Sequence[int] = (),
     ) -> ForkedCommand:
-        """Start `emucoll` with these arguments. `out` and `err` are the files that it writes its
-        output to. `cores` are set before it starts, since it starts as many processes as it sees
-        cores.
+        """Start `emucoll` with these arguments in `folder`, with its output going to the two files.
+        It is pinned to `cores` before it starts, since it starts as many workers as it sees cores.
         """
-        assert self.is_idle, "one at a time"
-        self.is_idle = False
+        assert self._is_idle, "one at a time"
+        self._is_idle = False
         if cores:
             os.sched_setaffinity(self._process.pid, cores)
-        request = [list(arguments), str(folder), dict(environment), str(out), str(err)]
+        request = [
+            list(arguments),
+            str(folder),
+            dict(environment),
+            str(stdout_path),
+            str(stderr_path),
+        ]
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(request).encode() + b"\n")
-        self._last = ForkedCommand(self, self._read_number())
-        return self._last
+        self._command = ForkedCommand(self, self._read_number())
+        return self._command
 
     def wait_for_exit(self, timeout: float | None) -> int:
         """Wait for the running command and return its exit code. Raises
@@ -109,12 +114,12 @@ class ForkServer:
         if not select.select([self._process.stdout], [], [], timeout)[0]:
             raise subprocess.TimeoutExpired("emucoll", timeout or 0.0)
         code = self._read_number()
-        self.is_idle = True
+        self._is_idle = True
         return code
 
     def _read_number(self) -> int:
-        """Return the next number that the server writes. Raises HarnessError if the server has
-        ended.
+        """Return the next line that the server writes: a command's process id or exit code. Raises
+        HarnessError if the server has ended.
         """
         assert self._process.stdout is not None
         line = self._process.stdout.readline()

@@ -1,4 +1,4 @@
-"""Decides for a gate and a metric's values whether the gate passes. Pure: no run is started here.
+"""Decides from a metric's values whether a gate passes.
 
 Measured values come in pairs: base and candidate ran at the same time, so that the machine's
 current speed hardly affects their ratio. A gate on measured values passes or fails only if the
@@ -13,7 +13,12 @@ import numpy as np
 from msgspec.structs import replace
 
 from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, law_of
-from emucoll.harness.results.analysis.growth import TERMS, effective_exponent, fit_growth
+from emucoll.harness.results.analysis.growth import (
+    TERMS,
+    Floats,
+    effective_exponent,
+    fit_growth,
+)
 from emucoll.harness.results.metrics import COUNTS
 from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import Gate
@@ -24,10 +29,6 @@ CONFIDENCE = 0.99
 """The confidence level of the ratio's interval."""
 _ROUNDING_TOLERANCE = 1e-9
 """The relative difference that rounding may cause, which is never a failure."""
-_TERM_NAMES = {"1": "constant"}
-"""The names of growth terms that differ between the laws of counts (keys) and those of measured
-values.
-"""
 _EXPONENT_TOLERANCE = 0.1
 """An exponent may exceed the allowed one by this much, since the fixed costs of small sizes distort
 it.
@@ -49,7 +50,7 @@ class MetricSeries:
 
     metric: str
     unit: str
-    of: str
+    name: str
     """The name of the group of runs."""
     sizes: Mapping[int, Values]
     """The values by number of ranks."""
@@ -57,27 +58,29 @@ class MetricSeries:
     """True if base and candidate ran at the same time."""
 
 
-def judge(gate: Gate, judged: MetricSeries) -> GateResult:
-    """Return whether `gate` passes for these values, and what decided it."""
+def judge(gate: Gate, series: MetricSeries) -> GateResult:
+    """Return whether `gate` passes for one metric's values, and the numbers that decided it."""
     result = GateResult(
-        name=f"{judged.metric} of {judged.of}",
+        name=f"{series.metric} of {series.name}",
         kind=gate.kind,
         verdict="inconclusive",
-        metric=judged.metric,
-        of=judged.of,
-        unit=judged.unit,
+        metric=series.metric,
+        of=series.name,
+        unit=series.unit,
     )
-    sizes = judged.sizes
+    sizes = series.sizes
     if gate.per_rank:
         result = replace(result, name=f"{result.name}, per rank")
         sizes = {
-            n: Values([each / n for each in values.base], [each / n for each in values.candidate])
+            n: Values(
+                [value / n for value in values.base], [value / n for value in values.candidate]
+            )
             for n, values in sizes.items()
         }
     if gate.kind == "law":
         return _judge_growth(gate, sizes, result)
     if gate.kind == "time":
-        return _judge_measured(gate, sizes, result, judged.in_pairs)
+        return _judge_measured(gate, sizes, result, series.in_pairs)
     return _judge_counted(gate, sizes, result)
 
 
@@ -93,110 +96,109 @@ def _highest_allowed(gate: Gate, base: float | None) -> float:
 
 
 def _judge_counted(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -> GateResult:
-    """Judge a metric that has no noise except for retries, which only add to it: the lowest of
-    several runs counts. Report the size that exceeds its bound furthest, or else the one closest to
-    it.
+    """Fill in `result` for a metric that has no noise except for retries, which only add to it: the
+    lowest of several runs counts. Report the size that exceeds its bound furthest, or else the one
+    closest to it.
     """
-    outcomes = []
-    for n, values in sizes.items():
-        base = min(values.base) if values.base else None
-        candidate, bound = min(values.candidate), _highest_allowed(gate, base)
-        over = candidate - bound * (1 + _ROUNDING_TOLERANCE)
-        outcomes.append((over > 0, over / (bound or 1.0), n, base, candidate, bound))
-    fails, _, n, base, candidate, bound = max(outcomes, key=lambda each: each[:3])
-    return replace(
-        result,
-        verdict="fail" if fails else "pass",
-        nranks=n,
-        base=base,
-        candidate=candidate,
-        bound=bound,
-        ratio=candidate / base if base else None,
-    )
+    by_excess = {}
+    for nranks, values in sizes.items():
+        base, candidate = min(values.base, default=None), min(values.candidate)
+        bound = _highest_allowed(gate, base)
+        excess = (candidate - bound * (1 + _ROUNDING_TOLERANCE)) / (abs(bound) or 1.0)
+        by_excess[excess, nranks] = replace(
+            result,
+            verdict="fail" if excess > 0 else "pass",
+            nranks=nranks,
+            base=base,
+            candidate=candidate,
+            bound=bound,
+            ratio=candidate / base if base else None,
+        )
+    return by_excess[max(by_excess)]
 
 
 def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -> GateResult:
-    """Judge whether a metric grows no faster with the number of ranks than the gate allows. Counts
-    follow exactly one law. Several laws may fit measured values; in that case the exponent decides.
+    """Fill in `result`, which is inconclusive so far, with whether the candidate's metric grows no
+    faster with the number of ranks than `gate.grows`, such as `n log n`.
+
+    Counts are fitted exactly. For measured values several complexity classes may fit; unless all of
+    them are allowed, the fitted exponent decides.
     """
     assert gate.grows is not None
     ranks = sorted(sizes)
     values = [sizes[n].candidate for n in ranks]
-    result = replace(
-        result, bound=gate.grows, nranks=ranks[-1], candidate=float(np.median(values[-1]))
-    )
-    laws = list(TERMS)
-    allowed = laws.index(gate.grows)
+    at_largest = float(np.median(values[-1]))
+    result = replace(result, bound=gate.grows, nranks=ranks[-1], candidate=at_largest)
+    forbidden = list(TERMS)[list(TERMS).index(gate.grows) + 1 :]  # TERMS go from slow to fast
+
     if result.metric.rpartition(".")[2] in COUNTS:
-        law = law_of(ranks, [min(each) for each in values])
-        if law.shares or law.text == ALL_ZERO:
-            fastest = max(
-                (laws.index(_TERM_NAMES.get(term, term)) for term in law.shares), default=0
+        exact = law_of(ranks, [min(repeats) for repeats in values])
+        if exact.shares or exact.text == ALL_ZERO:
+            fails = any(term in forbidden for term in exact.shares)
+            return replace(
+                result, verdict="fail" if fails else "pass", note=f"grows as {exact.text}"
             )
-            note = f"grows as {law.text}"
-            return replace(result, verdict="fail" if fastest > allowed else "pass", note=note)
-    grown = fit_growth(ranks, values)
-    if grown.answer == "nothing":
+
+    growth = fit_growth(ranks, values)
+    if growth.answer == "nothing":
         return replace(result, verdict="pass", note="there is none")
-    if grown.fits:
-        result = replace(result, note=f"grows as {' or '.join(fit.law for fit in grown.fits)}")
-    faster = [laws.index(fit.law) > allowed for fit in grown.fits]
-    if faster and not any(faster):
-        return replace(result, verdict="pass")
-    exponent = grown.exponent
+    classes, exponent = [fit.law for fit in growth.fits], growth.exponent
+    if classes:
+        result = replace(result, note=f"grows as {' or '.join(classes)}")
+        if not any(name in forbidden for name in classes):
+            return replace(result, verdict="pass")
+        if all(name in forbidden for name in classes):
+            result = replace(result, verdict="fail")  # unless the exponent is low enough
     if exponent is None:
-        return replace(result, verdict="fail" if faster and all(faster) else "inconclusive")
-    growth_text = f"n to the power of {exponent.value:.2f} ({exponent.low:.2f}-{exponent.high:.2f})"
-    result = replace(
-        result, note=f"{result.note}; {growth_text}" if result.note else f"grows as {growth_text}"
-    )
+        return result
+    power = f"n to the power of {exponent.value:.2f} ({exponent.low:.2f}-{exponent.high:.2f})"
+    result = replace(result, note=f"{result.note}; {power}" if classes else f"grows as {power}")
     limit = effective_exponent(gate.grows, ranks) + _EXPONENT_TOLERANCE
     if exponent.high <= limit:
         return replace(result, verdict="pass")
-    if exponent.low > limit or (faster and all(faster)):
-        return replace(result, verdict="fail")
-    return result
+    return replace(result, verdict="fail") if exponent.low > limit else result
 
 
 def _judge_measured(
     gate: Gate, sizes: Mapping[int, Values], result: GateResult, in_pairs: bool
 ) -> GateResult:
-    """Judge a measured metric at the largest size."""
-    n = max(sizes)
-    base, candidate = (np.array(side, dtype=float) for side in sizes[n])
-    before = float(np.median(base)) if len(base) else None
-    bound = _highest_allowed(gate, before)
+    """Fill in `result`, which is inconclusive so far, for a noisy metric at the largest size. The
+    gate passes or fails only if the whole confidence interval is on one side of the bound.
+    """
+    nranks = max(sizes)
+    base, candidate = (np.array(side, dtype=float) for side in sizes[nranks])
+    base_median = float(np.median(base)) if len(base) else None
+    bound = _highest_allowed(gate, base_median)
     result = replace(
         result,
-        nranks=n,
-        base=before,
+        nranks=nranks,
+        base=base_median,
         candidate=float(np.median(candidate)),
         bound=bound,
         pairs=len(candidate),
     )
-    if before is None:
-        logs, limit = [np.log(candidate / bound)], 0.0
-    elif in_pairs:
-        logs, limit = [np.log(candidate / base)], float(np.log(bound / before))
+    # The means of these samples add up to log(candidate / base), or log(candidate / bound).
+    if base_median is None:
+        log_samples, log_limit = [np.log(candidate / bound)], 0.0
     else:
-        logs, limit = [np.log(candidate), -np.log(base)], float(np.log(bound / before))
-    if min(map(len, logs)) < MIN_PAIRS:
+        log_samples = [np.log(candidate / base)] if in_pairs else [np.log(candidate), -np.log(base)]
+        log_limit = float(np.log(bound / base_median))
+    if min(map(len, log_samples)) < MIN_PAIRS:
         return replace(result, note=f"at least {MIN_PAIRS} runs are needed to tell")
-    low, high = _confidence_interval(logs)
-    if before is not None:
-        middle = sum(float(np.mean(each)) for each in logs)
-        ratio, lowest, highest = (float(np.exp(each)) for each in (middle, low, high))
+    low, mean, high = _confidence_interval(log_samples)
+    if base_median is not None:
+        ratio, lowest, highest = np.exp([mean, low, high]).tolist()
         result = replace(result, ratio=ratio, low=lowest, high=highest)
-    if low > limit:
+    if low > log_limit:
         return replace(result, verdict="fail")
-    return replace(result, verdict="pass" if high <= limit else "inconclusive")
+    return replace(result, verdict="pass") if high <= log_limit else result
 
 
-def _confidence_interval(samples: Sequence["np.typing.NDArray[np.float64]"]) -> tuple[float, float]:
-    """Return the confidence interval of the sum of the samples' means, by Student's t."""
+def _confidence_interval(samples: Sequence[Floats]) -> tuple[float, float, float]:
+    """Return (low, estimate, high) for the sum of independent samples' means, by Student's t."""
     from scipy.special import stdtrit  # takes 60 MiB: imported where needed
 
-    middle = sum(float(np.mean(each)) for each in samples)
-    error = float(np.sqrt(sum(np.var(each, ddof=1) / len(each) for each in samples)))
-    off = error * float(stdtrit(min(map(len, samples)) - 1, (1 + CONFIDENCE) / 2))
-    return middle - off, middle + off
+    estimate = sum(float(np.mean(sample)) for sample in samples)
+    standard_error = float(np.sqrt(sum(np.var(sample, ddof=1) / len(sample) for sample in samples)))
+    margin = standard_error * float(stdtrit(min(map(len, samples)) - 1, (1 + CONFIDENCE) / 2))
+    return estimate - margin, estimate, estimate + margin

@@ -6,16 +6,20 @@ from pathlib import Path
 from emucoll.errors import UsageError
 
 
-def git(folder: Path, *words: str) -> str:
+def git(folder: Path, *arguments: str) -> str:
     """Return the output of a git command. Raises UsageError with git's own error message."""
     try:
         completed = subprocess.run(
-            ["git", *words], cwd=folder, capture_output=True, check=False, stdin=subprocess.DEVNULL
+            ["git", *arguments],
+            cwd=folder,
+            capture_output=True,
+            check=False,
+            stdin=subprocess.DEVNULL,
         )
     except FileNotFoundError:
         raise UsageError("git is not installed: a check against a base needs it") from None
     if completed.returncode:
-        raise UsageError(f"git {words[0]}: {last_line(completed.stderr)}")
+        raise UsageError(f"git {arguments[0]}: {last_line(completed.stderr)}")
     return completed.stdout.decode(errors="replace").strip()
 
 

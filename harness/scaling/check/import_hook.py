@@ -16,12 +16,25 @@ from types import ModuleType
 from typing import Literal, NamedTuple
 
 RULES_FILE, LOG_SUFFIX = "rules.json", ".log"
+_HOST_MODULES = ("harness.runtime.launch.host", "harness.launch.host")
+"""The module that a launcher runs on each host, in the current layout and in that up to 0.2.0."""
 _VERSION_MODULES = ("_version", "__version__", "version")
-"""The modules in which build tools write the version number. They are shared between checkouts."""
+"""The names of the modules into which build tools write a package's version number. Such a file is
+generated and not in git, so a checkout that lacks it may load the working tree's or the installed
+one.
+"""
 
 Event = Literal["loaded", "withheld", "ambiguous", "host"]
-"""What a line of the log reports. `withheld`: the checkout lacks a module, and the file that exists
-elsewhere, if any, was not loaded in its place. `host`: emucoll's agent has started on a host.
+"""The kinds of lines in the log, each of which is `[event, module, file]`.
+
+loaded: the module was imported from the file.
+
+withheld: the checkout lacks the module, so its import fails. The file, if there is one, is a
+version from outside the checkout that must not be loaded in its place.
+
+ambiguous: several files of the checkout could be the module, so its import fails.
+
+host: a launcher has started emucoll on a host. This line has the process id and the host's name.
 """
 
 
@@ -37,19 +50,19 @@ class Rules(NamedTuple):
     ignored: list[str]
     """The files and folders of the working tree that git ignores."""
     sources: dict[str, list[str]]
-    """The files in `top` that may be each outermost package or module of the repository: none if
-    only another revision has it, and several if its name is ambiguous.
+    """For each outermost package or module of the repository, its file in `top`. The list is empty
+    if only another revision has the module, and has several files if the name is ambiguous.
     """
     fallbacks: dict[str, list[str]]
     """The same for modules that are the repository's only if Python finds no other of that name."""
     copies: dict[str, str]
     """The files of the repository's installed copies, by module name."""
 
-    def is_own(self, path: str) -> bool:
+    def is_in_checkout(self, path: str) -> bool:
         """Return whether a path belongs to the code of this checkout."""
         return is_inside(path, [self.top]) and not is_inside(path, self.shared)
 
-    def is_other_checkout(self, path: str) -> bool:
+    def is_in_other_checkout(self, path: str) -> bool:
         """Return whether a path belongs to the working tree's code while another checkout runs."""
         return is_inside(path, [self.working_tree]) and not is_inside(
             path, [self.top, *self.shared]
@@ -67,14 +80,15 @@ def is_version_module(name: str) -> bool:
 
 
 class CheckoutFinder:
-    """A finder for the front of `sys.meta_path`. It asks the other finders, and corrects their
-    answer if that is the repository's code from somewhere else than the checkout.
+    """The first finder of `sys.meta_path`. It asks the other finders, and corrects their answer if
+    that is the repository's code from outside the checkout.
     """
 
     def __init__(self, rules: Rules, log: Callable[[Event, str, str], None]) -> None:
         """`log` is called with an event, a module's name and a file."""
         self._rules = rules
         self._log = log
+        # The parents of dotted names, such as `a` and `a.b` for `a.b.c`, are namespace packages.
         self._namespaces = {
             name.rsplit(".", depth)[0]
             for name, files in rules.sources.items()
@@ -85,73 +99,93 @@ class CheckoutFinder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """See importlib.abc.MetaPathFinder.find_spec."""
-        others = (finder for finder in sys.meta_path if not isinstance(finder, CheckoutFinder))
+        """Ask the other finders for a module, redirect their answer into the checkout if necessary,
+        and log the file. See importlib.abc.MetaPathFinder.find_spec.
+        """
+        finders = (finder for finder in sys.meta_path if not isinstance(finder, CheckoutFinder))
         answers = (
             finder.find_spec(name, path, target)
-            for finder in others
+            for finder in finders
             if hasattr(finder, "find_spec")
         )
         try:
-            found = next(filter(None, answers), None)
+            default_spec = next(filter(None, answers), None)
         except ImportError:
             # An installed finder may rely on modules that this checkout's revision does not have.
             if not self._rules.sources.get(name):
                 raise
-            found = None
-        spec = self._correct(name, path, found)
-        if (file := _file_of(spec)) is not None:
+            default_spec = None
+        spec = self._redirect(name, path, default_spec)
+        if (file := _module_file(spec)) is not None:
             self._log("loaded", name, file)
         return spec
 
-    def _correct(
+    def _redirect(
         self, name: str, path: Sequence[str] | None, spec: ModuleSpec | None
     ) -> ModuleSpec | None:
-        """Return the spec to use in place of `spec`, which the other finders have found."""
-        rules, file = self._rules, _file_of(spec)
+        """Return the spec to use in place of `spec`, which Python's other finders have found, so
+        that the repository's modules come from the checkout alone. Raises ModuleNotFoundError if
+        the checkout lacks such a module, or has several of its name.
+        """
+        rules, file = self._rules, _module_file(spec)
+        # None: not known as the repository's. Empty: the repository's, but not in this checkout.
         sources = rules.sources.get(name) if _is_outermost(name) else None
-        if file is not None and rules.is_own(file):
+        if file is not None and rules.is_in_checkout(file):
             # An ignored file, such as one in build/lib, may be an old copy of the source.
             is_ignored = rules.top == rules.working_tree and is_inside(file, rules.ignored)
             if not (sources and is_ignored):
                 return spec
-        elif file is not None and rules.is_other_checkout(file):
-            own = rules.top + file.removeprefix(rules.working_tree)
-            if os.path.isfile(own):
-                return spec_from_file_location(name, own)
+        elif file is not None and rules.is_in_other_checkout(file):
+            counterpart = rules.top + file.removeprefix(rules.working_tree)
+            if os.path.isfile(counterpart):
+                return spec_from_file_location(name, counterpart)
             sources = sources or []
         if spec is None and sources is None:
             sources = rules.fallbacks.get(name)
-        if sources:
-            if len(sources) > 1:
-                self._log("ambiguous", name, " and ".join(sources))
-                raise ModuleNotFoundError(f"No module named {name!r}", name=name)
-            return spec_from_file_location(name, sources[0])
+        if not sources:
+            return self._without_source(name, path, spec, is_in_repository=sources is not None)
+        if len(sources) > 1:
+            self._log("ambiguous", name, " and ".join(sources))
+            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+        return spec_from_file_location(name, sources[0])
+
+    def _without_source(
+        self, name: str, path: Sequence[str] | None, spec: ModuleSpec | None, is_in_repository: bool
+    ) -> ModuleSpec | None:
+        """Return the spec for a module that the checkout has no file for. `spec`, the other
+        finders' answer, stands for third-party code. A version of the repository's code from
+        outside the checkout is withheld.
+        """
+        file, installed_copy = _module_file(spec), self._rules.copies.get(name)
         if spec is None:
             if name in self._namespaces:
                 return ModuleSpec(name, None, is_package=True)
-            elsewhere = self._in_working_tree(name, path) or rules.copies.get(name)
-            if elsewhere is not None or sources is not None:
+            elsewhere = self._find_in_working_tree(name, path) or installed_copy
+            if elsewhere is not None or is_in_repository:
                 return self._withhold(name, elsewhere or "")
-        if file is not None and (sources is not None or rules.copies.get(name) == file):
-            if (version := self._withhold(name, file)) is not None:
-                return version
+        if file is not None and (is_in_repository or file == installed_copy):
+            if (version_module := self._withhold(name, file)) is not None:
+                return version_module
             # Returning None would let the other finders load that file after all.
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
         return spec
 
-    def _in_working_tree(self, name: str, path: Sequence[str] | None) -> str | None:
-        """Return the file that the working tree has for a module that this checkout lacks."""
+    def _find_in_working_tree(self, name: str, path: Sequence[str] | None) -> str | None:
+        """Return the file that the working tree has for a module that this checkout lacks, by
+        searching the working tree's counterparts of the checkout's folders on `path`.
+        """
         rules = self._rules
         folders = [
             rules.working_tree + folder.removeprefix(rules.top)
             for folder in map(os.path.realpath, sys.path if path is None else path)
-            if rules.is_own(folder)
+            if rules.is_in_checkout(folder)
         ]
-        return _file_of(PathFinder.find_spec(name.rpartition(".")[2], folders))
+        return _module_file(PathFinder.find_spec(name.rpartition(".")[2], folders))
 
     def _withhold(self, name: str, file: str) -> ModuleSpec | None:
-        """Log that the checkout lacks `file`. Return a spec for it only if it can be shared."""
+        """Log that the checkout lacks a module whose `file` is outside it, and return None. The
+        exception is a generated version module, which all checkouts share: return its spec.
+        """
         rules = self._rules
         is_generated = rules.copies.get(name) == file or is_inside(file, rules.ignored)
         if is_generated and is_version_module(name):
@@ -160,7 +194,7 @@ class CheckoutFinder:
         return None
 
 
-def _file_of(spec: ModuleSpec | None) -> str | None:
+def _module_file(spec: ModuleSpec | None) -> str | None:
     """Return the real path of a module's file; None for built-in and namespace packages."""
     if spec is None or not spec.has_location or spec.origin is None:
         return None
@@ -187,24 +221,22 @@ def _install(folder: str) -> None:
 
     # A .pth file may have imported modules already.
     for name, module in list(sys.modules.items()):
-        if (file := _file_of(getattr(module, "__spec__", None))) is not None:
+        if (file := _module_file(getattr(module, "__spec__", None))) is not None:
             log("loaded", name, file)
-    if any(
-        word.endswith(("harness.runtime.launch.host", "harness.launch.host"))
-        for word in sys.orig_argv
-    ):
+    if any(argument.endswith(_HOST_MODULES) for argument in sys.orig_argv):
         log("host", str(os.getpid()), os.uname().nodename)
+    # Put the checkout's counterpart before each folder of the working tree on sys.path.
     for entry in list(sys.path):
-        if rules.is_other_checkout(real := os.path.realpath(entry)):
-            own = rules.top + real.removeprefix(rules.working_tree)
-            sys.path.insert(sys.path.index(entry), own)
+        if rules.is_in_other_checkout(real := os.path.realpath(entry)):
+            counterpart = rules.top + real.removeprefix(rules.working_tree)
+            sys.path.insert(sys.path.index(entry), counterpart)
     sys.meta_path.insert(0, CheckoutFinder(rules, log))
 
 
 def _run_hidden_sitecustomize(folder: str) -> None:
     """Run the `sitecustomize` module that this one hides, if there is one."""
-    later = sys.path[sys.path.index(folder) + 1 :]
-    spec = PathFinder.find_spec("sitecustomize", later)
+    later_paths = sys.path[sys.path.index(folder) + 1 :]
+    spec = PathFinder.find_spec("sitecustomize", later_paths)
     if spec is not None and spec.loader is not None:
         spec.loader.exec_module(module_from_spec(spec))
 

@@ -1,5 +1,5 @@
 """Puts `import_hook` into the processes of one checkout, reads from its logs which files they have
-loaded, and refuses to go on if these were not the checkout's own code.
+loaded, and stops the check if these were not the checkout's code.
 """
 
 import json
@@ -30,20 +30,25 @@ class ImportAudit:
     """What the processes of one checkout have imported so far."""
 
     def __init__(
-        self, name: str, repository: Repository, checkout: Checkout, named: Collection[str] = ()
+        self,
+        name: str,
+        repository: Repository,
+        checkout: Checkout,
+        user_modules: Collection[str] = (),
     ) -> None:
-        """`name` is the checkout's name in messages. `named` are the modules that runs name."""
+        """`name` is the checkout's name in messages. `user_modules` are the modules that the runs
+        name for their formations, AllGathers and plans.
+        """
         self._name = name
         self._repository = repository
         self._checkout = checkout
         self.rules = repository.rules(checkout)
-        self._named = named
+        self._user_modules = user_modules
         self._read_bytes: dict[Path, int] = {}
         self.files: set[str] = set()
         """The checkout's files that were loaded, relative to its top."""
         self.missing: set[str] = set()
-        """The modules that were asked for, and that the repository has only outside this checkout.
-        """
+        """The modules that could not be imported because they are only outside this checkout."""
         self.hosts_started = 0
         """How often a host's agent has started with the hook."""
 
@@ -54,7 +59,9 @@ class ImportAudit:
         (folder / import_hook.RULES_FILE).write_text(json.dumps(self.rules), encoding="utf-8")
 
     def read_logs(self, folder: Path) -> None:
-        """Judge what was logged in `folder` since the last call. Raises UsageError."""
+        """Record the complete lines that the import hook has logged in `folder` since the last
+        call. Raises UsageError if there is no log, or if it shows that the wrong code was loaded.
+        """
         logs = sorted(folder.glob(f"*{import_hook.LOG_SUFFIX}"))
         if not logs:
             raise UsageError(
@@ -67,11 +74,11 @@ class ImportAudit:
                 lines = [line for line in opened if line.endswith(b"\n")]
             self._read_bytes[log] = self._read_bytes.get(log, 0) + sum(map(len, lines))
             for line in lines:
-                self.judge(*json.loads(line))
+                self.record(*json.loads(line))
 
-    def judge(self, event: Event, module: str, file: str) -> None:
-        """Take one event of the hook into account. Raises UsageError if it shows that the
-        checkout's own code cannot be run.
+    def record(self, event: Event, module: str, file: str) -> None:
+        """Record one event of the import hook. Raises UsageError if it shows that the checkout's
+        own code cannot be run.
         """
         if event == "host":
             self.hosts_started += 1
@@ -81,15 +88,16 @@ class ImportAudit:
                 "project that you mean, or put its folder on PYTHONPATH"
             )
         elif event == "withheld":
-            self._judge_withheld(module, file)
-        elif self.rules.is_own(file):
+            self._check_withheld(module, file)
+        elif self.rules.is_in_checkout(file):
             self.files.add(os.path.relpath(file, self.rules.top))
         elif not is_version_module(module):
-            self._judge_outside(module, file)
+            self._check_third_party(module, file)
 
-    def _judge_withheld(self, module: str, file: str) -> None:
-        """A module that is simply newer or older than the checkout is missing. One that no revision
-        has in git was built, and the checkout would run without it or with a substitute.
+    def _check_withheld(self, module: str, file: str) -> None:
+        """Note that the checkout lacks `module`, whose `file` exists only outside it. That is fine
+        for a module that is newer or older than the checkout. Raises UsageError if the file is
+        generated or in a changed submodule: the comparison would not be valid without it.
         """
         rules = self.rules
         if is_inside(file, self._repository.changed_submodules):
@@ -111,39 +119,39 @@ class ImportAudit:
                 f"{self._name} imports {module}, which is not in git, so that each side cannot "
                 f"have its own: {file}\ncommit it, {_USE_BASELINE}"
             )
-        if self._is_named(module):
+        if self._is_user_module(module) and (candidates := self._checkout.files_named(module)):
             # Otherwise the run would count as new, and its gates would be left out.
-            for file_here in self._checkout.files_named(module):
-                raise UsageError(
-                    f"{self._name} cannot import {module}, although it has {file_here}\n"
-                    "put that module's folder on PYTHONPATH"
-                )
+            raise UsageError(
+                f"{self._name} cannot import {module}, although it has {candidates[0]}\n"
+                "put that module's folder on PYTHONPATH"
+            )
         self.missing.add(module)
 
-    def _is_named(self, module: str) -> bool:
-        """Return whether a run names this module or one inside it."""
-        return any(f"{name}.".startswith(f"{module}.") for name in self._named)
+    def _is_user_module(self, module: str) -> bool:
+        """Return whether a run names this module, or one inside it, for its algorithm."""
+        return any(f"{name}.".startswith(f"{module}.") for name in self._user_modules)
 
-    def _judge_outside(self, module: str, file: str) -> None:
-        """A file from outside the checkout must be third-party code."""
-        if self.rules.is_other_checkout(file) or self.rules.copies.get(module) == file:
+    def _check_third_party(self, module: str, file: str) -> None:
+        """Raise UsageError if a module that was loaded from outside the checkout is not third-party
+        code, but the repository's: then both sides would run the same file.
+        """
+        if self.rules.is_in_other_checkout(file) or self.rules.copies.get(module) == file:
             raise UsageError(
                 f"{self._name} has loaded {module} from {file}, which is not its own, so both "
                 "sides would run one file\nit is imported while Python starts: remove the .pth "
                 "file or the installation that does this"
             )
-        if self._is_named(module):
-            for namesake in self._repository.namesakes(module):
-                raise UsageError(
-                    f"{self._name} has loaded {module} from {file}, which may be a copy of the "
-                    f"repository's {namesake}, so both sides would run one file\nput the "
-                    "repository's folder on PYTHONPATH, or rename one if they are unrelated"
-                )
+        if self._is_user_module(module) and (originals := self._repository.files_named(module)):
+            raise UsageError(
+                f"{self._name} has loaded {module} from {file}, which may be a copy of the "
+                f"repository's {originals[0]}, so both sides would run one file\nput the "
+                "repository's folder on PYTHONPATH, or rename one if they are unrelated"
+            )
 
     @contextmanager
     def in_this_process(self) -> Iterator[None]:
-        """Import the checkout's modules in this process during the block. Raises UsageError in
-        place of the block's own if the reason is that they cannot be imported.
+        """Make this process import the checkout's modules during the block. If the block raises
+        UsageError because the hook withheld one of them, raise an error that explains this instead.
         """
         events: list[tuple[Event, str, str]] = []
         # This process goes on with the emucoll that it has started with.
@@ -152,14 +160,16 @@ class ImportAudit:
             for name, file in self.rules.copies.items()
             if name.partition(".")[0] not in sys.modules
         }
-        finder = CheckoutFinder(self.rules._replace(copies=copies), lambda *e: events.append(e))
+        finder = CheckoutFinder(
+            self.rules._replace(copies=copies), lambda *event: events.append(event)
+        )
         sys.meta_path.insert(0, finder)
         try:
             yield
         except UsageError:
-            for event in events:
-                if event[0] != "loaded":
-                    self.judge(*event)
+            for kind, module, file in events:
+                if kind != "loaded":
+                    self.record(kind, module, file)
             raise
         finally:
             sys.meta_path.remove(finder)

@@ -1,5 +1,5 @@
-"""Reads check files: `[[runs]]` have the options of `emucoll run`, `[[gates]]` say what must hold
-for the results of these runs.
+"""Reads check files: `[[runs]]` have the options of `emucoll run`, and `[[gates]]` the conditions
+that the results of these runs must meet.
 """
 
 from collections import Counter
@@ -7,12 +7,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from emucoll.errors import UsageError
 from emucoll.harness.results.analysis.growth import MIN_SIZES, TERMS
 from emucoll.harness.results.codec import decode
 from emucoll.harness.results.metrics import expand_metric_name, is_count
 from emucoll.harness.scaling.check.schema import Baseline
-from emucoll.harness.scaling.check.spec import KINDS, CheckSpec, Gate, GateKind, Run
+from emucoll.harness.scaling.check.spec import DEFAULT_REPEAT, KINDS, CheckSpec, Gate, GateKind, Run
 from emucoll.harness.spec.numbers import parse_number, parse_share
 from emucoll.harness.spec.options.grids import RUNS_EXAMPLE, commands_of, parse_tables
 from emucoll.harness.spec.series import series_key
@@ -25,14 +27,12 @@ _GATES_EXAMPLE = 'exact = ["messages", "bytes"], or law, projection or time'
 """What a gate's table may hold, as error messages show it."""
 _FILE_KEYS = ("runs", "gates", "repeat")
 """The keys at the top level of a check file."""
-_GATE_KEYS = ("of", "at-most", "per-rank", "above-base")
-"""The keys of a gate beside its kind."""
+_GATE_KEYS = (*KINDS, "of", "at-most", "per-rank", "above-base")
+"""The keys of a gate's table."""
 _DEFAULT_ABOVE_BASE: dict[GateKind, float] = {"exact": 0.0, "projection": 0.01, "time": 0.1}
 """How far a candidate may be above its base if the gate gives no bound, as a share of the base's
 value.
 """
-_PARSERS = {"s": parse_time, "B": parse_size, "": parse_number}
-"""The parser for values of each unit."""
 
 
 def read_check(name: str) -> CheckSpec:
@@ -43,7 +43,7 @@ def read_check(name: str) -> CheckSpec:
     for key in content:
         if key not in _FILE_KEYS:
             raise UsageError(f"{name}: unknown key {quoted(key)}: {suggest_name(key, _FILE_KEYS)}")
-    repeat = content.get("repeat", CheckSpec.__struct_defaults__[-1])
+    repeat = content.get("repeat", DEFAULT_REPEAT)
     if not isinstance(repeat, int) or isinstance(repeat, bool) or not 4 <= repeat <= 1000:
         raise UsageError(f"{name}: repeat is {repeat!r}: expected a whole number from 4 to 1000")
     runs = _parse_runs(name, content.get("runs"))
@@ -61,9 +61,9 @@ def read_runs(name: str) -> list[Run]:
     return _parse_runs(name, read_toml(name, name).get("runs"))
 
 
-def _parse_runs(file: str, found: object) -> list[Run]:
+def _parse_runs(file: str, content: object) -> list[Run]:
     """Return the runs that a file's `[[runs]]` tables describe. Raises UsageError."""
-    tables = parse_tables(file, "runs", RUNS_EXAMPLE, found)
+    tables = parse_tables(file, "runs", RUNS_EXAMPLE, content)
     names = [table.content.pop("name", None) for table in tables]
     for table, name in zip(tables, names, strict=True):
         if name is not None and not isinstance(name, str):
@@ -76,29 +76,28 @@ def _parse_runs(file: str, found: object) -> list[Run]:
 
 
 def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:
-    """Return the gate that a `[[gates]]` table describes. Raises UsageError."""
+    """Return the gate that a `[[gates]]` table describes. `runs` are all runs of the file. Raises
+    UsageError.
+    """
     table = {key.replace("_", "-"): value for key, value in table.items()}
     for key in table:
-        if key not in (*KINDS, *_GATE_KEYS):
-            raise UsageError(
-                f"unknown gate {quoted(key)}: {suggest_name(key, (*KINDS, *_GATE_KEYS))}"
-            )
+        if key not in _GATE_KEYS:
+            raise UsageError(f"unknown gate {quoted(key)}: {suggest_name(key, _GATE_KEYS)}")
     kinds = [kind for kind in KINDS if kind in table]
     if len(kinds) != 1:
         raise UsageError(f"expected one of {', '.join(KINDS)}, with the metrics it is for")
-    kind = kinds[0]
-    of = table.get("of")
-    named = sorted({run.name for run in runs if run.name is not None})
-    if of is not None and of not in named:
-        raise UsageError(f"no runs are named {of!r}: {suggest_name(str(of), named)}")
-    gate_runs = [run for run in runs if of is None or run.name == of]
-    gate = Gate(
-        kind=kind,
-        metrics=_parse_metrics(table[kind]),
-        of=of,
-        per_rank=_parse_flag(table, "per-rank"),
-    )
-    return _check_runs(_with_bounds(gate, table), gate_runs)
+    kind, run_name, per_rank = kinds[0], table.get("of"), table.get("per-rank", False)
+    run_names = sorted({run.name for run in runs if run.name is not None})
+    if run_name is not None and run_name not in run_names:
+        raise UsageError(
+            f"no runs are named {run_name!r}: {suggest_name(str(run_name), run_names)}"
+        )
+    metrics = _parse_metrics(table[kind])
+    if not isinstance(per_rank, bool):
+        raise UsageError(f"per-rank is {per_rank!r}: expected true or false")
+    gate = _with_bounds(Gate(kind=kind, metrics=metrics, of=run_name, per_rank=per_rank), table)
+    _check_gate_fits_runs(gate, [run for run in runs if run_name in (None, run.name)])
+    return gate
 
 
 def _parse_metrics(given: object) -> tuple[str, ...]:
@@ -106,28 +105,20 @@ def _parse_metrics(given: object) -> tuple[str, ...]:
     for the metrics of all roles. Raises UsageError.
     """
     names = given if isinstance(given, list) else [given]
-    found: list[str] = []
+    metrics: list[str] = []
     for name in names:
         if not isinstance(name, str):
             raise UsageError(f"{name!r} is no metric: expected a name")
-        found += expand_metric_name(name)
-    if not found:
+        metrics += expand_metric_name(name)
+    if not metrics:
         raise UsageError("expected the names of metrics")
-    return tuple(dict.fromkeys(found))
-
-
-def _parse_flag(table: Mapping[str, Any], key: str) -> bool:
-    """Return the value of a key that is true or false, false by default. Raises UsageError."""
-    value = table.get(key, False)
-    if not isinstance(value, bool):
-        raise UsageError(f"{key} is {value!r}: expected true or false")
-    return value
+    return tuple(dict.fromkeys(metrics))
 
 
 def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
-    """Return `gate` with the bounds that its table gives. Raises UsageError."""
-    from msgspec.structs import replace
-
+    """Return `gate` with the bounds `at-most` and `above-base` of its TOML table, or with its
+    kind's default if the table has neither. Raises UsageError.
+    """
     at_most, above_base = table.get("at-most"), table.get("above-base")
     if gate.kind == "law":
         grows = str(at_most).replace("^2", "²")
@@ -136,27 +127,23 @@ def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
                 f"a law gate needs at-most with the name of a law: {suggest_name(grows, TERMS)}"
             )
         return replace(gate, grows=grows)
-    if above_base is not None:
-        return replace(
-            gate,
-            above_base=_parse_percentage(above_base),
-            at_most=_parse_bound(gate.metrics[0], at_most),
-        )
-    if at_most is not None:
-        return replace(gate, at_most=_parse_bound(gate.metrics[0], at_most))
-    return replace(gate, above_base=_DEFAULT_ABOVE_BASE[gate.kind])
+    if at_most is None and above_base is None:
+        return replace(gate, above_base=_DEFAULT_ABOVE_BASE[gate.kind])
+    share = None if above_base is None else _parse_percentage(above_base)
+    bound = None if at_most is None else _parse_bound(gate.metrics[0], at_most)
+    return replace(gate, above_base=share, at_most=bound)
 
 
-def _parse_bound(metric: str, given: object) -> float | None:
-    """Return the number that `given` stands for, in the metric's own unit; None if nothing was
-    given. Raises UsageError.
+def _parse_bound(metric: str, given: object) -> float:
+    """Parse a gate's `at-most` as a time, a size or a plain number, as the metric's name implies.
+    Raises UsageError.
     """
-    if given is None:
-        return None
-    unit = "s" if metric.endswith("_s") else "B" if "bytes_per" in metric or "rss" in metric else ""
     if isinstance(given, bool) or not isinstance(given, str | int | float):
         raise UsageError(f"at-most is {given!r}: expected a value")
-    return float(_PARSERS[unit](str(given)))
+    if metric.endswith("_s"):
+        return float(parse_time(str(given)))
+    is_size = "bytes_per" in metric or "rss" in metric
+    return float(parse_size(str(given)) if is_size else parse_number(str(given)))
 
 
 def _parse_percentage(given: object) -> float:
@@ -168,19 +155,17 @@ def _parse_percentage(given: object) -> float:
     return share
 
 
-def _check_runs(gate: Gate, runs: Sequence[Run]) -> Gate:
-    """Return `gate` if its runs can answer it, and raise UsageError if none of them can."""
-    is_virtual = {run.spec.world == "virtual" for run in runs}
-    if gate.kind == "projection" and True not in is_virtual:
+def _check_gate_fits_runs(gate: Gate, runs: Sequence[Run]) -> None:
+    """Raise UsageError if none of the gate's `runs` can yield the values that it needs."""
+    if gate.kind == "projection" and not any(run.is_simulated for run in runs):
         raise UsageError('a projection needs runs with world = "virtual" and a cluster')
-    if gate.kind == "time" and False not in is_virtual:
+    if gate.kind == "time" and all(run.is_simulated for run in runs):
         raise UsageError("a time gate needs runs that are measured: without world")
     if gate.kind == "exact" and (noisy := [name for name in gate.metrics if not is_count(name)]):
         raise UsageError(f"{noisy[0]} is measured: put it in a time gate")
-    series = Counter(series_key(run.spec) for run in runs)
-    if gate.kind == "law" and max(series.values()) < MIN_SIZES:
+    sizes_by_series = Counter(series_key(run.spec) for run in runs)
+    if gate.kind == "law" and max(sizes_by_series.values()) < MIN_SIZES:
         raise UsageError(f"a law needs runs of {MIN_SIZES} sizes or more")
-    return gate
 
 
 def baseline_path(file: str) -> Path:

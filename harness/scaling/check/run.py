@@ -8,9 +8,11 @@ lowest value counts. The runs of time gates are repeated until their confidence 
 
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from operator import attrgetter
 
 from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import USAGE
@@ -31,12 +33,10 @@ from emucoll.harness.scaling.check.schema import (
 from emucoll.harness.scaling.check.spec import CheckSpec, Gate, Run
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
-    Tree,
-    checked_out,
     count_changed_files,
+    temporary_worktree,
     working_tree,
 )
-from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
@@ -46,14 +46,15 @@ RETRIES = 2
 """How often runs are repeated when a gate on values without noise fails."""
 BASELINE_REPEATS = 6
 """How often a baseline repeats a run for its measured values."""
+_TYPICAL_REPEATS = 5
+"""About how often the runs of a time gate are repeated. Only the progress depends on it."""
 ALL_RUNS_GATE = "every run ends well"
 """The name of the gate that every check has beside those in its file."""
 _NOT_AVAILABLE = re.compile(
     r"no (formation|AllGather|plan) is called|there is no module |has no (?!attribute)"
     r"|No such option"
 )
-"""Matches the error messages with which a tree says that it does not have a formation, an option or
-the like.
+"""Matches the error messages of a revision that does not have a formation, an option or the like.
 """
 _VERDICT_ORDER: dict[CheckVerdict, int] = {"fail": 0, "inconclusive": 1, "pass": 2}
 """The order in which results are listed."""
@@ -71,79 +72,68 @@ def check(
     force: bool = False,
     progress: Progress = lambda *_: None,
 ) -> CheckResult:
-    """Make the check and return its result. The base is `revision` if given, else `baseline`;
-    without either, nothing is compared. With `force`, measured values are compared with a
-    baseline's, even if it was made on another machine.
+    """Run the working tree against a base, and judge the gates of `spec`. The base is `revision` if
+    given, else `baseline`; without either, nothing is compared. With `force`, measured values are
+    compared with a baseline's, even if it was made on another machine.
 
     Raises UsageError for a base that cannot be checked out, for runs that neither tree can make,
     and if a tree cannot run its own code.
     """
     began = time.monotonic()
     here = working_tree()
-    if revision is not None:
-        with (
-            checked_out(here, revision) as base,
-            SideBySide(here, [base, here], modules_of(spec.runs)) as side_by_side,
-        ):
-            checking = _Checker(spec, side_by_side, here, base, None, progress)
-            gates = checking.evaluate_gates()
-            name: str | None = base.name
-    else:
-        with SideBySide(here, [here], modules_of(spec.runs)) as side_by_side:
-            checking = _Checker(spec, side_by_side, here, None, baseline, progress, force)
-            gates = checking.evaluate_gates()
-        name = None if baseline is None else f"the baseline of {(baseline.revision or '-')[:10]}"
-    gates.sort(key=lambda gate: _VERDICT_ORDER[gate.verdict])
+    with ExitStack() as stack:
+        trees, base_name = [here], None
+        if revision is not None:
+            base = stack.enter_context(temporary_worktree(here, revision))
+            trees, base_name, baseline = [base, here], base.name, None
+        elif baseline is not None:
+            base_name = f"the baseline of {(baseline.revision or '-')[:10]}"
+        side_by_side = stack.enter_context(SideBySide(here, trees, list_user_modules(spec.runs)))
+        checker = _Checker(spec, side_by_side, progress, baseline, force)
+        gates = sorted(checker.evaluate_gates(), key=lambda gate: _VERDICT_ORDER[gate.verdict])
     return CheckResult(
         kind="measured",
         spec=spec,
         environment=read_environment(LOOP),
         ok=True,
-        warnings=checking.warnings(),
-        verdict=gates[0].verdict,
+        warnings=checker.warnings(),
+        verdict=gates[0].verdict,  # the worst
         gates=gates,
-        left_out=checking.left_out,
-        base=name,
+        left_out=checker.left_out,
+        base=base_name,
         candidate=here.name,
-        loaded=checking.loaded_files(),
+        loaded=checker.loaded_files(),
         seconds=time.monotonic() - began,
     )
 
 
 def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Baseline:
-    """Make the runs in the working tree, and return their results for later comparisons. Raises
-    UsageError if a run fails.
+    """Make the runs in the working tree, and return the metrics that the gates compare, as the base
+    of later checks. Raises UsageError if a run fails.
     """
-    here = working_tree()
-    compared = _compared_metrics(spec)
-    with SideBySide(here, [here], modules_of(spec.runs)) as side_by_side:
-        checking = _Checker(spec, side_by_side, here, None, None, progress)
-        measured = [run for gate in spec.gates for run in checking.runs_to_repeat(gate)]
-        for history in checking.histories:
-            for _ in range(BASELINE_REPEATS if history in measured else 1):
-                checking.run_once(history)
-            if history.failed is not None:
-                raise UsageError(
-                    f"a baseline needs runs that end well\n{_failure_text(history.failed)}"
-                )
+    here, patterns, runs = working_tree(), _compared_metrics(spec), []
+    with SideBySide(here, [here], list_user_modules(spec.runs)) as side_by_side:
+        checker = _Checker(spec, side_by_side, progress)
+        for record in checker.records:
+            for _ in range(BASELINE_REPEATS if record in checker.timed_records else 1):
+                checker.run_once(record)
+            if record.failed is not None:
+                reason = _failure_text(record.failed)
+                raise UsageError(f"a baseline needs runs that end well\n{reason}")
+            metrics = {
+                name: [repeat[name] for repeat in record.candidate if name in repeat]
+                for name in record.candidate[0]
+                if any(fnmatchcase(name, pattern) for pattern in patterns)
+            }
+            runs.append(BaselineRun(words=record.run.words, metrics=metrics))
     return Baseline(
         kind="measured",
         environment=read_environment(LOOP),
         ok=True,
-        warnings=checking.warnings(),
+        warnings=checker.warnings(),
         revision=here.revision,
-        compared=compared,
-        runs=[
-            BaselineRun(
-                words=each.run.words,
-                metrics={
-                    name: [metrics[name] for metrics in each.candidate if name in metrics]
-                    for name in each.candidate[0]
-                    if any(fnmatchcase(name, wanted) for wanted in compared)
-                },
-            )
-            for each in checking.histories
-        ],
+        compared=patterns,
+        runs=runs,
     )
 
 
@@ -153,7 +143,7 @@ def _compared_metrics(spec: CheckSpec) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def modules_of(runs: Sequence[Run]) -> list[str]:
+def list_user_modules(runs: Sequence[Run]) -> list[str]:
     """Return the modules of the user's own formations, AllGathers and plans."""
     paths = [
         name
@@ -165,11 +155,11 @@ def modules_of(runs: Sequence[Run]) -> list[str]:
 
 
 @dataclass(eq=False)
-class _RunHistory:
+class _RunRecord:
     """The results of one run so far, with one entry for each time it was made."""
 
     run: Run
-    of: str
+    series: str
     """The name that the run shares with those that differ only in their number of ranks."""
     base: list[dict[str, Metric]] = field(default_factory=list)
     """The base's metrics by name."""
@@ -180,6 +170,17 @@ class _RunHistory:
     base_failed: RunResult | None = None
     """The base's first result that did not end well."""
 
+    def add(self, base: RunResult | None, candidate: RunResult) -> None:
+        """Add the results of one repeat. `base` is None if no revision runs as the base."""
+        if not candidate.ok:
+            self.failed = self.failed or candidate
+            return
+        self.candidate.append(metrics_of(candidate))
+        if base is not None and base.ok:
+            self.base.append(metrics_of(base))
+        else:
+            self.base_failed = self.base_failed or base
+
 
 class _Checker:
     """The state of one check: makes its runs, collects their results and judges the gates."""
@@ -188,216 +189,175 @@ class _Checker:
         self,
         spec: CheckSpec,
         side_by_side: SideBySide,
-        here: Tree,
-        base: Tree | None,
-        baseline: Baseline | None,
         progress: Progress,
+        baseline: Baseline | None = None,
         force: bool = False,
     ) -> None:
-        """Prepare the check; no run is started yet."""
+        """Prepare the check; no run is started yet. The last tree of `side_by_side` is the
+        candidate, and the one before it, if any, the base. `force` is explained at `check`.
+        """
         self._spec = spec
         self._side_by_side = side_by_side
-        self._here = here
+        *bases, self._candidate = side_by_side.trees
+        self._base = bases[0] if bases else None
         self._baseline = baseline
-        self._trees = [here] if base is None else [base, here]
+        self._force = force
         self._progress = progress
         self._done = 0
-        self.histories = [
-            _RunHistory(run, name) for run, name in zip(spec.runs, names_of_runs(spec), strict=True)
+        self.records = [
+            _RunRecord(run, name) for run, name in zip(spec.runs, name_runs(spec), strict=True)
         ]
-        self._machine_differences: list[str] = []
-        """The differences between the baseline's machine and this one, if measured values are
-        compared nevertheless.
-        """
-        self._compares_measured = baseline is None or force
-        """True if measured values may be compared with the base's."""
+        time_gates = [gate for gate in spec.gates if gate.kind == "time"]
+        self.timed_records = [record for gate in time_gates for record in self._select_runs(gate)]
+        """The runs that time gates repeat, once for each gate."""
         self._not_comparable: list[str] = []
-        """The measured metrics that are not compared, since the baseline's values would not be
-        comparable.
-        """
+        """The measured metrics that are not compared, since a baseline's values would mislead."""
         self._missing_in_base: list[str] = []
         """The metrics that the base does not have."""
         self.left_out = 0
         """The number of comparisons that were left out because the base lacks their metric."""
         if baseline is not None:
-            if force:
-                self._machine_differences = environment_differences(
-                    baseline.environment, read_environment(LOOP)
-                )
-            self._load_baseline(baseline, force)
+            self._load_baseline(baseline)
 
-    def _load_baseline(self, baseline: Baseline, force: bool) -> None:
+    def _load_baseline(self, baseline: Baseline) -> None:
         """Use the baseline's values as the base's results. Measured values are left out unless
-        `force` is set: a machine's speed changes from day to day, and memory differs by a percent
-        between installations. Raises UsageError if the baseline lacks a run or metric of the check
-        file.
+        `--force` is given: a machine's speed changes from day to day, and memory differs by a
+        percent between installations. Raises UsageError if the baseline lacks a run or metric of
+        the check file.
         """
-        known = {each.words: each.metrics for each in baseline.runs}
-        anew = f"the file has changed\nemucoll check {self._spec.file} --update makes it anew"
+        advice = f"the file has changed\nemucoll check {self._spec.file} --update makes it anew"
         for name in _compared_metrics(self._spec):
             if name not in baseline.compared:
-                raise UsageError(f"the baseline has no metric {name}: {anew}")
-        refused = set() if force else {"time", "cpu", "memory"}
-        for history in self.histories:
-            metrics = known.get(history.run.words)
-            if metrics is None:
-                raise UsageError(f"the baseline has no run {' '.join(history.run.words)!r}: {anew}")
-            if history.run.spec.world != "virtual":
-                metrics = {
-                    name: each for name, each in metrics.items() if each[0].kind not in refused
-                }
-            for number in range(max([1, *map(len, metrics.values())])):
-                history.base.append(
-                    {name: each[number] for name, each in metrics.items() if number < len(each)}
+                raise UsageError(f"the baseline has no metric {name}: {advice}")
+        stored_runs = {run.words: run.metrics for run in baseline.runs}
+        for record in self.records:
+            stored = stored_runs.get(record.run.words)
+            if stored is None:
+                raise UsageError(
+                    f"the baseline has no run {' '.join(record.run.words)!r}: {advice}"
                 )
+            if not self._force and not record.run.is_simulated:
+                stored = {
+                    name: values for name, values in stored.items() if values[0].kind == "exact"
+                }
+            # Transpose the repeats of each metric into the metrics of each repeat.
+            record.base = [{} for _ in range(max([1, *map(len, stored.values())]))]
+            for name, values in stored.items():
+                for repeat, value in zip(record.base, values, strict=False):
+                    repeat[name] = value
 
     # -- running
 
-    def run_once(self, *wanted: _RunHistory) -> None:
-        """Make runs once more in both trees, all at the same time. The tree that starts first
-        alternates.
+    def run_once(self, *records: _RunRecord) -> None:
+        """Make these runs once more in both trees, all at the same time, and record the results.
+        The tree that starts first alternates.
         """
-        # An estimate: the runs of time gates are repeated about five times.
-        expected = len(self.histories) + 5 * sum(
-            len(self.runs_to_repeat(each)) for each in self._spec.gates
-        )
-        self._progress(wanted[0].of, min(0.99, self._done / expected))
-        self._done += len(wanted)
-        turned = len(wanted[0].candidate) % 2 == 1
-        trees = self._trees[::-1] if turned else self._trees
-        results = self._side_by_side.run(
-            [(tree, each.run.arguments) for each in wanted for tree in trees]
-        )
-        for number, history in enumerate(wanted):
-            of_run = results[number * len(trees) : (number + 1) * len(trees)]
-            *before, after = of_run[::-1] if turned else of_run
-            _add_results(history, before[0] if before else None, after)
+        expected = len(self.records) + _TYPICAL_REPEATS * len(self.timed_records)
+        self._progress(records[0].series, min(0.99, self._done / expected))
+        self._done += len(records)
+        commands = [record.run.arguments for record in records]
+        reverse = len(records[0].candidate) % 2 == 1
+        results = self._side_by_side.run_in_all_trees(commands, reverse)
+        for record, by_tree in zip(records, results, strict=True):
+            record.add(
+                None if self._base is None else by_tree[self._base], by_tree[self._candidate]
+            )
 
     def evaluate_gates(self) -> list[GateResult]:
         """Make all runs, and return the results of all gates. Raises UsageError for a run that
         cannot be made.
         """
-        simulated = [history for history in self.histories if history.run.spec.world == "virtual"]
+        simulated = [record for record in self.records if record.run.is_simulated]
         # Simulated values have no noise, so several runs may share the machine.
-        at_once = max(1, read_environment(LOOP).cores // len(self._trees))
-        for number in range(0, len(simulated), at_once):
-            self.run_once(*simulated[number : number + at_once])
-        for history in self.histories:
-            if history not in simulated:
-                self.run_once(history)
-        for history in self.histories:
-            if (
-                history.failed is not None
-                and history.failed.exit_code == USAGE
-                and not history.base
-            ):
+        batch_size = max(1, read_environment(LOOP).cores // len(self._side_by_side.trees))
+        for start in range(0, len(simulated), batch_size):
+            self.run_once(*simulated[start : start + batch_size])
+        for record in self.records:
+            if not record.run.is_simulated:
+                self.run_once(record)
+        for record in self.records:
+            failed, base_failed = record.failed, record.base_failed
+            if failed is not None and failed.exit_code == USAGE and not record.base:
+                raise UsageError(f"there is a run that cannot be made\n{_failure_text(failed)}")
+            if base_failed is not None and not _lacks_feature(base_failed):
                 raise UsageError(
-                    f"there is a run that cannot be made\n{_failure_text(history.failed)}"
+                    f"{self._side_by_side.trees[0].name} cannot make a run that the candidate "
+                    f"makes: {_failure_text(base_failed)}\nchoose another --base"
                 )
-            if history.base_failed is not None and not self._lacks_feature(history):
-                raise UsageError(
-                    f"{self._trees[0].name} cannot make a run that the candidate makes: "
-                    f"{_failure_text(history.base_failed)}\nchoose another --base"
-                )
-        return [
-            self._judge_all_runs(),
-            *(outcome for gate in self._spec.gates for outcome in self._judge(gate)),
-        ]
-
-    def _lacks_feature(self, history: _RunHistory) -> bool:
-        """Return whether the run failed in the base only because the base does not have yet what it
-        runs.
-        """
-        assert history.base_failed is not None and history.base_failed.error is not None
-        return _NOT_AVAILABLE.search(history.base_failed.error.what) is not None
+        results = [self._judge_all_runs()]
+        return results + [result for gate in self._spec.gates for result in self._judge(gate)]
 
     def _judge_all_runs(self) -> GateResult:
-        """Return the result of the gate that requires every run to end well."""
-        failed = [each for each in self.histories if each.failed is not None]
-        note = None
-        if failed:
-            assert failed[0].failed is not None
-            note = f"{' '.join(failed[0].run.words)}: {_failure_text(failed[0].failed)}"
+        """Return the result of the implicit gate that no run of the candidate may fail."""
+        failures = [
+            f"{' '.join(record.run.words)}: {_failure_text(record.failed)}"
+            for record in self.records
+            if record.failed is not None
+        ]
         return GateResult(
             name=ALL_RUNS_GATE,
             kind="exact",
-            verdict="fail" if failed else "pass",
+            verdict="fail" if failures else "pass",
             metric="failed",
             of="all runs",
-            candidate=len(failed),
+            candidate=len(failures),
             bound=0,
-            note=note,
+            note=failures[0] if failures else None,
         )
 
     # -- judging
 
-    def runs_to_repeat(self, gate: Gate) -> list[_RunHistory]:
-        """Return the runs that are repeated for a time gate: the largest size of each series. Other
-        gates have none.
+    def _select_runs(self, gate: Gate) -> list[_RunRecord]:
+        """Return the runs that a gate applies to. A projection gate takes only simulated runs, and
+        a time gate only the largest measured run of each series.
         """
-        if gate.kind != "time":
-            return []
-        largest: dict[str, _RunHistory] = {}
-        for history in self._runs_of_gate(gate):
-            known = largest.setdefault(history.of, history)
-            if history.run.spec.nranks > known.run.spec.nranks:
-                largest[history.of] = history
-        return list(largest.values())
-
-    def _runs_of_gate(self, gate: Gate) -> list[_RunHistory]:
-        """Return the runs that the gate applies to."""
-        simulated = gate.kind == "projection"
-        return [
-            history
-            for history in self.histories
-            if gate.of in (None, history.run.name)
-            and (
-                gate.kind in ("exact", "law") or (history.run.spec.world == "virtual") == simulated
-            )
-        ]
+        records = [record for record in self.records if gate.of in (None, record.run.name)]
+        if gate.kind == "projection":
+            return [record for record in records if record.run.is_simulated]
+        if gate.kind == "time":
+            measured = _by_series(record for record in records if not record.run.is_simulated)
+            return [max(group, key=attrgetter("run.spec.nranks")) for group in measured.values()]
+        return records
 
     def _judge(self, gate: Gate) -> Iterator[GateResult]:
-        """Yield the gate's result for each of its metrics and each series of runs."""
-        runs = self.runs_to_repeat(gate) or self._runs_of_gate(gate)
-        available = {name: None for history in runs for each in history.candidate for name in each}
-        wanted = [
+        """Yield the gate's result for each series of runs and each metric that its patterns match.
+        Raises UsageError if they match none.
+        """
+        records = [record for record in self._select_runs(gate) if record.candidate]
+        available = [name for record in records for repeat in record.candidate for name in repeat]
+        matching = [
             name for pattern in gate.metrics for name in available if fnmatchcase(name, pattern)
         ]
-        if available and not wanted:
-            name = gate.metrics[0]
-            raise UsageError(f"no run has a metric {quoted(name)}: {suggest_name(name, available)}")
-        groups: dict[str, list[_RunHistory]] = {}
-        for history in runs:
-            if history.candidate:
-                groups.setdefault(history.of, []).append(history)
-        for of, group in groups.items():
+        if available and not matching:
+            suggestion = suggest_name(gate.metrics[0], dict.fromkeys(available))
+            raise UsageError(f"no run has a metric {quoted(gate.metrics[0])}: {suggestion}")
+        for group in _by_series(records).values():
             if gate.kind == "law" and len(group) < MIN_SIZES:
-                continue  # another series has enough sizes, or the file would have been refused
-            for metric in dict.fromkeys(wanted):
-                if not any(metric in history.candidate[0] for history in group):
+                continue  # another series has enough sizes, or the file would have been rejected
+            for metric in dict.fromkeys(matching):
+                if not any(metric in record.candidate[0] for record in group):
                     continue
-                if gate.needs_base and not self._has_base(gate, metric, of, group):
+                if gate.needs_base and not self._has_base(gate, metric, group):
                     self.left_out += 1
                 else:
-                    yield self._judge_until_clear(gate, metric, of, group)
+                    yield self._judge_until_clear(gate, metric, group)
 
-    def _has_base(self, gate: Gate, metric: str, of: str, group: Sequence[_RunHistory]) -> bool:
-        """Return whether the base has a value of this metric for these runs. If it does not, the
-        metric is noted for the warnings.
+    def _has_base(self, gate: Gate, metric: str, group: Sequence[_RunRecord]) -> bool:
+        """Return whether the base has a value of this metric for a series of runs. If it does not,
+        the metric is noted for the warnings.
         """
-        if any(history.base_failed for history in group):
+        if any(record.base_failed for record in group):
             return False
-        if self._is_zero_if_absent(metric) or all(metric in history.base[0] for history in group):
+        if self._is_zero_if_absent(metric) or all(metric in record.base[0] for record in group):
             return True
-        is_unmeasured = gate.kind == "time" and not self._compares_measured
-        (self._not_comparable if is_unmeasured else self._missing_in_base).append(
-            f"{metric} of {of}"
-        )
+        needs_force = gate.kind == "time" and self._baseline is not None and not self._force
+        skipped = self._not_comparable if needs_force else self._missing_in_base
+        skipped.append(f"{metric} of {group[0].series}")
         return False
 
     def _is_zero_if_absent(self, metric: str) -> bool:
         """Return whether a base that lacks this metric has done none of that work. A baseline holds
-        only the metrics that it was made for, so the absence of any other says nothing.
+        only the metrics that it was made for, so the absence of any other proves nothing.
         """
         return is_zero_if_absent(metric) and (
             self._baseline is None
@@ -405,123 +365,110 @@ class _Checker:
         )
 
     def _judge_until_clear(
-        self, gate: Gate, metric: str, of: str, group: Sequence[_RunHistory]
+        self, gate: Gate, metric: str, group: Sequence[_RunRecord]
     ) -> GateResult:
-        """Judge one metric, and repeat its runs until the verdict is clear or more runs would not
-        change it.
+        """Judge one metric over a series of runs, and repeat the runs while that may change the
+        verdict: for a time gate while it is inconclusive, and for others while they fail, since a
+        retry may have added to a count.
         """
-        outcome = judge(gate, self._collect_values(metric, of, group))
-        times = self._spec.repeat if gate.kind == "time" else 1 + RETRIES
-        open_verdict = "inconclusive" if gate.kind == "time" else "fail"
-        while outcome.verdict == open_verdict and not _is_exhausted(group, times):
-            for history in group:
-                if history.run.spec.world != "virtual":
-                    self.run_once(history)
-            outcome = judge(gate, self._collect_values(metric, of, group))
-        return outcome
+        max_repeats = self._spec.repeat if gate.kind == "time" else 1 + RETRIES
+        unsettled = "inconclusive" if gate.kind == "time" else "fail"
+        measured = [record for record in group if not record.run.is_simulated]
+        while True:
+            result = judge(gate, self._collect_values(metric, group))
+            has_failed = any(record.failed is not None for record in group)
+            has_repeats_left = any(len(record.candidate) < max_repeats for record in measured)
+            if result.verdict != unsettled or has_failed or not has_repeats_left:
+                return result
+            for record in measured:
+                self.run_once(record)
 
-    def _collect_values(self, metric: str, of: str, group: Sequence[_RunHistory]) -> MetricSeries:
-        """Return the metric's values so far, by number of ranks."""
+    def _collect_values(self, metric: str, group: Sequence[_RunRecord]) -> MetricSeries:
+        """Return the base's and the candidate's values of a metric so far, by number of ranks."""
         absent_is_zero = self._is_zero_if_absent(metric)
         sizes, unit = {}, ""
-        for history in group:
-            candidate = [each[metric] for each in history.candidate if metric in each]
+        for record in group:
+            candidate = [repeat[metric] for repeat in record.candidate if metric in repeat]
             if candidate:
                 base = [
-                    metrics[metric].value if metric in metrics else 0.0
-                    for metrics in history.base
-                    if metric in metrics or absent_is_zero
+                    repeat[metric].value if metric in repeat else 0.0
+                    for repeat in record.base
+                    if metric in repeat or absent_is_zero
                 ]
-                sizes[history.run.spec.nranks] = Values(base, [each.value for each in candidate])
+                sizes[record.run.spec.nranks] = Values(base, [sample.value for sample in candidate])
                 unit = candidate[0].unit
-        return MetricSeries(metric, unit, of, sizes, in_pairs=len(self._trees) == 2)
+        return MetricSeries(metric, unit, group[0].series, sizes, in_pairs=self._base is not None)
 
     def loaded_files(self) -> LoadedFiles:
         """Return the repository's files that the runs of each tree have loaded so far."""
-        *base, candidate = (sorted(self._side_by_side.imports[tree].files) for tree in self._trees)
-        return LoadedFiles(base=base[0] if base else None, candidate=candidate)
+        imports = self._side_by_side.imports
+        base = None if self._base is None else sorted(imports[self._base].files)
+        return LoadedFiles(base=base, candidate=sorted(imports[self._candidate].files))
 
     def warnings(self) -> list[RunWarning]:
-        """Return what a reader must know to understand the result."""
-        warnings = []
-        if changed := count_changed_files(self._here):
+        """Return the warnings about what was checked, and about comparisons that were left out."""
+        texts: dict[str, str] = {}  # by the warning's code
+        if changed := count_changed_files(self._candidate):
             files = "1 file differs" if changed == 1 else f"{changed} files differ"
-            text = f"{files} from the commit; what is here is checked"
-            warnings.append(RunWarning(code="dirty", text=text))
-        if self._machine_differences:
-            text = (
-                f"the baseline is another machine's ({', '.join(self._machine_differences)}): what "
-                "was measured there is compared all the same, as --force wants it"
+            texts["dirty"] = f"{files} from the commit; what is here is checked"
+        stored = self._baseline.environment if self._baseline and self._force else None
+        if differences := environment_differences(stored, read_environment(LOOP)):
+            texts["other-machine"] = (
+                f"the baseline is another machine's ({', '.join(differences)}): what was measured "
+                "there is compared all the same, as --force wants it"
             )
-            warnings.append(RunWarning(code="other-machine", text=text))
         if self._not_comparable:
-            text = (
-                f"left out: {', '.join(self._not_comparable)}: measured "
-                "values need a base that runs at the same time; give --base REF, or --force to "
-                "compare them all the same"
+            texts["needs-base"] = (
+                f"left out: {', '.join(self._not_comparable)}: measured values need a base that "
+                "runs at the same time; give --base REF, or --force to compare them all the same"
             )
-            warnings.append(RunWarning(code="needs-base", text=text))
-        if self._missing_in_base:
-            text = f"left out: {', '.join(self._missing_in_base)}: the base does not have it"
-            warnings.append(RunWarning(code="new-metrics", text=text))
-        failed = [history for history in self.histories if history.base_failed is not None]
-        if failed:
-            text = (
-                f"the base does not have yet what {len(failed)} of {len(self.histories)} runs "
-                "need: gates that compare are left out there"
+        if missing := ", ".join(self._missing_in_base):
+            texts["new-metrics"] = f"left out: {missing}: the base does not have it"
+        if new_runs := sum(record.base_failed is not None for record in self.records):
+            texts["new-runs"] = (
+                f"the base does not have yet what {new_runs} of {len(self.records)} runs need: "
+                "gates that compare are left out there"
             )
-            warnings.append(RunWarning(code="new-runs", text=text))
-        if len(self._trees) == 2 and self._trees[0].revision == self._here.revision and not changed:
-            text = "base and candidate are the same commit: nothing can differ"
-            warnings.append(RunWarning(code="same-code", text=text))
-        if len(self._trees) == 2 and not self.loaded_files().candidate:
-            text = "the runs load no module of this repository: no change to its code is tested"
-            warnings.append(RunWarning(code="no-own-code", text=text))
-        return warnings
+        if self._base and self._base.revision == self._candidate.revision and not changed:
+            texts["same-code"] = "base and candidate are the same commit: nothing can differ"
+        if self._base and not self.loaded_files().candidate:
+            texts["no-own-code"] = (
+                "the runs load no module of this repository: no change to its code is tested"
+            )
+        return [RunWarning(code=code, text=text) for code, text in texts.items()]
 
 
-def names_of_runs(spec: CheckSpec) -> list[str]:
+def name_runs(spec: CheckSpec) -> list[str]:
     """Return a name for each run that it shares only with runs that differ in their number of
-    ranks: the name from the file, followed by what distinguishes the run from others of the same
-    name.
+    ranks: the name from the file, followed by what distinguishes the run from others of that name.
     """
-    series = [(run.name, series_key(run.spec)) for run in spec.runs]
-    by_name: dict[str | None, dict[Spec, None]] = {}
-    for name, own_series in series:
-        by_name.setdefault(name, {})[own_series] = None
-    differences = {name: series_names(tuple(keys)) for name, keys in by_name.items()}
+    labels_by_name = {
+        name: series_names(tuple(run.spec for run in spec.runs if run.name == name))
+        for name in {run.name for run in spec.runs}
+    }
     names = []
-    for name, own_series in series:
-        same_name, difference = by_name[name], differences[name][own_series]
-        names.append(
-            difference if name is None else name if len(same_name) == 1 else f"{name}, {difference}"
-        )
+    for run in spec.runs:
+        labels = labels_by_name[run.name]
+        label = labels[series_key(run.spec)]
+        if run.name is None:
+            names.append(label)
+        else:
+            names.append(run.name if len(labels) == 1 else f"{run.name}, {label}")
     return names
 
 
-def _add_results(history: _RunHistory, before: RunResult | None, after: RunResult) -> None:
-    """Add the results of the base (None if it made no run) and of the candidate to the run's
-    results.
-    """
-    if not after.ok:
-        history.failed = history.failed or after
-        return
-    history.candidate.append(metrics_of(after))
-    if before is not None and before.ok:
-        history.base.append(metrics_of(before))
-    elif before is not None:
-        history.base_failed = history.base_failed or before
+def _by_series(records: Iterable[_RunRecord]) -> dict[str, list[_RunRecord]]:
+    """Group runs that differ only in their number of ranks, by the name that they share."""
+    groups: dict[str, list[_RunRecord]] = {}
+    for record in records:
+        groups.setdefault(record.series, []).append(record)
+    return groups
 
 
-def _is_exhausted(group: Sequence[_RunHistory], times: int) -> bool:
-    """Return whether more runs would not change the verdict: all were made `times` times, one has
-    failed, or all are simulated.
-    """
-    return (
-        all(len(history.candidate) >= times for history in group)
-        or any(history.failed is not None for history in group)
-        or all(history.run.spec.world == "virtual" for history in group)
-    )
+def _lacks_feature(failed: RunResult) -> bool:
+    """Return whether a run failed only because its revision does not have yet what it runs."""
+    assert failed.error is not None
+    return _NOT_AVAILABLE.search(failed.error.what) is not None
 
 
 def _failure_text(failed: RunResult) -> str:

@@ -1,5 +1,5 @@
-"""The documents of `emucoll check`: the result (emucoll.check/1), and the baseline that later
-checks are compared with (emucoll.baseline/1). This module only defines the data.
+"""The JSON of `emucoll check`: the result (emucoll.check/1), and the baseline that later checks are
+compared with (emucoll.baseline/1).
 """
 
 from typing import ClassVar, Literal, TypeAlias
@@ -31,7 +31,7 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     base: float | None = None
     candidate: float | None = None
     bound: float | str | None = None
-    """The highest value that was allowed; for growth, the name of the fastest law."""
+    """The highest value that was allowed; for a law gate, the fastest complexity class."""
     unit: str = ""
     ratio: float | None = None
     """The candidate's value divided by the base's."""
@@ -54,8 +54,8 @@ class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CheckResult(Document, kw_only=True, tag="emucoll.check/1"):
-    """The result of a check. `ok` says whether the check could be made, `verdict` whether the gates
-    passed.
+    """The result of a check. `ok` is true if the check could be made; `verdict` is whether the
+    gates passed.
     """
 
     schema: ClassVar[str] = "emucoll.check/1"

@@ -41,8 +41,8 @@ class Checkout:
         self.folder = PurePosixPath(folder.resolve().relative_to(self.top))
         self.revision = revision
         if revision is None:
-            found = (file for pattern in _FILES_WITHOUT_GIT for file in top.glob(pattern))
-            listed = [str(file.relative_to(top)) for file in found]
+            matches = (file for pattern in _FILES_WITHOUT_GIT for file in top.glob(pattern))
+            listed = [str(file.relative_to(top)) for file in matches]
         else:
             patterns = "*.py", "*pyproject.toml", "*setup.cfg"
             listed = list_files(top, "--cached", "--others", "--exclude-standard", "--", *patterns)
@@ -53,27 +53,28 @@ class Checkout:
         }
         self.projects = {file.parent for file in self.files if file.name in _PROJECT_FILES}
         self._modules: dict[PurePosixPath, dict[str, PurePosixPath]] = {}
+        """For each folder that could be on sys.path, the files of its outermost modules by name."""
         for file in self.files:
             if file.suffix == ".py":
-                for root, name, entry in self._names_of(file):
+                for root, name in self._import_names(file):
                     modules = self._modules.setdefault(root, {})
-                    if name not in modules or entry.stem == "__init__":  # as in Python
-                        modules[name] = entry
+                    if name not in modules or file.stem == "__init__":  # a package hides a module
+                        modules[name] = file
 
-    def _names_of(self, file: PurePosixPath) -> Iterator[tuple[PurePosixPath, str, PurePosixPath]]:
+    def _import_names(self, file: PurePosixPath) -> Iterator[tuple[PurePosixPath, str]]:
         """Yield each folder from which `file` could be imported as an outermost module or package,
-        the name that it would have, and the file.
+        with the name that it would have: for `src/a/b.py` without any `__init__.py`, these are
+        (`src/a`, `b`), (`src`, `a.b`) and (`.`, `src.a.b`).
         """
         module = file.parent if file.stem == "__init__" else file.with_suffix("")
-        parts: list[str] = []
         for root in module.parents:
-            parts.insert(0, module.parts[len(root.parts)])
+            parts = module.parts[len(root.parts) :]
             if not parts[0].isidentifier():
                 return
             is_package = root / "__init__.py" in self.files
             if not is_package or root in self.projects or self.is_source_folder(root):
-                yield root, ".".join(parts), file
-            if is_package:
+                yield root, ".".join(parts)
+            if is_package:  # from further up, the package would be the outermost
                 return
 
     def is_source_folder(self, root: PurePosixPath) -> bool:
@@ -86,8 +87,8 @@ class Checkout:
         return self._modules.get(root, {})
 
     def files_named(self, module: str, below: PurePosixPath | None = None) -> list[PurePosixPath]:
-        """Return the files that could be imported as this outermost module, nearest the top
-        first.
+        """Return the files that could be imported as this outermost module, optionally only from
+        `below` a folder. Those nearest the top come first, and copies in a `build` folder last.
         """
         files = [
             modules[module]
@@ -96,8 +97,10 @@ class Checkout:
         ]
         return sorted(files, key=lambda file: ("build" in file.parts, len(file.parts), file))
 
-    def own_projects(self) -> set[PurePosixPath]:
-        """Return the projects that are not vendored."""
+    def unvendored_projects(self) -> set[PurePosixPath]:
+        """Return the folders of the projects that are not vendored. A vendored project in which
+        commands start counts as the user's.
+        """
         return {
             project
             for project in self.projects
@@ -112,11 +115,11 @@ class Checkout:
                 if file == "pyproject.toml":
                     content = tomllib.loads(text)
                     table = content.get("project") or content["tool"]["poetry"]
-                    return _normalize(table["name"])
+                    return _normalize_name(table["name"])
             except (OSError, ValueError, KeyError, TypeError):
                 continue
-            if (found := _NAME_IN_SETUP.search(text)) is not None:
-                return _normalize(found["name"])
+            if (match := _NAME_IN_SETUP.search(text)) is not None:
+                return _normalize_name(match["name"])
         return None
 
 
@@ -131,13 +134,15 @@ class Repository:
         """The project from which each module in `_copies` was installed."""
         self._third_party: set[str] = set()
         """The names of all other installed modules."""
-        unchanged, self.changed_submodules = self._submodules()
-        self._shared = [*self._environments(), *unchanged]
+        unchanged, self.changed_submodules = self._split_submodules()
+        self._shared = [*self._find_environments(), *unchanged]
         self._ignored = self._ignored_paths()
         self._read_distributions()
 
     def rules(self, checkout: Checkout) -> Rules:
-        """Return the rules by which processes import the code of one checkout."""
+        """Return the import hook's rules for one checkout. A module that only the other checkouts
+        have is listed without a file, so that the hook does not load it from elsewhere.
+        """
         sources, fallbacks = self._find_modules(checkout)
         for other in self._checkouts:
             if other is not checkout:
@@ -153,7 +158,7 @@ class Repository:
             copies=self._copies,
         )
 
-    def namesakes(self, module: str) -> list[PurePosixPath]:
+    def files_named(self, module: str) -> list[PurePosixPath]:
         """Return the files of all checkouts that could be imported under this name."""
         return [file for checkout in self._checkouts for file in checkout.files_named(module)]
 
@@ -169,41 +174,50 @@ class Repository:
     def _find_modules(
         self, checkout: Checkout
     ) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
-        """Return `Rules.sources` and `Rules.fallbacks` for the modules that a checkout has."""
+        """Return the files of a checkout's outermost modules, by name: `sources`, which are
+        certainly the repository's, and `fallbacks`, which are used only if Python finds no other
+        module of that name.
+        """
         sources: dict[str, list[str]] = {}
         fallbacks: dict[str, list[str]] = {}
-        for name, project in self._installed_from.items():
-            for file in checkout.files_named(name, project)[:1]:
-                sources[name] = [str(checkout.top / file)]
-        projects = checkout.own_projects()
-        around = [checkout.folder, *checkout.folder.parents]
+        for name, project in self._installed_from.items():  # what pip has installed from here
+            if files := checkout.files_named(name, project):
+                sources[name] = [str(checkout.top / files[0])]
+        projects = checkout.unvendored_projects()
+        enclosing = [checkout.folder, *checkout.folder.parents]
         # The projects around the starting folder come first, the innermost first. Among all others
         # there is no order, so a name that two of them have is ambiguous.
-        for group in [*([folder] for folder in around), sorted(projects.difference(around))]:
-            settled = sources.keys() | sys.stdlib_module_names
+        for group in [*([folder] for folder in enclosing), sorted(projects.difference(enclosing))]:
+            taken = sources.keys() | sys.stdlib_module_names
             roots = [folder / name for folder in group for name in ("", *_SOURCE_FOLDERS)]
             for root in roots:
-                is_certain = checkout.is_source_folder(root)
-                if not is_certain and projects.isdisjoint((root, root.parent)):
+                is_source_folder = checkout.is_source_folder(root)
+                if not is_source_folder and projects.isdisjoint((root, root.parent)):
                     continue
                 for name, file in checkout.modules_in(root).items():
-                    if name in settled or is_inside(str(checkout.top / file), self._shared):
+                    if name in taken or is_inside(str(checkout.top / file), self._shared):
                         continue
-                    if is_certain or (file.stem == "__init__" and name not in self._third_party):
+                    if is_source_folder or (
+                        file.stem == "__init__" and name not in self._third_party
+                    ):
                         sources.setdefault(name, []).append(str(checkout.top / file))
                     elif "." not in name:
                         fallbacks.setdefault(name, []).append(str(checkout.top / file))
-        for name in checkout.modules_in(checkout.folder).keys() & sources.keys():
-            # Python looks in the starting folder first, whatever else has the name.
-            sources[name] = [str(checkout.top / checkout.modules_in(checkout.folder)[name])]
+        # Python looks in the starting folder first, whatever else has the name.
+        for name, file in checkout.modules_in(checkout.folder).items():
+            if name in sources:
+                sources[name] = [str(checkout.top / file)]
         return sources, fallbacks
 
     def _read_distributions(self) -> None:
-        """Sort the installed modules into copies of the repository's and third-party ones."""
-        by_name = {
+        """Sort the modules of all installed distributions into copies of the repository's and
+        third-party ones. A distribution is a copy if pip installed it from one of the repository's
+        projects, or if it has the name of one.
+        """
+        projects_by_name = {
             name: project
             for checkout in reversed(self._checkouts)
-            for project in checkout.own_projects()
+            for project in checkout.unvendored_projects()
             if (name := checkout.project_name(project)) is not None
         }
         for distribution in metadata.distributions():
@@ -212,7 +226,7 @@ class Repository:
             files = {match["module"].replace("/", "."): match[0] for match in matches if match}
             project = self._source_project(distribution)
             if project is None and record:
-                project = by_name.get(_normalize(distribution.name or ""))
+                project = projects_by_name.get(_normalize_name(distribution.name or ""))
             if project is None:
                 self._third_party.update(files)
                 self._third_party.update((distribution.read_text("top_level.txt") or "").split())
@@ -232,34 +246,37 @@ class Repository:
         is_known = any(project in checkout.projects for checkout in self._checkouts)
         return project if is_known or is_inside(str(source), self.changed_submodules) else None
 
-    def _environments(self) -> list[str]:
+    def _find_environments(self) -> list[str]:
         """Return the folders inside the working tree into which packages are installed."""
         tree = self._working_tree
         folders = [sys.prefix, sys.base_prefix, *map(sysconfig.get_path, ("stdlib", "purelib"))]
         folders += [entry for entry in sys.path if any(Path(entry).glob("*.dist-info/RECORD"))]
-        inside = {Path(folder).resolve() for folder in folders}
-        inside = {folder for folder in inside if tree.top in folder.parents}
+        resolved = {Path(folder).resolve() for folder in folders}
+        inside = [folder for folder in resolved if tree.top in folder.parents]
+        # A folder whose Python files are in git holds the repository's own code.
         return [
             str(folder)
             for folder in sorted(inside)
             if tree.revision is None or not list_files(tree.top, "--", f"{folder}/*.py")
         ]
 
-    def _submodules(self) -> tuple[list[str], list[str]]:
+    def _split_submodules(self) -> tuple[list[str], list[str]]:
         """Return the submodules that are the same in all checkouts, and those that are not. A
         worktree has no submodules, so only the former can be used, from the working tree.
         """
         tree = self._working_tree
         if tree.revision is None or not (tree.top / ".gitmodules").exists():
             return [], []
-        revisions = [other.revision for other in self._checkouts[1:] if other.revision]
+        commits = [other.revision for other in self._checkouts[1:] if other.revision]
         unchanged: list[str] = []
         changed: list[str] = []
         for entry in list_files(tree.top, "--stage"):
             if entry.startswith(_SUBMODULE_MODE):
                 path = entry.partition("\t")[2]
                 options = "--name-only", "--ignore-submodules=untracked"
-                differs = any(git(tree.top, "diff", *options, rev, "--", path) for rev in revisions)
+                differs = any(
+                    git(tree.top, "diff", *options, commit, "--", path) for commit in commits
+                )
                 (changed if differs else unchanged).append(str(tree.top / path))
         return unchanged, changed
 
@@ -292,6 +309,6 @@ def _is_editable_helper(distribution: metadata.Distribution, file: str) -> bool:
     return isinstance(info, dict) and bool(info.get("editable"))
 
 
-def _normalize(name: str) -> str:
+def _normalize_name(name: str) -> str:
     """Return a distribution's name in the form in which names are compared (PEP 503)."""
     return re.sub(r"[-_.]+", "-", name).lower()

@@ -1,6 +1,4 @@
-"""What `emucoll check` is to do: runs, and gates that their results must pass. This module runs
-nothing.
-"""
+"""The content of a check file: runs, and gates that their results must pass."""
 
 from typing import Literal, TypeAlias
 
@@ -12,14 +10,15 @@ from emucoll.harness.spec.run import Spec, on_hosts
 GateKind: TypeAlias = Literal["exact", "law", "projection", "time"]
 """The kinds of gates; `Gate` describes each."""
 KINDS: tuple[GateKind, ...] = ("exact", "law", "projection", "time")
+DEFAULT_REPEAT = 15
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
     """One run, which both versions of the code make."""
 
     words: tuple[str, ...]
-    """The words that follow `emucoll run` on the command line, which is the only interface that two
-    versions of the code are sure to share.
+    """The arguments of `emucoll run`. The command line is the only interface that two versions of
+    the code are sure to share.
     """
     spec: Spec
     name: str | None = None
@@ -27,10 +26,15 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def arguments(self) -> tuple[str, ...]:
-        """`words`, and those about hosts. A baseline knows its runs by `words` alone, since counts
-        are the same on any hosts.
+        """`words`, followed by the launcher's options. A baseline identifies its runs by `words`
+        alone, since counts are the same on any hosts.
         """
         return self.words if self.spec.launch is None else (*self.words, *self.spec.launch.words())
+
+    @property
+    def is_simulated(self) -> bool:
+        """True if the run is in virtual time, so that its values have no noise."""
+        return self.spec.world == "virtual"
 
 
 class Gate(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,7 +76,7 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
     file: str
     runs: tuple[Run, ...]
     gates: tuple[Gate, ...]
-    repeat: int = 15
+    repeat: int = DEFAULT_REPEAT
     """The highest number of paired runs that are made until a time gate's verdict is clear."""
 
     @property

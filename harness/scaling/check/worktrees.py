@@ -3,8 +3,7 @@ checked out in a worktree of its own. In each tree, `emucoll run` runs as its us
 with that tree's code.
 
 Every process of a run imports the repository's modules from its own tree, however they are
-installed (see `imports`). All other modules are shared. This module does not depend on what is run
-or why.
+installed (see `import_hook`). All other modules are shared.
 """
 
 import itertools
@@ -14,10 +13,9 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
 
 from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import HARNESS
@@ -25,7 +23,7 @@ from emucoll.harness.results.codec import from_json
 from emucoll.harness.results.schema import RunResult, failure_result
 from emucoll.harness.runtime.processes.signals import record_signals
 from emucoll.harness.scaling.check.core_swapping import partition_cores, rotate_cores
-from emucoll.harness.scaling.check.forkserver_client import ForkedCommand, ForkServer
+from emucoll.harness.scaling.check.forkserver_client import ForkServer
 from emucoll.harness.scaling.check.git import git, last_line
 from emucoll.harness.scaling.check.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.sources import Checkout, Repository
@@ -42,7 +40,7 @@ _PRELOADED = (
     "numba",
 )
 """Modules that nearly every run imports. They are imported once for all runs."""
-_OWN_WORKTREE = re.compile(r"worktree (?P<place>.*/emucoll-(?P<pid>\d+)-\w+)/[^/]+")
+_OWN_WORKTREE = re.compile(r"worktree (?P<parent>.*/emucoll-(?P<pid>\d+)-\w+)/[^/]+")
 """Matches a worktree that this module made, as `git worktree list` prints it, with its path and the
 id of the process that made it.
 """
@@ -68,37 +66,48 @@ class Tree:
         return Checkout(self.top, self.folder, self.revision)
 
 
-@dataclass(frozen=True)
 class _PendingRun:
-    """A run that was started and whose result has not been read yet."""
+    """An `emucoll run` that was started and whose result has not been read yet."""
 
-    tree: Tree
-    process: ForkedCommand
-    out: IO[bytes]
-    err: IO[bytes]
+    def __init__(
+        self,
+        server: ForkServer,
+        tree: Tree,
+        environment: dict[str, str],
+        arguments: Sequence[str],
+        cores: Sequence[int],
+    ) -> None:
+        """Start `emucoll run` with these arguments on these cores."""
+        self._tree = tree
+        self._files = [tempfile.TemporaryFile() for _ in ("stdout", "stderr")]  # noqa: SIM115
+        # The files have no names, so that none is left behind. The command opens them in /proc.
+        self._stdout, self._stderr = (
+            Path(f"/proc/{os.getpid()}/fd/{file.fileno()}") for file in self._files
+        )
+        command = ["run", *arguments, "--json"]
+        self._process = server.start(
+            command, tree.folder, environment, self._stdout, self._stderr, cores
+        )
 
     def result(self) -> RunResult:
         """Wait until the run has ended, and return its result. If it printed no result, return a
         failure with the last line that it wrote to stderr.
         """
-        self.process.wait()
+        self._process.wait()
         try:
-            return from_json(_read(self.out))
+            return from_json(self._stdout.read_bytes())
         except UsageError as error:
-            evidence = last_line(_read(self.err)) or str(error)
+            evidence = last_line(self._stderr.read_bytes()) or str(error)
             return failure_result(
-                f"{self.tree.name} does not run emucoll", evidence=evidence, exit_code=HARNESS
+                f"{self._tree.name} does not run emucoll", evidence=evidence, exit_code=HARNESS
             )
-        finally:
-            self.end()
 
-    def end(self) -> None:
-        """Stop the run if it is still going, and close its files. May be called more than once."""
-        if self.process.poll() is None:
-            self.process.terminate()  # the command ends the processes that it started
-            self.process.wait()
-        self.out.close()
-        self.err.close()
+    def close(self) -> None:
+        """Stop the run if it is still going, and close its files."""
+        self._process.terminate()  # the command ends the processes that it started
+        self._process.wait()
+        for file in self._files:
+            file.close()
 
 
 @contextmanager
@@ -111,8 +120,8 @@ def _defer_signals() -> Iterator[None]:
         with record_signals() as signals:
             yield
     finally:
-        for number in signals[:1]:
-            signal.raise_signal(number)
+        if signals:
+            signal.raise_signal(signals[0])
 
 
 class SideBySide:
@@ -124,6 +133,7 @@ class SideBySide:
         """`here` is the working tree, and `trees` are those that will run. `modules` are the user's
         modules that the runs name. No process is started yet.
         """
+        self.trees = list(trees)
         checkouts = {tree: tree.checkout() for tree in dict.fromkeys([here, *trees])}
         repository = Repository(checkouts[here], list(checkouts.values()))
         self.imports = {
@@ -137,9 +147,9 @@ class SideBySide:
     def __enter__(self) -> "SideBySide":
         """Write the import hooks; processes are started when they are needed."""
         with ExitStack() as stack:
-            place = stack.enter_context(tempfile.TemporaryDirectory(prefix="emucoll-imports-"))
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="emucoll-imports-"))
             for number, (tree, audit) in enumerate(self.imports.items()):
-                self._hooks[tree] = Path(place).resolve() / str(number)
+                self._hooks[tree] = Path(folder).resolve() / str(number)
                 audit.write_hook(self._hooks[tree])
             self._cleanup = stack.pop_all()
         return self
@@ -151,31 +161,29 @@ class SideBySide:
                 server.end()
 
     def run(self, runs: Sequence[tuple[Tree, Sequence[str]]]) -> list[RunResult]:
-        """Make all runs at the same time, and return their results in order. The runs exchange
-        their cores, so that the machine's speed and other load affect all of them equally. Raises
-        UsageError if a tree has not run its own code.
+        """Make all runs, each a tree and the arguments of `emucoll run`, at the same time, and
+        return their results in order. The runs exchange their cores, so that the machine's speed
+        and other load affect all of them equally. Raises UsageError if a tree has not run its own
+        code.
         """
-        hosts_before = {tree: audit.hosts_started for tree, audit in self.imports.items()}
+        trees = [tree for tree, _ in runs]
+        expected_hosts = {tree: self.imports[tree].hosts_started for tree in trees}
         with ExitStack() as stack:
-            running = []
-            servers = self._idle_servers([tree for tree, _ in runs])
-            for server, cores, (tree, words) in zip(
-                servers, partition_cores(len(runs)), runs, strict=True
-            ):
+            pending = []
+            servers, core_sets = self._idle_servers(trees), partition_cores(len(runs))
+            for server, cores, (tree, arguments) in zip(servers, core_sets, runs, strict=True):
                 with _defer_signals():
-                    running.append(_start(server, tree, self._environment(tree), words, cores))
-                    stack.callback(running[-1].end)
+                    run = _PendingRun(server, tree, self._environment(tree), arguments, cores)
+                    pending.append(stack.enter_context(closing(run)))
             rotate_cores(servers)
-            results = [pending.result() for pending in running]
-        for tree in dict.fromkeys(tree for tree, _ in runs):
+            results = [run.result() for run in pending]
+        # Every host of a successful run must have logged that it started with the import hook.
+        for tree, result in zip(trees, results, strict=True):
+            expected_hosts[tree] += len(result.hosts) if result.ok else 0
+        for tree, expected in expected_hosts.items():
             audit = self.imports[tree]
             audit.read_logs(self._hooks[tree])
-            hosts = sum(
-                _launched_hosts(result)
-                for (its_tree, _), result in zip(runs, results, strict=True)
-                if its_tree == tree
-            )
-            if audit.files and audit.hosts_started - hosts_before[tree] < hosts:
+            if audit.files and audit.hosts_started < expected:
                 raise UsageError(
                     f"it is not known which files {tree.name} has loaded on the other hosts: they "
                     f"do not see {self._hooks[tree].parent}\nset TMPDIR to a folder that all hosts "
@@ -183,46 +191,36 @@ class SideBySide:
                 )
         return results
 
+    def run_in_all_trees(
+        self, commands: Sequence[Sequence[str]], reverse: bool
+    ) -> list[dict[Tree, RunResult]]:
+        """Run every command in every tree at the same time, and return each command's results by
+        tree. With `reverse`, the last tree starts first.
+        """
+        trees = self.trees[::-1] if reverse else self.trees
+        results = iter(self.run([(tree, command) for command in commands for tree in trees]))
+        return [{tree: next(results) for tree in trees} for _ in commands]
+
     def _environment(self, tree: Tree) -> dict[str, str]:
-        """Return the environment variables for the processes of a tree."""
+        """Return the environment of a tree's processes: with its import hook first on PYTHONPATH,
+        and with the history of runs turned off.
+        """
         paths = filter(None, [str(self._hooks[tree]), os.environ.get("PYTHONPATH")])
         return {**os.environ, HISTORY_VARIABLE: "off", "PYTHONPATH": os.pathsep.join(paths)}
 
     def _idle_servers(self, trees: Sequence[Tree]) -> list[ForkServer]:
-        """Return an idle server process for each of `trees`, starting new ones where needed. New
-        ones import their modules at the same time.
+        """Return a different fork server for each entry of `trees`, starting new ones where needed.
+        New ones import their modules at the same time.
         """
-        found: list[ForkServer] = []
-        for tree in trees:
-            of_tree = self._servers.setdefault(tree, [])
-            idle = [each for each in of_tree if each not in found]
-            if not idle:
+        chosen = []
+        for position, tree in enumerate(trees):
+            servers = self._servers.setdefault(tree, [])
+            taken = trees[:position].count(tree)
+            if taken == len(servers):
                 with _defer_signals():
-                    idle = [ForkServer(tree.folder, self._environment(tree), _PRELOADED)]
-                    of_tree += idle
-            found.append(idle[0])
-        return found
-
-
-def _launched_hosts(result: RunResult) -> int:
-    """Return on how many hosts a launcher has started a run that ended well."""
-    return len(result.hosts or ()) if result.ok else 0
-
-
-def _start(
-    server: ForkServer,
-    tree: Tree,
-    environment: dict[str, str],
-    words: Sequence[str],
-    cores: Sequence[int],
-) -> _PendingRun:
-    """Start `emucoll run` with these words on these cores."""
-    out = tempfile.TemporaryFile()  # noqa: SIM115  # closed by _PendingRun.end
-    err = tempfile.TemporaryFile()  # noqa: SIM115
-    out_path, err_path = (f"/proc/{os.getpid()}/fd/{file.fileno()}" for file in (out, err))
-    command = ["run", *words, "--json"]
-    process = server.start(command, tree.folder, environment, out_path, err_path, cores)
-    return _PendingRun(tree, process, out, err)
+                    servers.append(ForkServer(tree.folder, self._environment(tree), _PRELOADED))
+            chosen.append(servers[taken])
+        return chosen
 
 
 def working_tree() -> Tree:
@@ -268,7 +266,7 @@ def count_changed_files(tree: Tree) -> int:
 
 
 @contextmanager
-def checked_out(here: Tree, revision: str) -> Iterator[Tree]:
+def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
     """Check `revision` out in a worktree beside `here`, and remove it at the end of the block.
     Raises UsageError if the revision cannot be checked out.
     """
@@ -285,11 +283,11 @@ def checked_out(here: Tree, revision: str) -> Iterator[Tree]:
             "fetch it first (actions/checkout: fetch-depth: 0)"
         ) from None
     _remove_stale_worktrees(here)
-    with tempfile.TemporaryDirectory(prefix=f"emucoll-{os.getpid()}-") as place:
-        top = Path(place).resolve() / here.top.name
+    with tempfile.TemporaryDirectory(prefix=f"emucoll-{os.getpid()}-") as parent:
+        top = Path(parent).resolve() / here.top.name
         # A clone may be set to check links out as text files, with which the code cannot run.
-        with_links = ("-c", "core.symlinks=true")
-        git(here.folder, *with_links, "worktree", "add", "--detach", "--force", str(top), commit)
+        with_symlinks = ("-c", "core.symlinks=true")
+        git(here.folder, *with_symlinks, "worktree", "add", "--detach", "--force", str(top), commit)
         try:
             folder = top / here.folder.relative_to(here.top)
             if not folder.is_dir():
@@ -297,22 +295,18 @@ def checked_out(here: Tree, revision: str) -> Iterator[Tree]:
                     f"{revision} has no folder {folder.relative_to(top)}: start the check where "
                     "both have one"
                 )
-            name = f"{revision} ({commit[:10]})"
-            yield Tree(name, folder, top, commit)
+            yield Tree(f"{revision} ({commit[:10]})", folder, top, commit)
         finally:
             git(here.folder, "worktree", "remove", "--force", str(top))
 
 
 def _remove_stale_worktrees(here: Tree) -> None:
-    """Remove the worktrees that were left by killed processes."""
+    """Remove the temporary worktrees of checks that were killed. Their folder's name has the id of
+    the process that made them.
+    """
     for line in git(here.folder, "worktree", "list", "--porcelain").splitlines():
-        found = _OWN_WORKTREE.fullmatch(line)
-        if found and Path(found["place"]).is_dir() and not Path("/proc", found["pid"]).exists():
+        match = _OWN_WORKTREE.fullmatch(line)
+        if match and Path(match["parent"]).is_dir() and not Path("/proc", match["pid"]).exists():
             with suppress(UsageError):  # another check may remove it at the same time
                 git(here.folder, "worktree", "remove", "--force", line.removeprefix("worktree "))
-            shutil.rmtree(found["place"], ignore_errors=True)
-
-
-def _read(file: IO[bytes]) -> bytes:
-    file.seek(0)
-    return file.read()
+            shutil.rmtree(match["parent"], ignore_errors=True)

@@ -25,7 +25,7 @@ child and child.wait()
 """Which cores it had, until it had two parts of them; and so a child, where it is given one."""
 
 
-def test_all_have_been_everywhere() -> None:
+def test_every_process_visits_every_core() -> None:
     cores = sorted(os.sched_getaffinity(0))
     share = len(cores) // 2
     if not share:
@@ -40,7 +40,7 @@ def test_all_have_been_everywhere() -> None:
         assert lines == 2 * [[cores[:share], cores[share : 2 * share]]]
 
 
-def test_one_alone_keeps_all() -> None:
+def test_a_single_process_keeps_all_cores() -> None:
     with subprocess.Popen(["sleep", "5"]) as process:
         rotate_cores([process])
         assert process.poll() is None, "it was not waited for"

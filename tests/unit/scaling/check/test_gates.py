@@ -15,7 +15,7 @@ SIZES = 128, 256, 512, 1024, 2048
 def judged(
     gate: Gate, sizes: Mapping[int, tuple[Sequence[float], Sequence[float]]], in_pairs: bool = True
 ) -> GateResult:
-    values = {n: Values(*each) for n, each in sizes.items()}
+    values = {n: Values(*value) for n, value in sizes.items()}
     return judge(gate, MetricSeries(gate.metrics[0], "", "ring", values, in_pairs))
 
 
@@ -26,29 +26,34 @@ def gate(kind: GateKind, metric: str = "ranks.messages", **bounds: object) -> Ga
 def test_one_message_more_a_rank_fails_and_one_less_passes() -> None:
     exact = gate("exact", above_base=0.0)
     for more, verdict in ((1, "fail"), (0, "pass"), (-1, "pass")):
-        told = judged(exact, {n: ([6.0 * n], [(6.0 + more) * n]) for n in SIZES})
-        assert told.verdict == verdict
-        assert told.base is not None and told.candidate is not None
-        assert told.candidate - told.base == more * (told.nranks or 0)
+        result = judged(exact, {n: ([6.0 * n], [(6.0 + more) * n]) for n in SIZES})
+        assert result.verdict == verdict
+        assert result.base is not None and result.candidate is not None
+        assert result.candidate - result.base == more * (result.nranks or 0)
 
 
-def test_the_size_that_fails_is_told() -> None:
-    told = judged(gate("exact", above_base=0.0), {8: ([8.0], [8.0]), 16: ([16.0], [17.0])})
-    assert (told.verdict, told.nranks, told.bound, told.ratio) == ("fail", 16, 16.0, 17 / 16)
+def test_the_failing_size_is_reported() -> None:
+    result = judged(gate("exact", above_base=0.0), {8: ([8.0], [8.0]), 16: ([16.0], [17.0])})
+    assert (result.verdict, result.nranks, result.bound, result.ratio) == (
+        "fail",
+        16,
+        16.0,
+        17 / 16,
+    )
 
 
 def test_of_several_runs_the_least_counts() -> None:
     """A retry adds to a count now and then."""
-    told = judged(gate("exact", above_base=0.0), {8: ([9.0, 8.0], [10.0, 8.0])})
-    assert told.verdict == "pass"
+    result = judged(gate("exact", above_base=0.0), {8: ([9.0, 8.0], [10.0, 8.0])})
+    assert result.verdict == "pass"
 
 
 def test_a_bound_per_rank_needs_no_base() -> None:
     twice = gate("exact", per_rank=True, at_most=2.0)
-    for each, verdict in ((2, "pass"), (2.01, "fail")):
-        told = judged(twice, {n: ([], [each * n]) for n in SIZES})
-        assert (told.verdict, told.base, told.bound) == (verdict, None, 2.0)
-        assert told.name == "ranks.messages of ring, per rank"
+    for value, verdict in ((2, "pass"), (2.01, "fail")):
+        result = judged(twice, {n: ([], [value * n]) for n in SIZES})
+        assert (result.verdict, result.base, result.bound) == (verdict, None, 2.0)
+        assert result.name == "ranks.messages of ring, per rank"
 
 
 def test_where_the_base_had_none_any_is_more() -> None:
@@ -68,12 +73,12 @@ def test_growth(metric: str, power: int, allowed: str, verdict: str) -> None:
         n: ([], [(3.0 + 0.5 * n**power) * (1 + noise * draws.standard_normal()) for _ in range(4)])
         for n in SIZES
     }
-    told = judged(gate("law", metric, grows=allowed), sizes)
-    assert told.verdict == verdict, told
-    assert told.bound == allowed
+    result = judged(gate("law", metric, grows=allowed), sizes)
+    assert result.verdict == verdict, result
+    assert result.bound == allowed
 
 
-def test_what_there_is_none_of_does_not_grow() -> None:
+def test_a_zero_metric_passes_a_growth_gate() -> None:
     assert judged(gate("law", grows="constant"), {n: ([], [0.0]) for n in SIZES}).verdict == "pass"
     cpu = gate("law", "ranks.cpu_s", grows="constant")
     assert judged(cpu, {n: ([], [0.0]) for n in SIZES}).verdict == "pass"
@@ -88,29 +93,29 @@ def measured(ratio: float, seed: int, pairs: int, noise: float = 0.055) -> GateR
     return judged(gate("time", "store.cpu_s", above_base=0.07), {8: (list(base), list(candidate))})
 
 
-def until_told(ratio: float, seed: int, most: int = 15) -> str:
+def repeat_until_clear(ratio: float, seed: int, most: int = 15) -> str:
     """As a check goes: another pair, until it is clear."""
     for pairs in range(1, most + 1):
-        told = measured(ratio, seed, pairs)
-        if told.verdict != "inconclusive":
+        result = measured(ratio, seed, pairs)
+        if result.verdict != "inconclusive":
             break
-    return told.verdict
+    return result.verdict
 
 
-def test_seconds_are_told_apart_and_noise_is_no_regression() -> None:
+def test_a_slowdown_is_detected_and_noise_is_not() -> None:
     """Of 300 that take as long hardly one fails and few are left open; of 300 that take 15 % longer
     nearly all fail.
     """
-    same = [until_told(1.0, seed) for seed in range(300)]
+    same = [repeat_until_clear(1.0, seed) for seed in range(300)]
     assert same.count("fail") <= 1
     assert same.count("inconclusive") <= 15
-    slower = [until_told(1.15, 1000 + seed) for seed in range(300)]
+    slower = [repeat_until_clear(1.15, 1000 + seed) for seed in range(300)]
     assert slower.count("fail") >= 285
 
 
-def test_few_runs_tell_nothing_yet() -> None:
-    told = measured(2.0, 1, 3)
-    assert (told.verdict, told.pairs, told.ratio) == ("inconclusive", 3, None)
+def test_few_runs_are_inconclusive() -> None:
+    result = measured(2.0, 1, 3)
+    assert (result.verdict, result.pairs, result.ratio) == ("inconclusive", 3, None)
 
 
 def test_a_bound_in_seconds_without_a_base() -> None:

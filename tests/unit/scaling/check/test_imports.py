@@ -14,7 +14,7 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.scaling.check.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.sources import Repository
-from emucoll.harness.scaling.check.worktrees import checked_out, working_tree
+from emucoll.harness.scaling.check.worktrees import temporary_worktree, working_tree
 from tests.repositories import commit, git, pip_install, project_file, write
 
 PROBE = """
@@ -69,7 +69,7 @@ def package(folder: str, project: str = "") -> dict[str, str]:
 def words(module: str, *paths: Path, named: bool = False) -> list[str]:
     """Return the module's word in HEAD and in the working tree, with `paths` on PYTHONPATH."""
     here, printed = working_tree(), []
-    with checked_out(here, "HEAD") as base, tempfile.TemporaryDirectory() as place:
+    with temporary_worktree(here, "HEAD") as base, tempfile.TemporaryDirectory() as place:
         checkouts = base.checkout(), here.checkout()
         repository = Repository(checkouts[1], checkouts)
         for name, tree, checkout in zip(("base", "here"), (base, here), checkouts, strict=True):

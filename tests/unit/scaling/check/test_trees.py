@@ -12,8 +12,8 @@ from emucoll.errors import UsageError
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
     _defer_signals,
-    checked_out,
     count_changed_files,
+    temporary_worktree,
     working_tree,
 )
 
@@ -39,10 +39,10 @@ class Repository:
 
     def git(self, *words: str) -> str:
         names = "-c", "user.name=one", "-c", "user.email=one@example.org"
-        told = subprocess.run(
+        completed = subprocess.run(
             ["git", *names, *words], cwd=self.top, capture_output=True, check=True, text=True
         )
-        return told.stdout
+        return completed.stdout
 
     def write(self, text: str, more: str = "") -> None:
         self.module.write_text(FORMATION.format(text=text, more=more))
@@ -72,7 +72,7 @@ def test_each_has_its_own_module(repository: Repository) -> None:
     repository.write("new")
     here = working_tree()
     assert count_changed_files(here) == 1
-    with checked_out(here, "main") as base:
+    with temporary_worktree(here, "main") as base:
         assert repository.worktrees() == 2
         imports = SideBySide(here, [base, here]).imports
         [there] = imports[base].rules.sources["mine"]
@@ -84,14 +84,14 @@ def test_each_has_its_own_module(repository: Repository) -> None:
 
 
 @pytest.mark.parametrize("repository", [""], indirect=True)
-def test_what_a_killed_check_left_is_removed(repository: Repository, tmp_path: Path) -> None:
+def test_worktrees_of_killed_checks_are_removed(repository: Repository, tmp_path: Path) -> None:
     """And what one that still runs has is not."""
     ended = subprocess.Popen(["true"])
     ended.wait()
     left, used = (tmp_path / f"emucoll-{pid}-abc" for pid in (ended.pid, os.getpid()))
     for place in (left, used):
         repository.git("worktree", "add", "--detach", str(place / "repository"), "HEAD")
-    with checked_out(working_tree(), "HEAD"):
+    with temporary_worktree(working_tree(), "HEAD"):
         assert (left.exists(), used.exists()) == (False, True)
         assert repository.worktrees() == 3
     repository.git("worktree", "remove", str(used / "repository"))
@@ -103,7 +103,7 @@ def test_a_run_in_each(repository: Repository) -> None:
     words = "-np", "2", "--formation", "mine:Mine", "--world", "virtual"
     words = *words, "--cluster", "ethernet-64"
     here = working_tree()
-    with checked_out(here, "HEAD") as base, SideBySide(here, [base, here]) as side_by_side:
+    with temporary_worktree(here, "HEAD") as base, SideBySide(here, [base, here]) as side_by_side:
         repository.write("new", more="oh no")
         before, after = side_by_side.run([(base, words), (here, words)])
     assert before.ok and before.work.store is not None
@@ -118,14 +118,14 @@ def test_what_cannot_be_checked_out(
     here = working_tree()
     with (
         pytest.raises(UsageError, match="there is no revision 'nowhere' here"),
-        checked_out(here, "nowhere"),
+        temporary_worktree(here, "nowhere"),
     ):
         pass
     (repository.top / "later").mkdir()
     monkeypatch.chdir(repository.top / "later")
     with (
         pytest.raises(UsageError, match="HEAD has no folder later"),
-        checked_out(working_tree(), "HEAD"),
+        temporary_worktree(working_tree(), "HEAD"),
     ):
         pass
 
@@ -135,11 +135,14 @@ def test_outside_a_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
     here = working_tree()
     assert (here.revision, count_changed_files(here)) == (None, 0)
-    with pytest.raises(UsageError, match="is in no git repository"), checked_out(here, "HEAD"):
+    with (
+        pytest.raises(UsageError, match="is in no git repository"),
+        temporary_worktree(here, "HEAD"),
+    ):
         pass
 
 
-def test_a_ctrl_c_counts_more_than_what_it_made_fail() -> None:
+def test_ctrl_c_takes_precedence_over_the_error_it_causes() -> None:
     def start() -> None:
         with _defer_signals():
             signal.raise_signal(signal.SIGINT)
