@@ -36,7 +36,7 @@ def test_each_change_helps(name: str) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", STORIES)
 def test_each_story_whole_and_varied(name: str, emucoll: Commands) -> None:
-    for words in (["gallery", name], shlex.split(STORIES[name].told.command)[1:]):
+    for words in (["gallery", name], shlex.split(STORIES[name].info.command)[1:]):
         with emucoll.start(*words, "--json") as running:
             assert running.end(within_s=400).document["ok"]
 

@@ -17,37 +17,39 @@ class BackgroundLoad:
     """
 
     def __init__(self) -> None:
-        """Begin to measure."""
         self._cores = os.sched_getaffinity(0)
         self._since = time.monotonic()
-        self._all_s, self._ours_s = self._total_busy_s(), _own_cpu_s()
+        self._busy_before_s, self._own_before_s = self._total_busy_s(), _own_cpu_s()
 
     def share(self) -> float:
-        """Return the share (0 to 1) that other processes took of the time of the cores that this
-        process may use.
+        """Return the share (0 to 1) of this process's cores that other processes have used since
+        this object was created.
         """
-        cores_s = (time.monotonic() - self._since) * len(self._cores)
-        theirs_s = self._total_busy_s() - self._all_s - (_own_cpu_s() - self._ours_s)
-        return min(1.0, max(0.0, theirs_s / cores_s)) if cores_s > 0 else 0.0
+        available_s = (time.monotonic() - self._since) * len(self._cores)
+        busy_s = self._total_busy_s() - self._busy_before_s
+        others_s = busy_s - (_own_cpu_s() - self._own_before_s)
+        return min(1.0, max(0.0, others_s / available_s)) if available_s > 0 else 0.0
 
     def _total_busy_s(self) -> float:
         """Return the seconds that these cores have spent on all processes, and on other guests of
         the hypervisor.
         """
-        each = psutil.cpu_times(percpu=True)
-        ours = [each[core] for core in self._cores if core < len(each)] or each
-        return sum(core.user + core.nice + core.system + getattr(core, "steal", 0) for core in ours)
+        all_cores = psutil.cpu_times(percpu=True)
+        cores = [all_cores[core] for core in self._cores if core < len(all_cores)] or all_cores
+        return sum(
+            core.user + core.nice + core.system + getattr(core, "steal", 0) for core in cores
+        )
 
 
 def _own_cpu_s() -> float:
-    """Return the CPU seconds of this process, its children and the process that forks workers."""
+    """Return the CPU seconds of this process, the fork server, and the ended children of both."""
     total = 0.0
-    for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN):
-        usage = resource.getrusage(who)
+    for scope in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN):
+        usage = resource.getrusage(scope)
         total += usage.ru_utime + usage.ru_stime
-    forker = shared_forker()
-    if forker is not None:
+    forkserver = shared_forker()
+    if forkserver is not None:
         with suppress(psutil.NoSuchProcess):  # then it is among our children that have ended
-            own = psutil.Process(forker.pid).cpu_times()
-            total += own.user + own.system + own.children_user + own.children_system
+            times = psutil.Process(forkserver.pid).cpu_times()
+            total += times.user + times.system + times.children_user + times.children_system
     return total

@@ -23,8 +23,8 @@ DEADLINE_S = 60.0
 
 
 async def accept(source: str, count: int) -> None:
-    """Accept `count` connections, each on a listener of its own, and print the CPU
-    seconds of one.
+    """Accept `count` connections, each on a listener of its own. Send the parent the listeners'
+    addresses, and then the CPU seconds per connection.
     """
     network = TcpNetwork(source)
     listeners = [network.listen() for _ in range(count)]
@@ -37,7 +37,7 @@ async def accept(source: str, count: int) -> None:
     async with asyncio.timeout(DEADLINE_S):
         await asyncio.gather(*accepting)
     send_to_parent((spent_s + cpu_s() - before) / count)
-    sys.stdin.read()
+    sys.stdin.read()  # the connections stay open until the parent has both sides' results
     network.close()
 
 
@@ -46,7 +46,7 @@ async def connect(source: str) -> None:
     connection.
     """
     network = TcpNetwork(source)
-    addresses = [Address(*each) for each in json.loads(sys.stdin.readline())]
+    addresses = [Address(*address) for address in json.loads(sys.stdin.readline())]
     before = cpu_s()
     for address in addresses:
         await network.connect(address, DEADLINE_S)

@@ -1,7 +1,8 @@
-"""Hosts: the costs of emulation on one machine, as `emucoll calibrate` measured them.
+"""Reads and writes host profiles: the costs of emulation on one machine, as `emucoll calibrate`
+measured them.
 
-A host is a profile (`profiles/hosts/NAME.toml`) with the machine and the measured values, each with
-a description of how it was measured. This module reads and writes such files; it measures nothing.
+A host profile (`profiles/hosts/NAME.toml`) has the machine and the measured values, each with a
+description of how it was measured.
 """
 
 import json
@@ -9,6 +10,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.resources import files
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,36 +29,112 @@ from emucoll.harness.spec.units import format_time
 
 FOLDER = "hosts"
 DEFAULT_HOST = "local"
-"""The name of this machine's own host, unless the user gives another."""
+"""The name of this machine's host profile, unless the user gives another."""
 OUTPUT_FOLDER = Path("profiles") / FOLDER
 """The folder, relative to the current one, that `emucoll calibrate` writes to. Hosts there are
 found before those that come with emucoll.
 """
 OPTIONAL_KEYS = {"machine.cpu_model", "root.check_in_libnccl"}
 """The values that a file may lack."""
-_MEASURED_KINDS: dict[str, Kind] = {
-    "cpu.connect": "time",
-    "cpu.accept": "time",
-    "cpu.message": "time",
-    "cpu.contention": "time",
-    "cpu.byte": "time",
-    "cpu.cut_through": "time",
-    "cpu.cut_through_block": "time",
-    "cpu.cut_through_byte": "time",
-    "cpu.peer": "time",
-    "cpu.rank": "time",
-    "store.request": "time",
-    "root.check_in": "time",
-    "root.check_in_libnccl": "time",
-    "cores.used_forming": "share",
-    "cores.used_gathering": "share",
-    "loop.ring_check": "time",
-    "loop.ring_check_bitmap": "time",
-    "loop.same_process": "time",
-    "loop.duplicate_gpu": "time",
-    "loop.node_numbering": "time",
+
+
+class Cost(NamedTuple):
+    """The description of one cost that a calibration measures."""
+
+    unit: str
+    how: str
+    """A short description of how the cost is measured."""
+    source: str
+    """A full description of how the cost is calculated."""
+
+
+_LOOP_SOURCE = "the least of five ranks' CPU / iterations, compiled"
+COSTS: dict[str, Cost] = {
+    "cpu.connect": Cost(
+        "s/connection",
+        "the side that connects",
+        "CPU of a process that connects / connections, TCP over loopback, closing left out",
+    ),
+    "cpu.accept": Cost(
+        "s/connection",
+        "the side that accepts",
+        "CPU of a process that accepts / connections, a listener for each, closing left out",
+    ),
+    "cpu.message": Cost(
+        "s/message",
+        "lockstep ring: write and read",
+        "CPU of bootstrap.ring / messages, a write and a read each",
+    ),
+    "cpu.contention": Cost(
+        "s/message",
+        "more on a socket used both ways",
+        "CPU of bootstrap.ring / messages of a ring both ways, less cpu.message",
+    ),
+    "cpu.byte": Cost(
+        "s/byte",
+        "lockstep ring, large records",
+        "CPU of bootstrap.ring less messages x cpu.message / bytes",
+    ),
+    "cpu.cut_through": Cost(
+        "s/rank",
+        "ring-pipelined, few steps",
+        "CPU of bootstrap.ring with few steps, less blocks that enter a worker x "
+        "cpu.cut_through_block, less bytes x cpu.cut_through_byte / ranks",
+    ),
+    "cpu.cut_through_block": Cost(
+        "s/block",
+        "ring-pipelined, entering a worker",
+        "CPU of bootstrap.ring with many steps less that with few, less bytes x "
+        "cpu.cut_through_byte / (workers x steps more)",
+    ),
+    "cpu.cut_through_byte": Cost(
+        "s/byte",
+        "ring-pipelined",
+        "CPU of bootstrap.ring with the larger records less that with the smaller / bytes more",
+    ),
+    "cpu.peer": Cost(
+        "s/message",
+        "to a peer, its connection included",
+        "CPU of bootstrap.allgather / messages, each on a connection of its own",
+    ),
+    "cpu.rank": Cost(
+        "s/rank",
+        "forming, less all of the above",
+        "CPU of bootstrap and loop without bootstrap.barrier and bootstrap.ring, less connections "
+        "x cpu.connect, accepts x cpu.accept, messages that ranks sent x cpu.message / ranks",
+    ),
+    "store.request": Cost(
+        "s/request",
+        "built-in, connections included",
+        "CPU of the store's process / requests",
+    ),
+    "root.check_in": Cost(
+        "s/check-in",
+        "built-in, connections included",
+        "CPU of the root's process / check-ins",
+    ),
+    "root.check_in_libnccl": Cost(
+        "s/check-in",
+        "a real libnccl's root",
+        "CPU of the process of a real root / check-ins",
+    ),
+    "cores.used_forming": Cost(
+        "share",
+        "while the ring formed",
+        "CPU of ranks and store while the ring formed / its seconds x cores",
+    ),
+    "cores.used_gathering": Cost(
+        "share",
+        "while a lockstep ring ran",
+        "CPU of bootstrap.ring / the AllGather's seconds x cores",
+    ),
+    "loop.ring_check": Cost("s/iteration", "nested loops, to 2.28.6", _LOOP_SOURCE),
+    "loop.ring_check_bitmap": Cost("s/iteration", "a bitmap, 2.28.7 on", _LOOP_SOURCE),
+    "loop.same_process": Cost("s/iteration", "pairs of peers", _LOOP_SOURCE),
+    "loop.duplicate_gpu": Cost("s/iteration", "pairs of peers", _LOOP_SOURCE),
+    "loop.node_numbering": Cost("s/iteration", "ranks, each through the nodes", _LOOP_SOURCE),
 }
-"""The kind of each value that is measured, by its key."""
+"""All costs by name, in the order in which they are shown."""
 LAYOUT: dict[str, Kind] = {
     "machine.cpu_model": "text",
     "machine.cores": "count",
@@ -64,7 +142,7 @@ LAYOUT: dict[str, Kind] = {
     "machine.python": "text",
     "machine.loop": "text",
     "machine.emucoll": "text",
-    **_MEASURED_KINDS,
+    **{name: "share" if cost.unit == "share" else "time" for name, cost in COSTS.items()},
 }
 """The kind of each value in a host's file, by its key."""
 
@@ -108,7 +186,7 @@ class Host:
         them.
         """
         values = self.profile.values
-        return {key: values[key] for key in _MEASURED_KINDS if key in values}
+        return {key: values[key] for key in COSTS if key in values}
 
     def value(self, key: str) -> Value:
         """Return one of the values with its description. Raises UsageError if it was not measured
@@ -130,19 +208,19 @@ class Host:
         return self.value(key).value
 
     def describe_difference(self, environment: Environment) -> str | None:
-        """Return a sentence that says how this host's machine differs from the one of
-        `environment`, or None if they are the same.
+        """Return a sentence on how the calibrated machine differs from the one of `environment`, or
+        None if they are the same.
         """
         there, here = self.machine, machine_of(environment)
         differences = [
-            f"{what} {one or 'unknown'} there, {other or 'unknown'} here"
-            for what, one, other in (
+            f"{label} {calibrated or 'unknown'} there, {current or 'unknown'} here"
+            for label, calibrated, current in (
                 ("CPU", there.cpu_model, here.cpu_model),
                 ("cores", there.cores, here.cores),
                 ("kernel", there.kernel, here.kernel),
                 ("event loop", there.loop, here.loop),
             )
-            if one != other
+            if calibrated != current
         ]
         if not differences:
             return None
@@ -153,9 +231,9 @@ def machine_of(environment: Environment) -> HostMachine:
     """Return the machine that an environment describes."""
     model = environment.cpu_model
     return HostMachine(
-        cpu_model=None if model is None else _one_line(model),
+        cpu_model=None if model is None else _replace_unprintable(model),
         cores=environment.cores,
-        kernel=_one_line(environment.kernel),
+        kernel=_replace_unprintable(environment.kernel),
         python=environment.python,
         loop=environment.loop,
         emucoll=environment.version,
@@ -163,18 +241,18 @@ def machine_of(environment: Environment) -> HostMachine:
 
 
 def find_host(name: str | None) -> Host:
-    """Return the host with this name, or the one in the file of this path. None stands for this
-    machine as it was calibrated last. Hosts in the current folder come before those that come with
-    emucoll. Raises UsageError, which names the command that creates the host.
+    """Return the host profile with this name, or the one in the file of this path. None stands for
+    this machine's latest calibration. Profiles in the current folder come before the bundled ones.
+    Raises UsageError, which names the command that creates the profile.
     """
-    called = DEFAULT_HOST if name is None else name
-    if called in names_in(OUTPUT_FOLDER):
-        return read_host(str(OUTPUT_FOLDER / f"{called}.toml"), called)
-    if called in bundled_names(FOLDER):
-        shipped = files("emucoll.profiles").joinpath(FOLDER, f"{called}.toml")
-        return Host(read_file(shipped, called, LAYOUT, OPTIONAL_KEYS))
-    if os.path.isfile(called):
-        return read_host(called, called)
+    profile_name = DEFAULT_HOST if name is None else name
+    if profile_name in names_in(OUTPUT_FOLDER):
+        return read_host(str(OUTPUT_FOLDER / f"{profile_name}.toml"), profile_name)
+    if profile_name in bundled_names(FOLDER):
+        bundled = files("emucoll.profiles").joinpath(FOLDER, f"{profile_name}.toml")
+        return Host(read_file(bundled, profile_name, LAYOUT, OPTIONAL_KEYS))
+    if os.path.isfile(profile_name):
+        return read_host(profile_name, profile_name)
     raise _unknown_host_error(name)
 
 
@@ -189,76 +267,71 @@ def _is_path(name: str) -> bool:
 
 
 def _unknown_host_error(name: str | None) -> UsageError:
-    """Return the error that there is no such host."""
+    """Return the error for a missing host profile, with the command that would create it."""
     if name is None:
         return UsageError(
             f"this machine is not calibrated: there is no {OUTPUT_FOLDER / DEFAULT_HOST}.toml "
-            "under the "
-            f"current folder; {_calibrate_command(DEFAULT_HOST)} measures it and makes one"
+            f"under the current folder; {_calibrate_command(DEFAULT_HOST)} measures it and makes "
+            "one"
         )
     if _is_path(name):
         return UsageError(f"there is no host {name!r}: {_calibrate_command(name)} makes one")
     known = {*names_in(OUTPUT_FOLDER), *bundled_names(FOLDER)}
     return UsageError(
-        f"there is no host {name!r}, neither {OUTPUT_FOLDER / name}.toml under the current "
-        "folder nor "
-        f"one that emucoll brings along {suggest_name(name, known)}; "
+        f"there is no host {name!r}, neither {OUTPUT_FOLDER / name}.toml under the current folder "
+        f"nor one that emucoll brings along {suggest_name(name, known)}; "
         f"{_calibrate_command(name)} makes one"
     )
 
 
 def _calibrate_command(name: str) -> str:
-    """Return the command that creates a host of this name."""
-    flag = "" if name == DEFAULT_HOST else f" --out {name}" if _is_path(name) else f" --name {name}"
-    return f"`emucoll calibrate{flag}`"
+    """Return the command that creates the host profile of this name or path."""
+    option = "--out" if _is_path(name) else "--name"
+    return "`emucoll calibrate`" if name == DEFAULT_HOST else f"`emucoll calibrate {option} {name}`"
 
 
 # -- writing
 
 
-def as_toml(text: str, machine: HostMachine, measured: Mapping[str, Value]) -> str:
-    """Return the content of a host's file. `text` describes the host; `measured` has the values by
-    dotted key.
+def as_toml(description: str, machine: HostMachine, measured: Mapping[str, Value]) -> str:
+    """Return the content of a host profile's file. `measured` has the values by a key such as
+    `cpu.message`, whose first part becomes the TOML table.
     """
-    source = {"source": "the machine itself, before the first repeat"}
-    lines = [f"text = {_quoted(text)}", "", "[machine]"]
+    source = "the machine itself, before the first repeat"
+    lines = [f"text = {_toml_string(description)}", "", "[machine]"]
     for name, entry in machine._asdict().items():
         if entry is not None:
-            lines.append(_toml_line(name, {"value": entry, **source}))
-    section = ""
-    for key, value in measured.items():
-        before, _, name = key.partition(".")
-        if before != section:
-            section = before
-            lines += ["", f"[{section}]"]
-        write = format_time if LAYOUT[key] == "time" else _rounded
-        numbers = {"value": value.value, "low": value.low, "high": value.high}
-        parts: dict[str, str | float] = {part: write(each) for part, each in numbers.items()}
-        lines.append(_toml_line(name, {**parts, "source": value.why}))
+            lines.append(_toml_line(name, value=entry, source=source))
+    for table, keys in groupby(measured, key=lambda key: key.partition(".")[0]):
+        lines += ["", f"[{table}]"]
+        for key in keys:
+            cost, name = measured[key], key.partition(".")[2]
+            convert = format_time if LAYOUT[key] == "time" else _round_to_six_digits
+            value, low, high = (convert(number) for number in (cost.value, cost.low, cost.high))
+            lines.append(_toml_line(name, value=value, low=low, high=high, source=cost.why))
     return "\n".join(lines) + "\n"
 
 
-def _rounded(number: float) -> float:
-    """Return the number with six significant digits."""
+def _round_to_six_digits(number: float) -> float:
     return float(f"{number:.6g}")
 
 
-def _toml_line(name: str, parts: Mapping[str, str | float]) -> str:
-    """Return a line of TOML that sets `name` to an inline table of these parts."""
-    inside = ", ".join(
-        f"{part} = {_quoted(each) if isinstance(each, str) else each}"
-        for part, each in parts.items()
+def _toml_line(name: str, **fields: str | float) -> str:
+    """Return a line of TOML that sets `name` to an inline table of these fields."""
+    items = (
+        f"{key} = {_toml_string(value) if isinstance(value, str) else value}"
+        for key, value in fields.items()
     )
-    return f"{name} = {{ {inside} }}"
+    return f"{name} = {{ {', '.join(items)} }}"
 
 
-def _quoted(text: str) -> str:
-    """Return the text as a TOML string. JSON's form is valid there, since `_one_line` removes the
-    characters that only JSON can escape.
+def _toml_string(text: str) -> str:
+    """Return the text as a TOML string. JSON's form is valid there once unprintable characters,
+    which only JSON can escape, are replaced.
     """
-    return json.dumps(_one_line(text), ensure_ascii=False)
+    return json.dumps(_replace_unprintable(text), ensure_ascii=False)
 
 
-def _one_line(text: str) -> str:
+def _replace_unprintable(text: str) -> str:
     """Return `text` with a question mark in place of each character that is not printable."""
-    return "".join(each if each.isprintable() else "?" for each in text)
+    return "".join(character if character.isprintable() else "?" for character in text)

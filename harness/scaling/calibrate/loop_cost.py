@@ -32,7 +32,9 @@ LOOPS: dict[str, LocalWork] = {
 
 
 def iteration_s(work: LocalWork, extent: Extent) -> float:
-    """Return the seconds that one innermost iteration of the loops takes."""
+    """Time a plan's local loop on one rank, and return the seconds per innermost iteration.
+    `extent` is the size of the job.
+    """
     return one_rank_s(work, extent) / (work.iterations(extent) * work.calls(extent))
 
 

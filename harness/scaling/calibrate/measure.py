@@ -1,7 +1,7 @@
-"""Carries out a calibration: measures what the emulation costs on this machine, with runs of at
-most 1,024 ranks.
+"""Runs a calibration: measures what the emulation costs on this machine, with runs of at most 1,024
+ranks.
 
-Everything is measured `repeat` times, in turns: once all, then all again, so that a temporary
+Everything is measured `repeat` times, interleaved: once all, then all again, so that a temporary
 disturbance of the machine does not distort one value alone. The file is written after the last
 measurement.
 """
@@ -9,7 +9,6 @@ measurement.
 import random
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
@@ -17,7 +16,7 @@ from emucoll.errors import PreflightRefused, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Progress, Silent
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
+from emucoll.harness.results.schema import RunFailed, RunWarning
 from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.runtime.external.libnccl import find_library
 from emucoll.harness.runtime.preflight.choose_layout import refusal_message
@@ -29,7 +28,7 @@ from emucoll.harness.runtime.tcp.layout import lay_out
 from emucoll.harness.runtime.tcp.loopback import run
 from emucoll.harness.scaling.calibrate.background_load import BackgroundLoad
 from emucoll.harness.scaling.calibrate.costs import (
-    COSTS,
+    MAX_SPREAD,
     Measurements,
     Range,
     cost_ranges,
@@ -37,6 +36,7 @@ from emucoll.harness.scaling.calibrate.costs import (
     noisy_costs,
 )
 from emucoll.harness.scaling.calibrate.host_profile import (
+    COSTS,
     HostMachine,
     as_toml,
     machine_of,
@@ -46,7 +46,7 @@ from emucoll.harness.scaling.calibrate.schema import (
     CalibratedValue,
     CalibrateResult,
     CalibrateSpec,
-    check,
+    check_spec,
 )
 from emucoll.harness.spec.profiles.loader import Value
 from emucoll.harness.spec.resolved import resolve
@@ -85,18 +85,17 @@ def calibrate(
     Raises UsageError if something cannot be measured or written, RunFailed if a run fails, and
     HarnessError if a helper process is lost.
     """
-    check(spec)
+    check_spec(spec)
     check_file_writable(spec.file)
-    measuring = Calibrator(sizes or Sizes())
+    calibrator = Calibrator(sizes or Sizes())
     environment = read_environment(LOOP)
-    others = BackgroundLoad()
-    costs = [costs_of(each) for each in measuring.measure_repeats(spec.repeat, progress)]
-    ranges = cost_ranges(costs)
-    busy = _busy_warning(others.share(), ranges)
-    warnings = [each for each in (busy, measuring.no_libnccl) if each is not None]
-    sources = measuring.sources(spec.repeat)
+    background = BackgroundLoad()
+    repeats = calibrator.measure_repeats(spec.repeat, progress)
+    ranges = cost_ranges([costs_of(repeat) for repeat in repeats])
+    busy = _busy_warning(background.share(), ranges)
+    methods = calibrator.describe_methods(spec.repeat)
     measured = {
-        name: Value(*each, source=sources[name], why=sources[name]) for name, each in ranges.items()
+        name: Value(*cost, source=methods[name], why=methods[name]) for name, cost in ranges.items()
     }
     machine = machine_of(environment)
     text = _describe_host(machine, spec.repeat, busy)
@@ -105,9 +104,9 @@ def calibrate(
         kind="measured",
         spec=spec,
         environment=environment,
-        seed=measuring.seed,
+        seed=calibrator.seed,
         ok=True,
-        warnings=warnings,
+        warnings=[warning for warning in (busy, calibrator.no_libnccl) if warning is not None],
         file=spec.file,
         values=_read_back_costs(spec),
     )
@@ -118,13 +117,13 @@ def _read_back_costs(spec: CalibrateSpec) -> list[CalibratedValue]:
     return [
         CalibratedValue(
             name=name,
-            value=each.value,
-            low=each.low,
-            high=each.high,
+            value=cost.value,
+            low=cost.low,
+            high=cost.high,
             unit=COSTS[name].unit,
-            source=each.why,
+            source=cost.why,
         )
-        for name, each in read_host(spec.file, spec.name).measured.items()
+        for name, cost in read_host(spec.file, spec.name).measured.items()
     ]
 
 
@@ -138,18 +137,20 @@ def _describe_host(machine: HostMachine, repeat: int, busy: RunWarning | None) -
     return text if busy is None else f"{text}, on a busy machine: {busy.text}"
 
 
-def _busy_warning(others: float, ranges: Mapping[str, Range]) -> RunWarning | None:
-    """Return a warning if other processes used the cores, or if the repeats differ so much that
-    this is likely.
+def _busy_warning(background_share: float, ranges: Mapping[str, Range]) -> RunWarning | None:
+    """Return a warning if other processes used a large share of the cores during the calibration,
+    or if the repeats differ so much that this is likely.
     """
-    found = []
-    if others > MAX_SHARE_OF_OTHERS:
-        found.append(f"other processes took {others:.0%} of the cores' time while it was measured")
-    if apart := noisy_costs(ranges):
-        found.append(f"repeats lie more than 30% apart: {', '.join(apart)}")
-    if not found:
+    reasons = []
+    if background_share > MAX_SHARE_OF_OTHERS:
+        reasons.append(
+            f"other processes took {background_share:.0%} of the cores' time while it was measured"
+        )
+    if noisy := noisy_costs(ranges):
+        reasons.append(f"repeats lie more than {MAX_SPREAD:.0%} apart: {', '.join(noisy)}")
+    if not reasons:
         return None
-    text = f"{'; '.join(found)}; calibrate again when nothing else runs, or with more --repeat"
+    text = f"{'; '.join(reasons)}; calibrate again when nothing else runs, or with more --repeat"
     return RunWarning(code="busy", text=text)
 
 
@@ -171,16 +172,6 @@ PROGRESS_LABELS = {
 """The text that progress shows for each run, by the run's purpose."""
 
 
-@dataclass
-class _Repeat:
-    """The measurements of one repeat so far."""
-
-    connect_s: float = 0.0
-    accept_s: float = 0.0
-    runs: dict[str, RunResult] = field(default_factory=dict)
-    iterations_s: dict[str, float] = field(default_factory=dict)
-
-
 class Calibrator:
     """The runs and helper processes of a calibration."""
 
@@ -190,19 +181,19 @@ class Calibrator:
         self._specs = specs_of(sizes)
         self.no_libnccl: RunWarning | None = None
         """The warning that no real root can be measured; None if one can."""
-        self._libnccl = "libnccl"
+        self._libnccl_version = "libnccl"
         """The version of the real libnccl, once one has served a run."""
         try:
             find_library()
         except UsageError as error:
-            self._leave_out_libnccl(str(error))
+            self._skip_libnccl(str(error))
         for spec in self._specs.values():
             layout = lay_out(resolve(spec))
             if not layout.fits:
                 raise PreflightRefused(refusal_message(layout))
         # Each connection takes two descriptors: its listener and itself.
-        most = (raise_descriptor_limit() - Costs().reserve_descriptors) // 2
-        self._connections = max(1, min(sizes.connections, most))
+        max_connections = (raise_descriptor_limit() - Costs().reserve_descriptors) // 2
+        self._connections = max(1, min(sizes.connections, max_connections))
 
     @property
     def seed(self) -> int:
@@ -211,106 +202,96 @@ class Calibrator:
 
     def measure_repeats(self, count: int, progress: Progress) -> list[Measurements]:
         """Measure everything `count` times. Raises RunFailed and HarnessError."""
-        began, observed = time.monotonic(), []
-        for index in range(count):
-            repeat = _Repeat()
-            steps = self._steps()
-            for step, (what, measure) in enumerate(steps):
+        began, repeats = time.monotonic(), [Measurements() for _ in range(count)]
+        for index, repeat in enumerate(repeats):
+            # Listed anew for each repeat, since the run with libnccl is dropped if it fails.
+            steps: list[tuple[str, Callable[[Measurements], None]]] = [
+                ("connections", self._measure_connections),
+                *((PROGRESS_LABELS[name], partial(self._run, name)) for name in self._specs),
+                ("loops", self._measure_loops),
+            ]
+            for step, (label, measure) in enumerate(steps):
                 done = (index + step / len(steps)) / count
-                passed_s = time.monotonic() - began
-                left_s = passed_s * (1 - done) / done if index else None
-                detail = f"repeat {index + 1} of {count}: {what}"
-                progress.step("calibrating", done, detail, left_s)
+                left_s = (time.monotonic() - began) * (1 - done) / done if index else None
+                progress.step(
+                    "calibrating", done, f"repeat {index + 1} of {count}: {label}", left_s
+                )
                 measure(repeat)
-            observed.append(
-                Measurements(repeat.connect_s, repeat.accept_s, repeat.runs, repeat.iterations_s)
-            )
-        return observed
+        return repeats
 
-    def _steps(self) -> list[tuple[str, Callable[[_Repeat], None]]]:
-        """Return the steps of one repeat: what is measured, in words, and the method that measures
-        it.
+    def _measure_connections(self, repeat: Measurements) -> None:
+        """Measure the CPU time of a loopback connection on both sides, each in a helper process
+        with an IPv4 source address of its own.
         """
-        return [
-            ("connections", self._measure_connections),
-            *((PROGRESS_LABELS[what], partial(self._run, what)) for what in self._specs),
-            ("loops", self._measure_loops),
-        ]
-
-    def _measure_connections(self, repeat: _Repeat) -> None:
-        """Measure the CPU time of a connection on both of its sides."""
-        sources = SourceAddresses(random.Random())
+        addresses = SourceAddresses(random.Random())
         module = "emucoll.harness.scaling.calibrate.connection_cost"
         try:
             with (
-                Helper(module, "accept", sources.take("4"), self._connections) as accepts,
-                Helper(module, "connect", sources.take("4")) as connects,
+                Helper(module, "accept", addresses.take("4"), self._connections) as acceptor,
+                Helper(module, "connect", addresses.take("4")) as connector,
             ):
-                connects.send(accepts.receive(DEADLINE_S))
-                repeat.connect_s = float(connects.receive(DEADLINE_S))
-                repeat.accept_s = float(accepts.receive(DEADLINE_S))
+                connector.send(acceptor.receive(DEADLINE_S))  # the listeners' addresses
+                repeat.connect_s = float(connector.receive(DEADLINE_S))
+                repeat.accept_s = float(acceptor.receive(DEADLINE_S))
         finally:
-            sources.release()
+            addresses.release()
 
-    def _run(self, what: str, repeat: _Repeat) -> None:
-        """Make one run and keep its result. The run with a real libnccl is left out of the
-        calibration if it fails.
+    def _run(self, name: str, repeat: Measurements) -> None:
+        """Make the calibration run called `name`, and add its result to `repeat`. Raises RunFailed,
+        except for the optional run with a real libnccl, which is skipped from then on.
         """
         try:
-            result = run(self._specs[what], Silent())
+            result = run(self._specs[name], Silent())
         except UsageError as error:
-            if what != "libnccl":
+            if name != "libnccl":
                 raise
-            self._leave_out_libnccl(str(error))
+            self._skip_libnccl(str(error))
             return
         if result.ok:
-            repeat.runs[what] = result
-            if what == "libnccl":
-                self._libnccl = result.servers["root"]
-        elif what != "libnccl" or result.exit_code == INTERRUPTED or result.error is None:
+            repeat.runs[name] = result
+            if name == "libnccl":
+                self._libnccl_version = result.servers["root"]
+        elif name != "libnccl" or result.exit_code == INTERRUPTED or result.error is None:
             raise RunFailed(result)
         else:
-            self._leave_out_libnccl(result.error.what)
+            self._skip_libnccl(result.error.what)
 
-    def _leave_out_libnccl(self, why: str) -> None:
-        """Measure no real root, and say why in a warning."""
+    def _skip_libnccl(self, reason: str) -> None:
+        """Drop the run with a real libnccl's root, and set a warning with the reason."""
         del self._specs["libnccl"]
-        text = f"root.check_in_libnccl is left out: {why}"
+        text = f"root.check_in_libnccl is left out: {reason}"
         self.no_libnccl = RunWarning(code="no-libnccl", text=text)
 
-    def _measure_loops(self, repeat: _Repeat) -> None:
+    def _measure_loops(self, repeat: Measurements) -> None:
         """Measure the time of one iteration of each loop."""
         with Helper("emucoll.harness.scaling.calibrate.loop_cost", self._sizes.loop) as helper:
             repeat.iterations_s = helper.receive(DEADLINE_S)
 
-    def sources(self, count: int) -> dict[str, str]:
-        """Return a description of how each value was measured, by name. `count` is the number of
-        repeats.
-        """
-        sizes, specs = self._sizes, self._specs
-        connections = f"{self._connections} connections"
-        more = f", and {sizes.cut_through_bytes} bytes"
-        by = {
-            "cpu.connect": connections,
-            "cpu.accept": connections,
-            "cpu.message": _describe_spec(specs["lockstep"]),
-            "cpu.contention": _describe_spec(specs["both-ways"]),
-            "cpu.byte": _describe_spec(specs["bytes"]),
-            "cpu.peer": _describe_spec(specs["peers"]),
-            "cpu.cut_through": _describe_spec(specs["cut-through-few"]),
-            "cpu.cut_through_block": _describe_spec(specs["cut-through"]),
-            "cpu.cut_through_byte": _describe_spec(specs["cut-through"]) + more,
-            **dict.fromkeys(
-                ("cpu.rank", "store.request", "cores.used_forming"),
-                _describe_spec(specs["formation"]),
-            ),
-            "root.check_in": _describe_spec(specs["root"]),
-            "root.check_in_libnccl": f"{self._libnccl}, {_describe_spec(specs['root'])}",
-            "cores.used_gathering": _describe_spec(specs["lockstep"]),
+    def describe_methods(self, repeats: int) -> dict[str, str]:
+        """Return for each cost's name how it was measured: formula, workload and statistic."""
+        sizes = self._sizes
+        runs = {name: _describe_spec(spec) for name, spec in self._specs.items()}
+        workloads = {
+            "cpu.connect": f"{self._connections} connections",
+            "cpu.accept": f"{self._connections} connections",
+            "cpu.message": runs["lockstep"],
+            "cpu.contention": runs["both-ways"],
+            "cpu.byte": runs["bytes"],
+            "cpu.peer": runs["peers"],
+            "cpu.cut_through": runs["cut-through-few"],
+            "cpu.cut_through_block": runs["cut-through"],
+            "cpu.cut_through_byte": f"{runs['cut-through']}, and {sizes.cut_through_bytes} bytes",
+            **dict.fromkeys(("cpu.rank", "store.request", "cores.used_forming"), runs["formation"]),
+            "root.check_in": runs["root"],
+            "root.check_in_libnccl": f"{self._libnccl_version}, {runs['root']}",
+            "cores.used_gathering": runs["lockstep"],
         }
-        loop = f"one rank, lists of {sizes.loop}"
-        how = f"median of {count}, low and high the smallest and largest"
-        return {name: f"{cost.source}; {by.get(name, loop)}; {how}" for name, cost in COSTS.items()}
+        loop_workload = f"one rank, lists of {sizes.loop}"
+        statistic = f"median of {repeats}, low and high the smallest and largest"
+        return {
+            name: f"{cost.source}; {workloads.get(name, loop_workload)}; {statistic}"
+            for name, cost in COSTS.items()
+        }
 
 
 def specs_of(sizes: Sizes) -> dict[str, Spec]:
@@ -318,8 +299,13 @@ def specs_of(sizes: Sizes) -> dict[str, Spec]:
     harness. They use the Python driver, as do the runs with a hop delay that the costs predict.
     """
 
-    def spec(nranks: int, steps: int | None, **more: str | int) -> Spec:
-        fields = {"allgather": "ring-pipelined", "record_bytes": 28, "driver": "python", **more}
+    def spec(nranks: int, steps: int | None, **overrides: str | int) -> Spec:
+        fields = {
+            "allgather": "ring-pipelined",
+            "record_bytes": 28,
+            "driver": "python",
+            **overrides,
+        }
         return Spec(nranks=nranks, steps=steps, deadline_s=DEADLINE_S, handshake_s=30.0, **fields)  # type: ignore[arg-type]
 
     lockstep, cut_through = sizes.lockstep, sizes.cut_through

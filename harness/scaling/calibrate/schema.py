@@ -1,6 +1,4 @@
-"""The spec of a calibration and the document emucoll.calibrate/1 with its result. This module
-measures nothing.
-"""
+"""The spec of a calibration, and its JSON result (emucoll.calibrate/1)."""
 
 import re
 from typing import ClassVar
@@ -53,12 +51,12 @@ class CalibrateResult(Document, kw_only=True, tag="emucoll.calibrate/1"):
 
     schema: ClassVar[str] = "emucoll.calibrate/1"
 
-    spec: CalibrateSpec | None = None  # type: ignore[assignment]  # of many runs, all alike
+    spec: CalibrateSpec | None = None  # type: ignore[assignment]
     file: str | None = None
     values: list[CalibratedValue] = msgspec.field(default_factory=list)
 
 
-def check(spec: CalibrateSpec) -> None:
+def check_spec(spec: CalibrateSpec) -> None:
     """Raise UsageError if the spec cannot be measured, or its result cannot be written."""
     if not 1 <= spec.repeat <= MAX_REPEAT:
         expected = "at least 1" if spec.repeat < 1 else f"at most {MAX_REPEAT}"

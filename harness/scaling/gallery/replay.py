@@ -1,4 +1,4 @@
-"""Replays stories, and holds their figures against the published ones."""
+"""Replays stories, and compares their times with the published ones."""
 
 from collections.abc import Callable
 
@@ -29,42 +29,37 @@ ALL = "all"
 def gallery(
     spec: GallerySpec, progress: Callable[[str, float], None] = lambda *_: None
 ) -> GalleryResult:
-    """Replay the stories that `spec` names, or list all. Raises UsageError."""
+    """Replay the published stories that `spec` names, or list all if it names none. Raises
+    UsageError.
+    """
     if spec.name is None:
         if spec.n:
             raise UsageError("-np varies a story: name one, as in emucoll gallery gloo -np 1024")
-        return GalleryResult(spec=spec, ok=True, stories=[each.told for each in STORIES.values()])
+        return GalleryResult(spec=spec, ok=True, stories=[story.info for story in STORIES.values()])
     name = spec.name.strip().lower().replace("_", "-")
     if name not in (ALL, *STORIES):
         raise unknown_name_error("story", spec.name, (ALL, *STORIES))
     check_sampling(spec.n, spec.draws, spec.seed, min_ranks=2)
-    chosen = [
-        (
-            story,
-            replace(
-                spec, n=spec.n or story.sizes or tuple(each.n for each in story.told.published)
-            ),
-        )
-        for story in STORIES.values()
-        if name in (ALL, story.told.name)
-    ]
-    for story, sized in sorted(chosen, key=lambda each: -each[0].unit):
-        if any(n % story.unit for n in sized.n):
+    stories = list(STORIES.values()) if name == ALL else [STORIES[name]]
+    # Check all stories before the first is replayed, the one with the strictest sizes first.
+    for story in sorted(stories, key=lambda story: -story.size_multiple):
+        sizes, multiple = spec.n or story.default_sizes, story.size_multiple
+        if any(n % multiple for n in sizes):
             raise UsageError(
-                f"-np: the groups of story {story.told.name} need a multiple of {story.unit} ranks"
+                f"-np: the groups of story {story.info.name} need a multiple of {multiple} ranks"
             )
-        if story.told.kind != "measured":
-            find_cluster(spec.cluster, max(sized.n))
-            check_simulated_ranks(max(sized.n))
-        refuse_if_too_large(story, max(sized.n), read_machine())
-    told = [_replay(story, sized, progress) for story, sized in chosen]
+        if story.info.kind != "measured":
+            find_cluster(spec.cluster, max(sizes))
+            check_simulated_ranks(max(sizes))
+        refuse_if_too_large(story, max(sizes), read_machine())
+    results = [_replay(story, spec, progress) for story in stories]
     return GalleryResult(
-        kind=told[0].kind,
+        kind=results[0].kind,
         spec=spec,
         environment=read_environment(LOOP),
         seed=spec.seed,
         ok=True,
-        stories=told,
+        stories=results,
     )
 
 
@@ -72,30 +67,33 @@ def refuse_if_too_large(story: Story, n: int, machine: Machine) -> None:
     """Raise PreflightRefused if the machine lacks the memory to replay a story with `n` ranks."""
     limit, used = machine.cgroup_memory_limit_bytes, machine.cgroup_memory_used_bytes or 0
     bounds = (machine.memory_available_bytes, None if limit is None else max(0, limit - used))
-    free = min((each for each in bounds if each is not None), default=None)
+    free = min((bound for bound in bounds if bound is not None), default=None)
     if free is not None and (need := n * story.bytes_per_rank) > free:
         raise PreflightRefused(
-            f"story {story.told.name} plays each of {n:,} ranks, which takes about "
+            f"story {story.info.name} plays each of {n:,} ranks, which takes about "
             f"{format_size(need, 1)} of memory, and this machine has {format_size(free, 1)} free: "
             f"give -np with at most {free // story.bytes_per_rank}"
         )
 
 
 def _replay(story: Story, spec: GallerySpec, progress: Callable[[str, float], None]) -> ToldStory:
-    """Return the story with its own figures."""
-    progress(story.told.name, 0.0)
-    befores = list(story.before(spec))
-    progress(story.told.name, 0.5)
-    published = {each.n: each for each in story.told.published}
-    own = [
+    """Replay a story before and after its change, and return it with emucoll's times in `own`."""
+    spec = replace(spec, n=spec.n or story.default_sizes)
+    progress(story.info.name, 0.0)
+    times_before = list(story.before(spec))
+    progress(story.info.name, 0.5)
+    published = {point.n: point for point in story.info.published}
+    points = [
         own_point(n, before, after, published.get(n))
-        for n, before, after in zip(spec.n, befores, story.after(spec), strict=True)
+        for n, before, after in zip(spec.n, times_before, story.after(spec), strict=True)
     ]
-    return replace(story.told, own=own)
+    return replace(story.info, own=points)
 
 
 def own_point(n: int, before: Figure, after: Figure, published: Point | None) -> OwnPoint:
-    """Return the figures at one size, with those that miss the published ones."""
+    """Return emucoll's times at `n` ranks before and after a story's change. `misses` lists which
+    of these times, and of their ratio, are far from the `published` ones.
+    """
     factors = {}
     if published is not None:
         factors["before"] = before.seconds / published.before_s

@@ -1,4 +1,6 @@
-"""The ways in which one side of a story, its before or its after, is replayed."""
+"""The ways to replay a story before or after its change: by projection, on a simulated store, or by
+timing a loop on this machine.
+"""
 
 import time
 from collections.abc import Callable, Iterator
@@ -6,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
+from msgspec.structs import replace
 
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.scaling.gallery.schema import GallerySpec
@@ -35,20 +38,23 @@ class Figure(NamedTuple):
 
 
 Replay: TypeAlias = Callable[[GallerySpec], Iterator[Figure]]
-"""Yields the figure at each of the spec's sizes."""
+"""Yields the time at each of the spec's numbers of ranks."""
 
 
-def _figure(seconds: float, others: list[float]) -> Figure:
-    if not others:
+def _with_interval(seconds: float, samples: list[float]) -> Figure:
+    """Return a time with the interval that the quantiles of `samples` give, if there are any."""
+    if not samples:
         return Figure(seconds)
-    return Figure(seconds, *np.quantile(others, (LOW_QUANTILE, HIGH_QUANTILE)).tolist())
+    return Figure(seconds, *np.quantile(samples, (LOW_QUANTILE, HIGH_QUANTILE)).tolist())
 
 
 def projected(plan: str, phase: str | None = None, **options: Any) -> Replay:
-    """Return the replay by `emucoll project` with these options: its total, or one phase."""
+    """Return a replay that runs `emucoll project` for a plan with these options, and yields the
+    time of `phase`, or else the total.
+    """
 
     def replay(spec: GallerySpec) -> Iterator[Figure]:
-        asked = ProjectSpec(
+        project_spec = ProjectSpec(
             plan=(plan,),
             n=spec.n,
             cluster=spec.cluster,
@@ -56,70 +62,73 @@ def projected(plan: str, phase: str | None = None, **options: Any) -> Replay:
             seed=spec.seed,
             **options,
         )
-        for each in project(asked, explains=False).plans:
-            part = next((one for one in each.phases if one.name == phase), None)
-            if part is None:
-                yield Figure(each.total_s, each.low_s, each.high_s)
+        for projection in project(project_spec, explains=False).plans:
+            selected = next(
+                (candidate for candidate in projection.phases if candidate.name == phase), None
+            )
+            if selected is None:
+                yield Figure(projection.total_s, projection.low_s, projection.high_s)
             else:
-                yield Figure(part.seconds, part.low_s, part.high_s)
+                yield Figure(selected.seconds, selected.low_s, selected.high_s)
 
     return replay
 
 
 def three_pairings(n: int) -> Grouping:
-    """Return three groups of two for each of an even number of ranks."""
+    """Return three kinds of groups of two, for an even number of ranks: each even rank is paired
+    with the ranks 1, 3 and 5 after it.
+    """
     return tuple(
-        Listed(name=name, groups=tuple((rank, (rank + apart) % n) for rank in range(0, n, 2)))
-        for name, apart in (("a", 1), ("b", 3), ("c", 5))
+        Listed(name=name, groups=tuple((rank, (rank + distance) % n) for rank in range(0, n, 2)))
+        for name, distance in (("a", 1), ("b", 3), ("c", 5))
     )
 
 
 def in_pairs(callers: str) -> Replay:
-    """Return the replay of `new_group` with a polling barrier for `three_pairings`."""
+    """Return a replay of PyTorch's `new_group`, with a polling barrier, for three groups of two per
+    rank. `callers` is who calls it for each group: `all` ranks or its `members`.
+    """
+    options = {"group_init": "new_group", "group_callers": callers, "group_barrier": "polling"}
 
     def replay(spec: GallerySpec) -> Iterator[Figure]:
-        for n in spec.n:
-            yield from projected(
-                "pytorch-2.13",
-                "groups",
-                groups=three_pairings(n),
-                group_init="new_group",
-                group_callers=callers,
-                group_barrier="polling",
-            )(GallerySpec(n=(n,), cluster=spec.cluster, draws=spec.draws, seed=spec.seed))
+        for n in spec.n:  # the groups are listed rank by rank, so each size is projected alone
+            replay_size = projected("pytorch-2.13", "groups", groups=three_pairings(n), **options)
+            yield from replay_size(replace(spec, n=(n,)))
 
     return replay
 
 
 @dataclass(frozen=True)
 class OnStore:
-    """The replay by one of `store_patterns`."""
+    """A replay of one of `store_patterns` on a simulated store."""
 
     pattern: Callable[[int, Costs], float]
 
     def __call__(self, spec: GallerySpec) -> Iterator[Figure]:
-        """See Replay."""
+        """Yield the time at each size with the cluster's nominal costs, and an interval from
+        randomly sampled variants of these costs.
+        """
         cluster = find_cluster(spec.cluster, max(spec.n))
         clusters = [cluster, *sample_clusters(cluster, spec.draws, spec.seed)]
         for n in spec.n:
             with pause_gc():
-                nominal, *drawn = (self.pattern(n, each.costs()) for each in clusters)
-            yield _figure(nominal, drawn)
+                nominal, *sampled = (self.pattern(n, variant.costs()) for variant in clusters)
+            yield _with_interval(nominal, sampled)
 
 
 @dataclass(frozen=True)
 class Timed:
-    """The replay by running one rank's compiled loop on this machine."""
+    """A replay that runs one rank's compiled loop on this machine."""
 
     work: LocalWork
 
     def __call__(self, spec: GallerySpec) -> Iterator[Figure]:
-        """See Replay."""
+        """Yield the median CPU time of the loop at each size, with an interval from its repeats."""
         for n in spec.n:
             extent = Extent(n, 1, DEFAULT_CHANNELS)
-            run, took_s = self.work.on(self.work.data(extent), extent), []
+            run_rank, times_s = self.work.on(self.work.data(extent), extent), []
             for _ in range(LOOP_REPEATS):
                 began_s = time.thread_time()
-                run(0)
-                took_s.append(time.thread_time() - began_s)
-            yield _figure(float(np.median(took_s)), took_s)
+                run_rank(0)
+                times_s.append(time.thread_time() - began_s)
+            yield _with_interval(float(np.median(times_s)), times_s)

@@ -1,4 +1,6 @@
-"""The document emucoll.gallery/1: published and own figures of each story, in seconds."""
+"""The JSON of `emucoll gallery` (emucoll.gallery/1): each story's published times and emucoll's, in
+seconds.
+"""
 
 from typing import ClassVar, Literal
 
@@ -30,7 +32,7 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class OwnPoint(Point, frozen=True, kw_only=True):
-    """emucoll's times, with the interval that holds 90 % of the draws or repeats."""
+    """emucoll's times, with the interval that holds 90 % of the samples or repeats."""
 
     before_low_s: float | None = None
     before_high_s: float | None = None
@@ -41,7 +43,7 @@ class OwnPoint(Point, frozen=True, kw_only=True):
 
 
 class ToldStory(msgspec.Struct, frozen=True, kw_only=True):
-    """A story. `own` is empty unless it was replayed."""
+    """A story with its published times. `own` has emucoll's times, if it was replayed."""
 
     name: str
     title: str
@@ -52,9 +54,11 @@ class ToldStory(msgspec.Struct, frozen=True, kw_only=True):
     command: str
     """A command with which to vary it."""
     kind: Literal["measured", "projected"] = "projected"
-    """What the own figures are."""
+    """Whether emucoll's times were measured on this machine or projected."""
     basis: Basis | None = None
-    """That of all the story's figures. None in results that were stored without it."""
+    """Whether the times were predicted or reconstructed. None in results that were stored without
+    it.
+    """
     based_on: str | None = None
     """The inputs from which they were predicted or reconstructed, in words."""
     published: list[Point]

@@ -1,4 +1,4 @@
-"""The requests that other programs make of a store, played on `emucoll.sim.store_queue`.
+"""The requests that other programs make of a store, simulated on `emucoll.sim.store_queue`.
 
 Each function returns the seconds that `n` clients take with these costs.
 """
@@ -20,99 +20,118 @@ _RANKS_OF_A_NODE = 16
 """As in the report about Open MPI."""
 
 
-def _play(
+def _simulate(
     n: int, costs: Costs, program: Callable[[Client, int], Program], scan_s: float = 0.0
 ) -> float:
+    """Return the seconds until `n` clients of one store have run `program(client, rank)`. `scan_s`
+    is the store's time per open connection whenever it accepts another.
+    """
     queue = StoreQueue(costs, scan_s)
     clients = [Client(queue) for _ in range(n)]
     return queue.run((client, program(client, rank)) for rank, client in enumerate(clients))
 
 
-def _repeated(times: float, n: int, costs: Costs, ask: Callable[[Client], Program]) -> float:
-    """Return the time in which all clients set a key and then `ask` so many times. The first two
-    times are played: each further one takes as long as the second.
+def _extrapolate_requests(
+    count: float, n: int, costs: Costs, request: Callable[[Client], Program]
+) -> float:
+    """Return the seconds in which `n` clients each set a key and then make `request` `count` times.
+    Only the first two are simulated: each further one takes as long as the second.
     """
 
     async def program(repeats: int, client: Client, rank: int) -> None:
         await client.set(b"%d" % rank, b"")
         for _ in range(repeats):
-            await ask(client)
+            await request(client)
 
-    once, twice = (_play(n, costs, partial(program, repeats)) for repeats in (1, 2))
-    return once + (times - 1) * (twice - once)
+    once, twice = (_simulate(n, costs, partial(program, repeats)) for repeats in (1, 2))
+    return once + (count - 1) * (twice - once)
 
 
 def connect_all(n: int, costs: Costs, scan_s: float = 0.0) -> float:
-    """Every rank connects and counts itself."""
+    """Return the seconds in which `n` ranks connect to the store and increment a counter, as
+    TCPStore's clients do. `scan_s` is the store's time per open connection at each accept.
+    """
 
     async def program(client: Client, _rank: int) -> None:
         await client.open()
         await client.add(b"init/", 1)
 
-    return _play(n, costs, program, scan_s)
+    return _simulate(n, costs, program, scan_s)
 
 
 def agents_read_all(n: int, costs: Costs) -> float:
-    """Every agent reads every agent's key, to assign ranks and again as a barrier at the exit."""
+    """Return the seconds of torchrun's old rendezvous: each of `n` agents reads every agent's key,
+    to assign ranks and again as a barrier at the exit.
+    """
 
-    async def ask(client: Client) -> None:
+    async def request(client: Client) -> None:
         await client.get(b"0", _ROLE_BYTES)
 
-    return connect_all(n, costs) + 2 * _repeated(n, n, costs, ask)
+    return connect_all(n, costs) + 2 * _extrapolate_requests(n, n, costs, request)
 
 
 def first_agent_assigns(n: int, costs: Costs) -> float:
-    """One agent reads all keys and sets the ranks; the barrier is a counter and one key."""
+    """Return the seconds of torchrun's new rendezvous: the first of `n` agents reads all keys and
+    assigns the ranks, and the barrier at the exit is a counter and one key.
+    """
 
     async def program(client: Client, rank: int) -> None:
         await client.set(b"%d" % rank, bytes(_ROLE_BYTES))
-        if not rank:
-            await client.multi_get(tuple(b"%d" % each for each in range(n)), _ROLE_BYTES)
+        if rank == 0:
+            await client.multi_get(tuple(b"%d" % peer for peer in range(n)), _ROLE_BYTES)
             await client.set(b"assigned", bytes(n * _ROLE_BYTES))
         await client.get(b"assigned", _ROLE_BYTES)
         if await client.add(b"exit", 1) == n:
             await client.set(b"last", b"")
         await client.get(b"last", 0)
 
-    return connect_all(n, costs) + _play(n, costs, program)
+    return connect_all(n, costs) + _simulate(n, costs, program)
 
 
 def mesh_key_by_key(n: int, costs: Costs) -> float:
-    """Every rank reads each peer's address, which comes with a number for each of its pairs."""
+    """Return the seconds of gloo's old full mesh: each of `n` ranks reads every peer's key by
+    itself, and each value has an address and an entry for every rank.
+    """
 
-    async def ask(client: Client) -> None:
+    async def request(client: Client) -> None:
         await client.wait((b"0",))
         await client.get(b"0", _GLOO_ADDRESS_BYTES + n * _GLOO_PAIR_BYTES)
 
-    return _repeated(n, n, costs, ask) + _connect_mesh(n, costs)
+    return _extrapolate_requests(n, n, costs, request) + _connect_mesh(n, costs)
 
 
 def mesh_in_batches(n: int, costs: Costs) -> float:
-    """Every rank reads the bare addresses of its peers, many in a request."""
-    keys = tuple(b"%d" % each for each in range(min(n, _GLOO_BATCH)))
+    """Return the seconds of gloo's new full mesh: each of `n` ranks reads its peers' bare
+    addresses, many in one request.
+    """
+    keys = tuple(b"%d" % peer for peer in range(min(n, _GLOO_BATCH)))
 
-    async def ask(client: Client) -> None:
+    async def request(client: Client) -> None:
         await client.multi_get(keys, _GLOO_ADDRESS_BYTES)
 
-    return _repeated(n / len(keys), n, costs, ask) + _connect_mesh(n, costs)
+    return _extrapolate_requests(n / len(keys), n, costs, request) + _connect_mesh(n, costs)
 
 
 def _connect_mesh(n: int, costs: Costs) -> float:
-    """Each rank connects its pairs in rank order, one at a time: the longest chain has 2n - 3."""
+    """Return the seconds to connect all pairs of `n` ranks. Each rank connects its pairs in rank
+    order, one at a time, so the longest chain has 2n - 3 connections.
+    """
     pair_s = costs.connect_s + 3 * costs.latency_s + costs.accept_s + costs.send_s + costs.recv_s
     return (2 * n - 3) * pair_s
 
 
 def look_up_all(n: int, costs: Costs) -> float:
-    """The ranks of a node ask their node's server about each of `n` ranks, a round trip each."""
+    """Return the seconds of Open MPI's old start-up: the ranks of a node ask their node's server
+    about each of the job's `n` ranks, a round trip each.
+    """
 
-    async def ask(client: Client) -> None:
+    async def request(client: Client) -> None:
         await client.wait((b"0",))
 
     on_node = replace(costs, latency_s=costs.latency_between(0, 0))
-    return _repeated(n, min(n, _RANKS_OF_A_NODE), on_node, ask)
+    return _extrapolate_requests(n, min(n, _RANKS_OF_A_NODE), on_node, request)
 
 
 def look_up_neighbours(n: int, costs: Costs) -> float:
-    """They ask only about each other."""
+    """Return the seconds of Open MPI's new start-up: ranks look up only those of their node."""
     return look_up_all(min(n, _RANKS_OF_A_NODE), costs)

@@ -21,17 +21,22 @@ from emucoll.plans.local import RING_CHECK_BITMAP, RING_CHECK_NESTED
 
 
 class Story(NamedTuple):
-    """A story and its replays."""
+    """A published speed-up, and how the times before and after it are replayed."""
 
-    told: ToldStory
+    info: ToldStory
     before: Replay
     after: Replay
     bytes_per_rank: int
-    """About the memory that its replay takes."""
+    """About the memory that its replay takes for each rank."""
     sizes: tuple[int, ...] = ()
-    """Those of a story without published figures."""
-    unit: int = 1
+    """The numbers of ranks for a story without published figures."""
+    size_multiple: int = 1
     """Its sizes are multiples of this."""
+
+    @property
+    def default_sizes(self) -> tuple[int, ...]:
+        """The numbers of ranks at which it is replayed unless the user gives others."""
+        return self.sizes or tuple(point.n for point in self.info.published)
 
 
 _QUEUE_BYTES, _PLAN_BYTES, _GROUPS_BYTES = 2 << 10, 6 << 10, 16 << 10
@@ -86,7 +91,7 @@ _NEW_GROUP = Story(
     in_pairs("all"),
     in_pairs("members"),
     _GROUPS_BYTES,
-    unit=2,
+    size_multiple=2,
 )
 _polling = partial(
     projected, "pytorch-2.13", groups=parse_grouping(_DENSE), group_barrier="polling"
@@ -110,7 +115,7 @@ _MEGASCALE = Story(
     _polling(),
     _polling(group_callers="members"),
     _GROUPS_BYTES,
-    unit=64,
+    size_multiple=64,
 )
 _ELASTIC = Story(
     ToldStory(
@@ -225,10 +230,10 @@ _MEGATRON = Story(
     _calls(group_callers="members"),
     _GROUPS_BYTES,
     (1024, 16384, 98304),
-    unit=1024,
+    size_multiple=1024,
 )
 STORIES = {
-    story.told.name: story
+    story.info.name: story
     for story in (
         _NCCLX,
         _NEW_GROUP,

@@ -1,1 +1,1 @@
-"""The history: every `emucoll run` is kept with its commit, listed, and drawn over commits."""
+"""The history: every `emucoll run` is stored with its commit, listed, and plotted over commits."""

@@ -1,7 +1,6 @@
-"""Collects one metric of the kept runs by series and commit."""
+"""Collects one metric of the runs in the history, by series and commit."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from statistics import median
 from typing import NamedTuple
 
@@ -30,71 +29,77 @@ class _SeriesKey(NamedTuple):
 
 
 def select(entries: Sequence[KeptRun], wanted: Mapping[str, Sequence[object]]) -> list[KeptRun]:
-    """Return the runs whose fields have one of the `wanted` values."""
-    return [e for e in entries if all(getattr(e, name) in of for name, of in wanted.items())]
+    """Return the runs in which each field that `wanted` names has one of the values it lists."""
+    return [run for run in entries if all(getattr(run, name) in wanted[name] for name in wanted)]
 
 
 def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> HistoryResult:
-    """Return the metric of the kept runs that ended well and have the `wanted` values. Raises
-    UsageError if there is no such run, or none has the metric.
+    """Return a metric by series and commit, over the successful runs in the history whose fields
+    have the `wanted` values. Raises UsageError if there is no such run, or none has the metric.
     """
     history, unit = History(), ""
-    known: set[str] = set()
-    series: dict[_SeriesKey, dict[KeptRun, list[float]]] = {}
+    known_metrics: set[str] = set()
+    values_by_series: dict[_SeriesKey, dict[KeptRun, list[float]]] = {}
     entries = history.entries()
-    unread = set(history.library.ids()) - {entry.id for entry in entries}
+    unreadable = set(history.library.ids()) - {entry.id for entry in entries}
     for entry in select(entries, {**wanted, "ok": (True,)}):
-        unread.add(entry.id)
-        with suppress(UsageError):  # it was dropped meanwhile, or is damaged
+        try:
             result = history.library.load(entry.id)
-            unread.remove(entry.id)
-            known.update(metrics := metrics_of(result))
-            if metric in metrics:
-                unit, key = metrics[metric].unit, _key_of(entry, result)
-                repeats = result.repeats if metric in Repeat.__struct_fields__ else []
-                values = [getattr(each, metric) for each in repeats] or [metrics[metric].value]
-                series[key] = series.pop(key, {}) | {entry: values}
-    if not known:
+        except UsageError:  # it was dropped meanwhile, or is damaged
+            unreadable.add(entry.id)
+            continue
+        metrics = metrics_of(result)
+        known_metrics.update(metrics)
+        if metric in metrics:
+            unit, key = metrics[metric].unit, _series_key(entry, result)
+            repeats = result.repeats if metric in Repeat.__struct_fields__ else []
+            values = [getattr(repeat, metric) for repeat in repeats] or [metrics[metric].value]
+            # Inserted anew, so that the series that was run last comes last.
+            values_by_series[key] = values_by_series.pop(key, {}) | {entry: values}
+    if not known_metrics:
         raise UsageError(
-            f"{history.library.directory} holds no {'such ' * bool(wanted)}run that ended well: "
-            "emucoll run keeps its runs there, emucoll runs lists them"
+            f"{history.library.directory} holds no {'such run' if wanted else 'run'} that ended "
+            "well: emucoll run keeps its runs there, emucoll runs lists them"
         )
-    if not series:
-        raise UsageError(
-            f"no run has a metric {quoted(metric)}: {suggest_name(metric, sorted(known))}"
-        )
-    names = series_names(tuple(key.spec for key in series))
-    found = [
+    if not values_by_series:
+        suggestion = suggest_name(metric, sorted(known_metrics))
+        raise UsageError(f"no run has a metric {quoted(metric)}: {suggestion}")
+    names = series_names(tuple(key.spec for key in values_by_series))
+    series = [
         Series(
             name=names[key.spec],
             nranks=key.nranks,
             kind=key.kind,
             repository=key.repository,
             machine=key.machine,
-            points=_points(values),
+            points=_points_by_commit(values_by_run),
         )
-        for key, values in series.items()
+        for key, values_by_run in values_by_series.items()
     ]
-    text = f"runs that cannot be read are left out: {', '.join(sorted(unread)[:8])}"
-    warnings = [RunWarning(code="damaged", text=text)] if unread else []
-    return HistoryResult(ok=True, warnings=warnings, metric=metric, unit=unit, series=found)
+    text = f"runs that cannot be read are left out: {', '.join(sorted(unreadable)[:8])}"
+    warnings = [RunWarning(code="damaged", text=text)] if unreadable else []
+    return HistoryResult(ok=True, warnings=warnings, metric=metric, unit=unit, series=series)
 
 
-def _key_of(entry: KeptRun, result: RunResult) -> _SeriesKey:
-    """Return the series of a run. A deadline that was met has no part in it."""
+def _series_key(entry: KeptRun, result: RunResult) -> _SeriesKey:
+    """Return what a run shares with the others of its series. Its deadline and `--no-record` make
+    no difference, nor does the machine of a simulated run.
+    """
     assert result.spec is not None, "a kept run has a spec"
-    here = result.environment if result.kind == "measured" else None
+    machine = result.environment if result.kind == "measured" else None
     return _SeriesKey(
         replace(series_key(result.spec), deadline_s=0.0, record=True),
         entry.nranks,
         result.kind,
         None if entry.commit is None else entry.commit.repository,
-        None if here is None else f"{here.cores} cores of {here.cpu_model or 'a CPU'}",
+        None if machine is None else f"{machine.cores} cores of {machine.cpu_model or 'a CPU'}",
     )
 
 
-def _points(values: Mapping[KeptRun, list[float]]) -> list[Point]:
-    """Return a point for each commit in their order, whenever they were run."""
+def _points_by_commit(values: Mapping[KeptRun, list[float]]) -> list[Point]:
+    """Summarize the runs' values in one point for each commit, the oldest commit first. A run with
+    uncommitted changes, or without a commit, gets a point of its own.
+    """
     groups: dict[str, list[KeptRun]] = {}
     for run in values:
         name = run.id if run.commit is None or run.commit.is_dirty else run.commit.hash

@@ -1,37 +1,98 @@
-"""Puts the run of a command into the history. Whatever goes wrong is told, and fails nothing."""
+"""Adds a command's run to the history, with its git commit. An error here is only a warning."""
 
+import subprocess
+import sys
 from collections.abc import Callable
+from pathlib import Path
 
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.history.commits import find_commit
 from emucoll.harness.scaling.history.store import History, runs_to_keep
+from emucoll.harness.scaling.sweep.schema import Commit
 from emucoll.harness.spec.run import Spec
+from emucoll.loading import is_path
 
 
 class Keeper:
-    """The keeper of one run."""
+    """Adds one run to the history."""
 
-    def __init__(self, spec: Spec, note: Callable[[str], None]) -> None:
-        """Note the commit now: the user may edit and commit while the run goes on."""
-        self._note = note
-        self._most_runs = 0
+    def __init__(self, spec: Spec, show_note: Callable[[str], None]) -> None:
+        """Look up the commit now, since the user may edit and commit during the run. `show_note`
+        prints a warning.
+        """
+        self._show_note = show_note
+        self._max_runs = 0
         try:
-            self._most_runs = runs_to_keep()
+            self._max_runs = runs_to_keep()
         except UsageError as error:
             self._warn(error)
-        self._commit = find_commit(spec) if self._most_runs else None
+        self._commit = find_commit(spec) if self._max_runs else None
 
     def keep(self, result: RunResult) -> str | None:
-        """Keep the result and return its id; None if it is not kept."""
-        if not self._most_runs:
+        """Add the result to the history and return its id; None if the history is off or cannot be
+        written.
+        """
+        if not self._max_runs:
             return None
         try:
-            return History().keep(result, self._commit, self._most_runs)
+            return History().add(result, self._commit, self._max_runs)
         except UsageError as error:
             self._warn(error)
             return None
 
     def _warn(self, error: UsageError) -> None:
-        self._note(printable(f"WARNING history: this run is not kept: {error}"))
+        self._show_note(printable(f"WARNING history: this run is not kept: {error}"))
+
+
+GIT_TIMEOUT_S = 2.0
+"""The seconds that git may take for one answer. No run should wait long for a huge repository."""
+
+
+def find_commit(spec: Spec) -> Commit | None:
+    """Return the commit of the repository that holds the user's algorithm, else that of the working
+    folder; None if neither has one. The spec's algorithms must have been loaded.
+    """
+    for name in (spec.plan, spec.formation, spec.allgather):
+        module = sys.modules.get(name.partition(":")[0]) if name and is_path(name) else None
+        if module is not None and module.__file__ is not None:
+            file = Path(module.__file__).resolve()
+            if (commit := _read_commit(file.parent, file.name)) is not None:
+                return commit
+    return _read_commit(Path(), None)
+
+
+def _read_commit(folder: Path, algorithm_file: str | None) -> Commit | None:
+    """Return the commit that is checked out at `folder`, or None. It counts as dirty if tracked
+    files have changed, or if git does not track `algorithm_file`, the user's module in that folder.
+    """
+    top = _git(folder, "rev-parse", "--show-toplevel")
+    head = top and _git(folder, "log", "-1", "--no-show-signature", "--format=%H %ct %s")
+    if not top or not head:
+        return None
+    commit_hash, committed_at, subject = head.split(" ", 2)
+    # If git fails or is too slow, the tree counts as changed.
+    is_changed = _git(folder, "status", "--porcelain", "--untracked-files=no") != ""
+    is_untracked = algorithm_file is not None and not _git(folder, "ls-files", "--", algorithm_file)
+    return Commit(
+        repository=top,
+        hash=commit_hash,
+        committed_at=int(committed_at),
+        subject=subject,
+        is_dirty=is_changed or is_untracked,
+    )
+
+
+def _git(folder: Path, *arguments: str) -> str | None:
+    """Return what a git command prints; None if it fails, is too slow, or git is missing."""
+    try:
+        output = subprocess.check_output(
+            ["git", "--no-optional-locks", *arguments],
+            cwd=folder,
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            timeout=GIT_TIMEOUT_S,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return output.decode(errors="replace").rstrip("\n")

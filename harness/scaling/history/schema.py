@@ -1,6 +1,4 @@
-"""The document emucoll.history/1: one metric of the kept runs, over commits. This module only
-defines data.
-"""
+"""The JSON of `emucoll history` (emucoll.history/1): one metric of past runs, over commits."""
 
 from typing import ClassVar
 
@@ -12,7 +10,7 @@ from emucoll.harness.scaling.sweep.schema import Commit
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
     """The metric at one commit. With uncommitted changes or without a commit it is that of a single
-    `emucoll run`, since nothing says that two of those had the same code.
+    `emucoll run`, since two of those may have had different code.
     """
 
     commit: Commit | None

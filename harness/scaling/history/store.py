@@ -25,7 +25,7 @@ from emucoll.harness.spec.user_text import quoted
 HISTORY_VARIABLE, STATE_VARIABLE = "EMUCOLL_HISTORY", "EMUCOLL_STATE"
 """The environment variables with the number of runs to keep, or `off`, and with the folder."""
 DEFAULT_RUNS, MAX_BYTES = 1000, 100 * 2**20
-"""The most runs, unless the user says otherwise, and the most bytes that are kept."""
+"""The most runs, unless the user sets another number, and the most bytes that are kept."""
 ENTRY_FILE = "entry.json"
 LAST = "last"
 """The name that stands for the id of the newest run."""
@@ -33,9 +33,11 @@ _ID = re.compile(r"[0-9a-f]{8}")
 
 
 def state_folder() -> Path:
-    """Return the folder for what emucoll keeps without being asked. It may not exist yet."""
-    if named := os.environ.get(STATE_VARIABLE):
-        return Path(os.path.expanduser(named))
+    """Return the folder for the history and other state, by default ~/.local/state/emucoll. It may
+    not exist yet.
+    """
+    if configured := os.environ.get(STATE_VARIABLE):
+        return Path(os.path.expanduser(configured))
     return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "emucoll")
 
 
@@ -53,79 +55,79 @@ def runs_to_keep() -> int:
 
 
 class History:
-    """The kept runs of this user."""
+    """The user's past runs, in the state folder."""
 
     def __init__(self) -> None:
-        """Find the folder; nothing is opened or created yet."""
         self.library = RunLibrary(str(state_folder()))
         self._runs = state_folder() / RUNS_FOLDER
 
-    def keep(self, result: RunResult, commit: Commit | None, most_runs: int) -> str:
-        """Keep a run as the newest of at most `most_runs`, and return its id. Raises UsageError."""
-        run = secrets.token_hex(4)
-        entry = KeptRun(
-            **msgspec.structs.asdict(index_entry(run, 1, result)), commit=commit, kind=result.kind
-        )
-        if result.repeats:
+    def add(self, result: RunResult, commit: Commit | None, max_runs: int) -> str:
+        """Store a run as the newest of at most `max_runs`, and return its id. Raises UsageError."""
+        run_id = secrets.token_hex(4)
+        fields = msgspec.structs.asdict(index_entry(run_id, 1, result))
+        if result.repeats:  # the list shows their medians, not the last repeat's times
             formed_s = [run.formation_s for run in result.repeats if run.formation_s is not None]
-            entry = msgspec.structs.replace(
-                entry,
-                total_s=median(each.total_s for each in result.repeats),
-                formation_s=median(formed_s) if formed_s else None,
-            )
-        files = {RESULT_FILE: to_json(result), ENTRY_FILE: msgspec.json.encode(entry)}
+            fields["total_s"] = median(run.total_s for run in result.repeats)
+            fields["formation_s"] = median(formed_s) if formed_s else None
+        entry, folder = KeptRun(**fields, commit=commit, kind=result.kind), self._runs / run_id
         try:
             self._runs.mkdir(mode=0o700, parents=True, exist_ok=True)
-            (self._runs / run).mkdir()
-            for name, data in files.items():
-                (self._runs / run / name).write_bytes(data)
-            # The file system's own clock is too coarse to say which of two quick runs is newer.
-            os.utime(self._runs / run / ENTRY_FILE, (entry.finished_at, entry.finished_at))
-            self._drop_oldest(most_runs)
+            folder.mkdir()
+            (folder / RESULT_FILE).write_bytes(to_json(result))
+            (folder / ENTRY_FILE).write_bytes(msgspec.json.encode(entry))
+            # The file system's own clock is too coarse to order two quick runs.
+            os.utime(folder / ENTRY_FILE, (entry.finished_at, entry.finished_at))
+            self._drop_oldest(max_runs)
         except OSError as error:
-            shutil.rmtree(self._runs / run, ignore_errors=True)
+            shutil.rmtree(folder, ignore_errors=True)
             raise UsageError(
                 f"cannot write to {self._runs}: {error.strerror}; {STATE_VARIABLE} names another "
                 f"folder, {HISTORY_VARIABLE}=off keeps no runs"
             ) from None
-        return run
+        return run_id
 
-    def _drop_oldest(self, most_runs: int) -> None:
-        """Remove runs beyond the bounds, but never the newest, and no folder that is not ours."""
-        found = []
+    def _drop_oldest(self, max_runs: int) -> None:
+        """Remove the oldest runs beyond `max_runs` or MAX_BYTES. The newest run always stays, and
+        so does any folder that does not look like a run.
+        """
+        runs = []
         for name in filter(_ID.fullmatch, os.listdir(self._runs)):
             with suppress(OSError, KeyError), os.scandir(self._runs / name) as files:
                 stats = {file.name: file.stat() for file in files}
-                size = sum(each.st_size for each in stats.values())
-                found.append((stats[ENTRY_FILE].st_mtime_ns, size, name))
-        total = 0
-        for newer, (_, size, name) in enumerate(sorted(found, reverse=True)):
-            total += size
-            if newer and (newer >= most_runs or total > MAX_BYTES):
+                size = sum(stat.st_size for stat in stats.values())
+                runs.append((stats[ENTRY_FILE].st_mtime_ns, size, name))
+        total_bytes = 0
+        for newer_runs, (_, size, name) in enumerate(sorted(runs, reverse=True)):
+            total_bytes += size
+            if newer_runs > 0 and (newer_runs >= max_runs or total_bytes > MAX_BYTES):
                 shutil.rmtree(self._runs / name, ignore_errors=True)
 
     def entries(self) -> list[KeptRun]:
-        """Return all kept runs, the oldest first, but for those that cannot be read."""
-        found = []
+        """Return all runs, the oldest first. Those that cannot be read are skipped."""
+        entries = []
         with suppress(OSError):
             for file in self._runs.glob(f"*/{ENTRY_FILE}"):
                 with suppress(OSError, ValueError, msgspec.DecodeError):
-                    found.append(msgspec.json.decode(file.read_bytes(), type=KeptRun))
-        return sorted(found, key=lambda entry: entry.finished_at)
+                    entries.append(msgspec.json.decode(file.read_bytes(), type=KeptRun))
+        return sorted(entries, key=lambda entry: entry.finished_at)
 
-    def find(self, start: str) -> str | None:
-        """Return the id that begins with `start`, or the newest for `last`; None if there is no
+    def find(self, prefix: str) -> str | None:
+        """Return the id that begins with `prefix`, or the newest for `last`; None if there is no
         such run. Raises UsageError if there are several.
         """
         ids = [entry.id for entry in self.entries()]
-        if start == LAST:
+        if prefix == LAST:
             return ids[-1] if ids else None
-        found = [each for each in ids if start and each.startswith(start)]
-        if len(found) > 1:
-            raise UsageError(f"{start!r} may be {len(found)} runs, such as {', '.join(found[:3])}")
-        return found[0] if found else None
+        matches = [run_id for run_id in ids if prefix and run_id.startswith(prefix)]
+        if len(matches) > 1:
+            raise UsageError(
+                f"{prefix!r} may be {len(matches)} runs, such as {', '.join(matches[:3])}"
+            )
+        return matches[0] if matches else None
 
     def folder_of(self, name: str) -> str:
-        """Return `name` if it is a path that exists or is no kept run, else that run's folder."""
+        """Resolve a command-line argument to a folder: that of the run whose id begins with `name`,
+        unless `name` is an existing path or matches no run.
+        """
         run = None if os.path.lexists(name) else self.find(name)
         return name if run is None else self.library.folder(run)

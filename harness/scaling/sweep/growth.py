@@ -1,4 +1,4 @@
-"""Describes the growth of one metric in the form that documents have."""
+"""Summarizes the growth of one metric in the form that JSON results have."""
 
 from collections.abc import Mapping, Sequence
 from statistics import median
@@ -7,18 +7,18 @@ from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.scaling.sweep.schema import Law
 
 
-def law_of(of: str, metric: str, unit: str, by_size: Mapping[int, Sequence[float]]) -> Law:
-    """Return the law by which a metric grows. `by_size` has the values that were measured at each
-    number of ranks, one or several; `of` names the runs.
+def law_of(series: str, metric: str, unit: str, by_size: Mapping[int, Sequence[float]]) -> Law:
+    """Fit how a metric grows with the number of ranks, and return its complexity class and
+    exponent. `by_size` has one or several values for each number of ranks; `series` names the runs.
     """
     sizes = sorted(by_size)
-    grown = fit_growth(sizes, [by_size[n] for n in sizes])
-    exponent = grown.exponent
+    growth = fit_growth(sizes, [by_size[n] for n in sizes])
+    exponent = growth.exponent
     return Law(
-        of=of,
+        of=series,
         metric=metric,
-        law=grown.fits[0].law if grown.fits else grown.answer,
-        laws=[fit.law for fit in grown.fits],
+        law=growth.fits[0].law if growth.fits else growth.answer,
+        laws=[fit.law for fit in growth.fits],
         exponent=None if exponent is None else exponent.value,
         low=None if exponent is None else exponent.low,
         high=None if exponent is None else exponent.high,

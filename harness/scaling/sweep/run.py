@@ -1,5 +1,5 @@
-"""Carries out a sweep: makes every run that is not stored yet, saves each before the next begins,
-and then finds the laws by which the runs' metrics grow.
+"""Runs a sweep: makes every run that is not stored yet, saves each before the next begins, and then
+fits how the runs' metrics grow with the number of ranks.
 """
 
 import time
@@ -22,8 +22,8 @@ from emucoll.harness.results.schema import (
     failure_result,
 )
 from emucoll.harness.results.storage import prepare_directory, save
-from emucoll.harness.runtime import run as worlds
 from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.runtime.run import run
 from emucoll.harness.scaling.sweep.growth import law_of
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.scaling.sweep.spec import (
@@ -37,12 +37,12 @@ from emucoll.harness.scaling.sweep.store import RunLibrary
 from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 
-METRICS_WITH_LAWS = (
+_FITTED_METRICS = (
     *("total_s", "formation_s", "ranks.cpu_s", "root.cpu_s", "store.cpu_s"),
     *("ranks.messages", "ranks.bytes", "ranks.connections", "store.requests", "store.bytes"),
     *("rss_bytes_per_rank", "peak_rss_bytes"),
 )
-"""The metrics for which a sweep's result has a law of growth."""
+"""The metrics whose growth a sweep's result has."""
 
 OnProgress = Callable[[str, float, float | None], None]
 """A function that receives the name of the current run, the share of the sweep that is done (0 to
@@ -51,56 +51,49 @@ OnProgress = Callable[[str, float, float | None], None]
 
 
 def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None) -> SweepResult:
-    """Carry out a sweep and return its result.
+    """Make all runs of a sweep, and return them with the growth of their metrics.
 
     With `resume` the runs that are stored already are kept and only the missing ones are made.
     Raises UsageError if a run is impossible or cannot be saved, and RunFailed if the sweep was
     interrupted. A run that fails does not end the sweep: it is one of the result's points.
     """
     check_sweep(spec)
-    with lock_directory(spec.out):
-        return _sweep(spec, resume, progress)
-
-
-def _sweep(spec: SweepSpec, resume: bool, progress: OnProgress) -> SweepResult:
-    """Carry out a sweep whose folder is locked."""
     library = RunLibrary(spec.out)
-    there = [point for point in points_of(spec) if point.id in library]
-    if not resume and (kept := library.ids()):
-        raise UsageError(
-            f"{spec.out} holds {len(kept)} runs already: go on with --resume, which keeps them, or "
-            "choose another --out"
-        )
-    prepare_directory(spec.out)
-    _index_missing_runs(library, there)
-    done = {point.id for point in there}
-    try:
-        _run_all(
-            [point for point in in_random_order(spec) if point.id not in done], library, progress
-        )
-    except KeyboardInterrupt:  # Ctrl-C came between two runs
-        raise RunFailed(_interrupted_result(library)) from None
-    results = {point: library.load(point.id) for point in points_of(spec)}
-    failed = [point for point, result in results.items() if not result.ok]
+    with lock_directory(spec.out):
+        if not resume and (stored_ids := library.ids()):
+            raise UsageError(
+                f"{spec.out} holds {len(stored_ids)} runs already: go on with --resume, which "
+                "keeps them, or choose another --out"
+            )
+        prepare_directory(spec.out)
+        _index_missing_runs(library, [point for point in points_of(spec) if point.id in library])
+        missing = [point for point in in_random_order(spec) if point.id not in library]
+        try:
+            _run_all(missing, library, progress)
+        except KeyboardInterrupt:  # Ctrl-C came between two runs
+            raise _interruption(library) from None
+        results = {point: library.load(point.id) for point in points_of(spec)}
+        other_runs = set(library.ids()) - {point.id for point in results}
+    error = _summarize_failures(results)
     return SweepResult(
-        kind="measured" if all(each.world == "loopback" for each in spec.runs) else None,
+        kind="measured" if all(run_spec.world == "loopback" for run_spec in spec.runs) else None,
         spec=spec,
         environment=read_environment(LOOP),
         seed=spec.seed,
-        ok=not failed,
-        error=None if not failed else _error(failed, results),
-        warnings=_warnings(results, len(set(library.ids()) - {point.id for point in results})),
+        ok=error is None,
+        error=error,
+        warnings=_warnings(results, len(other_runs)),
         points=list(results.values()),
-        laws=laws_of(spec, results),
+        laws=_fit_all_metrics(spec, results),
     )
 
 
-def _index_missing_runs(library: RunLibrary, there: Sequence[Point]) -> None:
+def _index_missing_runs(library: RunLibrary, stored: Sequence[Point]) -> None:
     """Add stored runs to the index if they are not in it: a sweep may have been killed after it
     saved a run and before it added it.
     """
-    noted = library.indexed_ids()
-    missing = [point for point in there if point.id not in noted]
+    indexed = library.indexed_ids()
+    missing = [point for point in stored if point.id not in indexed]
     library.add_to_index({point.id: (point.repeat, library.load(point.id)) for point in missing})
 
 
@@ -108,60 +101,62 @@ def _run_all(points: Sequence[Point], library: RunLibrary, progress: OnProgress)
     """Make and save these runs one after another. Raises RunFailed if the sweep was interrupted,
     and UsageError if a run could not be saved.
     """
-    whole = sum(point.spec.nranks for point in points)
-    began, done = time.monotonic(), 0
+    # Progress is counted in ranks, since a larger run takes longer.
+    total_ranks = sum(point.spec.nranks for point in points)
+    began, done_ranks = time.monotonic(), 0
     for point in points:
-        passed_s = time.monotonic() - began
-        left_s = passed_s * (whole - done) / done if done else None
+        elapsed_s = time.monotonic() - began
+        left_s = elapsed_s * (total_ranks - done_ranks) / done_ranks if done_ranks else None
         detail = f"{point.id.rsplit('-', 1)[0]}, repeat {point.repeat}"
-        progress(detail, done / whole, left_s)
-        result = _run(point, library)
+        progress(detail, done_ranks / total_ranks, left_s)
+        result = _run_point(point, library)
         if result.exit_code == INTERRUPTED:
-            prepare_directory(
-                library.folder(point.id)
-            )  # the files of an interrupted run are incomplete
-            raise RunFailed(_interrupted_result(library))
-        if point.id not in library:
+            prepare_directory(library.folder(point.id))  # removes the run's incomplete files
+            raise _interruption(library)
+        if point.id not in library:  # it could not be saved
             assert result.error is not None
             raise UsageError(f"{result.error.what}; what is there stays, go on with --resume")
         library.add_to_index({point.id: (point.repeat, result)})
-        done += point.spec.nranks
+        done_ranks += point.spec.nranks
 
 
-def _run(point: Point, library: RunLibrary) -> RunResult:
+def _run_point(point: Point, library: RunLibrary) -> RunResult:
     """Make one run and return its result, even if it failed. The result is saved unless the run was
     interrupted.
     """
     folder = library.folder(point.id)
     spec = msgspec.structs.replace(point.spec, out=folder)
     try:
-        return worlds.run(spec, Silent())
+        return run(spec, Silent())
     except (UsageError, HarnessError) as error:
         if spec.launch is not None and not isinstance(error, PreflightRefused):
             raise  # a host that cannot take part would fail every run
-        why = error_from_exception(error)
-        code = exit_code_of(error)
-        refused = failure_result(why.what, exit_code=code, evidence=why.evidence, spec=spec)
+        details = error_from_exception(error)
+        exit_code = exit_code_of(error)
+        failure = failure_result(
+            details.what, exit_code=exit_code, evidence=details.evidence, spec=spec
+        )
         prepare_directory(folder)
-        save(refused, {}, folder)
-        return refused
+        save(failure, {}, folder)
+        return failure
 
 
-def _interrupted_result(library: RunLibrary) -> RunResult:
-    """Return the result of a sweep that was interrupted."""
-    return failure_result(
-        f"the sweep was interrupted; {len(library.ids())} runs are kept in {library.directory}",
-        exit_code=INTERRUPTED,
-        next="the same command with --resume goes on",
-    )
+def _interruption(library: RunLibrary) -> RunFailed:
+    """Return the exception with which an interrupted sweep ends."""
+    text = f"the sweep was interrupted; {len(library.ids())} runs are kept in {library.directory}"
+    advice = "the same command with --resume goes on"
+    return RunFailed(failure_result(text, exit_code=INTERRUPTED, next=advice))
 
 
-def _error(failed: Sequence[Point], results: Mapping[Point, RunResult]) -> RunError:
-    """Return the error of a sweep some of whose runs failed."""
-    first = results[failed[0]].error
+def _summarize_failures(results: Mapping[Point, RunResult]) -> RunError | None:
+    """Return the error of a sweep some of whose runs failed; None if none did."""
+    failed = [point for point, result in results.items() if not result.ok]
+    if not failed:
+        return None
+    first_error = results[failed[0]].error
     return RunError(
         what=f"{len(failed)} of {len(results)} runs failed; the first: {failed[0].id}",
-        evidence=None if first is None else first.what,
+        evidence=None if first_error is None else first_error.what,
         next="emucoll show ID tells why; remove a run's folder and --resume to run it again",
     )
 
@@ -186,9 +181,9 @@ def _warnings(results: Mapping[Point, RunResult], others: int) -> list[RunWarnin
     return warnings
 
 
-def laws_of(spec: SweepSpec, results: Mapping[Point, RunResult]) -> list[Law]:
-    """Return the laws of growth of each series, that is, of runs that differ only in their number
-    of ranks.
+def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> list[Law]:
+    """Fit the growth of each metric in each series, that is, in runs that differ only in their
+    number of ranks. Failed runs, and series with one size, are left out.
     """
     names = series_names(spec.runs)
     values: dict[tuple[str, str], dict[int, list[float]]] = {}
@@ -197,14 +192,14 @@ def laws_of(spec: SweepSpec, results: Mapping[Point, RunResult]) -> list[Law]:
         if not result.ok:
             continue
         metrics = metrics_of(result)
-        for name in METRICS_WITH_LAWS:
+        for name in _FITTED_METRICS:
             if name in metrics:
                 by_size = values.setdefault((names[series_key(point.spec)], name), {})
                 by_size.setdefault(point.spec.nranks, []).append(metrics[name].value)
                 units[name] = metrics[name].unit
     return [
-        law_of(of, metric, units[metric], by_size)
-        for (of, metric), by_size in values.items()
+        law_of(series, metric, units[metric], by_size)
+        for (series, metric), by_size in values.items()
         if len(by_size) > 1
     ]
 

@@ -1,5 +1,5 @@
-"""The documents emucoll.sweep/1 and emucoll.runs/1: a sweep with its laws of growth, and a list of
-stored runs. This module only defines data.
+"""The JSON of a sweep with the growth of its metrics (emucoll.sweep/1), and of a list of stored
+runs (emucoll.runs/1).
 """
 
 from typing import ClassVar
@@ -14,12 +14,12 @@ class Law(msgspec.Struct, frozen=True, kw_only=True):
     """The growth of one metric with the number of ranks, over runs that are otherwise the same."""
 
     of: str
-    """The runs that the law describes, by the name of their series."""
+    """The name of the series of runs."""
     metric: str
     law: str
-    """The law of growth that fits best, or the reason why there is none."""
+    """The complexity class that fits best, such as `n log n`, or the reason why there is none."""
     laws: list[str] = []
-    """All laws that fit the values about equally well."""
+    """All complexity classes that fit the values about equally well."""
     exponent: float | None = None
     """The exponent p of the best fit of `constant + factor nᵖ`; every p from `low` to `high` fits
     nearly as well.
@@ -82,7 +82,7 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """The beginning of the hash, and a + for uncommitted changes."""
-        return self.hash[:7] + "+" * self.is_dirty
+        return f"{self.hash[:7]}+" if self.is_dirty else self.hash[:7]
 
 
 class KeptRun(StoredRun, frozen=True, kw_only=True):

@@ -35,17 +35,16 @@ class RunLibrary:
     """The stored runs below one directory."""
 
     def __init__(self, directory: str) -> None:
-        """Remember the directory; nothing is opened or created yet."""
         self.directory = directory
         self._path = Path(directory)
 
-    def folder(self, run: str) -> str:
+    def folder(self, run_id: str) -> str:
         """Return the folder of the run with this id."""
-        return str(self._path / RUNS_FOLDER / run)
+        return str(self._path / RUNS_FOLDER / run_id)
 
-    def __contains__(self, run: str) -> bool:
+    def __contains__(self, run_id: str) -> bool:
         """Return whether the run with this id is stored, and whole."""
-        return is_file(self._path / RUNS_FOLDER / run / RESULT_FILE)
+        return is_file(self._path / RUNS_FOLDER / run_id / RESULT_FILE)
 
     def ids(self) -> list[str]:
         """Return the ids of all stored runs, whether the index has them or not. Raises
@@ -53,32 +52,34 @@ class RunLibrary:
         """
         folder = self._path / RUNS_FOLDER
         try:
-            return sorted(each.name for each in folder.iterdir() if each.name in self)
+            return sorted(entry.name for entry in folder.iterdir() if entry.name in self)
         except FileNotFoundError:
             return []
         except OSError as error:
             raise UsageError(f"cannot read {self.directory}: {error.strerror}") from None
 
-    def resolve_id(self, start: str) -> str:
-        """Return the id of the only stored run whose id begins with `start`. Raises UsageError if
+    def resolve_id(self, prefix: str) -> str:
+        """Return the id of the only stored run whose id begins with `prefix`. Raises UsageError if
         there is none, or if there are several.
         """
         ids = self.ids()
-        found = [start] if start in ids else [each for each in ids if each.startswith(start)]
-        if len(found) == 1:
-            return found[0]
+        matches = (
+            [prefix] if prefix in ids else [run_id for run_id in ids if run_id.startswith(prefix)]
+        )
+        if len(matches) == 1:
+            return matches[0]
         if not ids:
             raise UsageError(f"{self.directory} holds no stored runs")
-        if not found:
+        if not matches:
             raise UsageError(
-                f"no run in {self.directory} is called {start!r}; emucoll runs --in "
+                f"no run in {self.directory} is called {prefix!r}; emucoll runs --in "
                 f"{self.directory} lists them"
             )
-        raise UsageError(f"{start!r} may be {len(found)} runs, such as {', '.join(found[:3])}")
+        raise UsageError(f"{prefix!r} may be {len(matches)} runs, such as {', '.join(matches[:3])}")
 
-    def load(self, run: str) -> RunResult:
+    def load(self, run_id: str) -> RunResult:
         """Return the result of the run with this id. Raises UsageError."""
-        path = Path(self.folder(run)) / RESULT_FILE
+        path = Path(self.folder(run_id)) / RESULT_FILE
         try:
             return from_json(path.read_bytes())
         except OSError as error:
@@ -89,36 +90,36 @@ class RunLibrary:
     # -- the index
 
     def add_to_index(self, results: Mapping[str, tuple[int, RunResult]]) -> None:
-        """Add runs to the index. `results` has by id the number of the repeat and the result."""
+        """Add runs to the index. `results` has the repeat number and the result by run id."""
         rows = [
-            msgspec.structs.astuple(index_entry(run, repeat, result))
-            for run, (repeat, result) in results.items()
+            msgspec.structs.astuple(index_entry(run_id, repeat, result))
+            for run_id, (repeat, result) in results.items()
         ]
-        names, places = ", ".join(_COLUMNS), ", ".join("?" * len(_COLUMNS))
+        names, placeholders = ", ".join(_COLUMNS), ", ".join("?" * len(_COLUMNS))
         with self._open(create=True) as index:
-            index.executemany(f"INSERT OR REPLACE INTO runs ({names}) VALUES ({places})", rows)
+            index.executemany(
+                f"INSERT OR REPLACE INTO runs ({names}) VALUES ({placeholders})", rows
+            )
 
     def indexed_ids(self) -> set[str]:
         """Return the ids of the runs in the index."""
         with self._open(create=True) as index:
-            return {run for (run,) in index.execute("SELECT id FROM runs")}
+            return {run_id for (run_id,) in index.execute("SELECT id FROM runs")}
 
     def find(self, wanted: Mapping[str, Sequence[object]]) -> tuple[list[StoredRun], int]:
         """Return the runs whose columns have one of the `wanted` values, in the order in which they
         ended, and the number of all runs in the index.
         """
-        assert wanted.keys() <= set(_COLUMNS)
-        tests = [f"{name} IN ({', '.join('?' * len(each))})" for name, each in wanted.items()]
-        where = f"WHERE {' AND '.join(tests)}" if tests else ""
-        values = [value for each in wanted.values() for value in each]
+        assert wanted.keys() <= set(_COLUMNS)  # column names go into the SQL unescaped
+        conditions = [f"{name} IN ({', '.join('?' * len(wanted[name]))})" for name in wanted]
+        where = f"WHERE {' AND '.join(conditions)}" if conditions else ""
+        parameters = [value for values in wanted.values() for value in values]
+        # The columns are named, since an index of a newer release may have more.
+        query = f"SELECT {', '.join(_COLUMNS)} FROM runs {where} ORDER BY finished_at, id"
         with self._open(create=False) as index:
-            names = ", ".join(_COLUMNS)  # an index of a newer release may have more
-            rows = index.execute(
-                f"SELECT {names} FROM runs {where} ORDER BY finished_at, id", values
-            )
-            found = [_from_row(row) for row in rows]
+            runs = [_from_row(row) for row in index.execute(query, parameters)]
             (count,) = index.execute("SELECT COUNT(*) FROM runs").fetchone()
-        return found, count
+        return runs, count
 
     @contextlib.contextmanager
     def _open(self, create: bool) -> Iterator[sqlite3.Connection]:
@@ -138,18 +139,18 @@ class RunLibrary:
                     index.execute(_TABLE)
                 yield index
         except (sqlite3.Error, OSError) as error:
-            then = "it can be removed, emucoll sweep … --resume makes it again"
+            advice = "it can be removed, emucoll sweep … --resume makes it again"
             if getattr(error, "sqlite_errorname", "") == "SQLITE_FULL":
-                then = "what is there stays, make room and go on with --resume"
-            raise UsageError(f"cannot use {path}: {error}; {then}") from error
+                advice = "what is there stays, make room and go on with --resume"
+            raise UsageError(f"cannot use {path}: {error}; {advice}") from error
 
 
-def index_entry(run: str, repeat: int, result: RunResult) -> StoredRun:
+def index_entry(run_id: str, repeat: int, result: RunResult) -> StoredRun:
     """Return the row of the index for a run that has just ended."""
     spec = result.spec
     assert spec is not None, "a run that has begun has a spec"
     return StoredRun(
-        id=run,
+        id=run_id,
         finished_at=time.time(),
         ok=result.ok,
         nranks=spec.nranks,

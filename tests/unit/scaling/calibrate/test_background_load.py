@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import pytest
 
-from emucoll.harness.scaling.calibrate import background_load as others
+from emucoll.harness.scaling.calibrate import background_load
 from emucoll.harness.scaling.calibrate.background_load import BackgroundLoad
 
 
@@ -35,11 +35,11 @@ def test_the_share_of_others(
 ) -> None:
     """10 s on one core, of two that there are."""
     now = {"s": 0.0, "ours_s": 0.0, "core": Core(0, 0, 0, 0, 0, 0)}
-    monkeypatch.setattr(others.os, "sched_getaffinity", lambda _: {1})
-    monkeypatch.setattr(others.time, "monotonic", lambda: now["s"])
-    monkeypatch.setattr(others, "_own_cpu_s", lambda: now["ours_s"])
+    monkeypatch.setattr(background_load.os, "sched_getaffinity", lambda _: {1})
+    monkeypatch.setattr(background_load.time, "monotonic", lambda: now["s"])
+    monkeypatch.setattr(background_load, "_own_cpu_s", lambda: now["ours_s"])
     busy = Core(99, 99, 99, 99, 99, 99)
-    monkeypatch.setattr(others.psutil, "cpu_times", lambda percpu: [busy, now["core"]])
+    monkeypatch.setattr(background_load.psutil, "cpu_times", lambda percpu: [busy, now["core"]])
     measured = BackgroundLoad()
     now.update(s=10.0, ours_s=ours_s, core=core)
     assert measured.share() == pytest.approx(share)

@@ -23,7 +23,7 @@ def observed(sizes: Sizes) -> Measurements:
 
 
 @pytest.mark.parametrize("sizes", [Sizes(), Sizes(formation=64, lockstep=16, large=3)])
-def test_known_costs_come_out_again(sizes: Sizes) -> None:
+def test_known_costs_are_recovered(sizes: Sizes) -> None:
     costs = costs_of(observed(sizes))
     for name, cost in KNOWN.items():
         assert costs[name] == pytest.approx(cost, rel=1e-9), name
@@ -41,7 +41,7 @@ def test_shares_of_the_cores_are_what_the_costs_explain() -> None:
     assert costs["cores.used_gathering"] == pytest.approx(gathering_s / 2 / known.GATHERING_S)
 
 
-def test_nothing_is_less_than_nothing() -> None:
+def test_costs_are_never_negative() -> None:
     """Noise may make a whole smaller than its parts."""
     runs = dict(observed(Sizes()).runs)
     for name in ("bytes", "cut-through-bytes"):
@@ -58,7 +58,7 @@ def test_without_a_real_root_its_cost_is_left_out() -> None:
     assert costs_of(seen).keys() - costs.keys() == {"root.check_in_libnccl"}
 
 
-def test_of_repeats_the_median_the_smallest_and_the_largest() -> None:
+def test_ranges_have_median_minimum_and_maximum() -> None:
     repeats = [{"cpu.message": each, "cpu.byte": 1.0} for each in (5.0, 1.0, 2.0, 9.0)]
     del repeats[0]["cpu.byte"]
     assert cost_ranges(repeats) == {"cpu.message": Range(3.5, 1.0, 9.0)}

@@ -3,7 +3,7 @@
 from emucoll.harness.scaling.calibrate.measure import PROGRESS_LABELS, Sizes, specs_of
 
 
-def test_every_run_is_told_in_words() -> None:
+def test_every_run_has_a_progress_label() -> None:
     runs = specs_of(Sizes())
     assert PROGRESS_LABELS.keys() == runs.keys()
     assert not set(PROGRESS_LABELS.values()) & runs.keys()
