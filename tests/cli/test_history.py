@@ -81,10 +81,10 @@ def test_it_is_bounded(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not state.exists(), "the Python interface keeps nothing"
     (state / "runs" / "deadbeef").mkdir(parents=True)
     history = store.History()
-    ids = [history.keep(result, None, most_runs=3) for _ in range(5)]
+    ids = [history.add(result, None, max_runs=3) for _ in range(5)]
     assert [each.id for each in history.entries()] == ids[2:]
     monkeypatch.setattr(store, "MAX_BYTES", 1)
-    newest = history.keep(result, None, most_runs=3)
+    newest = history.add(result, None, max_runs=3)
     assert {each.name for each in (state / "runs").iterdir()} == {newest, "deadbeef"}
 
 

@@ -97,7 +97,7 @@ def test_a_pruned_tree_is_consistent(stacks: list[list[str]], most: int, least: 
     assert set(exported(flame).items()) <= set(exported(whole).items())
     for at, parent in enumerate(flame.parents):
         assert parent < at
-        below = sum(flame.total_s[i] for i, each in enumerate(flame.parents) if each == at)
+        below = sum(flame.total_s[i] for i, above in enumerate(flame.parents) if above == at)
         assert below + flame.own_s[at] <= flame.total_s[at] + 1e-9
 
 

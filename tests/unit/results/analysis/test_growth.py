@@ -32,8 +32,8 @@ def noisy(values: np.ndarray, repeats: int, seed: int) -> list[list[float]]:
 def counts(values: np.ndarray, repeats: int, draws: int = 20) -> Counter[str]:
     found: Counter[str] = Counter()
     for seed in range(draws):
-        told = fit_growth(SIZES, noisy(values, repeats, seed))
-        found[told.fits[0].law if told.fits else told.answer] += 1
+        growth = fit_growth(SIZES, noisy(values, repeats, seed))
+        found[growth.fits[0].law if growth.fits else growth.answer] += 1
     return found
 
 
@@ -43,20 +43,20 @@ def counts(values: np.ndarray, repeats: int, draws: int = 20) -> Counter[str]:
 @pytest.mark.parametrize("constant", [0.0, 0.1, 1.0])
 def test_complexity_and_exponent_are_recovered(law: str, constant: float) -> None:
     draws = [fit_growth(SIZES, noisy(series(law, constant), 5, seed)) for seed in range(20)]
-    assert sum(bool(told.fits) and told.fits[0].law == law for told in draws) >= 14
-    assert sum(law in {fit.law for fit in told.fits} for told in draws) >= 19
+    assert sum(bool(growth.fits) and growth.fits[0].law == law for growth in draws) >= 14
+    assert sum(law in {fit.law for fit in growth.fits} for growth in draws) >= 19
     truth, covered = effective_exponent(law, SIZES), 0
-    for told in draws:
-        if told.exponent is not None:
-            covered += told.exponent.low - 0.005 <= truth <= told.exponent.high + 0.005
+    for growth in draws:
+        if growth.exponent is not None:
+            covered += growth.exponent.low - 0.005 <= truth <= growth.exponent.high + 0.005
     assert covered >= 18
 
 
 @pytest.mark.parametrize("law", TERMS)
 def test_without_noise_it_is_exact(law: str) -> None:
-    told = fit_growth(SIZES, [[v, v] for v in series(law, 0.2)])
-    assert told.fits[0].law == law
-    assert told.fits[0].at(98304) == pytest.approx(
+    growth = fit_growth(SIZES, [[v, v] for v in series(law, 0.2)])
+    assert growth.fits[0].law == law
+    assert growth.fits[0].at(98304) == pytest.approx(
         1.0 if law == CONSTANT else 0.2 + TERMS[law](np.array([98304.0]))[0]
         / TERMS[law](np.array([float(MIDDLE)]))[0], rel=1e-6
     )  # fmt: skip
@@ -79,22 +79,22 @@ def test_irregular_growth_fits_no_class(values: list[float]) -> None:
 
 
 def test_a_power_between_classes_has_its_exponent() -> None:
-    told = fit_growth(SIZES, noisy(np.array(SIZES, dtype=float) ** 1.5, 5, 1))
-    assert told.answer == "none fits"
-    assert told.exponent is not None
-    assert 1.4 < told.exponent.low <= 1.5 <= told.exponent.high < 1.6
+    growth = fit_growth(SIZES, noisy(np.array(SIZES, dtype=float) ** 1.5, 5, 1))
+    assert growth.answer == "none fits"
+    assert growth.exponent is not None
+    assert 1.4 < growth.exponent.low <= 1.5 <= growth.exponent.high < 1.6
 
 
 def test_a_step_has_no_exponent() -> None:
-    told = fit_growth(SIZES, noisy(np.array([1.0, 1, 1, 5, 5]), 5, 1))
-    assert told == type(told)("none fits")
+    growth = fit_growth(SIZES, noisy(np.array([1.0, 1, 1, 5, 5]), 5, 1))
+    assert growth == type(growth)("none fits")
 
 
 def test_indistinguishable_classes_are_all_reported() -> None:
     """A constant that is twice what grows, once each: n and n log n look alike."""
-    told = fit_growth(SIZES, noisy(series("n", 2.0), 1, 3))
-    assert {"n", "n log n"} <= {fit.law for fit in told.fits}
-    says = [fit.at(98304) for fit in told.fits]
+    growth = fit_growth(SIZES, noisy(series("n", 2.0), 1, 3))
+    assert {"n", "n log n"} <= {fit.law for fit in growth.fits}
+    says = [fit.at(98304) for fit in growth.fits]
     assert max(says) > 1.3 * min(says)
 
 
@@ -126,8 +126,8 @@ def test_few_samples_give_a_wider_interval() -> None:
     draws = [
         fit_growth(SIZES, *counted([20 * n / SIZES[0] for n in SIZES], seed)) for seed in range(40)
     ]
-    assert sum("n" in {fit.law for fit in told.fits} for told in draws) >= 36
-    exponents = [told.exponent for told in draws if told.exponent is not None]
+    assert sum("n" in {fit.law for fit in growth.fits} for growth in draws) >= 36
+    exponents = [growth.exponent for growth in draws if growth.exponent is not None]
     assert sum(case.low - 0.005 <= 1 <= case.high + 0.005 for case in exponents) >= 36
 
 
@@ -164,16 +164,16 @@ def test_a_size_that_is_given_twice_is_known_better() -> None:
 
 def test_classes_and_intervals_hold_over_many_series() -> None:
     """60 series, four times over: as in `tests/interop/test_growth_laws.py`."""
-    told = [(case, fit_growth(case.sizes, case.samples)) for case in drawn(seed=2, times=4)]
-    lawful = [pair for pair in told if pair[0].kind in TERMS]
-    others = [pair for pair in told if pair[0].kind not in TERMS]
+    growth = [(case, fit_growth(case.sizes, case.samples)) for case in drawn(seed=2, times=4)]
+    lawful = [pair for pair in growth if pair[0].kind in TERMS]
+    others = [pair for pair in growth if pair[0].kind not in TERMS]
     share = {
         name: sum(right(*pair) for pair in pairs) / len(pairs)
         for name, right, pairs in (
             ("laws", is_right, lawful),
             ("laws, or among those printed together", is_among, lawful),
             ("none fits", is_right, others),
-            ("intervals", is_covered, [pair for pair in told if pair[0].exponent is not None]),
+            ("intervals", is_covered, [pair for pair in growth if pair[0].exponent is not None]),
         )
     }
     assert share["laws"] >= 0.8, share
@@ -187,13 +187,13 @@ def test_the_predicted_range_covers_the_truth(repeats: int, noise: float) -> Non
     """Of 16 to 64 times as many ranks as were measured, steps and sums of two laws included."""
     covered, exponents = [], []
     for case in drawn(seed=3, repeats=repeats, noise=noise):
-        told = fit_growth(case.sizes, case.samples)
-        predicted = told.at(TARGET)
+        growth = fit_growth(case.sizes, case.samples)
+        predicted = growth.at(TARGET)
         assert predicted is not None
         assert predicted.low <= predicted.value <= predicted.high
         covered.append(0.97 * predicted.low <= case.at_target <= 1.03 * predicted.high)
         if case.exponent is not None:
-            exponents.append(is_covered(case, told))
+            exponents.append(is_covered(case, growth))
     assert np.mean(covered) >= 0.9
     assert np.mean(exponents) >= 0.9
 
@@ -213,10 +213,10 @@ def test_hidden_noise_widens_the_predicted_range() -> None:
 
 
 def test_noise_free_growth_has_a_narrow_range() -> None:
-    told = fit_growth(SIZES, [[v, v] for v in series("n²", 0.2)], [0.0] * 5)
-    predicted = told.at(98304)
+    growth = fit_growth(SIZES, [[v, v] for v in series("n²", 0.2)], [0.0] * 5)
+    predicted = growth.at(98304)
     assert predicted is not None
-    assert predicted.value == told.fits[0].at(98304)
+    assert predicted.value == growth.fits[0].at(98304)
     assert predicted.low < predicted.value < predicted.high < 2 * predicted.low
 
 

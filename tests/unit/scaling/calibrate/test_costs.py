@@ -59,7 +59,7 @@ def test_without_a_real_root_its_cost_is_left_out() -> None:
 
 
 def test_ranges_have_median_minimum_and_maximum() -> None:
-    repeats = [{"cpu.message": each, "cpu.byte": 1.0} for each in (5.0, 1.0, 2.0, 9.0)]
+    repeats = [{"cpu.message": value, "cpu.byte": 1.0} for value in (5.0, 1.0, 2.0, 9.0)]
     del repeats[0]["cpu.byte"]
     assert cost_ranges(repeats) == {"cpu.message": Range(3.5, 1.0, 9.0)}
     assert cost_ranges(repeats[:1]) == {"cpu.message": Range(5.0, 5.0, 5.0)}
