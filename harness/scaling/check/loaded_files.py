@@ -125,7 +125,9 @@ class ImportAudit:
                 f"{self._name} cannot import {module}, although it has {candidates[0]}\n"
                 "put that module's folder on PYTHONPATH"
             )
-        self.missing.add(module)
+        # The fork server tries the harness modules of every layout, so some are always missing.
+        if not module.startswith("emucoll.harness."):
+            self.missing.add(module)
 
     def _is_user_module(self, module: str) -> bool:
         """Return whether a run names this module, or one inside it, for its algorithm."""

@@ -205,3 +205,12 @@ def test_the_users_own_sitecustomize_still_runs(top: Path, tmp_path: Path) -> No
     commit(top, {"README": ""})
     write(tmp_path, {"custom/sitecustomize.py": "import os\nos.WORD = 'custom'\n"})
     assert words("os", tmp_path / "custom") == ["custom", "custom"]
+
+
+def test_modules_of_another_layout_do_not_count_as_missing(top: Path) -> None:
+    commit(top, {"mine.py": OLD})
+    checkout = working_tree().checkout()
+    audit = ImportAudit("base", Repository(checkout, []), checkout)
+    audit.record("withheld", "emucoll.harness.runtime", str(top / "harness/runtime/__init__.py"))
+    audit.record("withheld", "newer", str(top / "newer.py"))
+    assert audit.missing == {"newer"}
