@@ -177,6 +177,8 @@ def _judge_measured(
         bound=bound,
         pairs=len(candidate),
     )
+    if base_median == 0:  # there is no ratio to it, so it is judged like a count
+        return _judge_counted(gate, {nranks: sizes[nranks]}, result)
     # The means of these samples add up to log(candidate / base), or log(candidate / bound).
     if base_median is None:
         log_samples, log_limit = [np.log(candidate / bound)], 0.0

@@ -130,3 +130,10 @@ def test_a_stored_base_is_not_taken_in_pairs() -> None:
     assert judged(seconds, same, in_pairs=False).verdict == "pass"
     more = {8: ([100.0, 100.1, 99.9, 100.0], [103.1, 103.0, 102.9, 103.0, 103.1])}
     assert judged(seconds, more, in_pairs=False).verdict == "fail"
+
+
+def test_a_time_gate_with_a_base_of_zero() -> None:
+    """A base without a store has made 0 requests."""
+    requests = gate("time", "store.requests", above_base=0.1)
+    assert judged(requests, {8: ([0.0], [0.0])}).verdict == "pass"
+    assert judged(requests, {8: ([0.0], [24.0])}).verdict == "fail"
