@@ -1,5 +1,6 @@
 """The command line: one thin module for each command, and what the commands share.
 
 A command turns its options into a spec, passes it to the part of the harness that does the work,
-and prints the result: data on stdout, everything else on stderr. Commands don't import each other.
+and returns what is to be printed; see `decorator.command`. Data goes to stdout, everything else to
+stderr. Commands don't import each other.
 """

@@ -9,20 +9,23 @@ from emucoll.harness.cli.forkserver import start_fork_server
 from emucoll.harness.runtime.launch.host import take_part
 from emucoll.harness.runtime.rpc.join_token import Ticket, keys_from_environment
 from emucoll.harness.spec.launch import ATTACH_TIMEOUT_S
-from emucoll.harness.spec.options.run import TIME
+from emucoll.harness.spec.options.option import TIME, Option
 from emucoll.harness.spec.run import is_endpoint
 
+_OPTIONS = [
+    Option("--name NAME", "Name of this host in the run [its host name]."),
+    Option(
+        "--launch-timeout T",
+        "Time to wait for the controller [600s].",
+        TIME,
+        default=ATTACH_TIMEOUT_S,
+    ),
+]
 
-@click.command("attach")
+
+# This command prints no result, so it has neither `--json` nor the decorator of the others.
+@click.command("attach", params=[option.to_click() for option in _OPTIONS])
 @click.argument("controller", metavar="HOST:PORT")
-@click.option("--name", metavar="NAME", help="Name of this host in the run [its host name].")
-@click.option(
-    "--launch-timeout",
-    type=TIME,
-    default=ATTACH_TIMEOUT_S,
-    metavar="T",
-    help="Time to wait for the controller [600s].",
-)
 def attach(controller: str, name: str | None, launch_timeout: float) -> None:
     """Run workers on this host for one `emucoll run --launcher attach:N` at HOST:PORT. Both need
     the same EMUCOLL_SECRET.

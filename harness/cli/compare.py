@@ -5,46 +5,34 @@ import sys
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.output import exit_on_error, finish, write_stderr
+from emucoll.harness.cli.decorator import Invocation, Output, command
+from emucoll.harness.exit_codes import UNDECIDED
 from emucoll.harness.report.failure import render_failure
-from emucoll.harness.report.progress import Progress
 from emucoll.harness.scaling.compare.schema import CompareResult
-from emucoll.harness.spec.options.run import COUNT
+from emucoll.harness.spec.options.option import COUNT, Option
 
-UNDECIDED = 4
-"""The exit code where there is nothing to compare."""
 MAX_REPEATS = 1000
 """The highest value of --repeat."""
+_OPTIONS = [
+    Option("--runs FILE", "Check or sweep file that says what to run in two revisions."),
+    Option("--repeat K", "How often each revision runs it [8].", COUNT, default=8),
+    Option("--force", "Compare times also between two machines."),
+    Option("--markdown FILE", "Write the comparison of two results to this file as well."),
+]
 
 
-@click.command("compare")
+@command(CompareResult, _OPTIONS)
 @click.argument(
     "operands", nargs=-1, required=True, metavar="RESULT RESULT | REVISION REVISION | [RESULT] LOG…"
 )
-@click.option(
-    "--runs", metavar="FILE", help="Check or sweep file that says what to run in two revisions."
-)
-@click.option(
-    "--repeat", type=COUNT, default=8, metavar="K", help="How often each revision runs it [8]."
-)
-@click.option("--force", is_flag=True, help="Compare times also between two machines.")
-@click.option(
-    "--markdown", metavar="FILE", help="Write the comparison of two results to this file as well."
-)
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print one JSON document to stdout (schema emucoll.compare/1).",
-)
 def compare(
+    invocation: Invocation,
     operands: tuple[str, ...],
     runs: str | None,
     repeat: int,
     force: bool,
     markdown: str | None,
-    as_json: bool,
-) -> None:
+) -> Output:
     """Tell whether one run, sweep or git revision costs more than another, metric by metric; or
     compare logs of real jobs (NCCL_DEBUG=INFO) with a run, phase by phase.
 
@@ -61,55 +49,46 @@ def compare(
     from emucoll.harness.scaling.check.compare_revisions import are_revisions, run_revisions
     from emucoll.harness.scaling.check.loader import read_runs
     from emucoll.harness.scaling.check.worktrees import importing_from_working_tree, is_revision
-    from emucoll.harness.scaling.compare.logs import compare as compare_operands
+    from emucoll.harness.scaling.compare.logs import compare as compare_logs
     from emucoll.harness.scaling.compare.logs_report import render_compare
     from emucoll.harness.scaling.compare.operands import LogOperands, Pair, classify_operands
     from emucoll.harness.scaling.compare.report import render_differences, render_markdown
     from emucoll.harness.scaling.compare.runs import compare_runs
 
-    progress = Progress()
-    with exit_on_error(
-        as_json, lambda failed: CompareResult(ok=False, error=failed.error), progress
-    ):
-        if not 1 <= repeat <= MAX_REPEATS:
-            raise UsageError(f"--repeat is {repeat}: expected 1 to {MAX_REPEATS}")
-        operands = tuple("/dev/stdin" if name == "-" else name for name in operands)
-        told: LogOperands | Pair
-        if are_revisions(operands):
-            if runs is None:
-                raise UsageError(
-                    "two revisions need --runs FILE: a check or sweep file, whose runs"
-                )
-            base, candidate = operands
-            with importing_from_working_tree():
-                to_run = read_runs(runs)
-            told = run_revisions(
-                base,
-                candidate,
-                to_run,
-                repeat,
-                lambda what, share: progress.step("compare", share, what, None),
-            )
-        elif runs is not None:
-            unknown = [name for name in operands if not is_revision(name)]
-            raise UsageError(
-                f"there is no revision {unknown[0]!r} here"
-                if unknown
-                else "--runs FILE is for two revisions, and no file may be called as they are"
-            )
-        else:
-            told = classify_operands(list(operands))
-        if isinstance(told, Pair):
-            result, render = compare_runs(told, force), render_differences
-            if markdown is not None:
-                save_file(render_markdown(result).encode(), markdown)
-        elif force or markdown is not None:
-            raise UsageError("--force and --markdown are of two results; with logs leave them out")
-        else:
-            result, render = compare_operands(told), render_compare
-    if result.error is not None and not as_json and not sys.stdout.isatty():
-        write_stderr(
-            render_failure(result)
-        )  # on a terminal the text, which ends with it, is enough
-    code = 0 if result.error is None else UNDECIDED
-    finish(result, render(result), as_json, code)
+    progress = invocation.progress
+    if not 1 <= repeat <= MAX_REPEATS:
+        raise UsageError(f"--repeat is {repeat}: expected 1 to {MAX_REPEATS}")
+    operands = tuple("/dev/stdin" if name == "-" else name for name in operands)
+    inputs: LogOperands | Pair
+    if are_revisions(operands):
+        if runs is None:
+            raise UsageError("two revisions need --runs FILE: a check or sweep file, whose runs")
+        base, candidate = operands
+        with importing_from_working_tree():
+            to_run = read_runs(runs)
+        inputs = run_revisions(
+            base,
+            candidate,
+            to_run,
+            repeat,
+            lambda detail, share: progress.step("compare", share, detail, None),
+        )
+    elif runs is not None:
+        if unknown := [name for name in operands if not is_revision(name)]:
+            raise UsageError(f"there is no revision {unknown[0]!r} here")
+        raise UsageError("--runs FILE is for two revisions, and no file may be called as they are")
+    else:
+        inputs = classify_operands(list(operands))
+    if isinstance(inputs, Pair):
+        result, render = compare_runs(inputs, force), render_differences
+        if markdown is not None:
+            save_file(render_markdown(result).encode(), markdown)
+    elif force or markdown is not None:
+        raise UsageError("--force and --markdown are of two results; with logs leave them out")
+    else:
+        result, render = compare_logs(inputs), render_compare
+    if result.error is None:
+        return Output(result, render(result))
+    # The text ends with the error, so on a terminal stderr would only repeat it.
+    stderr = "" if invocation.as_json or sys.stdout.isatty() else render_failure(result)
+    return Output(result, render(result), UNDECIDED, stderr)

@@ -3,83 +3,54 @@
 import sys
 from typing import Any
 
-import click
-
 from emucoll.collectives.schedule import rounds_run
 from emucoll.errors import UsageError
-from emucoll.harness.cli.output import emit, exit_on_error, finish
+from emucoll.harness.cli.decorator import Invocation, Output, command
+from emucoll.harness.cli.output import emit
 from emucoll.harness.formatting import printable
-from emucoll.harness.results.schema import ExportResult
+from emucoll.harness.results.schema import ExportedRank, ExportedServer, ExportResult
 from emucoll.harness.results.storage import check_file_writable, save_file, save_lines
 from emucoll.harness.spec.names import refuse_unknown
-from emucoll.harness.spec.options.run import COUNT, RANKS, SIZE
+from emucoll.harness.spec.options.option import COUNT, RANKS, SIZE, Option
 from emucoll.loading import find_schedule
 from emucoll.sim.goal import goal
 
-_GOAL_OPTIONS = ("nranks", "allgather", "record_bytes", "steps", "out")
-"""The options that only --goal takes."""
-_PERFETTO_OPTIONS = ("directory", "ranks")
-"""The options that only --perfetto takes."""
-_FLAGS = {"nranks": "-np", "directory": "--from"}
-"""The flags of options whose flag is not their name."""
+_FORMAT_OPTIONS = [
+    Option("--goal", "Export an AllGather in the GOAL format, for LogGOPSim.", dest="as_goal"),
+    Option("--perfetto FILE", "Export a run to this file as a trace for ui.perfetto.dev."),
+]
+_GOAL_OPTIONS = [
+    Option("-np, --nranks N", "With --goal, number of ranks.", COUNT),
+    Option("--allgather A", "With --goal, AllGather algorithm (see emucoll allgathers) [ring]."),
+    Option("--record-bytes B", "With --goal, bytes that each rank contributes [120].", SIZE),
+    Option("--steps S", "With --goal, export only the first S steps [all].", COUNT),
+    Option("--out FILE", "With --goal, file to write to [stdout]."),
+]
+_PERFETTO_OPTIONS = [
+    Option(
+        "--from DIR",
+        "With --perfetto, directory that emucoll run --out has written.",
+        dest="directory",
+    ),
+    Option(
+        "--ranks LIST",
+        "With --perfetto, ranks to show, as in 0,7,100-103 [rank 0, the slowest, the median, "
+        "the fastest, the leaders of the first hosts].",
+        RANKS,
+    ),
+]
 
 
-@click.command("export")
-@click.option(
-    "--goal", "as_goal", is_flag=True, help="Export an AllGather in the GOAL format, for LogGOPSim."
-)
-@click.option(
-    "--perfetto", metavar="FILE", help="Export a run to this file as a trace for ui.perfetto.dev."
-)
-@click.option(
-    "-np", "--nranks", "nranks", type=COUNT, metavar="N", help="With --goal, number of ranks."
-)
-@click.option(
-    "--allgather",
-    metavar="A",
-    help="With --goal, AllGather algorithm (see emucoll allgathers) [ring].",
-)
-@click.option(
-    "--record-bytes",
-    type=SIZE,
-    metavar="B",
-    help="With --goal, bytes that each rank contributes [120].",
-)
-@click.option(
-    "--steps", type=COUNT, metavar="S", help="With --goal, export only the first S steps [all]."
-)
-@click.option("--out", metavar="FILE", help="With --goal, file to write to [stdout].")
-@click.option(
-    "--from",
-    "directory",
-    metavar="DIR",
-    help="With --perfetto, directory that emucoll run --out has written.",
-)
-@click.option(
-    "--ranks",
-    type=RANKS,
-    metavar="LIST",
-    help="With --perfetto, ranks to show, as in 0,7,100-103 [rank 0, the slowest, the median, "
-    "the fastest, the leaders of the first hosts].",
-)
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print one JSON document to stdout (schema emucoll.export/1).",
-)
-def export(as_json: bool, **options: Any) -> None:
+@command(ExportResult, [*_FORMAT_OPTIONS, *_GOAL_OPTIONS, *_PERFETTO_OPTIONS])
+def export(invocation: Invocation, **options: Any) -> Output:
     """Export an AllGather's messages, and what each waits for, to another simulator; or export what
     ranks and servers of a run did over time to Perfetto's UI.
     """
-    with exit_on_error(as_json, lambda failed: ExportResult(ok=False, error=failed.error)):
-        if choose_format(options) == "goal":
-            result = _export_goal(as_json, **{name: options[name] for name in _GOAL_OPTIONS})
-            text = ""
-        else:
-            result = _export_run(options["perfetto"], options["directory"], options["ranks"])
-            text = _render(result)
-    finish(result, text, as_json, 0)
+    if choose_format(options) == "goal":
+        goal_options = {option.name: options[option.name] for option in _GOAL_OPTIONS}
+        return Output(_export_goal(invocation.as_json, **goal_options), "")
+    result = _export_perfetto(options["perfetto"], options["directory"], options["ranks"])
+    return Output(result, _render_trace_summary(result))
 
 
 def choose_format(options: dict[str, Any]) -> str:
@@ -92,20 +63,17 @@ def choose_format(options: dict[str, Any]) -> str:
         raise UsageError("export: as what? give --goal, or --perfetto FILE --from DIR")
     if as_goal and perfetto is not None:
         raise UsageError("export: --goal and --perfetto: give one of the two")
-    form, other, wrong = (
-        ("goal", "--perfetto", _PERFETTO_OPTIONS)
-        if as_goal
-        else ("perfetto", "--goal", _GOAL_OPTIONS)
-    )
-    for name in wrong:
-        if options[name] is not None:
-            flag = _FLAGS.get(name, f"--{name.replace('_', '-')}")
-            raise UsageError(f"export --{form}: {flag} is of {other}; leave it out")
-    needed = "nranks" if as_goal else "directory"
-    if options[needed] is None:
-        what = "-np N" if as_goal else "--from DIR, the directory that emucoll run --out wrote"
-        raise UsageError(f"export --{form}: add {what}")
-    return form
+    chosen, other = ("goal", "perfetto") if as_goal else ("perfetto", "goal")
+    for option in _PERFETTO_OPTIONS if as_goal else _GOAL_OPTIONS:
+        if options[option.name] is not None:
+            raise UsageError(f"export --{chosen}: {option.flag} is of --{other}; leave it out")
+    if as_goal and options["nranks"] is None:
+        raise UsageError("export --goal: add -np N")
+    if not as_goal and options["directory"] is None:
+        raise UsageError(
+            "export --perfetto: add --from DIR, the directory that emucoll run --out wrote"
+        )
+    return chosen
 
 
 def _export_goal(
@@ -147,16 +115,17 @@ def _export_goal(
     )
 
 
-def _export_run(file: str, directory: str, asked: tuple[int, ...] | None) -> ExportResult:
-    """Write a run as a trace for Perfetto. Raises UsageError."""
+def _export_perfetto(file: str, directory: str, ranks: tuple[int, ...] | None) -> ExportResult:
+    """Write the run in `directory` as a trace for Perfetto, with these `ranks`, or by default with
+    the notable ones. Raises UsageError.
+    """
     from emucoll.harness.report.perfetto import build_trace
     from emucoll.harness.results.analysis.notable_ranks import name_ranks
     from emucoll.harness.results.saved_run import check_ranks_recorded, load_recorded
-    from emucoll.harness.results.schema import ExportedRank, ExportedServer
 
     run = load_recorded(directory)
-    check_ranks_recorded(run, asked or ())
-    names = name_ranks(run.ranks, run.totals, run.spec.ranks_per_host, asked)
+    check_ranks_recorded(run, ranks or ())
+    names = name_ranks(run.ranks, run.totals, run.spec.ranks_per_host, ranks)
     check_file_writable(file, "--perfetto")
     trace = build_trace(run.result, run.recording, names)
     save_file(trace.data, file)
@@ -178,10 +147,10 @@ def _export_run(file: str, directory: str, asked: tuple[int, ...] | None) -> Exp
     )
 
 
-def _render(result: ExportResult) -> str:
-    """Return what the trace contains, one thing for each line."""
-    lines = [f"{each.name}: {each.spans} spans" for each in result.ranks]
-    lines += [f"{each.name}: {each.spans} spans" for each in result.servers]
+def _render_trace_summary(result: ExportResult) -> str:
+    """Return a line for each rank, server and set of counters in an exported trace."""
+    lines = [f"{rank.name}: {rank.spans} spans" for rank in result.ranks]
+    lines += [f"{server.name}: {server.spans} spans" for server in result.servers]
     lines += [f"{process}: {', '.join(names)}" for process, names in result.counters.items()]
     lines.append(
         f"# {len(result.ranks)} of {result.nranks} ranks in {printable(result.file or '')}"

@@ -13,17 +13,17 @@ class UnwindAfterFork(BaseException):
     """
 
     def __init__(self, control: socket.socket) -> None:
-        """`control` is the socket over which the process is told what to fork."""
+        """`control` is the socket on which the fork server receives its requests."""
         super().__init__()
         self.control = control
 
 
 def start_fork_server() -> None:
-    """Fork the process that will fork the processes of runs.
+    """Start the fork server, from which the workers and servers of all runs are forked.
 
     Call it before more modules are imported, because all those processes inherit what is loaded.
     """
-    with defer_signals():  # a signal must wait: half an import can't be done again
+    with defer_signals():  # an import that a signal has interrupted cannot be repeated
         control = fork_here()
     if control is not None:
         raise UnwindAfterFork(control)

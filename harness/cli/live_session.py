@@ -1,4 +1,4 @@
-"""A live page from its opening to the report with which it ends. Nothing here fails a command."""
+"""Serves the page of `--live`, which ends as the report. Errors here never fail a command."""
 
 import tempfile
 from collections.abc import Callable, Iterator
@@ -20,8 +20,8 @@ LAST_REPORT_FILE = "live-report.html"
 def live_page(
     title: str, port: int, out: str | None, note: Callable[[str], None]
 ) -> Iterator[str | None]:
-    """Serve a page about the runs within the block, and give the block the folder in which to leave
-    its result for the report: `out`, or a temporary one. `note` tells the user.
+    """Serve a page about the runs within the block. Yields the folder in which the block must save
+    its result for the final report: `out`, or a temporary one. `note` prints a line for the user.
     """
     board = Board()
     server = _listen(board, title, port, note)
@@ -40,7 +40,7 @@ def live_page(
 
 
 def _listen(board: Board, title: str, port: int, note: Callable[[str], None]) -> LiveServer | None:
-    """Return a server at `port`, or at another port if that one cannot be had."""
+    """Return a server at `port`, or at another port if that one is not available."""
     try:
         return LiveServer(board, title, port)
     except OSError as error:

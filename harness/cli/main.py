@@ -30,11 +30,11 @@ def main() -> None:
     """
     try:
         _main()
-    except SystemExit as end:
-        from emucoll.harness.runtime.processes import skip_cleanup as abandoned
+    except SystemExit as exit_request:
+        from emucoll.harness.runtime.processes import skip_cleanup
 
-        if abandoned.has_abandoned():
-            _end_at_once(end.code if isinstance(end.code, int) else 1)
+        if skip_cleanup.has_abandoned():
+            _end_at_once(exit_request.code if isinstance(exit_request.code, int) else 1)
         raise
 
 
@@ -50,11 +50,11 @@ def _end_at_once(exit_code: int) -> NoReturn:
 def _main() -> None:
     """Prepare the process, import the commands, and run one of them."""
     _open_standard_streams()
-    for number in INTERRUPT_SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
-            signal.signal(number, _interrupt)
+    for signum in INTERRUPT_SIGNALS:
+        if signal.getsignal(signum) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(signum, _interrupt)
     sys.unraisablehook = _repeat_lost_interrupt
-    # Imports take long enough for a Ctrl-C. It has to wait: half an import can't be done again.
+    # A Ctrl-C during the imports has to wait: an interrupted import cannot be repeated.
     signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPT_SIGNALS)
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # more threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
@@ -73,35 +73,37 @@ def _main() -> None:
     serve(control)
 
 
-def _interrupt(number: int, frame: FrameType | None) -> None:
+def _interrupt(signum: int, frame: FrameType | None) -> None:
     """Handle the first Ctrl-C or SIGTERM outside a run; later ones are ignored."""
     for interrupt in INTERRUPT_SIGNALS:
         if signal.getsignal(interrupt) is _interrupt:
             signal.signal(interrupt, _ignore_signal)
-    number = number if number in INTERRUPT_SIGNALS else signal.SIGINT
-    _raise_after_import(number, frame, _MAX_RETRIES)
+    # The signal is SIGALRM if _repeat_lost_interrupt has scheduled this call.
+    signum = signum if signum in INTERRUPT_SIGNALS else signal.SIGINT
+    _raise_after_import(signum, frame, _MAX_RETRIES)
 
 
 def _ignore_signal(_number: int, _frame: FrameType | None) -> None:
-    """Ignore a further signal."""
+    """Handle the signals that follow the first one, by doing nothing."""
 
 
-def _raise_after_import(number: int, frame: FrameType | None, retries: int) -> None:
+def _raise_after_import(signum: int, frame: FrameType | None, retries: int) -> None:
     """Raise KeyboardInterrupt, but not during an import.
 
-    A module cannot be imported again after half an import, and the report about the interrupt may
-    need it. During an import this function calls itself again a little later, at most `retries`
-    times.
+    A module whose import was interrupted cannot be imported again, and the report about the
+    interrupt may need it. During an import this function calls itself again a little later, at
+    most `retries` times.
     """
     if retries and _is_importing(frame):
         signal.signal(
-            signal.SIGALRM, lambda _, then: _raise_after_import(number, then, retries - 1)
+            signal.SIGALRM,
+            lambda _, later_frame: _raise_after_import(signum, later_frame, retries - 1),
         )
         signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
         return
-    if signal.getsignal(number) in (_ignore_signal, signal.SIG_IGN):
+    if signal.getsignal(signum) in (_ignore_signal, signal.SIG_IGN):
         raise KeyboardInterrupt
-    signal.raise_signal(number)  # a run has begun meanwhile, and has its own handler
+    signal.raise_signal(signum)  # a run has begun meanwhile, and has its own handler
 
 
 def _is_importing(frame: FrameType | None) -> bool:
@@ -113,14 +115,14 @@ def _is_importing(frame: FrameType | None) -> bool:
     return False
 
 
-def _repeat_lost_interrupt(what: "sys.UnraisableHookArgs") -> None:
+def _repeat_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
     """Repeat a Ctrl-C that Python has swallowed.
 
     An exception that is raised while an object is finalized is only printed. A KeyboardInterrupt is
     raised again in a moment.
     """
-    if what.exc_type is not KeyboardInterrupt:
-        sys.__unraisablehook__(what)
+    if unraisable.exc_type is not KeyboardInterrupt:
+        sys.__unraisablehook__(unraisable)
         return
     signal.signal(signal.SIGALRM, _interrupt)
     signal.setitimer(signal.ITIMER_REAL, _RETRY_S)

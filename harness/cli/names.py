@@ -1,74 +1,49 @@
 """`emucoll formations`, `allgathers` and `plans`: list what can be run, by name."""
 
-from collections.abc import Iterable
-from typing import Protocol
-
-import click
-
 from emucoll.collectives import ALLGATHERS
 from emucoll.formation import FORMATIONS
 from emucoll.formation.nccl import NcclRoot
-from emucoll.harness.cli.output import finish
+from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.results.schema import Name, NamesResult
 from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.steps import Barrier, Gather, Local, Plan
 
 
-class _Named(Protocol):
-    """A formation or an AllGather."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def text(self) -> str: ...
-
-
-@click.command("formations")
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print one JSON document to stdout (schema emucoll.names/1).",
-)
-def formations(as_json: bool) -> None:
+@command(NamesResult)
+def formations(_: Invocation) -> Output:
     """List the ways in which a ring can form."""
-    _print_names(FORMATIONS.values(), as_json)
+    return _list_names([Name(name=entry.name, text=entry.text) for entry in FORMATIONS.values()])
 
 
-@click.command("allgathers")
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print one JSON document to stdout (schema emucoll.names/1).",
-)
-def allgathers(as_json: bool) -> None:
+@command(NamesResult)
+def allgathers(_: Invocation) -> Output:
     """List the AllGathers."""
-    _print_names(ALLGATHERS.values(), as_json)
+    return _list_names([Name(name=entry.name, text=entry.text) for entry in ALLGATHERS.values()])
 
 
-@click.command("plans")
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print one JSON document to stdout (schema emucoll.names/1).",
-)
-def plans(as_json: bool) -> None:
+def _list_names(names: list[Name]) -> Output:
+    """Return a table of two columns: the names, and their descriptions."""
+    width = max(len(entry.name) for entry in names)
+    text = "".join(f"{entry.name:<{width}}  {entry.text}\n" for entry in names)
+    return Output(NamesResult(ok=True, names=names), text)
+
+
+@command(NamesResult)
+def plans(_: Invocation) -> Output:
     """List the whole initializations, with what each does."""
     names = [
         Name(name=plan.name, text=plan.text, does=_describe_steps(plan)) for plan in PLANS.values()
     ]
     blocks = []
-    for name in names:
-        blocks.append(f"{name.name}\n  {name.text}\n")
-        blocks += [f"    {step}\n" for step in name.does]
+    for entry in names:
+        blocks.append(f"{entry.name}\n  {entry.text}\n")
+        blocks += [f"    {step}\n" for step in entry.does]
     blocks.append(
         f"\n{MULTIROOT} after a name with a root that forwards eagerly: one root per 128 ranks, "
         "unless --roots says how many.\nA release between two plans takes the lower one.\n"
     )
-    finish(NamesResult(ok=True, names=names), "".join(blocks), as_json, 0)
+    return Output(NamesResult(ok=True, names=names), "".join(blocks))
 
 
 def _describe_steps(plan: Plan) -> list[str]:
@@ -84,21 +59,12 @@ def _describe_steps(plan: Plan) -> list[str]:
     for step in plan.steps:
         match step:
             case Gather():
-                lines.append(
-                    f"{step.phase}: {step.schedule.name}, {step.record_bytes} bytes a rank"
-                    + ", with NVLink multicast" * step.needs_nvls
-                )
+                traffic = f"{step.schedule.name}, {step.record_bytes} bytes a rank"
+                condition = ", with NVLink multicast" if step.needs_nvls else ""
+                lines.append(f"{step.phase}: {traffic}{condition}")
             case Local():
                 lines.append(f"{step.phase}: {step.work.text}")
             case Barrier():
                 lines.append(f"{step.phase}: a host's ranks, dissemination, a connection a message")
-    held = plan.held_descriptors + (plan.front is not None)
-    return [*lines, f"keeps {held} descriptors a rank"]
-
-
-def _print_names(named: Iterable[_Named], as_json: bool) -> None:
-    """Print the names with their descriptions, and end the command."""
-    names = [Name(name=each.name, text=each.text) for each in named]
-    width = max(len(name.name) for name in names)
-    text = "".join(f"{name.name:<{width}}  {name.text}\n" for name in names)
-    finish(NamesResult(ok=True, names=names), text, as_json, 0)
+    store_connections = 0 if plan.front is None else 1  # the framework keeps its own open
+    return [*lines, f"keeps {plan.held_descriptors + store_connections} descriptors a rank"]

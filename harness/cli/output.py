@@ -1,29 +1,21 @@
-"""Ends a command: prints its result to stdout and the reason of a failure to stderr, and sets the
-exit code.
-"""
+"""Writes a command's output, and copes with readers that are slow, stopped or gone."""
 
 import contextlib
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
-from emucoll.errors import EmucollError, HarnessError, Undecided, UsageError
-from emucoll.harness.exit_codes import INTERRUPT_SIGNALS, INTERRUPTED, exit_code_of
+from emucoll.errors import UsageError
+from emucoll.harness.exit_codes import INTERRUPT_SIGNALS, INTERRUPTED
 from emucoll.harness.report.failure import render_failure
-from emucoll.harness.report.progress import Progress, is_ready_to_write
+from emucoll.harness.report.progress import is_ready_to_write
 from emucoll.harness.results.codec import to_json
-from emucoll.harness.results.schema import (
-    Document,
-    RunFailed,
-    RunResult,
-    RunWarning,
-    error_from_exception,
-    failure_result,
-)
+from emucoll.harness.results.schema import Document, RunWarning, failure_result
 from emucoll.harness.spec.options.remarks import remarks
+
+if TYPE_CHECKING:
+    from emucoll.harness.cli.html_report.loader import MultiSizeResult
 
 READER_GRACE_S = 1.0
 """The seconds that an interrupted command waits for the reader of its output."""
@@ -40,13 +32,13 @@ def emit(data: bytes) -> None:
     """Write to stdout. A reader that closes the pipe early causes no error. Raises UsageError for
     any other failure.
     """
-    rest = memoryview(data)
+    unwritten = memoryview(data)
     try:
-        while rest:  # with PYTHONUNBUFFERED, a signal or a slow reader ends a write early
-            written = sys.stdout.buffer.write(rest)
+        while unwritten:  # with PYTHONUNBUFFERED, a signal or a slow reader ends a write early
+            written = sys.stdout.buffer.write(unwritten)
             if written is None:  # the reader has made the pipe non-blocking, and it is full
                 is_ready_to_write(sys.stdout, READER_GRACE_S)
-            rest = rest[written or 0 :]
+            unwritten = unwritten[written or 0 :]
         sys.stdout.buffer.flush()
     except (BrokenPipeError, ValueError):
         _redirect_to_devnull(1)
@@ -81,7 +73,8 @@ def _redirect_to_devnull(descriptor: int) -> None:
 def add_remarks(result: Document) -> None:
     """Put the running command's remarks before the other warnings of `result`, once."""
     warnings = [RunWarning(code=code, text=text) for code, text in remarks()]
-    result.warnings = [*(new for new in warnings if new not in result.warnings), *result.warnings]
+    missing = [warning for warning in warnings if warning not in result.warnings]
+    result.warnings = [*missing, *result.warnings]
 
 
 def finish(result: Document, text: str, as_json: bool, exit_code: int) -> NoReturn:
@@ -112,18 +105,16 @@ def _emit_interruptibly(document: bytes) -> bool:
     ]
 
     def give_up(_number: int, _frame: object) -> None:
-        """Stop waiting for the reader."""
         raise _OutputNotRead
 
     def wait_for_reader(_number: int, _frame: object) -> None:
-        """Give the reader READER_GRACE_S more, or less if another signal comes."""
         for number in signals:
             signal.signal(number, give_up)
         signal.setitimer(signal.ITIMER_REAL, READER_GRACE_S)
 
     try:
         signal.signal(signal.SIGALRM, give_up)
-        signal.setitimer(signal.ITIMER_REAL, 0)  # stops _raise_after_import
+        signal.setitimer(signal.ITIMER_REAL, 0)  # cancels a retry of main._raise_after_import
         for number in signals:
             signal.signal(number, wait_for_reader)
         try:
@@ -132,6 +123,7 @@ def _emit_interruptibly(document: bytes) -> bool:
             for number in (signal.SIGALRM, *signals):
                 signal.signal(number, signal.SIG_IGN)
     except _OutputNotRead:
+        # Once more, since the exception may have interrupted the loop above.
         for number in (signal.SIGALRM, *signals):
             signal.signal(number, signal.SIG_IGN)
         _redirect_to_devnull(1)
@@ -139,37 +131,15 @@ def _emit_interruptibly(document: bytes) -> bool:
     return True
 
 
-@contextmanager
-def exit_on_error(
-    as_json: bool,
-    document: Callable[[RunResult], Document],
-    progress: Progress | None = None,
-    known: Callable[[], str] = str,
-) -> Iterator[None]:
-    """Report any error in this block that a user, the machine or a run can cause, and end the
-    command.
-
-    `document` turns the failed result into the command's JSON document. `known` returns text about
-    what is known in spite of the failure, which is printed to stdout.
+def try_save_with_chart(result: "MultiSizeResult", folder: str | None, chart_file: str) -> bool:
+    """Save a result and its chart, if there is a `folder` for them. If that fails, the result gets
+    a warning and False is returned.
     """
-    try:
-        yield
-    except RunFailed as error:
-        failed = error.result
-    except (UsageError, HarnessError, Undecided) as error:
-        failed = _failed_result(error)
-    else:
-        return
-    finally:
-        if progress is not None:
-            progress.close()
-    if not as_json:
-        write_stderr(render_failure(failed))
-    made = document(failed)
-    finish(made, known(), as_json, failed.exit_code)
+    if folder is None:
+        return True
+    from emucoll.harness.cli.html_report.build import render_picture  # slow to import
+    from emucoll.harness.results.saving import try_save
+    from emucoll.harness.results.storage import save_with_picture
 
-
-def _failed_result(error: EmucollError) -> RunResult:
-    """Return the failed result of a command that could not begin its work."""
-    why = error_from_exception(error)
-    return failure_result(why.what, evidence=why.evidence, exit_code=exit_code_of(error))
+    chart = render_picture(result)
+    return try_save(result, lambda: save_with_picture(result, chart, folder, chart_file))

@@ -5,52 +5,29 @@ every byte.
 import sys
 from typing import Any
 
-import click
 from msgspec.structs import replace
 
+from emucoll.harness.cli.decorator import VERBOSE, Invocation, Output, command
 from emucoll.harness.cli.forkserver import start_fork_server
-from emucoll.harness.cli.help_groups import RUN_GROUPS, GroupedCommand
-from emucoll.harness.cli.live_options import (
-    live_options,
-    pop_live_port,
-    restore_out,
-    verbose_option,
-    wants_short_answer,
-    watched,
-)
-from emucoll.harness.cli.output import exit_on_error, finish, write_stderr
+from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
 from emucoll.harness.report.failure import render_failure, render_stacks
-from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.spec.options.run import COUNT, leave_option, make_spec, spec_options
+from emucoll.harness.spec.options.option import COUNT, Option
+from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS, make_spec
 from emucoll.harness.spec.run import Spec
 
+_OPTIONS = {
+    **RUN_OPTIONS,
+    OUTPUT: [*RUN_OPTIONS[OUTPUT], *LIVE_OPTIONS, VERBOSE],
+    "Repeats": [
+        Option("--repeat K", "Run K times, and tell the spread [1].", COUNT, default=1),
+        Option("--warmup W", "Before that, run W times without counting [0].", COUNT, default=0),
+    ],
+}
 
-@click.command("run", cls=GroupedCommand, groups={**RUN_GROUPS, "Repeats": ("repeat", "warmup")})
-@spec_options
-@click.option(
-    "--repeat", type=COUNT, default=1, metavar="K", help="Run K times, and tell the spread [1]."
-)
-@click.option(
-    "--warmup",
-    type=COUNT,
-    default=0,
-    metavar="W",
-    help="Before that, run W times without counting [0].",
-)
-@leave_option
-@live_options
-@verbose_option
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print one JSON document to stdout (schema emucoll.run/1).",
-)
-@click.option("--quiet", is_flag=True, help="Show no progress on stderr.")
-def run(
-    as_json: bool, quiet: bool, verbose: bool, repeat: int, warmup: int, **options: Any
-) -> None:
+
+@command(RunResult, _OPTIONS, spec_type=Spec, with_quiet=True)
+def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Output:
     """Run ranks for real on this machine, or in virtual time.
 
     Exit codes: 0 ok, 1 wrong data or a rank raised, 2 usage or refused, 3 it hung or the harness
@@ -58,37 +35,29 @@ def run(
     """
     if options["world"] == "loopback":
         start_fork_server()
+    # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
     from emucoll.harness.runtime.repeat import check_repeats, run_repeatedly
     from emucoll.harness.runtime.report import render
     from emucoll.harness.runtime.short_report import render_short_run
     from emucoll.harness.scaling.history.recorder import Keeper
 
-    spec: Spec | None = None
-    live_port = pop_live_port(options)
-    progress = Progress(enabled=not quiet)
-
-    def failed(result: RunResult) -> RunResult:
-        """Add what is known of the input to the result."""
-        if spec is not None:
-            result.spec, result.seed, result.nranks = spec, spec.seed, spec.nranks
-        return result
-
-    with exit_on_error(as_json, failed, progress):
-        spec = make_spec(options)
-        check_repeats(spec, repeat, warmup)
-        if spec.leave is not None:
-            make_empty_folder(spec.leave, "--leave")
-        keeper = Keeper(spec, progress.note)
-        with watched(progress, live_port, spec.out) as out:
-            result = run_repeatedly(replace(spec, out=out), repeat, warmup, progress)
-        restore_out(result, spec.out)
-        kept_as = keeper.keep(result)
-    text = render(result)
-    if wants_short_answer(verbose):
-        text = render_short_run(result, kept_as)
-    elif result.error is not None and sys.stdout.isatty():
+    progress = invocation.progress
+    spec = make_spec(options)
+    invocation.known_fields = {"spec": spec, "seed": spec.seed, "nranks": spec.nranks}
+    check_repeats(spec, repeat, warmup)
+    if spec.leave is not None:
+        make_empty_folder(spec.leave, "--leave")
+    keeper = Keeper(spec, progress.note)
+    with allow_watching(invocation, spec.out) as out:
+        result = run_repeatedly(replace(spec, out=out), repeat, warmup, progress)
+    restore_out(result, spec.out)
+    history_id = keeper.keep(result)
+    if invocation.wants_summary:
+        return Output(result, render_short_run(result, history_id), result.exit_code)
+    text, stderr = render(result), ""
+    if result.error is not None and sys.stdout.isatty():
         text += render_stacks(result.error.stacks, "# ")  # the tables have the rest of the failure
-    elif result.error is not None and not as_json:
-        write_stderr(render_failure(result))
-    finish(result, text, as_json, result.exit_code)
+    elif result.error is not None and not invocation.as_json:
+        stderr = render_failure(result)
+    return Output(result, text, result.exit_code, stderr)

@@ -6,34 +6,27 @@ import click
 import psutil
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.output import exit_on_error, finish
+from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.report.failure import render_stacks
 from emucoll.harness.results.schema import StacksResult
 from emucoll.harness.runtime.ranks.stack_dump import ask, running_commands
 
 
-@click.command("stacks")
+@command(StacksResult)
 @click.argument("pid", type=click.IntRange(1, 2**31 - 1), required=False)
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print one JSON document to stdout (schema emucoll.stacks/1).",
-)
-def stacks(pid: int | None, as_json: bool) -> None:
+def stacks(_: Invocation, pid: int | None) -> Output:
     """Show in which lines the ranks of a running run, sweep or profile wait. The run goes on.
 
     PID is the command's process id, and is needed only if several are running.
 
     Exit codes: 0 ok, 2 there is no such command, 3 it does not answer.
     """
-    with exit_on_error(as_json, lambda failed: StacksResult(ok=False, error=failed.error)):
-        pid = pid or _only_command()
-        found = ask(pid)
-    finish(StacksResult(ok=True, pid=pid, stacks=found), render_stacks(found), as_json, 0)
+    pid = pid or _find_only_command()
+    dump = ask(pid)
+    return Output(StacksResult(ok=True, pid=pid, stacks=dump), render_stacks(dump))
 
 
-def _only_command() -> int:
+def _find_only_command() -> int:
     """Return the process id of the one running command. Raises UsageError for none or several."""
     pids = running_commands()
     if not pids:

@@ -1,48 +1,36 @@
-"""`emucoll validate`: compares the model's predictions with runs that it was not made from."""
+"""`emucoll validate`: compares the model's predictions with runs that it was not fitted to."""
 
 from typing import Any
 
-import click
-
+from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.cli.forkserver import start_fork_server
-from emucoll.harness.cli.output import exit_on_error, finish
-from emucoll.harness.report.progress import Progress
+from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE
+from emucoll.harness.scaling.validate.schema import ValidateResult
 from emucoll.harness.scaling.validate.spec import ValidateSpec
-from emucoll.harness.spec.options.run import COUNT, NAMES, defaults_of
+from emucoll.harness.spec.options.option import COUNT, NAMES, Option
 from emucoll.loading import look_in_working_folder
 
+_OPTIONS = [
+    Option(
+        "--regime R,…",
+        "Regimes to check: emulation, in which ranks share these cores, and latency-bound, in "
+        "which messages are late [both].",
+        NAMES,
+    ),
+    Option("--formation F,…", "Formations to check [all].", NAMES),
+    Option("--allgather A,…", "AllGathers to check [all].", NAMES),
+    Option("--repeat K", "How often everything is run [5].", COUNT),
+    Option(
+        "--calibration NAME|FILE",
+        "Costs that emucoll calibrate has measured before [measured in turns with the runs].",
+    ),
+    Option("--published", "Run nothing, and compare the model with published measurements."),
+    Option("--out FILE", "File to keep the result in [not kept]."),
+]
 
-@click.command("validate")
-@defaults_of(ValidateSpec)
-@click.option(
-    "--regime",
-    type=NAMES,
-    metavar="R,…",
-    help="Regimes to check: emulation, in which ranks share these cores, and latency-bound, in "
-    "which messages are late [both].",
-)
-@click.option("--formation", type=NAMES, metavar="F,…", help="Formations to check [all].")
-@click.option("--allgather", type=NAMES, metavar="A,…", help="AllGathers to check [all].")
-@click.option("--repeat", type=COUNT, metavar="K", help="How often everything is run [5].")
-@click.option(
-    "--calibration",
-    metavar="NAME|FILE",
-    help="Costs that emucoll calibrate has measured before [measured in turns with the runs].",
-)
-@click.option(
-    "--published",
-    is_flag=True,
-    help="Run nothing, and compare the model with published measurements.",
-)
-@click.option("--out", metavar="FILE", help="File to keep the result in [not kept].")
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print one JSON document to stdout (schema emucoll.validate/1).",
-)
-@click.option("--quiet", is_flag=True, help="Show no progress on stderr.")
-def validate(as_json: bool, quiet: bool, **options: Any) -> None:
+
+@command(ValidateResult, _OPTIONS, spec_type=ValidateSpec, with_quiet=True)
+def validate(invocation: Invocation, **options: Any) -> Output:
     """Check the model: calibrate this machine with few ranks, run more of them, and compare the
     predicted with the measured times.
 
@@ -50,25 +38,22 @@ def validate(as_json: bool, quiet: bool, **options: Any) -> None:
     """
     if not options["published"]:
         start_fork_server()
-    from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE
+    # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.results.codec import to_json
     from emucoll.harness.results.saving import try_save
     from emucoll.harness.results.storage import check_file_writable, save_file
     from emucoll.harness.scaling.validate.report import render_validate
-    from emucoll.harness.scaling.validate.run import validate as check_model
-    from emucoll.harness.scaling.validate.schema import ValidateResult
+    from emucoll.harness.scaling.validate.run import validate as validate_model
 
     look_in_working_folder()
-    spec: ValidateSpec | None = None
-    progress = Progress(enabled=not quiet)
-    with exit_on_error(
-        as_json, lambda run: ValidateResult(spec=spec, ok=False, error=run.error), progress
-    ):
-        spec = ValidateSpec(**options)
-        if spec.out is not None:
-            check_file_writable(spec.out)
-        result = check_model(spec, progress)
-        out = spec.out
-        is_lost = out is not None and not try_save(result, lambda: save_file(to_json(result), out))
-    exit_code = UNDECIDED if result.decided is False else USAGE if is_lost else OK
-    finish(result, render_validate(result), as_json, exit_code)
+    spec = ValidateSpec(**options)
+    invocation.known_fields = {"spec": spec}
+    if (out := spec.out) is not None:
+        check_file_writable(out)
+    result = validate_model(spec, invocation.progress)
+    exit_code = OK
+    if out is not None and not try_save(result, lambda: save_file(to_json(result), out)):
+        exit_code = USAGE
+    if result.decided is False:
+        exit_code = UNDECIDED
+    return Output(result, render_validate(result), exit_code)

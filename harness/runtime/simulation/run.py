@@ -40,26 +40,17 @@ def check_virtual_options(spec: Spec) -> None:
         raise UsageError(
             f"--world virtual: --cluster is missing: {', '.join(bundled_names('clusters'))}"
         )
-    real = {
-        f"--root {spec.root}": spec.root != "builtin",
-        f"--store {spec.store}": spec.store != "builtin",
-        "--external-ranks": bool(spec.external_ranks),
-        "--workers": spec.workers is not None,
-        "--start-window": spec.start_window is not None,
-        "--hop-delay": bool(spec.hop_delay_s),
-        "--serve in-ring-order": spec.serve == "in-ring-order",
-        "--ip 6": spec.ip == "6",
-        "--restarts": bool(spec.restarts),
-        **{
-            f"--inject {format_injection(each)}": isinstance(each, ServerKill | WorkerKill)
-            for each in spec.inject
-        },
-    }
-    for flag, given in real.items():
-        if given:
-            raise UsageError(
-                f"{flag} needs real processes and sockets: leave out either it or --world virtual"
-            )
+    # Imported here, since it needs click, which the workers of a projection do without.
+    from emucoll.harness.spec.options.run import flags_needing_world
+
+    flags = flags_needing_world(spec, "loopback")
+    for fault in spec.inject:
+        if isinstance(fault, ServerKill | WorkerKill):
+            flags.append(f"--inject {format_injection(fault)}")
+    if flags:
+        raise UsageError(
+            f"{flags[0]} needs real processes and sockets: leave out either it or --world virtual"
+        )
 
 
 def run(spec: Spec, progress: Progress | None = None) -> RunResult:

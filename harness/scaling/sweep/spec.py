@@ -10,10 +10,22 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.spec.launch import refuse_attach
 from emucoll.harness.spec.options.grids import check_run_count
+from emucoll.harness.spec.options.option import field_defaults
+from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
 from emucoll.harness.spec.run import Spec
 
 MAX_REPEATS = 1000
 """The largest number of times that a sweep makes each run."""
+_FIRST_RELEASE_FIELDS = {
+    *("nranks", "plan", "formation", "allgather", "record_bytes", "root", "unique_id", "store"),
+    *("channels", "roots", "workers", "ranks_per_host", "start_window", "steps", "groups"),
+    *("group_init", "restarts", "seed", "deadline_s", "handshake_s", "external_ranks", "inject"),
+    *("ip", "bind", "uid_stagger_rate", "uid_stagger_threshold", "hop_delay_s"),
+    *("intra_host_delay_s", "start_skew", "world", "cluster", "out", "record"),
+}
+"""The fields of Spec that are hashed even with their defaults. Never change this set, or their
+order in Spec: stored sweeps would no longer resume.
+"""
 
 
 class SweepSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,7 +54,7 @@ class Point(NamedTuple):
 def points_of(sweep: SweepSpec) -> list[Point]:
     """Return the runs in the order of the spec, repeat after repeat."""
     return [
-        Point(f"{label_of(spec)}-{spec.nranks}-{_digest(spec)}.{repeat}", spec, repeat)
+        Point(f"{_file_name_label(spec)}-{spec.nranks}-{_hash_spec(spec)}.{repeat}", spec, repeat)
         for repeat in range(1, sweep.repeat + 1)
         for spec in sweep.runs
     ]
@@ -53,31 +65,32 @@ def in_random_order(sweep: SweepSpec) -> list[Point]:
     machine that becomes slower or faster does not affect the runs of one size alone.
     """
     points = points_of(sweep)
-    order = random.Random(f"sweep {sweep.seed}")
-    return sorted(points, key=lambda point: (point.repeat, order.random()))
+    rng = random.Random(f"sweep {sweep.seed}")
+    return sorted(points, key=lambda point: (point.repeat, rng.random()))
 
 
-def label_of(spec: Spec) -> str:
+def _file_name_label(spec: Spec) -> str:
     """Return what the spec runs, as a part of a file name."""
     return re.sub(r"[^\w.+-]+", "_", spec.label.replace(" ", "-"))
 
 
-def _digest(spec: Spec) -> str:
-    """Return a short hash of everything in the spec except the folder of its result."""
-    data = msgspec.json.encode(msgspec.structs.replace(spec, out=None))
-    # Stored sweeps are resumed by these hashes, and their specs may lack these keys.
-    for default in (
-        *(
-            b',"launch":null',
-            b',"driver":"compiled"',
-            b',"serve":"message-a-visit"',
-            b',"nvls":true',
-        ),
-        *(b',"group_callers":"all"', b',"group_barrier":"off"', b',"used_groups":null'),
-        *(b',"group_layout":null', b',"leave":null'),
-    ):
-        data = data.replace(default, b"")
-    return hashlib.blake2b(data, digest_size=4).hexdigest()
+def _hash_spec(spec: Spec) -> str:
+    """Return the short hash by which a resumed sweep recognizes a stored run.
+
+    A field that was added after the first release counts only if it differs from its default, so a
+    new option leaves the hashes of stored runs as they are.
+    """
+    defaults = field_defaults(Spec)
+    fields = msgspec.structs.asdict(spec)
+    for option in RUN_OPTIONS_BY_KEY.values():
+        if not option.in_sweep_id:
+            fields[option.name] = defaults[option.name]
+    hashed = {
+        name: value
+        for name, value in fields.items()
+        if name in _FIRST_RELEASE_FIELDS or value != defaults[name]
+    }
+    return hashlib.blake2b(msgspec.json.encode(hashed), digest_size=4).hexdigest()
 
 
 def check_sweep(sweep: SweepSpec) -> None:
@@ -91,7 +104,7 @@ def check_sweep(sweep: SweepSpec) -> None:
     if not 0 <= sweep.seed < 2**63:
         raise UsageError(f"--seed is {sweep.seed}: expected 0 or more")
     check_run_count(len(sweep.runs), sweep.repeat)
-    if len({*map(_digest, sweep.runs)}) < len(sweep.runs):
+    if len({*map(_hash_spec, sweep.runs)}) < len(sweep.runs):
         raise UsageError("two runs of the sweep are the same: name each once, and use --repeat")
     for spec in sweep.runs:
         refuse_attach(spec.launch, "a sweep")

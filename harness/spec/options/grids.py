@@ -1,78 +1,50 @@
-"""Many specs at once: from the options of `run`, some of which take lists here, or from files with
-such options.
+"""Makes many specs at once, from options of `run` that take lists: those of `emucoll sweep`, of a
+TOML file, or of a call of the Python API. Every combination of the lists' values is one spec.
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import cache
 from itertools import product
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.numbers import expand_series, parse_count, split_list
-from emucoll.harness.spec.options.run import (
-    COUNTS,
-    NAMES,
-    SIZES,
-    ParsedType,
-    make_spec,
-    spec_options,
-)
+from emucoll.harness.spec.numbers import expand_series, split_list
+from emucoll.harness.spec.options.option import COUNT, SIZE, Option, OptionGroups
+from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY, SHARED_OPTIONS, make_spec
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.text_files import read_toml
-from emucoll.harness.spec.units import parse_size
 from emucoll.harness.spec.user_text import quoted
 
 MAX_RUNS = 100_000
 """The most runs that one command or file may ask for, a sweep's repeats included."""
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
-_LIST_TYPES: dict[str, ParsedType] = {
-    "nranks": COUNTS,
-    "plan": NAMES,
-    "formation": NAMES,
-    "allgather": NAMES,
-    "record_bytes": SIZES,
-}
-"""The options of `run` that take several values here. Every combination is run."""
-_SERIES_PARSERS = {"nranks": parse_count, "record_bytes": parse_size}
-"""The options that take a doubling series such as 128..2048, with the parser of its two ends."""
-_HIDDEN = ("external_ranks", "unique_id")
-"""The options of `run` that help does not list here, because they are for a single run that other
-people's programs join.
-"""
-_HELP = {
-    "root": "Root server: emucoll's own, or the root thread of a real libnccl [builtin].",
-    "out": "Keep all runs in this directory [out/sweep].",
-    "record": "Also keep every span of every rank [no].",
-    "seed": "Seed of the records that ranks contribute, and of the order of the runs [1].",
-}
-"""Help texts of the options that mean something else here than in `run`."""
 RUNS_EXAMPLE = "np = [256, 1024] and what to run"
 """An example of a file's content, for errors."""
 _SWEEP_KEYS = ("repeat", "seed")
 """The keys of a file that apply to all its runs."""
 
 
-def grid_options(command: _Command) -> _Command:
-    """Give a command the options of `run`, with lists for those in `_LIST_TYPES`. Spans are
-    recorded only with `--record`.
-    """
-    command = spec_options(command)
-    for option in command.__click_params__:  # type: ignore[attr-defined]
-        if option.name in _LIST_TYPES:
-            option.type, option.required = _LIST_TYPES[option.name], False
-            option.metavar = f"{option.metavar},…"
-        elif option.name == "record":
-            option.default = False
-        elif option.name == "root":
-            option.metavar = "builtin|libnccl[:PATH]"
-        option.hidden = option.name in _HIDDEN
-        option.help = _HELP.get(option.name, option.help)
-    return command
+def _adapt_to_sweep(option: Option) -> Option:
+    """Return an option of `run` as `emucoll sweep` takes it."""
+    if option.list_type is not None:
+        usage = f"{option.usage},…"
+        option = replace(option, usage=usage, type=option.list_type, default=None, required=False)
+    return replace(option, **option.in_sweep)
+
+
+GRID_OPTIONS: OptionGroups = {
+    heading: [_adapt_to_sweep(option) for option in group]
+    for heading, group in SHARED_OPTIONS.items()
+}
+_CLICK_OPTIONS = {
+    option.key: option.to_click(Spec) for group in GRID_OPTIONS.values() for option in group
+}
+"""The parser of each option, by its key in a file."""
 
 
 def check_run_count(combinations: int, repeat: int = 1) -> None:
@@ -88,12 +60,16 @@ def check_run_count(combinations: int, repeat: int = 1) -> None:
 
 
 def make_specs(options: Mapping[str, Any], repeat: int = 1) -> list[Spec]:
-    """Return a spec for each combination of the options' values, each of which will be run `repeat`
-    times. Raises UsageError.
+    """Return a spec for each combination of the parsed values of GRID_OPTIONS. Raises UsageError,
+    also if `repeat` runs of each would be too many.
     """
     if options["nranks"] is None:
         raise UsageError("-np is missing: expected numbers of ranks, as in -np 256,1024")
-    lists = {name: options[name] or (None,) for name in _LIST_TYPES}
+    lists = {
+        option.name: options[option.name] or (option.default_for(Spec),)
+        for option in RUN_OPTIONS_BY_KEY.values()
+        if option.list_type is not None
+    }
     check_run_count(math.prod(map(len, lists.values())), repeat)
     return [
         make_spec({**options, **dict(zip(lists, values, strict=True)), "out": None})
@@ -110,33 +86,30 @@ class Command(NamedTuple):
 
 
 class RunsFile(NamedTuple):
-    """The content of a file of runs."""
+    """The content of a sweep file. `repeat` and `seed` are None if the file does not set them."""
 
     specs: list[Spec]
-    """A spec for every run."""
     repeat: int | None
-    """The number of times that each run is repeated; None: the file does not say."""
     seed: int | None
-    """The seed of the whole sweep; None: the file does not say."""
 
 
-def read_grids(name: str, repeat: int | None = None) -> RunsFile:
-    """Read a TOML file: `[[runs]]` tables with the options of `run` as keys, each with a value or a
-    list, and above them `repeat` and `seed`. A `repeat` that is given replaces the file's. Raises
+def read_grids(file: str, repeat: int | None = None) -> RunsFile:
+    """Read a sweep file: `[[runs]]` tables with the options of `run` as keys, each with a value or
+    a list, and above them `repeat` and `seed`. A `repeat` that is given replaces the file's. Raises
     UsageError, which names file and key.
     """
-    content = read_toml(name, name)
+    content = read_toml(file, file)
     runs = content.pop("runs", None)
     for key, value in content.items():
         if key not in _SWEEP_KEYS:
             raise UsageError(
-                f"{name}: unknown key {quoted(key)}: {suggest_name(key, (*_SWEEP_KEYS, 'runs'))}"
+                f"{file}: unknown key {quoted(key)}: {suggest_name(key, (*_SWEEP_KEYS, 'runs'))}"
             )
         if not isinstance(value, int) or isinstance(value, bool):
-            raise UsageError(f"{name}: {key} is {value!r}: expected a whole number")
+            raise UsageError(f"{file}: {key} is {value!r}: expected a whole number")
     repeat = content.get("repeat") if repeat is None else repeat
-    tables = parse_tables(name, "runs", RUNS_EXAMPLE, runs)
-    specs = [command.spec for table in commands_of(name, tables, repeat or 1) for command in table]
+    tables = parse_tables(file, "runs", RUNS_EXAMPLE, runs)
+    specs = [command.spec for table in commands_of(file, tables, repeat or 1) for command in table]
     return RunsFile(specs, repeat, content.get("seed"))
 
 
@@ -148,127 +121,128 @@ class Table(NamedTuple):
     content: dict[str, Any]
 
 
-def parse_tables(file: str, name: str, example: str, found: object) -> list[Table]:
-    """Return the tables that a file has as `[[name]]`; `found` is what was read under that name.
-    Raises UsageError, which shows `example` as the expected content.
+def parse_tables(file: str, name: str, example: str, value: object) -> list[Table]:
+    """Return the `[[name]]` tables of a TOML file, given the `value` of its key `name`. Raises
+    UsageError, which shows `example` as the expected content, unless there is at least one table.
     """
-    several = found if isinstance(found, list) else []
-    if not several or not all(isinstance(each, dict) for each in several):
+    tables = value if isinstance(value, list) else []
+    if not tables or not all(isinstance(table, dict) for table in tables):
         raise UsageError(f"{file}: expected [[{name}]] with {example}")
-    where = name.removesuffix("s")
-    return [Table(f"{where} {number}", each) for number, each in enumerate(several, start=1)]
+    singular = name.removesuffix("s")
+    return [Table(f"{singular} {number}", table) for number, table in enumerate(tables, start=1)]
 
 
 def commands_of(file: str, tables: Sequence[Table], repeat: int = 1) -> list[list[Command]]:
-    """Return for each table a command for every combination of its values. Each will be run
-    `repeat` times. Raises UsageError.
+    """Return for each `[[runs]]` table a command for every combination of its values. Raises
+    UsageError, also if `repeat` runs of each would be too many.
     """
     grids = []
     for table in tables:
-        with _errors_at(f"{file}: {table.where}"):
-            grids.append(_axes(table.content))
-    with _errors_at(file):
+        with _prefix_errors(f"{file}: {table.where}"):
+            grids.append(_parse_axes(table.content))
+    with _prefix_errors(file):
         check_run_count(sum(math.prod(map(len, axes)) for axes in grids), repeat)
     commands = []
     for table, axes in zip(tables, grids, strict=True):
-        with _errors_at(f"{file}: {table.where}"):
-            combinations = map(dict, product(*axes))
-            commands.append([Command(_arguments(given), _spec_of(given)) for given in combinations])
+        with _prefix_errors(f"{file}: {table.where}"):
+            runs = map(dict, product(*axes))
+            commands.append([Command(_to_arguments(run), _to_spec(run)) for run in runs])
     return commands
 
 
 @contextmanager
-def _errors_at(place: str) -> Iterator[None]:
+def _prefix_errors(location: str) -> Iterator[None]:
     try:
         yield
     except UsageError as error:
-        raise UsageError(f"{place}: {error}") from None
+        raise UsageError(f"{location}: {error}") from None
 
 
 def specs_of(options: Mapping[str, object]) -> list[Spec]:
     """Return a spec for every combination of the options' values. The keys are the options of `run`
     with underscores; each has a value or several. Raises UsageError.
     """
-    axes = _axes(options)
+    axes = _parse_axes(options)
     check_run_count(math.prod(map(len, axes)))
-    return [_spec_of(dict(given)) for given in product(*axes)]
+    return [_to_spec(dict(run)) for run in product(*axes)]
 
 
-_OptionValue: TypeAlias = str | bool | tuple[str, ...]
-"""The value of an option: a text, a switch's position, or the texts of an option that is
-repeatable.
-"""
+_RawValue: TypeAlias = str | bool | tuple[str, ...]
+"""An option's value before it is parsed: a text, a switch, or the texts of a repeatable option."""
+_Axis: TypeAlias = list[tuple[str, _RawValue]]
+"""An option's key, paired with each of its values. A run takes one pair from every axis."""
 
 
-@click.command("runs")
-@grid_options
-def _run_command(**_: Any) -> None:
-    """Do nothing. This command exists only so that click parses its options."""
-
-
-_OPTIONS = {
-    str(option.name): option
-    for option in _run_command.params
-    if isinstance(option, click.Option) and option.name != "out"
-}
-
-
-def _axes(table: Mapping[str, object]) -> list[list[tuple[str, _OptionValue]]]:
-    """Return the values of each given option, with its name. A run takes one from each list."""
-    names = {"np": "nranks", **{name: name for name in _OPTIONS}}
-    axes: list[list[tuple[str, _OptionValue]]] = []
-    for key, value in table.items():
-        name = names.get(key.replace("-", "_"))
-        if name is None:
-            raise UsageError(
-                f"unknown key {quoted(key)}: {suggest_name(key.replace('-', '_'), names)}"
-            )
-        option = _OPTIONS[name]
-        if option.is_flag:
-            if not isinstance(value, bool):
-                raise UsageError(f"{key} is {value!r}: expected true or false")
-            axes.append([(name, value)])
-            continue
-        several = [str(each) for each in (value if isinstance(value, list | tuple) else [value])]
-        if name in _LIST_TYPES:
-            for text in several:
-                _LIST_TYPES[name].warn_if_ambiguous(key, text)
-            parts = [each for text in several for each in split_list(text)]
-            if (parse := _SERIES_PARSERS.get(name)) is not None:
-                parts = [each for part in parts for each in expand_series(part, parse)]
-            axes.append([(name, each) for each in parts])
-        else:
-            axes.append([(name, tuple(several) if option.multiple else ",".join(several))])
-    if not any(name == "nranks" for axis in axes for name, _ in axis[:1]):
+def _parse_axes(table: Mapping[str, object]) -> list[_Axis]:
+    """Return an axis for each option in a `[[runs]]` table. Raises UsageError for an unknown key,
+    and if the number of ranks is missing.
+    """
+    keys = {"np": "nranks", **{key: key for key in _CLICK_OPTIONS if key != "out"}}
+    axes = []
+    for written, value in table.items():
+        key = written.replace("-", "_")
+        if key not in keys:
+            raise UsageError(f"unknown key {quoted(written)}: {suggest_name(key, keys)}")
+        option = RUN_OPTIONS_BY_KEY[keys[key]]
+        axes.append([(option.key, raw) for raw in _split_values(option, written, value)])
+    if not any(key == "nranks" for axis in axes for key, _ in axis):
         raise UsageError("np is missing: expected numbers of ranks, as in np = [256, 1024]")
     return axes
 
 
-def _arguments(given: Mapping[str, _OptionValue]) -> tuple[str, ...]:
-    """Return the command-line arguments that say the same as these options."""
+def _split_values(option: Option, written_key: str, value: object) -> Sequence[_RawValue]:
+    """Return one value for each run that an entry of a file asks for. Only options with a
+    `list_type` make several runs; for any other, a list is one value. Raises UsageError.
+    """
+    if _CLICK_OPTIONS[option.key].is_flag:
+        if not isinstance(value, bool):
+            raise UsageError(f"{written_key} is {value!r}: expected true or false")
+        return [value]
+    texts = [str(item) for item in (value if isinstance(value, list | tuple) else [value])]
+    if option.list_type is None:
+        return [tuple(texts) if option.multiple else ",".join(texts)]
+    for text in texts:
+        option.list_type.warn_if_ambiguous(written_key, text)
+    parts = [part for text in texts for part in split_list(text)]
+    if option.type is COUNT or option.type is SIZE:  # a part may be a series such as 128..2048
+        return [number for part in parts for number in expand_series(part, option.type.parse)]
+    return parts
+
+
+def _to_arguments(run: Mapping[str, _RawValue]) -> tuple[str, ...]:
+    """Return the options of one run as arguments of `emucoll run`."""
     words: list[str] = []
-    for name, value in given.items():
-        flag = "-np" if name == "nranks" else f"--{name.replace('_', '-')}"
-        if isinstance(value, bool):
-            words.append(flag if value else f"--no-{flag[2:]}")
+    for key, value in run.items():
+        flag = RUN_OPTIONS_BY_KEY[key].flag
+        if value is True:
+            words.append(flag)
+        elif value is False:
+            words += _CLICK_OPTIONS[key].secondary_opts  # --no-record; a plain switch has none
         else:
             for text in (value,) if isinstance(value, str) else value:
                 words += [flag, text]
     return tuple(words)
 
 
-def _spec_of(given: Mapping[str, _OptionValue]) -> Spec:
-    options = dict(_run_command.make_context("runs", []).params)  # the defaults
-    options |= {name: _convert_value(_OPTIONS[name], value) for name, value in given.items()}
+def _to_spec(run: Mapping[str, _RawValue]) -> Spec:
+    """Parse the options of one run as the command line would. Raises UsageError."""
+    options = dict(_default_values())
+    for key, raw in run.items():
+        option = _CLICK_OPTIONS[key]
+        value: object
+        try:
+            if isinstance(raw, tuple):
+                value = tuple(option.type.convert(text, option, None) for text in raw)
+            else:
+                value = option.type.convert(raw, option, None)
+        except click.ClickException as error:
+            raise UsageError(error.format_message()) from None
+        options[RUN_OPTIONS_BY_KEY[key].name] = value
     (spec,) = make_specs(options)
     return spec
 
 
-def _convert_value(option: click.Option, value: object) -> Any:
-    """Convert a value as the command line would. Raises UsageError, which names the option."""
-    try:
-        if isinstance(value, tuple):
-            return tuple(option.type.convert(each, option, None) for each in value)
-        return option.type.convert(value, option, None)
-    except click.ClickException as error:
-        raise UsageError(error.format_message()) from None
+@cache
+def _default_values() -> Mapping[str, Any]:
+    """Return the values that click gives GRID_OPTIONS on an empty command line."""
+    return click.Command("runs", params=[*_CLICK_OPTIONS.values()]).make_context("runs", []).params

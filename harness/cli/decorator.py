@@ -1,0 +1,189 @@
+"""The decorator that makes a function a command: it adds `--json` and `--quiet`, groups the help,
+prints the result, and turns errors into a message, a JSON document and an exit code.
+"""
+
+import functools
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, NoReturn
+
+import click
+import msgspec
+
+from emucoll.errors import HarnessError, Undecided, UsageError
+from emucoll.harness.cli.output import finish, write_stderr
+from emucoll.harness.exit_codes import OK, exit_code_of
+from emucoll.harness.report.failure import render_failure
+from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.schema import (
+    Document,
+    RunFailed,
+    RunResult,
+    error_from_exception,
+    failure_result,
+)
+from emucoll.harness.spec.options.option import Option, OptionGroups, SpecType
+
+QUIET = Option("--quiet", "Show no progress on stderr.")
+VERBOSE = Option("-v, --verbose", "Print all tables on a terminal, too, as into a pipe.")
+_INVOCATION_OPTIONS = ("as_json", "quiet", "verbose", "live", "live_port")
+"""The options whose values go to the Invocation, and not to the command's function."""
+
+
+def json_option(document: type[Document]) -> Option:
+    """Return `--json` for a command that prints this type of document."""
+    text = f"Print one JSON document to stdout (schema {document.schema})."
+    return Option("--json", text, dest="as_json")
+
+
+class Output(NamedTuple):
+    """What a command prints when it ends."""
+
+    result: Document
+    """What goes to stdout with `--json`."""
+    text: str
+    """What goes to stdout without `--json`."""
+    exit_code: int = OK
+    stderr: str = ""
+
+
+@dataclass
+class Invocation:
+    """One call of a command: how the user wants its output, and what to print if it fails."""
+
+    as_json: bool
+    quiet: bool = False
+    verbose: bool = False
+    live: bool = False
+    live_port: int | None = None
+    known_fields: dict[str, Any] = field(default_factory=dict)
+    """Fields that the command's JSON document has even if the command fails, such as `spec`."""
+    on_failure: Callable[[RunResult], Output] | None = None
+    """Makes the output of a failure, for a command to which `known_fields` is not enough."""
+    _progress: Progress | None = None
+
+    @property
+    def progress(self) -> Progress:
+        """The progress display on stderr.
+
+        It starts at its first use, so that a fork server that is started before does not inherit
+        the bar and its imports.
+        """
+        if self._progress is None:
+            self._progress = Progress(enabled=not self.quiet)
+        return self._progress
+
+    @property
+    def wants_summary(self) -> bool:
+        """Whether stdout is a terminal, and the user has not asked for all tables."""
+        return not self.verbose and sys.stdout.isatty()
+
+    def close(self) -> None:
+        """Remove the progress bar."""
+        if self._progress is not None:
+            self._progress.close()
+
+
+class Command(click.Command):
+    """A command that knows the type of its JSON document, and may group its options in the help."""
+
+    document: type[Document]
+    groups: Mapping[str, list[click.Option]]
+    """The options by heading. `--help` is added to the group that has `--json`."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the options to the help, group by group."""
+        help_option = self.get_help_option(ctx)
+        for heading, options in self.groups.items():
+            if help_option is not None and any(option.name == "as_json" for option in options):
+                options = [*options, help_option]
+            rows = [row for option in options if (row := option.get_help_record(ctx)) is not None]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+
+
+def command(
+    document: type[Document],
+    options: list[Option] | OptionGroups | None = None,
+    *,
+    spec_type: SpecType | None = None,
+    with_quiet: bool = False,
+) -> Callable[[Callable[..., Output]], Command]:
+    """Return a decorator that makes a command of the function's name, with its docstring as help.
+
+        @command(LabResult, [Option("--seeds K", "Jobs to run [100].", COUNT)], spec_type=LabSpec)
+        def lab(invocation: Invocation, **options: Any) -> Output:
+            result = run_lab(LabSpec(**options))
+            return Output(result, render_lab(result))
+
+    `document` is the type of what `--json` prints, also after a failure. `options` are a list, or
+    groups of which one is "Output"; they take their defaults from the fields of `spec_type`.
+    `--json`, and `--quiet` if `with_quiet`, follow the list or that group, unless they are in it.
+    """
+    if isinstance(options, Mapping):
+        groups, last_heading = dict(options), "Output"
+    else:
+        groups, last_heading = {"Options": options or []}, "Options"
+    standard = [json_option(document), QUIET] if with_quiet else [json_option(document)]
+    declared = groups[last_heading]
+    names = {option.name for option in declared}
+    groups[last_heading] = declared + [option for option in standard if option.name not in names]
+    click_groups = {
+        heading: [option.to_click(spec_type) for option in group]
+        for heading, group in groups.items()
+    }
+
+    def decorate(function: Callable[..., Output]) -> Command:
+        @functools.wraps(function)
+        def callback(**values: Any) -> NoReturn:
+            _run_and_exit(function, document, values)
+
+        params = [option for group in click_groups.values() for option in group]
+        click_command = click.command(cls=Command, params=params)(callback)
+        click_command.document, click_command.groups = document, click_groups
+        return click_command
+
+    return decorate
+
+
+def _run_and_exit(
+    function: Callable[..., Output], document: type[Document], values: dict[str, Any]
+) -> NoReturn:
+    """Call a command's function with the values of its options, print its output or its failure,
+    and end the process.
+    """
+    invocation = Invocation(
+        **{name: values.pop(name) for name in _INVOCATION_OPTIONS if name in values}
+    )
+    try:
+        with closing(invocation):
+            output = function(invocation, **values)
+    except RunFailed as error:
+        output = _report_failure(invocation, document, error.result)
+    except (UsageError, HarnessError, Undecided) as error:
+        reason = error_from_exception(error)
+        exit_code = exit_code_of(error)
+        failed = failure_result(reason.what, evidence=reason.evidence, exit_code=exit_code)
+        output = _report_failure(invocation, document, failed)
+    if output.stderr:
+        write_stderr(output.stderr)
+    finish(output.result, output.text, invocation.as_json, output.exit_code)
+
+
+def _report_failure(invocation: Invocation, document: type[Document], failed: RunResult) -> Output:
+    """Explain a failure on stderr, unless `--json` does, and return what is left for stdout."""
+    if not invocation.as_json:
+        write_stderr(render_failure(failed))
+    if invocation.on_failure is not None:
+        return invocation.on_failure(failed)
+    result = failure_document(document, failed, **invocation.known_fields)
+    return Output(result, "", failed.exit_code)
+
+
+def failure_document(document: type[Document], failed: RunResult, **fields: Any) -> Document:
+    """Return a document of the given type that has the error of `failed`, and these `fields`."""
+    if document is RunResult:
+        return msgspec.structs.replace(failed, **fields)
+    return document(ok=False, error=failed.error, **fields)
