@@ -68,6 +68,9 @@ that says what is being done.
 def specs(**options: Option) -> list[Spec]:
     """Return a spec for every combination of `np`, `plan`, `formation`, `allgather` and
     `record_bytes`, each of which may be one value or several. Raises UsageError.
+
+        grid = specs(np=[64, 128], allgather=["ring", "bruck"], steps=2)
+        assert len(grid) == 4
     """
     return specs_of(options)
 
@@ -75,14 +78,17 @@ def specs(**options: Option) -> list[Spec]:
 def spec(out: str | Path | None = None, **options: Option) -> Spec:
     """Return the spec of one run; `out` is the folder that its results are written to. Raises
     UsageError, also if the options describe several runs.
+
+        delayed = spec(np=64, plan="nccl-2.27.7", hop_delay="5ms", out="out/delayed")
+        assert delayed.hop_delay_s == 0.005
     """
-    found = specs(**options)
-    if len(found) != 1:
-        raise UsageError(f"these options make {len(found)} runs: expected one, of specs()")
-    return found[0] if out is None else msgspec.structs.replace(found[0], out=str(out))
+    combinations = specs(**options)
+    if len(combinations) != 1:
+        raise UsageError(f"these options make {len(combinations)} runs: expected one, of specs()")
+    return msgspec.structs.replace(combinations[0], out=None if out is None else str(out))
 
 
-def _refuse_loop(name: str) -> None:
+def _reject_running_loop(name: str) -> None:
     """Raise UsageError if an event loop is running in this thread: the function `name` starts a
     loop of its own, and loops cannot be nested.
     """
@@ -102,12 +108,15 @@ def _warn_of_ignored_code() -> None:
 def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     """Run one spec, as `emucoll run` does, and return its result. Raises UsageError if the run is
     impossible on this machine, and HarnessError.
-    """
-    _refuse_loop("run")
-    _warn_of_ignored_code()
-    from emucoll.harness.runtime import run as worlds
 
-    return worlds.run(spec, Callback(progress))
+        result = run(spec(np=64, world="virtual", cluster="ethernet-64"))
+        print(result.total_s if result.ok else result.error.what)
+    """
+    _reject_running_loop("run")
+    _warn_of_ignored_code()
+    from emucoll.harness.runtime.run import run as run_spec
+
+    return run_spec(spec, Callback(progress))
 
 
 def sweep(
@@ -119,22 +128,32 @@ def sweep(
     progress: Progress | None = None,
 ) -> SweepResult:
     """Run each of `specs` `repeat` times, as `emucoll sweep` does, and save every run in the folder
-    `out` as soon as it ends. Raises UsageError, and RunFailed if the sweep was interrupted.
+    `out` as soon as it ends. With `resume`, runs that are stored there are not made again. Raises
+    UsageError, and RunFailed if the sweep was interrupted.
+
+        result = sweep(specs(np="4..64", steps=1), out="out/sizes", repeat=2)
+        for growth in result.laws:
+            print(growth.metric, growth.law)
     """
-    _refuse_loop("sweep")
+    _reject_running_loop("sweep")
     _warn_of_ignored_code()
-    from emucoll.harness.scaling.sweep.run import sweep as run_all
+    from emucoll.harness.scaling.sweep.run import sweep as run_sweep
     from emucoll.harness.scaling.sweep.spec import SweepSpec
 
-    wanted = SweepSpec(runs=tuple(specs), repeat=repeat, seed=seed, out=str(out))
+    sweep_spec = SweepSpec(runs=tuple(specs), repeat=repeat, seed=seed, out=str(out))
     reporter = Callback(progress)
-    return run_all(wanted, resume, lambda what, share, _: reporter.step("sweep", share, what, None))
+    return run_sweep(
+        sweep_spec, resume, lambda detail, share, _: reporter.step("sweep", share, detail, None)
+    )
 
 
 def law(metric: str, results: Sequence[RunResult]) -> Law:
     """Return how `metric` (`ranks.messages`, `store.cpu_s` …) grows with the number of ranks.
     `results` are runs of five sizes or more, one or several of each size. Raises UsageError if the
     runs have no such metric.
+
+        results = [run(size) for size in specs(np="4..64", formation="nccl-root", steps=1)]
+        assert law("root.connections", results).law == "n"
     """
     from emucoll.harness.scaling.sweep.run import law_of_runs
 
@@ -143,15 +162,19 @@ def law(metric: str, results: Sequence[RunResult]) -> Law:
 
 def compare(base: Operand, candidate: Operand, force: bool = False) -> CompareResult:
     """Compare two runs or two sweeps, as `emucoll compare` does. Each operand is a result or the
-    path where one was saved. Raises UsageError.
+    path where one was saved. `force` compares times even between two machines. Raises UsageError.
+
+        ring, bruck = (run(spec(np=16, allgather=name)) for name in ("ring", "bruck"))
+        for row in compare(ring, bruck).rows:
+            print(row.metric, row.ratio, row.verdict)
     """
     from emucoll.harness.scaling.compare.operands import Pair
     from emucoll.harness.scaling.compare.runs import compare_runs
 
-    return compare_runs(Pair(_runs(base), _runs(candidate)), force)
+    return compare_runs(Pair(_load_runs(base), _load_runs(candidate)), force)
 
 
-def _runs(operand: Operand) -> "Runs":
+def _load_runs(operand: Operand) -> "Runs":
     """Return the runs that an operand of `compare` stands for. Raises UsageError if its path holds
     neither a run nor a sweep.
     """
@@ -161,10 +184,10 @@ def _runs(operand: Operand) -> "Runs":
         return Runs("a run", [operand], is_sweep=False)
     if isinstance(operand, SweepResult):
         return Runs("a sweep", operand.points, is_sweep=True)
-    found = runs_in(str(operand))
-    if found is None:
+    runs = runs_in(str(operand))
+    if runs is None:
         raise UsageError(f"{str(operand)!r} holds no run and no sweep")
-    return found
+    return runs
 
 
 def check(
@@ -178,16 +201,22 @@ def check(
     inconclusive. The code is compared with the git revision `base`, or without one with the
     baseline that is stored beside the file. `hosts` are `launcher` and the options that go with it.
     Raises UsageError.
+
+        result = check("checks/mine.toml", base="main")
+        failed = [gate.name for gate in result.gates if gate.verdict == "fail"]
     """
     from emucoll.harness.scaling.check.run import check as run_check
 
     _warn_of_ignored_code()
-    wanted = file if isinstance(file, CheckSpec) else read_check(str(file))
+    check_spec = file if isinstance(file, CheckSpec) else read_check(str(file))
     if unknown := sorted(hosts.keys() - set(launch.OPTIONS)):
         raise UsageError(f"unknown option {unknown[0]!r}: expected {', '.join(launch.OPTIONS)}")
-    wanted = wanted.on_hosts(specs(np=1, **hosts)[0].launch)
-    baseline = None if base is not None else load_baseline(wanted, baseline_path(wanted.file))
+    # A spec of one rank is made only to parse the options about hosts.
+    check_spec = check_spec.on_hosts(specs(np=1, **hosts)[0].launch)
+    baseline = load_baseline(check_spec, baseline_path(check_spec.file)) if base is None else None
     reporter = Callback(progress)
-    return run_check(
-        wanted, base, baseline, force, lambda what, share: reporter.step("check", share, what, None)
-    )
+
+    def show_progress(detail: str, share: float) -> None:
+        reporter.step("check", share, detail, None)
+
+    return run_check(check_spec, base, baseline, force, show_progress)

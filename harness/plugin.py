@@ -21,13 +21,20 @@ class Emucoll:
     """The value of the fixture `emucoll`. A run that fails makes the test fail, with the reason."""
 
     def run(self, **options: "Option") -> "RunResult":
-        """Run one spec and return its result (for the options see `emucoll.harness.api.spec`)."""
+        """Run one spec and return its result. The options are those of `emucoll.api.spec`.
+
+        result = emucoll.run(np=16, formation="tcpstore", steps=1)
+        assert result.work.store.connections == 16
+        """
         (result,) = self.runs(**options)
         return result
 
     def runs(self, **options: "Option") -> "list[RunResult]":
-        """Run every combination of the options and return the results in the same order (see
-        `emucoll.harness.api.specs`).
+        """Run every combination of the options, and return the results in the order of
+        `emucoll.api.specs`.
+
+            small, large = emucoll.runs(np=[16, 32], steps=1)
+            assert large.work.store.requests > small.work.store.requests
         """
         from emucoll.harness import api
         from emucoll.harness.report.failure import render_failure
@@ -41,7 +48,11 @@ class Emucoll:
         return results
 
     def law(self, metric: str, runs: "list[RunResult]") -> "Law":
-        """Return how a metric grows over these runs (see `emucoll.harness.api.law`)."""
+        """Return how a metric grows over runs of five sizes or more; see `emucoll.api.law`.
+
+        runs = emucoll.runs(np="4..64", formation="nccl-root", steps=1)
+        assert emucoll.law("root.connections", runs).law == "n"
+        """
         from emucoll.harness import api
 
         return api.law(metric, runs)
@@ -49,7 +60,13 @@ class Emucoll:
 
 @pytest.fixture(scope="session")
 def emucoll() -> Emucoll:
-    """Run emucoll from tests, with the methods `run`, `runs` and `law`."""
+    """Run emucoll from tests, with the methods `run`, `runs` and `law`.
+
+    For example:
+
+        def test_every_block_is_right(emucoll):
+            assert emucoll.run(np=16, allgather="ring").wrong == 0
+    """
     return Emucoll()
 
 
