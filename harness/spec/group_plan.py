@@ -24,7 +24,7 @@ from emucoll.wire.nccl import root_ranks
 
 
 class GroupRoot(NamedTuple):
-    """One root of a group."""
+    """One bootstrap root of a group of `nranks`: number `iroot` of `nroots`, as NCCL counts."""
 
     nranks: int
     iroot: int
@@ -35,7 +35,9 @@ class GroupRoot(NamedTuple):
 
 @dataclass(frozen=True)
 class GroupPlan:
-    """The groups of a spec. `plan` and `extent` are those of all ranks."""
+    """How the process groups of a spec are initialized. `plan` and `extent` are those of the
+    parent communicator, which has all ranks.
+    """
 
     spec: Spec
     plan: Plan
@@ -54,14 +56,14 @@ class GroupPlan:
     @cached_property
     def formation(self) -> Formation | None:
         """The formation of the groups' rings; None for a split, which uses its parent."""
-        of_all, init = self.plan.formation, self.spec.group_init
+        parent, init = self.plan.formation, self.spec.group_init
         if init in ("split", "split_group"):
             return None
-        if init == "ncclx" or (self.is_called and isinstance(of_all, TcpStoreRing)):
+        if init == "ncclx" or (self.is_called and isinstance(parent, TcpStoreRing)):
             return FORMATIONS["tcpstore"]
-        if isinstance(of_all, NcclMultiRoot) and not self.is_called:
-            return NcclRoot(of_all.check_in, of_all.tries)
-        return of_all if isinstance(of_all, NcclRoot) else NcclRoot()
+        if isinstance(parent, NcclMultiRoot) and not self.is_called:
+            return NcclRoot(parent.check_in, parent.tries)
+        return parent if isinstance(parent, NcclRoot) else NcclRoot()
 
     @cached_property
     def pytorch(self) -> PyTorchStart:
@@ -71,13 +73,19 @@ class GroupPlan:
     @property
     def servers(self) -> tuple[str, ...]:
         """The kinds of servers that the groups need."""
-        needs_store = self.is_called or self.spec.group_init == "ncclx"
-        return ("root",) * bool(self.roots) + ("store",) * needs_store
+        servers = ["root"] if self.roots else []
+        if self.is_called or self.spec.group_init == "ncclx":
+            servers.append("store")
+        return tuple(servers)
 
     def has_communicator(self, kind: GroupKind, size: int) -> bool:
-        """Return whether a group of this kind with `size` ranks is initialized."""
+        """Return whether a group of this kind with `size` ranks is initialized. With PyTorch's ways
+        of initialization, groups of one rank and groups that are never used are not.
+        """
+        if not self.is_whole:
+            return True
         used = self.spec.used_groups
-        return not self.is_whole or (size > 1 and (used is None or kind.name in used))
+        return size > 1 and (used is None or kind.name in used)
 
     @cached_property
     def initialized(self) -> tuple[GroupKind, ...]:
@@ -103,27 +111,32 @@ class GroupPlan:
         return tuple(roots)
 
     def calls(self, kind: GroupKind, call_s: float, attempt: int = 0) -> Calls:
-        """Return the calls of `new_group` for one kind."""
+        """Return the `new_group` calls that create the groups of one kind; each takes `call_s`."""
         spec = self.spec
-        first = 1 + sum(each.count for each in spec.groups[: spec.groups.index(kind)])
+        # PyTorch names groups by counting them, and the default group is number 0.
+        first = 1 + sum(earlier.count for earlier in spec.groups[: spec.groups.index(kind)])
         names = range(first, first + kind.count)
         return Calls(names, spec.nranks, spec.group_callers, spec.group_barrier, call_s, attempt)
 
     def extent_of(self, members: Sequence[int]) -> Extent:
-        """Return the extent of a group."""
-        by_host = Counter(map(self.extent.host_map.host_of, members))
-        return Extent(len(members), shortest_form((*by_host.values(),)), self.extent.channels)
+        """Return the sizes on which a group's local work depends: its ranks, hosts and channels."""
+        ranks_by_host = Counter(map(self.extent.host_map.host_of, members))
+        ranks_per_host = shortest_form(tuple(ranks_by_host.values()))
+        return Extent(len(members), ranks_per_host, self.extent.channels)
 
     def steps_of(self, extent: Extent) -> tuple[Step, ...]:
-        """Return the steps that follow a group's formation."""
-        steps = (self.plan if extent.host_map.most > 1 else without_nvls(self.plan)).steps
-        return tuple(step for step in steps if self.is_whole or isinstance(step, Gather))
+        """Return the steps that follow the ring formation of a group of this extent."""
+        shares_hosts = extent.host_map.most > 1  # NVLink multicast needs several ranks on a host
+        plan = self.plan if shares_hosts else without_nvls(self.plan)
+        return tuple(step for step in plan.steps if self.is_whole or isinstance(step, Gather))
 
     @cached_property
     def loops(self) -> dict[str, Local]:
-        """The groups' local work by phase. Each group of a kind has that of the largest."""
+        """The groups' local work by phase. All groups of a kind are charged as the largest one."""
+        if not self.is_whole:
+            return {}
         loops = {}
-        for kind in self.initialized if self.is_whole else ():
+        for kind in self.initialized:
             extent = self.extent_of(kind.largest)
             for local in self.plan.locals:
                 phase = phase_of(kind, local.phase)
@@ -132,13 +145,13 @@ class GroupPlan:
 
 
 def phase_of(kind: GroupKind, phase: str) -> str:
-    """Return the name of a phase when a group of this kind runs it."""
+    """Return the name of a plan's phase when groups of this kind run it: `groups.tp.<phase>`."""
     return f"groups.{kind.name}.{phase.rpartition('.')[2]}"
 
 
 def default_init(plan: str | None) -> GroupInit | None:
     """Return how a plan's release of PyTorch initializes groups; None if the plan has none."""
-    front = None if plan is None else find_plan(plan).front
-    if not isinstance(front, PyTorchStart):
+    framework = None if plan is None else find_plan(plan).front
+    if not isinstance(framework, PyTorchStart):
         return None
-    return "new_group" if front.initializes_groups_at_once else "first_use"
+    return "new_group" if framework.initializes_groups_at_once else "first_use"

@@ -30,7 +30,7 @@ GROUP_INITS: tuple[GroupInit, ...] = (*PYTORCH_INITS, "new", "split", "ncclx")
 
 
 class Membership(NamedTuple):
-    """A rank's place in one kind of groups."""
+    """The group that a rank belongs to, among those of one kind such as `tp`."""
 
     group: int
     """The index of the rank's group among the groups of this kind."""
@@ -60,7 +60,7 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="gri
 
     @property
     def largest(self) -> Sequence[int]:
-        """The ranks of a group of `size`."""
+        """The ranks of the largest group."""
         return self.members(0)
 
     def members(self, index: int) -> Sequence[int]:
@@ -70,14 +70,14 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="gri
         return range(first, first + self.stride * self.size, self.stride)
 
     def of(self, rank: int) -> Membership:
-        """Return a rank's place."""
+        """Return the group that a rank belongs to, and its position there."""
         outer, rest = divmod(rank, self.stride * self.size)
         position, inner = divmod(rest, self.stride)
         index = outer * self.stride + inner
         return Membership(index, position, self.members(index))
 
     def places(self, ranks: range) -> dict[int, Membership]:
-        """Return the places of these ranks."""
+        """Return the membership of each of these ranks."""
         return {rank: self.of(rank) for rank in ranks}
 
 
@@ -104,7 +104,7 @@ class Listed(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="l
 
     @property
     def largest(self) -> Sequence[int]:
-        """The ranks of a group of `size`."""
+        """The ranks of the largest group."""
         return max(self.groups, key=len)
 
     def members(self, index: int) -> Sequence[int]:
@@ -112,8 +112,8 @@ class Listed(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="l
         return self.groups[index]
 
     def places(self, ranks: range) -> dict[int, Membership]:
-        """Return the places of these ranks, without those that are in no group."""
-        return _places(self.groups, ranks)
+        """Return the membership of each of these ranks that is in a group."""
+        return _memberships(self.groups, ranks)
 
 
 class Axis(NamedTuple):
@@ -149,25 +149,26 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="mes
 
     @property
     def largest(self) -> Sequence[int]:
-        """The ranks of a group of `size`."""
+        """The ranks of the largest group."""
         return self.members(0)
 
     def members(self, index: int) -> Sequence[int]:
         """Return the ranks of one group."""
-        ranks = [0]
+        first_rank = 0
         for size, stride in self.across:
             index, coordinate = divmod(index, size)
-            ranks[0] += coordinate * stride
+            first_rank += coordinate * stride
+        ranks = [first_rank]
         for size, stride in self.within:
             ranks = [rank + step * stride for step in range(size) for rank in ranks]
         return ranks
 
     def places(self, ranks: range) -> dict[int, Membership]:
-        """Return the places of these ranks, without those that are in no group."""
-        return _places(map(self.members, range(self.count)), ranks)
+        """Return the membership of each of these ranks that is in a group."""
+        return _memberships(map(self.members, range(self.count)), ranks)
 
 
-def _places(groups: Iterable[Sequence[int]], ranks: range) -> dict[int, Membership]:
+def _memberships(groups: Iterable[Sequence[int]], ranks: range) -> dict[int, Membership]:
     return {
         rank: Membership(index, position, members)
         for index, members in enumerate(groups)
@@ -184,29 +185,33 @@ _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,31}", re.ASCII)
 _DIMENSION = re.compile(rf"(?P<name>{_NAME.pattern})\s*=\s*(?P<size>\d[^=]*)", re.ASCII)
 
 
-def parse_groups(text: str, typed: str | None = None) -> tuple[GroupKind, ...]:
+def parse_groups(text: str, user_text: str | None = None) -> tuple[GroupKind, ...]:
     """Parse `tp=8,pp=16,dp=32`, or the name of a JSON file with {"tp": [[0, 1], [2, 3]], …}. Raises
-    UsageError, which quotes `typed` if `text` was made from that.
+    UsageError, which quotes `user_text` if `text` was made from that.
     """
     if not text.strip():
         raise UsageError(
             "--groups is empty: expected NAME=SIZE,…, as in tp=8,pp=16,dp=32, or a file"
         )
     parts = [part.strip() for part in strip_thousands_commas(text).split(",")]
-    found = [match for match in map(_DIMENSION.fullmatch, parts) if match is not None]
-    typed = typed or text
-    if len(found) == len(parts):
-        return _parse_grid([(match["name"], parse_count(match["size"])) for match in found], typed)
+    matches = [match for match in map(_DIMENSION.fullmatch, parts) if match is not None]
+    user_text = user_text or text
+    if len(matches) == len(parts):
+        return _parse_grid(
+            [(match["name"], parse_count(match["size"])) for match in matches], user_text
+        )
     if ("=" in text or len(text) > _MAX_PATH_LENGTH) and not os.path.exists(text):
-        raise UsageError(f"--groups {quoted(typed)}: expected NAME=SIZE,…, as in tp=8,pp=16,dp=32")
+        raise UsageError(
+            f"--groups {quoted(user_text)}: expected NAME=SIZE,…, as in tp=8,pp=16,dp=32"
+        )
     return _parse_listed(text)
 
 
 def _parse_grid(dimensions: list[tuple[str, int]], text: str) -> tuple[GroupKind, ...]:
     """Return the groups along each dimension of a grid. Raises UsageError, which quotes `text`."""
-    if (twice := first_repeated(name for name, _ in dimensions)) is not None:
+    if (duplicate := first_repeated(name for name, _ in dimensions)) is not None:
         raise UsageError(
-            f"--groups {quoted(text)}: {twice} is named twice: name each dimension once"
+            f"--groups {quoted(text)}: {duplicate} is named twice: name each dimension once"
         )
     if any(size < 1 for _, size in dimensions):
         raise UsageError(f"--groups {quoted(text)}: sizes are 1 and more")
@@ -226,11 +231,11 @@ def grid_of(sizes: dict[str, int]) -> tuple[Grid, ...]:
 
 
 def _with_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return an object of a JSON text as a dict. Raises UsageError for a kind of groups that is
-    there twice.
+    """Build a JSON object, as `object_pairs_hook`. Raises UsageError for a duplicate key, which
+    `json` would silently overwrite.
     """
-    if (twice := first_repeated(name for name, _ in pairs)) is not None:
-        raise UsageError(f"the kind {quoted(twice)} is there twice: name each once")
+    if (duplicate := first_repeated(name for name, _ in pairs)) is not None:
+        raise UsageError(f"the kind {quoted(duplicate)} is there twice: name each once")
     return dict(pairs)
 
 
@@ -243,10 +248,10 @@ def _parse_listed(path: str) -> tuple[GroupKind, ...]:
         raise UsageError(
             f"{error}; expected NAME=SIZE,…, as in tp=8,pp=16,dp=32, or a file"
         ) from None
-    read = parse_json(text, where, object_pairs_hook=_with_unique_keys)
+    content = parse_json(text, where, object_pairs_hook=_with_unique_keys)
     try:
         # Not strict: other programs write ranks as 1.0 or "1".
-        kinds = msgspec.convert(read, dict[str, list[list[int]]], strict=False)
+        kinds = msgspec.convert(content, dict[str, list[list[int]]], strict=False)
     except msgspec.ValidationError as error:
         raise UsageError(
             f'{where}: expected JSON such as {{"tp": [[0, 1], [2, 3]]}}: {error}'
@@ -283,7 +288,7 @@ def check_groups(kinds: tuple[GroupKind, ...], nranks: int) -> None:
 
 def _check_listed(kind: Listed, nranks: int) -> None:
     """Raise UsageError for ranks that do not exist, and for groups that overlap."""
-    seen: dict[int, int] = {}
+    group_of_rank: dict[int, int] = {}
     for index, members in enumerate(kind.groups):
         for rank in members:
             if not 0 <= rank < nranks:
@@ -291,14 +296,18 @@ def _check_listed(kind: Listed, nranks: int) -> None:
                     f"--groups: {kind.name} group {index} has rank {rank}, which is none of 0 to "
                     f"{nranks - 1}"
                 )
-            if rank in seen:
-                other = f"groups {seen[rank]} and {index}"
-                where = other if seen[rank] != index else f"group {index} twice"
+            if rank in group_of_rank:
+                is_same_group = group_of_rank[rank] == index
+                where = (
+                    f"group {index} twice"
+                    if is_same_group
+                    else f"groups {group_of_rank[rank]} and {index}"
+                )
                 raise UsageError(
                     f"--groups: rank {rank} is in {kind.name} {where}: groups of a kind must not "
                     "overlap"
                 )
-            seen[rank] = index
+            group_of_rank[rank] = index
 
 
 def format_groups(kinds: tuple[GroupKind, ...]) -> str:

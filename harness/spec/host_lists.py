@@ -1,6 +1,6 @@
 """Lists and files of hosts, as users type them and as Slurm, MPI, PBS, LSF and SGE write them.
 
-Only the names matter. The numbers of slots are ignored, since hosts get ranks by what they hold.
+Only the names matter. The numbers of slots are ignored, since the hosts' limits place the ranks.
 """
 
 import ipaddress
@@ -54,44 +54,45 @@ def parse_hosts(text: str) -> tuple[str, ...]:
     return tuple(names)
 
 
-def expand_hosts(text: str, called: str) -> Iterator[str]:
+def expand_hosts(text: str, error_prefix: str) -> Iterator[str]:
     """Yield the names in a list, with ranges written as Slurm does. Raises UsageError, which begins
-    with `called`.
+    with `error_prefix`.
     """
-    waiting = _WORD.findall(text)[::-1]
+    pending = _WORD.findall(text)[::-1]  # a stack, with the next word on top
     for _ in range(MAX_LISTED):
-        while waiting and (found := _RANGE.fullmatch(waiting[-1])) is not None:
-            numbers = reversed(_numbers_of(found[2], called))
-            waiting[-1:] = [f"{found[1]}{number}{found[3]}" for number in numbers]
-        if not waiting:
+        while pending and (match := _RANGE.fullmatch(pending[-1])) is not None:
+            prefix, ranges, suffix = match.groups()  # the suffix may have further ranges
+            numbers = reversed(_expand_ranges(ranges, error_prefix))
+            pending[-1:] = [f"{prefix}{number}{suffix}" for number in numbers]
+        if not pending:
             return
-        word = waiting.pop()
+        word = pending.pop()
         if not _HOST.fullmatch(name := _without_slots(word)):
-            raise UsageError(f"{called}: {quoted(word)} is no name of a host")
+            raise UsageError(f"{error_prefix}: {quoted(word)} is no name of a host")
         yield name
-    if waiting:
-        raise UsageError(f"{called}: there are more than {MAX_LISTED:,} names")
+    if pending:
+        raise UsageError(f"{error_prefix}: there are more than {MAX_LISTED:,} names")
 
 
 def _within_limit(names: Iterable[str]) -> Iterator[str]:
     """Yield the names. Raises UsageError as soon as there are too many."""
-    different: set[str] = set()
+    distinct: set[str] = set()
     for count, name in enumerate(names):
-        different.add(name)
-        if len(different) > MAX_HOSTS or count >= MAX_LISTED:
+        distinct.add(name)
+        if len(distinct) > MAX_HOSTS or count >= MAX_LISTED:
             raise UsageError(f"there are more than {MAX_HOSTS} hosts: name fewer with --hosts")
         yield name
 
 
-def _numbers_of(ranges: str, called: str) -> list[str]:
+def _expand_ranges(ranges: str, error_prefix: str) -> list[str]:
     """Return the numbers of `01-03,7` with their leading zeros. Raises UsageError."""
     numbers: list[str] = []
     for part in ranges.split(","):
         first, _, last = part.partition("-")
-        some = range(int(first), int(last or first) + 1)
-        if not some or len(numbers) + len(some) > MAX_LISTED:
-            raise UsageError(f"{called}: [{part}] is no range of 1 to {MAX_HOSTS} hosts")
-        numbers += [str(number).zfill(len(first)) for number in some]
+        span = range(int(first), int(last or first) + 1)
+        if not span or len(numbers) + len(span) > MAX_LISTED:
+            raise UsageError(f"{error_prefix}: [{part}] is no range of 1 to {MAX_HOSTS} hosts")
+        numbers += [str(number).zfill(len(first)) for number in span]
     return numbers
 
 
@@ -99,12 +100,12 @@ def _without_slots(word: str) -> str:
     """Return a host without its number of slots. An IPv6 address has one only if it is in brackets,
     as in `[fd00::1]:8`.
     """
-    found = _WITH_SLOTS.fullmatch(word)
-    if found is None or int(found["slots"] or 0) > MAX_SLOTS:
+    match = _WITH_SLOTS.fullmatch(word)
+    if match is None or int(match["slots"] or 0) > MAX_SLOTS:
         return word
-    if found["address"] and not _is_ipv6(found["address"]):
+    if match["address"] and not _is_ipv6(match["address"]):
         return word
-    return f"{found['user'] or ''}{found['address'] or found['name']}"
+    return f"{match['user'] or ''}{match['address'] or match['name']}"
 
 
 def _is_ipv6(text: str) -> bool:
@@ -119,13 +120,14 @@ def _hosts_in_file(path: str) -> Iterator[str]:
     """Yield the hosts that a file names, with repetitions. Raises UsageError."""
     lines = read_text(path, f"--hosts {path}").splitlines()
     rows = [(number, _IGNORED.sub("", line)) for number, line in enumerate(lines, 1)]
+    # Empty lines, and rules such as `-----`, are dropped.
     rows = [(number, line) for number, line in rows if re.search(r'[^\s,;"=-]', line)]
     for index, (_, line) in enumerate(rows):
         if (column := _host_column(line)) is not None:
             if len(_cells(line)) > 1:  # what stands above the header of a table is a title
                 yield from _hosts_in_table(rows[index + 1 :], column, path)
                 return
-            if index == 0:
+            if index == 0:  # the header of a single column
                 rows = rows[1:]
                 break
         if len(line.split()) == 1 and re.search(r"\d", line):
@@ -139,25 +141,27 @@ def _hosts_in_file(path: str) -> Iterator[str]:
 
 def _host_column(line: str) -> int | None:
     """Return the column of the hosts if this line is the header of a table, else None."""
+    if re.search(r"\d", line):
+        return None
     cells = _cells(line)
-    if not re.search(r"\d", line):
-        for title in (_HOST_COLUMN, _OTHER_HOST_COLUMN):
-            # In the output of sinfo, NODES is a count and NODELIST has the names.
-            for column in sorted(range(len(cells)), key=lambda at: cells[at].lower() == "nodes"):
-                if title.fullmatch(cells[column].removesuffix(":")):
-                    return column
+    # NODES is tried last: in the output of sinfo it is a count, and NODELIST has the names.
+    columns = sorted(range(len(cells)), key=lambda column: cells[column].lower() == "nodes")
+    for title in (_HOST_COLUMN, _OTHER_HOST_COLUMN):
+        for column in columns:
+            if title.fullmatch(cells[column].removesuffix(":")):
+                return column
     return None
 
 
 def _hosts_in_table(rows: Iterable[tuple[int, str]], column: int, path: str) -> Iterator[str]:
     """Yield the hosts in one column of numbered lines. Raises UsageError."""
     for number, line in rows:
-        called, cells = f"--hosts {path}, line {number}", _cells(line)
+        error_prefix, cells = f"--hosts {path}, line {number}", _cells(line)
         if cells[0].lower() == "total":
             continue  # a spreadsheet's sums
         if len(cells) <= column or not cells[column]:
-            raise UsageError(f"{called}: column {column + 1}, which has the hosts, is empty")
-        yield from expand_hosts(cells[column], called)
+            raise UsageError(f"{error_prefix}: column {column + 1}, which has the hosts, is empty")
+        yield from expand_hosts(cells[column], error_prefix)
 
 
 def _cells(line: str) -> list[str]:

@@ -47,9 +47,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         """The kind of launcher."""
         if self.launcher.startswith("attach:"):
             return "attach"
-        return (
-            "slurm" if self.launcher == "slurm" else "ray" if self.launcher == "ray" else "command"
-        )
+        if self.launcher == "slurm":
+            return "slurm"
+        return "ray" if self.launcher == "ray" else "command"
 
     def __str__(self) -> str:
         """Return the launcher and the hosts, for the name of a series."""
@@ -62,10 +62,12 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(f"{_flag(name)}={values[name]}" for name in OPTIONS if values[name])
 
 
-def refuse_attach(launch: Launch | None, what: str) -> None:
-    """Raise UsageError if `what`, which makes several runs, is to have hosts that attach."""
+def refuse_attach(launch: Launch | None, command: str) -> None:
+    """Reject `--launcher attach` for a command that starts several runs; `command` names it."""
     if launch is not None and launch.kind == "attach":
-        raise UsageError(f"{what}: hosts that attach leave after one run; choose another launcher")
+        raise UsageError(
+            f"{command}: hosts that attach leave after one run; choose another launcher"
+        )
 
 
 def _flag(option: str) -> str:
@@ -101,7 +103,7 @@ def pop_launch(options: dict[str, Any]) -> Launch | None:
 
 
 def _parse_launcher(text: str) -> str:
-    """Return the launcher as a spec has it. Raises UsageError."""
+    """Check the value of `--launcher`, and return its normal form. Raises UsageError."""
     name = text.strip().lower()
     attach = re.fullmatch(r"attach:([0-9]{1,9})", name)
     if name in ("slurm", "ray") or (attach and 1 <= int(attach[1]) <= MAX_HOSTS):

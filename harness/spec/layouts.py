@@ -27,7 +27,7 @@ _OPEN_SIZE = re.compile(r"([\w-]{1,32})\s*=\s*(?:\*|-1\b)")
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
-    """Groups by the degrees of parallelism."""
+    """Process groups, given by the degrees of parallelism and not by their ranks."""
 
     framework: str
     """`megatron`, `torchtitan` or GRID."""
@@ -44,13 +44,13 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def replica(self) -> int:
-        """The product of all dimensions of the dense layers but the growing one."""
-        apart = (self.growing,) if self.framework == GRID else (self.growing, "ep", "etp")
-        return math.prod(size for name, size in self.sizes.items() if name not in apart)
+        """The ranks of one replica of the dense layers: the product of their fixed dimensions."""
+        excluded = (self.growing,) if self.framework == GRID else (self.growing, "ep", "etp")
+        return math.prod(size for name, size in self.sizes.items() if name not in excluded)
 
     @property
     def expert_replica(self) -> int:
-        """The ranks that hold each expert once, in every replica that is not sharded."""
+        """The ranks of one replica of the expert layers: the product of their fixed dimensions."""
         names = () if self.framework == GRID else ("etp", "ep", "pp", "dp_replicate")
         return math.prod(self.sizes.get(name, 1) for name in names)
 
@@ -66,20 +66,25 @@ Grouping: TypeAlias = Layout | tuple[GroupKind, ...]
 
 def parse_grouping(text: str) -> Grouping:
     """Parse `megatron:tp=8,pp=16`, `tp=8,dp=*`, or what `parse_groups` does. Raises UsageError."""
-    named, left_open = _FRAMEWORK.fullmatch(text), _OPEN_SIZE.findall(text)
-    if (bare := text.strip(" :").lower()) in _DIMENSIONS and not os.path.exists(text):
-        raise UsageError(f"--groups {bare} needs the degrees of parallelism: {bare}:tp=8,pp=16")
-    if os.path.exists(text) or not (named or left_open):
+    framework_match, open_dimensions = _FRAMEWORK.fullmatch(text), _OPEN_SIZE.findall(text)
+    if (bare_name := text.strip(" :").lower()) in _DIMENSIONS and not os.path.exists(text):
+        raise UsageError(
+            f"--groups {bare_name} needs the degrees of parallelism: {bare_name}:tp=8,pp=16"
+        )
+    if os.path.exists(text) or not (framework_match or open_dimensions):
         return parse_groups(text)
     where = f"--groups {quoted(text)}"
-    if len(left_open) > 1:
+    if len(open_dimensions) > 1:
         raise UsageError(f"{where}: only one size can follow from the number of ranks")
-    dimensions = named[2].lower().replace("dp_shard", "dp") if named else text
-    kinds = parse_groups(_OPEN_SIZE.sub(r"\1=1", dimensions), typed=text)
-    sizes = {each.name: each.size for each in kinds}
-    if not named:
-        return Layout(framework=GRID, sizes=sizes, growing=left_open[0])
-    framework = named[1].lower()
+    framework, dimensions = GRID, text
+    if framework_match:
+        framework, dimensions = map(str.lower, framework_match.groups())
+        dimensions = dimensions.replace("dp_shard", "dp")  # torchtitan's name for it
+    # An open size is 1 for now; `kinds_of` replaces it when the number of ranks is known.
+    kinds = parse_groups(_OPEN_SIZE.sub(r"\1=1", dimensions), user_text=text)
+    sizes = {kind.name: kind.size for kind in kinds}
+    if not framework_match:
+        return Layout(framework=GRID, sizes=sizes, growing=open_dimensions[0])
     if framework not in _DIMENSIONS:
         raise UsageError(f"{where}: unknown layout: {suggest_name(framework, _DIMENSIONS)}")
     known = _DIMENSIONS[framework]
@@ -92,13 +97,13 @@ def parse_grouping(text: str) -> Grouping:
         raise UsageError(f"{where}: only dp can follow from the number of ranks")
     if framework == "megatron":
         sizes.setdefault("etp", sizes.get("tp", 1))
-    is_open = bool(left_open) or "dp" not in sizes
+    is_open = bool(open_dimensions) or "dp" not in sizes
     return Layout(framework=framework, sizes=dict.fromkeys(known, 1) | sizes, is_open=is_open)
 
 
 def with_any_size(grouping: Grouping) -> Layout | None:
-    """Return the layout for other numbers of ranks, in which `dp` grows, or else the last
-    dimension. None for the lists of a file.
+    """Return a layout that fits other numbers of ranks too, because `dp` grows, or else the last
+    dimension. Returns None for groups that a file lists rank by rank.
     """
     if isinstance(grouping, Layout):
         return msgspec.structs.replace(grouping, is_open=True)
@@ -119,14 +124,16 @@ def kinds_of(grouping: Grouping, nranks: int) -> tuple[GroupKind, ...]:
     if grouping.framework == GRID:
         return grid_of(sizes)
     sizes["edp"] = nranks // grouping.expert_replica
-    return _megatron(sizes) if grouping.framework == "megatron" else _torchtitan(sizes)
+    if grouping.framework == "megatron":
+        return _megatron_groups(sizes)
+    return _torchtitan_groups(sizes)
 
 
 def _check_fit(layout: Layout, nranks: int) -> None:
     """Raise UsageError unless the layout has exactly so many ranks."""
     unit, given = layout.unit, layout.sizes[layout.growing]
     if nranks % unit or nranks < unit:
-        experts = f", of its experts {layout.expert_replica}" * (unit > layout.replica)
+        experts = f", of its experts {layout.expert_replica}" if unit > layout.replica else ""
         raise UsageError(
             f"--groups: a replica of the model has {layout.replica} ranks{experts}, and {nranks} "
             f"ranks are no whole number of them: expected a multiple of {unit}, as in -np "
@@ -140,61 +147,61 @@ def _check_fit(layout: Layout, nranks: int) -> None:
         )
 
 
-def _axes(sizes: dict[str, int], order: str) -> dict[str, Axis]:
+def _make_axes(sizes: dict[str, int], order: str) -> dict[str, Axis]:
     """Return the axes of a grid whose first dimension in `order` varies fastest."""
     grid = grid_of({name: sizes[name] for name in order.split()})
-    return {each.name: Axis(each.size, each.stride) for each in grid}
+    return {kind.name: Axis(kind.size, kind.stride) for kind in grid}
 
 
-def _along(axes: dict[str, Axis], dimensions: str, name: str = "") -> Mesh:
-    """Return the groups whose members differ in these dimensions, such as `dp-cp`, alone."""
+def _groups_along(axes: dict[str, Axis], dimensions: str, name: str = "") -> Mesh:
+    """Return the groups whose members differ only in these dimensions, such as `dp-cp`."""
     inner = dimensions.split("-")
     return Mesh(
         name=name or dimensions,
-        within=tuple(axis for each, axis in axes.items() if each in inner),
-        across=tuple(axis for each, axis in axes.items() if each not in inner),
+        within=tuple(axis for dimension, axis in axes.items() if dimension in inner),
+        across=tuple(axis for dimension, axis in axes.items() if dimension not in inner),
     )
 
 
-def _megatron(sizes: dict[str, int]) -> tuple[Mesh, ...]:
+def _megatron_groups(sizes: dict[str, int]) -> tuple[Mesh, ...]:
     """Return Megatron's groups. It makes all of them, even those of one rank."""
-    dense, experts = _axes(sizes, "tp cp dp pp"), _axes(sizes, "etp ep edp pp")
-    stages, pipelines = dense["pp"], _along(dense, "pp").across
+    dense, experts = _make_axes(sizes, "tp cp dp pp"), _make_axes(sizes, "etp ep edp pp")
+    stages, pipelines = dense["pp"], _groups_along(dense, "pp").across
     first_and_last = (Axis(2, (stages.size - 1) * stages.stride),) if stages.size > 1 else ()
     return (
-        *(_along(dense, each) for each in ("dp-cp", "dp", "cp", "tp-pp", "tp", "pp")),
+        *(_groups_along(dense, dims) for dims in ("dp-cp", "dp", "cp", "tp-pp", "tp", "pp")),
         Mesh(name="embedding", within=first_and_last, across=pipelines),
         Mesh(name="position-embedding", within=(), across=pipelines),
-        *(_along(dense, each) for each in ("tp-dp-cp", "tp-dp", "tp-cp")),
-        *(_along(experts, each) for each in ("ep", "etp", "etp-ep", "etp-ep-pp", "edp")),
-        _along(dense, "tp-cp-dp-pp", "optimizer"),
+        *(_groups_along(dense, dims) for dims in ("tp-dp-cp", "tp-dp", "tp-cp")),
+        *(_groups_along(experts, dims) for dims in ("ep", "etp", "etp-ep", "etp-ep-pp", "edp")),
+        _groups_along(dense, "tp-cp-dp-pp", "optimizer"),
     )
 
 
-def _torchtitan(sizes: dict[str, int]) -> tuple[Mesh, ...]:
+def _torchtitan_groups(sizes: dict[str, int]) -> tuple[Mesh, ...]:
     """Return the groups of torchtitan's meshes for data, loss, dense layers and experts. An axis of
     one rank or of all needs none. Raises UsageError if none is left.
     """
-    dense = _axes(sizes, "tp cp dp dp_replicate pp")
-    experts = _axes(sizes, "etp ep edp dp_replicate pp")
+    dense = _make_axes(sizes, "tp cp dp dp_replicate pp")
+    experts = _make_axes(sizes, "etp ep edp dp_replicate pp")
     kinds = (
-        _along(dense, "pp"),
-        _along(dense, "dp-dp_replicate", "batch"),
-        _along(dense, "cp"),
-        _along(dense, "tp"),
-        _along(dense, "cp-dp-dp_replicate", "loss"),
-        _along(dense, "pp", "dense-pp"),
-        _along(dense, "dp_replicate"),
-        _along(dense, "cp-dp", "fsdp"),
-        _along(dense, "tp", "dense-tp"),
-        _along(experts, "pp", "sparse-pp"),
-        _along(experts, "dp_replicate", "sparse-dp_replicate"),
-        *([_along(experts, "edp", "efsdp")] if sizes["ep"] > 1 else []),
-        _along(experts, "ep"),
-        _along(experts, "etp"),
+        _groups_along(dense, "pp"),
+        _groups_along(dense, "dp-dp_replicate", "batch"),
+        _groups_along(dense, "cp"),
+        _groups_along(dense, "tp"),
+        _groups_along(dense, "cp-dp-dp_replicate", "loss"),
+        _groups_along(dense, "pp", "dense-pp"),
+        _groups_along(dense, "dp_replicate"),
+        _groups_along(dense, "cp-dp", "fsdp"),
+        _groups_along(dense, "tp", "dense-tp"),
+        _groups_along(experts, "pp", "sparse-pp"),
+        _groups_along(experts, "dp_replicate", "sparse-dp_replicate"),
+        *([_groups_along(experts, "edp", "efsdp")] if sizes["ep"] > 1 else []),
+        _groups_along(experts, "ep"),
+        _groups_along(experts, "etp"),
     )
-    if real := tuple(kind for kind in kinds if kind.size > 1 and kind.count > 1):
-        return real
+    if needed := tuple(kind for kind in kinds if kind.size > 1 and kind.count > 1):
+        return needed
     raise UsageError(
         "--groups: with a single dimension torchtitan uses the communicator of all ranks, and "
         "makes no group: leave --groups out"

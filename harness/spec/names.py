@@ -11,21 +11,20 @@ from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.releases import registered_name
 
-_CUSTOM_NAME_HINT = "module:name is your own"
 
-
-def refuse_unknown(what: Literal["plan", "formation", "AllGather"], name: str) -> None:
+def refuse_unknown(kind: Literal["plan", "formation", "AllGather"], name: str) -> None:
     """Raise UsageError for an unknown name, and suggest the nearest known one. A name of the form
     `module:name`, which is the user's own, is checked elsewhere.
     """
     if is_path(name):
         return
-    if what == "plan":
-        if registered_name(name.removesuffix(MULTIROOT)) is None:
-            raise UsageError(
-                f"{unknown_name_error(what, name, PLANS, MULTIROOT)}; {_CUSTOM_NAME_HINT}"
-            )
-        return
-    registry = FORMATIONS if what == "formation" else ALLGATHERS
-    if name not in registry:
-        raise UsageError(f"{unknown_name_error(what, name, registry)}; {_CUSTOM_NAME_HINT}")
+    if kind == "plan":
+        if registered_name(name.removesuffix(MULTIROOT)) is not None:
+            return
+        error = unknown_name_error(kind, name, PLANS, MULTIROOT)
+    else:
+        registry = FORMATIONS if kind == "formation" else ALLGATHERS
+        if name in registry:
+            return
+        error = unknown_name_error(kind, name, registry)
+    raise UsageError(f"{error}; module:name is your own")

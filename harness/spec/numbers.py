@@ -10,7 +10,7 @@ return how it was understood.
 import re
 from collections.abc import Callable, Hashable, Iterable
 from fractions import Fraction
-from itertools import chain, pairwise
+from itertools import chain
 from typing import NamedTuple, TypeVar
 
 from emucoll.errors import UsageError
@@ -62,19 +62,27 @@ def parse_quantities(text: str) -> list[Quantity]:
     """Return the quantities that make up a text such as `1h 30min`. The list is empty if any part
     of the text is no quantity.
     """
-    rest = normalize_text(text).strip()
-    if len(rest) > _MAX_CHARACTERS:
+    written = normalize_text(text).strip()
+    if len(written) > _MAX_CHARACTERS:
         return []
-    found: list[Quantity] = []
+    quantities: list[Quantity] = []
     end = 0
-    while end < len(rest):
-        match = _QUANTITY.match(rest, end)
-        if match is None or (found and match["sign"]):
+    while end < len(written):
+        match = _QUANTITY.match(written, end)
+        if match is None or (quantities and match["sign"]):
             return []
         number = Fraction(re.sub("[,_']", "", match["number"]))
-        found.append(Quantity(-number if match["sign"] == "-" else number, match["unit"]))
+        quantities.append(Quantity(-number if match["sign"] == "-" else number, match["unit"]))
         end = match.end()
-    return found
+    return quantities
+
+
+def _parse_exact_number(text: str) -> Fraction | None:
+    """Return the value of one number, which K, M, G or T may follow; None for any other text."""
+    match parse_quantities(text):
+        case [(number, unit)] if not unit or unit.upper() in MULTIPLES:
+            return number * MULTIPLES.get(unit.upper(), 1)
+    return None
 
 
 def parse_count(text: str) -> int:
@@ -87,13 +95,11 @@ def parse_count(text: str) -> int:
         raise UsageError(
             f"{quoted(text)} is a series: expected one number; emucoll sweep runs series"
         )
-    quantities = parse_quantities(text)
-    unit = quantities[0].unit.upper() if len(quantities) == 1 else None
-    if unit is None or (unit and unit not in MULTIPLES):
+    count = _parse_exact_number(text)
+    if count is None:
         raise UsageError(
             f"{quoted(text)} is no whole number: expected one such as 1024, 98,304, 96K or 1e5"
         )
-    count = quantities[0].number * MULTIPLES.get(unit, 1)
     written = normalize_text(text).strip()
     if _DOTTED_THOUSANDS.fullmatch(written):
         raise UsageError(
@@ -109,12 +115,11 @@ def parse_count(text: str) -> int:
 
 def parse_number(text: str) -> float:
     """Return a number, which may have decimals. Raises UsageError."""
-    quantities = parse_quantities(text)
-    unit = quantities[0].unit.upper() if len(quantities) == 1 else None
-    if unit is None or (unit and unit not in MULTIPLES):
+    number = _parse_exact_number(text)
+    if number is None:
         raise UsageError(f"{quoted(text)} is no number: expected one such as 6.5, 7000 or 1e-3")
     try:
-        return float(quantities[0].number * MULTIPLES.get(unit, 1))
+        return float(number)
     except OverflowError:
         raise UsageError(f"{quoted(text)} is too large: expected at most 1e308") from None
 
@@ -125,9 +130,6 @@ def parse_share(text: str) -> float:
     if written.endswith("%"):
         return parse_number(written[:-1]) / 100
     return parse_number(written)
-
-
-# -- lists
 
 
 def split_list(text: str) -> list[str]:
@@ -144,14 +146,14 @@ def strip_thousands_commas(text: str) -> str:
     """Return `text` with `98,304` as `98304`. This is for texts in which a comma never separates
     two numbers.
     """
-    return _THOUSANDS.sub(lambda found: found[0].replace(",", ""), normalize_text(text))
+    return _THOUSANDS.sub(lambda match: match[0].replace(",", ""), normalize_text(text))
 
 
-def _join_if_one_number(found: re.Match[str]) -> str:
-    """Return a match of `_THOUSANDS` without commas if it must be a single number, or else
-    unchanged.
+def _join_if_one_number(match: re.Match[str]) -> str:
+    """Remove the commas from a match of `_THOUSANDS` if it can only be one number: no item of a
+    list begins with 0, so `100,000` is one number, whereas `128,256` may be two.
     """
-    return found[0].replace(",", "") if ",0" in found[0] else found[0]
+    return match[0].replace(",", "") if ",0" in match[0] else match[0]
 
 
 def expand_series(part: str, parse: Callable[[str], int] = parse_count) -> list[str]:
@@ -167,8 +169,8 @@ def expand_series(part: str, parse: Callable[[str], int] = parse_count) -> list[
             "128..2048"
         )
     first, last = map(parse, ends)
-    doubled = (first << times for times in range(last.bit_length()))
-    return [*(str(each) for each in doubled if each < last), str(last)]
+    doubled = (first << shift for shift in range(last.bit_length()))
+    return [*(str(number) for number in doubled if number < last), str(last)]
 
 
 def parse_counts(text: str) -> tuple[int, ...]:
@@ -177,7 +179,7 @@ def parse_counts(text: str) -> tuple[int, ...]:
     """
     try:
         counts = tuple(
-            parse_count(each) for part in split_list(text) for each in expand_series(part)
+            parse_count(number) for part in split_list(text) for number in expand_series(part)
         )
     except UsageError as error:
         raise UsageError(
@@ -216,9 +218,8 @@ def parse_ranks(text: str) -> tuple[int, ...]:
     if (named := sum(map(len, ranges))) > MAX_RANKS_LISTED:
         raise UsageError(f"{quoted(text)}: {named} ranks: expected at most {MAX_RANKS_LISTED}")
     ranks = sorted(chain.from_iterable(ranges))
-    twice = next((rank for rank, other in pairwise(ranks) if rank == other), None)
-    if twice is not None:
-        raise UsageError(f"{quoted(text)}: rank {twice} is named twice")
+    if (duplicate := first_repeated(ranks)) is not None:
+        raise UsageError(f"{quoted(text)}: rank {duplicate} is named twice")
     return tuple(ranks)
 
 
@@ -234,11 +235,8 @@ def first_repeated(values: Iterable[_Value]) -> _Value | None:
 
 def refuse_repeated(text: str, values: Iterable[str | int | float]) -> None:
     """Raise UsageError if `text` names one of its values twice."""
-    if (twice := first_repeated(values)) is not None:
-        raise UsageError(f"{quoted(text)}: {twice} is named twice")
-
-
-# -- texts that can be understood in several ways
+    if (duplicate := first_repeated(values)) is not None:
+        raise UsageError(f"{quoted(text)}: {duplicate} is named twice")
 
 
 def remark_on_number(text: str) -> str | None:
@@ -247,10 +245,10 @@ def remark_on_number(text: str) -> str | None:
     """
     quantities = parse_quantities(text)
     if len(quantities) == 1 and (unit := quantities[0].unit.upper()) in MULTIPLES:
-        taken = quantities[0].number * MULTIPLES[unit]
-        if abs(taken) >= _MAX_SPELLED_OUT:
+        value = quantities[0].number * MULTIPLES[unit]
+        if abs(value) >= _MAX_SPELLED_OUT:
             return None
-        return f"{text.strip()} is taken for {float(taken):,.15g}: {unit} is {MULTIPLES[unit]:,}"
+        return f"{text.strip()} is taken for {float(value):,.15g}: {unit} is {MULTIPLES[unit]:,}"
     return remark_on_thousands(text)
 
 
@@ -259,33 +257,33 @@ def remark_on_thousands(text: str) -> str | None:
     units of time and size may begin with M or T, too.
     """
     joined = strip_thousands_commas(text).strip()
-    return (
-        None if joined == normalize_text(text).strip() else f"{text.strip()} is taken for {joined}"
-    )
+    if joined == normalize_text(text).strip():
+        return None
+    return f"{text.strip()} is taken for {joined}"
 
 
 def remark_on_numbers(text: str) -> str | None:
     """Return how a list of numbers was understood, if there is another way; otherwise None."""
-    of_parts = filter(None, map(remark_on_number, split_list(text.replace("..", ", "))))
-    return remark_on_list(text) or next(of_parts, None)
+    part_remarks = filter(None, map(remark_on_number, split_list(text.replace("..", ", "))))
+    return remark_on_list(text) or next(part_remarks, None)
 
 
 def remark_on_list(text: str) -> str | None:
     """Return how the commas of a list were understood, if one of them may separate thousands;
     otherwise None.
     """
-    for found in _THOUSANDS.finditer(normalize_text(text)):
-        joined = found[0].replace(",", "")
-        if _join_if_one_number(found) == joined:
-            return f"{found[0]} is taken for one number, {joined}"
-        numbers = found[0].split(",")
+    for match in _THOUSANDS.finditer(normalize_text(text)):
+        joined = match[0].replace(",", "")
+        if _join_if_one_number(match) == joined:
+            return f"{match[0]} is taken for one number, {joined}"
+        numbers = match[0].split(",")
         # Numbers of ranks are often powers of two, and no power of two looks like two others with a
         # comma. So several powers of two must be a list.
-        is_sure = all(int(number).bit_count() == 1 for number in numbers)
-        if int(joined) <= _LARGEST_LIKELY_COUNT and not is_sure:
+        is_surely_list = all(int(number).bit_count() == 1 for number in numbers)
+        if int(joined) <= _LARGEST_LIKELY_COUNT and not is_surely_list:
             several = f"{', '.join(numbers[:-1])} and {numbers[-1]}"
             return (
-                f"{found[0]} is taken for {len(numbers)} numbers, {several}; if {joined} is "
+                f"{match[0]} is taken for {len(numbers)} numbers, {several}; if {joined} is "
                 "meant, leave the comma out"
             )
     return None

@@ -16,8 +16,8 @@ def release_of(text: str) -> Release:
     """Return the first number with dots in `text`: for `NCCL 2.27.3+cuda12.9` that is (2, 27, 3).
     It is empty if there is none.
     """
-    found = _RELEASE.search(text)
-    return tuple(map(int, found[0].split("."))) if found else ()
+    match = _RELEASE.search(text)
+    return tuple(map(int, match[0].split("."))) if match else ()
 
 
 def without_release(text: str) -> str:
@@ -36,10 +36,12 @@ def nearest_release(wanted: Release, names: Iterable[str]) -> str | None:
     releases = {name: release_of(name) for name in names}
 
     def distance(name: str) -> tuple[int, ...]:
-        major, minor, patch = (*releases[name], 0, 0)[:3]
-        to_major, to_minor, to_patch = (*wanted, 0, 0, 0)[:3]
-        is_earlier = (major, minor) < (to_major, to_minor)
-        patches = -patch if is_earlier else abs(patch - to_patch)
-        return abs(major - to_major), abs(minor - to_minor), is_earlier, patches
+        """Return a key by which releases sort from the nearest to the farthest."""
+        major, minor, patch = (*releases[name], 0, 0)[:3]  # missing numbers count as 0
+        wanted_major, wanted_minor, wanted_patch = (*wanted, 0, 0, 0)[:3]
+        is_earlier = (major, minor) < (wanted_major, wanted_minor)
+        # Of an earlier minor release, the last patch is the nearest.
+        patch_distance = -patch if is_earlier else abs(patch - wanted_patch)
+        return abs(major - wanted_major), abs(minor - wanted_minor), is_earlier, patch_distance
 
     return min((name for name in releases if releases[name]), key=distance, default=None)

@@ -73,8 +73,8 @@ class Resolved:
     def iterations(self) -> int:
         """Return the total number of iterations of one rank's loops."""
         return sum(
-            each.work.iterations(each.extent or self.extent) * each.work.calls(self.extent)
-            for each in self.local_work
+            local.work.iterations(local.extent or self.extent) * local.work.calls(self.extent)
+            for local in self.local_work
         )
 
     @property
@@ -111,7 +111,7 @@ class Resolved:
 
 def resolve(spec: Spec) -> Resolved:
     """Look up what `spec` names. Raises the errors of `emucoll.loading`."""
-    plan = _plan_of(spec)
+    plan = _find_or_build_plan(spec)
     return Resolved(
         spec=spec,
         plan=plan,
@@ -126,7 +126,8 @@ def extent_of(spec: Spec) -> Extent:
     return Extent(spec.nranks, spec.ranks_per_host, spec.channels or DEFAULT_CHANNELS)
 
 
-def _plan_of(spec: Spec) -> Plan:
+def _find_or_build_plan(spec: Spec) -> Plan:
+    """Return the plan that the spec names, or one made of its formation and its AllGather."""
     if spec.plan is not None:
         plan = find_plan(spec.plan)
         return plan if spec.nvls and spec.host_map.most > 1 else without_nvls(plan)
@@ -138,7 +139,12 @@ def _plan_of(spec: Spec) -> Plan:
 
 
 def has_nvls(plan: str | None, hosts_have_it: bool) -> bool:
-    """Return `Spec.nvls`. Specs that run the same steps must be equal: sweeps resume by them."""
+    """Return the value for `Spec.nvls`: False only if the hosts lack NVLink multicast and the plan
+    has a step that needs it.
+
+    Otherwise the field keeps its default, so that specs which run the same steps are equal, and a
+    resumed sweep finds its stored runs.
+    """
     return hosts_have_it or plan is None or without_nvls(find_plan(plan)) is find_plan(plan)
 
 

@@ -20,16 +20,16 @@ def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:
     others.
     """
     series = list(dict.fromkeys(map(series_key, specs)))
-    differ = [
-        name
-        for name in Spec.__struct_fields__
-        if name not in ("plan", "formation", "allgather")
-        and len({repr(getattr(each, name)) for each in series}) > 1
+    differing = [
+        field
+        for field in Spec.__struct_fields__
+        if field not in ("plan", "formation", "allgather")  # the label has these
+        and len({repr(getattr(key, field)) for key in series}) > 1
     ]
-    return {each: " ".join([each.label, *_format_options(each, differ)]) for each in series}
+    return {key: " ".join([key.label, *_format_fields(key, differing)]) for key in series}
 
 
-def _format_options(spec: Spec, names: list[str]) -> list[str]:
-    """Return the options of these names, with their values, if they are given."""
-    told = ((name, getattr(spec, name)) for name in names)
-    return [f"{name.replace('_', '-')} {value}" for name, value in told if value is not None]
+def _format_fields(spec: Spec, fields: list[str]) -> list[str]:
+    """Return a text such as `record-bytes 64` for each of these fields that is not None."""
+    values = ((field, getattr(spec, field)) for field in fields)
+    return [f"{field.replace('_', '-')} {value}" for field, value in values if value is not None]

@@ -1,7 +1,7 @@
 """The skew of ranks: how much later than others they start, because of schedulers, image pulls and
 slow hosts.
 
-This module has data only. `emucoll.harness.spec.start_times` draws the times.
+This module has data only. `emucoll.harness.spec.start_times` samples the times.
 """
 
 import msgspec
@@ -36,7 +36,7 @@ StartSkew = UniformSkew | NormalSkew | LateRanks
 
 
 def last_start_s(skew: StartSkew | None) -> tuple[float, float]:
-    """Return when the last rank starts, in seconds: at least, and approximately."""
+    """Return a lower bound and an estimate of when the last rank starts, in seconds."""
     match skew:
         case None:
             return 0.0, 0.0

@@ -1,4 +1,4 @@
-"""The random start times of ranks, drawn from a skew.
+"""The random start times of ranks, sampled from a skew.
 
 A rank's start depends only on the seed and the rank's number, not on how ranks are spread over
 workers.

@@ -12,15 +12,16 @@ from emucoll.harness.spec.releases import nearest_release, release_of, without_r
 from emucoll.harness.spec.user_text import quoted
 
 
-def suggest_name(name: str, names: Iterable[str], ending: str = "") -> str:
+def suggest_name(name: str, names: Iterable[str], suffix: str = "") -> str:
     """Return a suggestion such as `did you mean 'ring'? (there are: ring, ring-pipelined)`, without
-    the question if no name is similar. `ending` is a text that may follow a name.
+    the question if no name is similar. `suffix`, such as `+multiroot`, may follow a name.
     """
     known = sorted(set(names))
     if not known:
         return "(there are none)"
-    there_are = f"(there are: {', '.join(known)}{f', some with {ending}' if ending else ''})"
-    candidates = [*known, *(each + ending for each in known)] if "+" in name else known
+    suffix_note = f", some with {suffix}" if suffix else ""
+    there_are = f"(there are: {', '.join(known)}{suffix_note})"
+    candidates = [*known, *(base + suffix for base in known)] if "+" in name else known
     folded = {candidate.casefold(): candidate for candidate in candidates}
     wanted = name.strip().casefold()
     close = _match_nearest_release(wanted, folded) or difflib.get_close_matches(
@@ -35,11 +36,11 @@ def _match_nearest_release(wanted: str, names: Iterable[str]) -> list[str]:
     """
     if not release_of(wanted):
         return []
-    form = without_release(wanted)
-    found = nearest_release(release_of(wanted), [n for n in names if without_release(n) == form])
-    return [] if found is None else [found]
+    family = [name for name in names if without_release(name) == without_release(wanted)]
+    nearest = nearest_release(release_of(wanted), family)
+    return [] if nearest is None else [nearest]
 
 
-def unknown_name_error(what: str, name: str, names: Iterable[str], ending: str = "") -> UsageError:
-    """Return the error for an unknown name of a `what`, such as "formation" or "AllGather"."""
-    return UsageError(f"no {what} is called {quoted(name)}: {suggest_name(name, names, ending)}")
+def unknown_name_error(kind: str, name: str, names: Iterable[str], suffix: str = "") -> UsageError:
+    """Return the error for an unknown name of this `kind`, such as "formation" or "AllGather"."""
+    return UsageError(f"no {kind} is called {quoted(name)}: {suggest_name(name, names, suffix)}")

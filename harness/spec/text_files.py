@@ -8,7 +8,8 @@ file and cause.
 import json
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,31 +21,31 @@ if TYPE_CHECKING:
 
 MAX_FILE_BYTES = 1 << 28
 """The most bytes that one file may have: enough for the hosts of a hundred million ranks."""
-_USUAL_BYTES = 1 << 20
+_FIRST_READ_BYTES = 1 << 20
 
 
-def read_text(file: "str | Traversable", called: str) -> str:
-    """Return the content of a text file. Raises UsageError, which begins with `called`."""
+def read_text(file: "str | Traversable", error_prefix: str) -> str:
+    """Return the content of a text file. Raises UsageError, which begins with `error_prefix`."""
     path = Path(file) if isinstance(file, str) else file
     try:
         with path.open("rb") as opened:
-            data = opened.read(_USUAL_BYTES)  # a read reserves all the memory that it may need
-            if len(data) == _USUAL_BYTES:
+            # `read(n)` allocates n bytes at once, so the limit is asked for only if it is needed.
+            data = opened.read(_FIRST_READ_BYTES)
+            if len(data) == _FIRST_READ_BYTES:
                 data += opened.read(MAX_FILE_BYTES + 1 - len(data))
     except (OSError, ValueError) as error:  # ValueError: the name has a NUL
-        raise UsageError(f"{called}: {getattr(error, 'strerror', None) or error}") from None
+        raise UsageError(f"{error_prefix}: {getattr(error, 'strerror', None) or error}") from None
     if len(data) > MAX_FILE_BYTES:
-        raise UsageError(f"{called}: it has more than {MAX_FILE_BYTES >> 20} MiB")
+        raise UsageError(f"{error_prefix}: it has more than {MAX_FILE_BYTES >> 20} MiB")
     try:
         return to_utf8(data).decode()
     except UnicodeDecodeError as error:
-        raise UsageError(
-            f"{called}: it is no text in UTF-8: byte {error.start} is 0x{data[error.start]:02x}"
-        ) from None
+        reason = f"byte {error.start} is 0x{data[error.start]:02x}"
+        raise UsageError(f"{error_prefix}: it is no text in UTF-8: {reason}") from None
 
 
 def is_file(path: str | Path) -> bool:
-    """Return whether the path is a file. Raises UsageError if the system does not tell, as for a
+    """Return whether the path is a file. Raises UsageError if `stat` fails, as for a
     path in a folder that may not be read, or with a name that is too long.
     """
     return _has_type(stat.S_ISREG, path)
@@ -55,12 +56,12 @@ def is_folder(path: str | Path) -> bool:
     return _has_type(stat.S_ISDIR, path)
 
 
-def _has_type(kind: Callable[[int], bool], path: str | Path) -> bool:
-    """Return whether `kind` is true of the path's mode; False if the path does not exist. Raises
-    UsageError if the system does not tell.
+def _has_type(is_type: Callable[[int], bool], path: str | Path) -> bool:
+    """Return whether `is_type` is true of the path's mode; False if the path does not exist. Raises
+    UsageError if `stat` fails for another reason.
     """
     try:
-        return kind(os.stat(path).st_mode)
+        return is_type(os.stat(path).st_mode)
     except (FileNotFoundError, NotADirectoryError):
         return False
     except (OSError, ValueError) as error:
@@ -81,30 +82,30 @@ def to_utf8(data: bytes) -> bytes:
         return data
 
 
-def read_toml(file: "str | Traversable", called: str) -> dict[str, Any]:
-    """Return the content of a TOML file. Raises UsageError, which begins with `called`."""
+def read_toml(file: "str | Traversable", error_prefix: str) -> dict[str, Any]:
+    """Return the content of a TOML file. Raises UsageError, which begins with `error_prefix`."""
     import tomllib  # workers read groups, but never TOML
 
-    what = f"{called}: it is no TOML"
-    content: dict[str, Any] = _parse_or_refuse(tomllib.loads, read_text(file, called), what)
-    return content
+    text = read_text(file, error_prefix)
+    with _convert_parser_errors(f"{error_prefix}: it is no TOML"):
+        return tomllib.loads(text)
 
 
-def parse_json(text: str, called: str, **hooks: Any) -> Any:
+def parse_json(text: str, error_prefix: str, **hooks: Any) -> Any:
     """Return the content of a JSON text. `hooks` are passed to json.loads. Raises UsageError, which
-    begins with `called`.
+    begins with `error_prefix`.
     """
-    return _parse_or_refuse(
-        lambda given: json.loads(given, **hooks), text, f"{called}: it is no JSON"
-    )
+    with _convert_parser_errors(f"{error_prefix}: it is no JSON"):
+        return json.loads(text, **hooks)
 
 
-def _parse_or_refuse(parse: Callable[[str], Any], text: str, what: str) -> Any:
-    """Return what `parse` makes of a text. Raises UsageError, which begins with `what`."""
+@contextmanager
+def _convert_parser_errors(error_prefix: str) -> Iterator[None]:
+    """Turn a parser's errors in the block into a UsageError that begins with `error_prefix`."""
     try:
-        return parse(text)
+        yield
     except RecursionError:
-        raise UsageError(f"{what}: too deeply nested") from None
+        raise UsageError(f"{error_prefix}: too deeply nested") from None
     except ValueError as error:  # also raised for a number with more than 4,300 digits
         reason = str(error).partition(";")[0]
-        raise UsageError(f"{what}: {reason}") from None
+        raise UsageError(f"{error_prefix}: {reason}") from None

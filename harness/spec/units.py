@@ -77,21 +77,23 @@ def parse_time(text: str) -> float:
     """
     expected = "a time such as 50us, 5ms, 10s, 5min, 1h or 2d (a bare number is seconds)"
     quantities = parse_quantities(text)
-    if not quantities or (len(quantities) > 1 and not all(each.unit for each in quantities)):
+    if not quantities or (
+        len(quantities) > 1 and not all(quantity.unit for quantity in quantities)
+    ):
         raise UsageError(f"{quoted(text)} is not {expected}")
     if quantities[0].number < 0:
         raise UsageError(f"{quoted(text)} is negative: expected {expected}")
-    seconds, smaller_than = Fraction(0), None
+    seconds, previous_unit_s = Fraction(0), None
     for number, unit in quantities:
-        one = _SECONDS_PER_UNIT.get(unit.lower() or "s")
-        if one is None:
+        unit_s = _SECONDS_PER_UNIT.get(unit.lower() or "s")
+        if unit_s is None:
             raise UsageError(
                 f"{quoted(text)}: no unit {unit!r}, expected {expected}; units are "
                 f"{', '.join(TIME_UNITS)}"
             )
-        if smaller_than is not None and one >= smaller_than:
+        if previous_unit_s is not None and unit_s >= previous_unit_s:  # as in `30min 1h`
             raise UsageError(f"{quoted(text)} is not {expected}")
-        seconds, smaller_than = seconds + number * one, one
+        seconds, previous_unit_s = seconds + number * unit_s, unit_s
     try:
         return float(seconds)
     except OverflowError:
@@ -101,7 +103,7 @@ def parse_time(text: str) -> float:
 def format_time(seconds: float) -> str:
     """Return a text that `parse_time` reads as `seconds`, with six digits and a suitable unit."""
     units = ("s", "ms", "us", "ns")
-    unit = next((each for each in units if seconds >= TIME_UNITS[each]), "ns")
+    unit = next((name for name in units if seconds >= TIME_UNITS[name]), "ns")
     return f"{seconds / float(TIME_UNITS[unit]):.6g}{unit}"
 
 
@@ -109,14 +111,14 @@ def parse_hop_delay(text: str) -> tuple[float, float | None]:
     """Return the delays in `5ms` or `5ms,intra-host=500us`: seconds between hosts, and seconds
     within a host or None if these are not given. Raises UsageError.
     """
-    between, *rest = (part.strip() for part in strip_thousands_commas(text).split(","))
-    within: float | None = None
+    between_hosts, *rest = (part.strip() for part in strip_thousands_commas(text).split(","))
+    within_host_s: float | None = None
     for part in rest:
         name, _, value = part.partition("=")
-        if name.strip() != "intra-host" or not value or within is not None:
+        if name.strip() != "intra-host" or not value or within_host_s is not None:
             raise UsageError(f"{quoted(text)}: expected a time, or one as in 5ms,intra-host=500us")
-        within = parse_time(value)
-    return parse_time(between), within
+        within_host_s = parse_time(value)
+    return parse_time(between_hosts), within_host_s
 
 
 def parse_start_skew(text: str) -> StartSkew:
@@ -131,14 +133,14 @@ def parse_start_skew(text: str) -> StartSkew:
         mean, deviation = values
         return NormalSkew(mean_s=parse_time(mean), deviation_s=parse_time(deviation))
     pairs = [_LATE_RANK.fullmatch(part.strip()) for part in rest.split(",")]
-    found = [match for match in pairs if match is not None]
-    if kind != "ranks" or len(found) < len(pairs):
+    matches = [match for match in pairs if match is not None]
+    if kind != "ranks" or len(matches) < len(pairs):
         raise UsageError(
             f"{quoted(text)}: expected uniform:T, normal:MEAN:DEVIATION or ranks:RANK=T,…, as in "
             "uniform:5s, normal:2s:500ms or ranks:7=20s,9=1s"
         )
-    late_s = {int(match["rank"]): parse_time(match["time"]) for match in found}
-    if len(late_s) < len(found):
+    late_s = {int(match["rank"]): parse_time(match["time"]) for match in matches}
+    if len(late_s) < len(matches):
         raise UsageError(f"{quoted(text)}: a rank is named twice")
     return LateRanks(late_s=late_s)
 
@@ -156,13 +158,13 @@ def parse_size(text: str) -> int:
         raise UsageError(f"{quoted(text)} is negative: expected {expected}")
     if _BITS.fullmatch(unit):
         raise UsageError(f"{quoted(text)}: {unit} are bits: expected bytes, as in 4{unit[:-1]}B")
-    one = _BYTES_PER_UNIT.get(unit.lower() or "b")
-    if one is None:
+    unit_bytes = _BYTES_PER_UNIT.get(unit.lower() or "b")
+    if unit_bytes is None:
         raise UsageError(
             f"{quoted(text)}: no unit {unit!r}, expected {expected}; units are "
             f"{', '.join(SIZE_UNITS)}"
         )
-    size = number * one
+    size = number * unit_bytes
     if size.denominator != 1:
         raise UsageError(
             f"{quoted(text)} is {float(size):g} bytes, not a whole number of them: expected "
@@ -176,7 +178,7 @@ def parse_size(text: str) -> int:
 def parse_sizes(text: str) -> tuple[int, ...]:
     """Return the sizes in a list such as `28,64KiB`, in their order. Raises UsageError."""
     sizes = tuple(
-        parse_size(each) for part in split_list(text) for each in expand_series(part, parse_size)
+        parse_size(size) for part in split_list(text) for size in expand_series(part, parse_size)
     )
     refuse_repeated(text, sizes)
     return sizes
@@ -187,7 +189,7 @@ def parse_bandwidth(text: str) -> int:
     size, slash, per = normalize_text(text).rpartition("/")
     if not slash or per.strip().lower() not in ("s", "sec", "second"):
         raise UsageError(f"{quoted(text)}: expected bytes a second, as in 2TB/s or 500GB/s")
-    if size.rstrip().endswith("b"):  # networks are sold by the bit, whatever the letters say
+    if size.rstrip().endswith("b"):  # networks are rated in bits, so even `gb` may mean them
         raise UsageError(
             f"{quoted(text)}: a b may be a bit: expected bytes a second, as in 2TB/s or 500GB/s"
         )

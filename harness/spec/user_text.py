@@ -22,15 +22,15 @@ def _normalize_character(character: str) -> str:
     if character.isascii():
         return character
     if "\uff01" <= character <= "\uff5e":  # full-width ASCII, in the order of ASCII
-        return chr(ord(character) - 0xFEE0)
+        return chr(ord(character) - ord("\uff01") + ord("!"))
     match unicodedata.category(character):
-        case "Nd":
+        case "Nd":  # a decimal digit
             return str(unicodedata.decimal(character))
-        case "Zs":
+        case "Zs":  # a space
             return " "
-        case "Pd":
+        case "Pd":  # a dash
             return "-"
-        case "Cf":
+        case "Cf":  # an invisible formatting character
             return ""
     return "-" if character == "\N{MINUS SIGN}" else character
 

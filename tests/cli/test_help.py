@@ -30,6 +30,6 @@ def test_each_option_is_in_one_group(words: str) -> None:
     context = click.Context(command, info_name=words, help_option_names=["-h", "--help"])
     shown = command.get_help(context)
     assert "Options:" not in shown
-    assert shown.count("-h, --help ") == 1
+    assert shown.count("--help ") == 1
     for option in options:
         assert option.hidden or f"{max(option.opts, key=len)} " in shown

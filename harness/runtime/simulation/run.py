@@ -1,5 +1,5 @@
-"""Carries out a spec in virtual time: refuses options that do not exist there, and returns a result
-whose numbers are all simulated.
+"""Runs a spec in virtual time: rejects options that a simulation does not support, and returns a
+result whose numbers are all marked as simulated.
 """
 
 import time
@@ -98,7 +98,11 @@ def run_on_cluster(
 def _simulate_without_gc(
     resolved: Resolved, setting: Setting, progress: Progress | None
 ) -> RunResult:
-    # The collector stays off until the simulation's objects are freed: it would search them again.
+    """Simulate with the garbage collector off.
+
+    This is a function of its own so that the simulation's objects, which are local to `_simulate`,
+    are released before the collector is on again and would search them.
+    """
     with pause_gc():
         return _simulate(resolved, setting, progress)
 
@@ -108,37 +112,37 @@ def _simulate(resolved: Resolved, setting: Setting, progress: Progress | None) -
     with lock_directory(resolved.spec.out):
         if resolved.spec.out is not None:
             prepare_directory(resolved.spec.out)
-        virtual = VirtualRun(resolved, setting)
+        simulator = VirtualRun(resolved, setting)
         if progress is not None:
-            SimulatedProgress(virtual, progress)
-        with abandon_on_interrupt(virtual):
-            return _result_of(virtual)
+            SimulatedProgress(simulator, progress)  # attaches itself to the simulator
+        with abandon_on_interrupt(simulator):
+            return _run_and_collect(simulator)
 
 
-def _result_of(virtual: VirtualRun) -> RunResult:
-    """Run the simulation and return its result."""
-    resolved, spec = virtual.resolved, virtual.spec
-    began, cpu_before_s = time.monotonic(), cpu_s()
-    outcome = virtual.run()
+def _run_and_collect(simulator: VirtualRun) -> RunResult:
+    """Run the simulation, and return its result together with what it cost this machine."""
+    resolved, spec = simulator.resolved, simulator.spec
+    start_s, cpu_before_s = time.monotonic(), cpu_s()
+    outcome = simulator.run()
     simulation = Simulation(
-        seconds=time.monotonic() - began,
+        seconds=time.monotonic() - start_s,
         cpu_s=cpu_s() - cpu_before_s,
         peak_rss_bytes=peak_rss_bytes(),
-        events=virtual.loop.events,
+        events=simulator.loop.events,
     )
     measured = EngineMeasurements(
         environment=msgspec.structs.replace(read_environment("virtual"), loop="virtual"),
         controller_cpu_s=0.0,
         kernel_socket_bytes=None,
         warnings=[],
-        charges=virtual.charges,
+        charges=simulator.charges,
     )
     return finish_run(
         resolved,
         Placement((range(spec.nranks),), None),
         outcome,
         measured,
-        lambda result: _mark_as_simulated(result, virtual, simulation),
+        lambda result: _mark_as_simulated(result, simulator, simulation),
     )
 
 
@@ -158,17 +162,19 @@ def _warn_of_late_faults(spec: Spec, total_s: float | None) -> list[RunWarning]:
     return warnings
 
 
-def _mark_as_simulated(result: RunResult, virtual: VirtualRun, simulation: Simulation) -> None:
+def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Simulation) -> None:
     """Mark every number of the result as simulated, and remove what describes this process instead
     of the modelled cluster.
     """
-    spec = virtual.spec
+    spec = simulator.spec
     result.simulation = simulation
-    played = {
-        gather.phase for gather in virtual.plan.gathers if is_played(spec, virtual.setting, gather)
+    vectorized_phases = {
+        gather.phase
+        for gather in simulator.plan.gathers
+        if is_played(spec, simulator.setting, gather)
     }
     note = "played in rounds, all ranks at once: no block was sent, and so none verified"
-    result.kind, result.trace_hash = "simulated", virtual.digest()
+    result.kind, result.trace_hash = "simulated", simulator.digest()
     result.workers, result.saturated, result.memory = None, None, Memory()
     result.phases = [
         msgspec.structs.replace(phase, kind="simulated", cpu_s=None)
@@ -177,18 +183,18 @@ def _mark_as_simulated(result: RunResult, virtual: VirtualRun, simulation: Simul
     ]
     result.allgathers = [
         msgspec.structs.replace(gather, wrong=None, note=note, reads=None, writes=None)
-        if gather.phase in played
+        if gather.phase in vectorized_phases
         else msgspec.structs.replace(gather, reads=None, writes=None)
         for gather in result.allgathers
     ]
-    of_this_machine = ("saturated-both-ways", "not-latency-bound")
-    if not any(group.wrong is not None for group in result.groups) and all(
+    if all(group.wrong is None for group in result.groups) and all(
         gather.wrong is None for gather in result.allgathers
     ):
-        result.wrong = None
-    warnings = [each for each in result.warnings if each.code not in of_this_machine]
+        result.wrong = None  # nothing was verified
+    about_this_machine = ("saturated-both-ways", "not-latency-bound")
+    warnings = [warning for warning in result.warnings if warning.code not in about_this_machine]
     result.warnings = [*warnings, *_warn_of_late_faults(spec, result.total_s)]
-    add_full_queues(result, virtual.full_queues())
+    add_full_queues(result, simulator.full_queues())
     blame_full_queue(result)
     work = result.work
     result.work = WorkByRole(ranks=work.ranks, root=work.root, store=work.store)

@@ -52,7 +52,7 @@ class Point(NamedTuple):
 
 
 def points_of(sweep: SweepSpec) -> list[Point]:
-    """Return the runs in the order of the spec, repeat after repeat."""
+    """Return all runs of the sweep with their ids: every spec once, then once more per repeat."""
     return [
         Point(f"{_file_name_label(spec)}-{spec.nranks}-{_hash_spec(spec)}.{repeat}", spec, repeat)
         for repeat in range(1, sweep.repeat + 1)

@@ -36,7 +36,7 @@ def remark(text: str, code: str = "reading") -> None:
 
 def has_remark(code: str) -> bool:
     """Return whether the running command has made a remark with this warning code."""
-    return any(made.code == code for made in remarks())
+    return any(printed.code == code for printed in remarks())
 
 
 def remarks() -> list[Remark]:

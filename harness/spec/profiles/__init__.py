@@ -1,1 +1,1 @@
-"""Files of values with units and sources: clusters, hosts, training jobs."""
+"""Profiles: files of values with units and sources: clusters, hosts, training jobs."""

@@ -27,8 +27,8 @@ MAX_SIMULATED_RANKS = 1 << 25
 ranks, and projecting a million takes most of a minute.
 """
 MAX_BLOCKS_BY_EVENTS = 1 << 17
-"""The number of delivered blocks above which an AllGather is played: simulated in rounds, for all
-ranks at once.
+"""The number of delivered blocks above which an AllGather is vectorized: simulated round by
+round for all ranks at once, and not event by event.
 """
 _LAYOUT: dict[str, Kind] = {
     "hosts": "count",
@@ -88,7 +88,9 @@ Hosts: TypeAlias = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """The places of ranks in virtual time, and the costs of operations there."""
+    """The input of a simulation about its cluster: the host of each rank, and what operations
+    cost.
+    """
 
     hosts: Hosts
     costs: Costs
@@ -97,19 +99,19 @@ class Setting:
     loops_s: Mapping[str, float] = field(default_factory=dict)
     """Overrides of `iteration_s`, by loop name, and of NEW_GROUP_S."""
     jitter: Jitter = field(default_factory=Jitter)
-    """The extra delay that every message has by chance."""
+    """The random extra delay of every message."""
     sharing: tuple[range, ...] = ()
     """Ranks that share a CPU. All other ranks have one of their own."""
     played_above: float = MAX_BLOCKS_BY_EVENTS
-    """The number of delivered blocks above which an AllGather is played: simulated in rounds, for
-    all ranks at once.
-    """
+    """The number of delivered blocks above which an AllGather is vectorized."""
     times_alone: bool = False
     """True if only times are wanted, and neither the traffic nor the use of CPUs."""
 
     def new_group_s(self, size: float) -> float:
         """Return the seconds of one call of `new_group` for a group of `size` ranks."""
-        call_s, rank_s = (self.loops_s.get(key, usual) for key, usual in NEW_GROUP_S.items())
+        call_s, rank_s = (
+            self.loops_s.get(key, default_s) for key, default_s in NEW_GROUP_S.items()
+        )
         return call_s + size * rank_s
 
 
@@ -142,7 +144,7 @@ class Cluster:
 
     @property
     def jitter(self) -> Jitter:
-        """Return the delay that messages have by chance beyond their latency."""
+        """Return the random delay that messages have beyond their latency."""
         values = self.profile.values
         if "latency.jitter" not in values:
             return Jitter()
@@ -178,9 +180,9 @@ class Cluster:
         there are too many ranks to simulate.
         """
         check_simulated_ranks(nranks)
-        name, most, sizes = self.profile.name, self.gpus_per_host, host_sizes(ranks_per_host)
-        if max(sizes) > most:
-            raise UsageError(f"--ranks-per-host is {max(sizes)}: expected at most {most} on {name}")
+        name, gpus, sizes = self.profile.name, self.gpus_per_host, host_sizes(ranks_per_host)
+        if max(sizes) > gpus:
+            raise UsageError(f"--ranks-per-host is {max(sizes)}: expected at most {gpus} on {name}")
         if min(sizes) > 0 and (needed := HostMap(nranks, ranks_per_host).count) > self.hosts:
             raise UsageError(
                 f"--ranks-per-host {','.join(map(str, sizes))}: {nranks} ranks need {needed} "
@@ -188,14 +190,14 @@ class Cluster:
             )
 
     def setting(self, hosts: Hosts) -> Setting:
-        """Return the setting of ranks that are on these hosts."""
+        """Return the input of a simulation on this cluster, in which rank r is on `hosts[r]`."""
         return Setting(
             hosts=hosts,
             costs=self.costs(),
             iteration_s=self.iteration_s,
             loops_s={
-                key.removeprefix(LOOPS_PREFIX): each.value
-                for key, each in self.profile.values.items()
+                key.removeprefix(LOOPS_PREFIX): entry.value
+                for key, entry in self.profile.values.items()
                 if key.startswith(LOOPS_PREFIX) or key in NEW_GROUP_S
             },
             jitter=self.jitter,
@@ -203,7 +205,7 @@ class Cluster:
 
     def costs(self) -> Costs:
         """Return the costs of the cluster's network and processes."""
-        values = {key: each.value for key, each in self.profile.values.items()}
+        values = {key: entry.value for key, entry in self.profile.values.items()}
         is_old = self.has_old_syn_retries
         return Costs(
             latency_s=values["latency.between_hosts"],
@@ -235,6 +237,7 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
             f"{flag} {nranks}: {name} has {cluster.hosts} hosts × {cluster.gpus_per_host} GPUs = "
             f"{slots} places: fewer ranks, or a larger cluster"
         )
+    # Reading these properties validates them, so that the error can name the file and the key.
     try:
         cluster.jitter  # noqa: B018
     except UsageError as error:

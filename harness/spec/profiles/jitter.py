@@ -17,7 +17,7 @@ SIGMA = 1.0
 """The standard deviation of the lognormal distribution's logarithm. With it, one message in a
 hundred takes at least six times the mean.
 """
-Draws: TypeAlias = npt.NDArray[np.float64]
+Delays: TypeAlias = npt.NDArray[np.float64]
 """Delays in seconds."""
 
 
@@ -42,21 +42,21 @@ class Jitter:
         """Return whether there is any delay."""
         return self.mean_s > 0
 
-    def draw(self, draws: random.Random) -> float:
-        """Draw one message's extra delay."""
+    def draw(self, rng: random.Random) -> float:
+        """Sample one message's extra delay."""
         if self.shape == "lognormal":
-            return draws.lognormvariate(self._mu, SIGMA)
+            return rng.lognormvariate(self._mu, SIGMA)
         if self.shape == "uniform":
-            return draws.uniform(0.0, 2 * self.mean_s)
-        return draws.expovariate(1 / self.mean_s)
+            return rng.uniform(0.0, 2 * self.mean_s)
+        return rng.expovariate(1 / self.mean_s)
 
-    def draw_many(self, draws: "np.random.Generator", count: int) -> Draws:
-        """Draw the extra delays of many messages, shape (count,)."""
+    def draw_many(self, rng: "np.random.Generator", count: int) -> Delays:
+        """Sample the extra delays of many messages, shape (count,)."""
         if self.shape == "lognormal":
-            return draws.lognormal(self._mu, SIGMA, count)
+            return rng.lognormal(self._mu, SIGMA, count)
         if self.shape == "uniform":
-            return draws.uniform(0.0, 2 * self.mean_s, count)
-        return draws.exponential(self.mean_s, count)
+            return rng.uniform(0.0, 2 * self.mean_s, count)
+        return rng.exponential(self.mean_s, count)
 
     @property
     def _mu(self) -> float:

@@ -9,6 +9,7 @@ file and key, and says what was expected.
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from importlib.resources import files
 from importlib.resources.abc import Traversable
 from pathlib import Path
@@ -89,31 +90,31 @@ def bundled_names(folder: str) -> list[str]:
 def names_in(folder: Traversable) -> list[str]:
     """Return the names of the profiles in `folder`; none if the folder cannot be read."""
     try:
-        found = [each.name for each in folder.iterdir()]
+        file_names = [entry.name for entry in folder.iterdir()]
     except OSError:
         return []
-    return sorted(name.removesuffix(".toml") for name in found if name.endswith(".toml"))
+    return sorted(name.removesuffix(".toml") for name in file_names if name.endswith(".toml"))
 
 
 def read(folder: str, name: str, layout: Mapping[str, Kind], optional: set[str]) -> Profile:
     """Read the profile called `name` in `profiles/FOLDER`, or the user's file of that path.
     `layout` has all possible keys; only those in `optional` may be missing. Raises UsageError.
     """
-    return read_file(_find(folder, name), name, layout, optional)
+    return read_file(_find_file(folder, name), name, layout, optional)
 
 
 def read_file(
-    where: Traversable, name: str, layout: Mapping[str, Kind], optional: set[str]
+    file: Traversable, name: str, layout: Mapping[str, Kind], optional: set[str]
 ) -> Profile:
-    """Read the profile in the file `where`, which errors call `name`. The other arguments and
+    """Read the profile in the file `file`, which errors call `name`. The other arguments and
     errors are those of `read`.
     """
-    content = read_toml(where, name)
+    content = read_toml(file, name)
     text = content.pop("text", "")
     if not isinstance(text, str):
         raise UsageError(f"{name}: text is {quoted(text)}: expected words")
     values = {}
-    for key, entry in _entries(content):
+    for key, entry in _flatten_entries(content):
         if key not in layout:
             raise UsageError(f"{name}: unknown key {quoted(key)}: {suggest_name(key, layout)}")
         values[key] = _parse_value(f"{name}: {key}", entry, layout[key])
@@ -123,7 +124,8 @@ def read_file(
     return Profile(name, text, values)
 
 
-def _find(folder: str, name: str) -> Traversable:
+def _find_file(folder: str, name: str) -> Traversable:
+    """Return the bundled profile of that name, or else the user's file. Raises UsageError."""
     if name in bundled_names(folder):
         return files("emucoll.profiles").joinpath(folder, f"{name}.toml")
     if "/" in name or name.endswith(".toml") or os.path.isfile(name):
@@ -131,14 +133,14 @@ def _find(folder: str, name: str) -> Traversable:
     raise unknown_name_error(folder.removesuffix("s"), name, bundled_names(folder))
 
 
-def _entries(content: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
+def _flatten_entries(content: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
     """Yield all entries by dotted key. A table that has none of the keys of a value is a group of
     entries.
     """
     for name, entry in content.items():
         key = f"{prefix}{name}"
         if isinstance(entry, dict) and not any(part in entry for part in _VALUE_KEYS):
-            yield from _entries(entry, f"{key}.")
+            yield from _flatten_entries(entry, f"{key}.")
         else:
             yield key, entry
 
@@ -156,7 +158,8 @@ def _parse_value(key: str, entry: object, kind: Kind) -> Value:
             )
     source, assumption = entry.get("source"), entry.get("assumption")
     why = assumption if source is None else source
-    if (source is None) is (assumption is None) or not isinstance(why, str) or not why.strip():
+    has_exactly_one = (source is None) != (assumption is None)
+    if not has_exactly_one or not isinstance(why, str) or not why.strip():
         raise UsageError(f"{key}: expected its origin: either source or assumption, in words")
     if kind == "text":
         return Value(0.0, 0.0, 0.0, source, why, words=_parse_text_entry(key, entry))
@@ -164,19 +167,22 @@ def _parse_value(key: str, entry: object, kind: Kind) -> Value:
         counts = _parse_counts_entry(key, entry)
         total = float(sum(counts.values()))
         return Value(total, total, total, source, why, counts)
-    value, low, high = (
-        _parse_number_entry(f"{key}.{part}", entry.get(part), kind) if part in entry else None
+    numbers = {
+        part: _parse_number_entry(f"{key}.{part}", entry[part], kind)
         for part in ("value", "low", "high")
-    )
-    if value is None:
+        if part in entry
+    }
+    if "value" not in numbers:
         raise UsageError(f"{key}: value is missing: expected {_EXPECTED[kind]}")
-    low, high = value if low is None else low, value if high is None else high
+    value = numbers["value"]
+    low, high = numbers.get("low", value), numbers.get("high", value)
     if not low <= value <= high:
         raise UsageError(f"{key}: expected low ≤ value ≤ high, not {low:g}, {value:g}, {high:g}")
     return Value(value, low, high, source, why)
 
 
 def _parse_text_entry(key: str, entry: Mapping[str, Any]) -> str:
+    """Return the text of an entry; TOML's true and false count as texts. Raises UsageError."""
     words = entry.get("value")
     words = str(words).lower() if isinstance(words, bool) else words
     if not isinstance(words, str) or not words.strip() or entry.keys() & {"low", "high"}:
@@ -199,19 +205,14 @@ def _parse_number_entry(key: str, given: object, kind: Kind) -> float:
     """Return a number, which the file has as a number or as a text that the command line would
     accept, too. Raises UsageError.
     """
-    expected = _EXPECTED[kind]
     if kind in ("time", "size"):
         return _parse_with_unit(key, given, kind)
-    try:
-        if isinstance(given, bool) or not isinstance(given, int | float | str):
-            raise UsageError("no number")
-        value = _PARSE[kind](str(given))
-    except UsageError:
-        value = -1.0
     low, high = _BOUNDS[kind]
-    if not low <= value <= high:
-        raise UsageError(f"{key} is {quoted(given)}: expected {expected}")
-    return value
+    if isinstance(given, int | float | str) and not isinstance(given, bool):
+        with suppress(UsageError):
+            if low <= (value := _PARSE[kind](str(given))) <= high:
+                return value
+    raise UsageError(f"{key} is {quoted(given)}: expected {_EXPECTED[kind]}")
 
 
 def _parse_with_unit(key: str, given: object, kind: Kind) -> float:

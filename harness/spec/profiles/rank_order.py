@@ -37,17 +37,19 @@ _NAME = re.compile(r"(?=.*[a-z]|\d+\.\d+\.\d+\.\d+$)[\w.-]{1,255}", re.ASCII | r
 
 def read_rank_order(path: str, nranks: int, cluster: Cluster) -> Hosts:
     """Return the hosts of ranks 0 to `nranks` - 1, all of them in `cluster`. Raises UsageError."""
-    where = f"--rank-order {path}"
-    numbers = _to_host_numbers(where, _read_hosts(path, where))[:nranks]
+    error_prefix = f"--rank-order {path}"
+    numbers = _to_host_numbers(error_prefix, _read_hosts(path, error_prefix))[:nranks]
     if len(numbers) < nranks:
-        raise UsageError(f"{where}: it has hosts for {len(numbers)} ranks: expected {nranks}")
+        raise UsageError(
+            f"{error_prefix}: it has hosts for {len(numbers)} ranks: expected {nranks}"
+        )
     if min(numbers) < 0 or max(numbers) >= cluster.hosts:
-        raise UsageError(f"{where}: expected hosts from 0 to {cluster.hosts - 1}")
+        raise UsageError(f"{error_prefix}: expected hosts from 0 to {cluster.hosts - 1}")
     hosts = np.array(numbers, dtype=np.int64)
     counts = np.bincount(hosts)
     if counts.max() > cluster.gpus_per_host:
         raise UsageError(
-            f"{where}: host {counts.argmax()} has {counts.max()} ranks: expected at most "
+            f"{error_prefix}: host {counts.argmax()} has {counts.max()} ranks: expected at most "
             f"{cluster.gpus_per_host}"
         )
     return hosts
@@ -58,11 +60,11 @@ def describe_surplus(path: str, nranks: int) -> str | None:
     several sizes, but a title that is taken for a host shifts every rank. Raises UsageError if the
     file seems to begin with one.
     """
-    where = f"--rank-order {path}"
-    hosts = _read_hosts(path, where)
+    error_prefix = f"--rank-order {path}"
+    hosts = _read_hosts(path, error_prefix)
     if len(hosts) <= nranks:
         return None
-    counts = f"{where}: it has {len(hosts)} hosts for {nranks} ranks"
+    counts = f"{error_prefix}: it has {len(hosts)} hosts for {nranks} ranks"
     if _begins_with_title([str(host).lower() for host in hosts], len(hosts) - nranks):
         raise UsageError(
             f"{counts}, and the first, {quoted(hosts[0])}, looks like a title\nput # before a "
@@ -81,15 +83,16 @@ def _begins_with_title(names: list[str], surplus: int) -> bool:
     has_digit = re.compile(r"\d").search
     if not has_digit(names[0]) and all(map(has_digit, rest)):
         return True
-    return all(counts[name] == 1 for name in names[:surplus]) and all(counts[n] > 1 for n in rest)
+    surplus_is_unique = all(counts[name] == 1 for name in names[:surplus])
+    return surplus_is_unique and all(counts[name] > 1 for name in rest)
 
 
-def _read_hosts(path: str, where: str) -> list[Any]:
+def _read_hosts(path: str, error_prefix: str) -> list[Any]:
     """Return the file's entries in the order of their ranks."""
-    text = normalize_text(read_text(path, where)).strip()
-    hosts: list[Any]
-    hosts = parse_json(text, where) if text.startswith("[") else _parse_host_lines(where, text)
-    return hosts
+    text = normalize_text(read_text(path, error_prefix)).strip()
+    if text.startswith("["):
+        return list(parse_json(text, error_prefix))
+    return _parse_host_lines(error_prefix, text)
 
 
 def _is_header(line: str, others: list[str]) -> bool:
@@ -98,24 +101,26 @@ def _is_header(line: str, others: list[str]) -> bool:
     return len(letters) < 64 and _HEADER.fullmatch(letters) is not None and line not in others
 
 
-def _parse_host_lines(where: str, text: str) -> list[int | str]:
+def _parse_host_lines(error_prefix: str, text: str) -> list[int | str]:
     """Return the hosts in these lines of text, in the order of their ranks."""
-    lines = [each.partition("#")[0].strip() for each in text.splitlines()]
+    lines = [line.partition("#")[0].strip() for line in text.splitlines()]
     lines = [line for line in lines if _cells(line)]
-    if lines and (table := _table_as_labelled_lines(where, lines)) is not None:
+    if lines and (table := _table_as_labelled_lines(error_prefix, lines)) is not None:
         lines = table
     elif lines and _is_header(lines[0], lines[1:]):
         del lines[0]
     pairs = [pair for pair in map(_LABELLED.fullmatch, lines) if pair is not None]
     if not pairs or len(pairs) < len(lines):
-        return [_host(cell) for line in lines for cell in _cells(line)]
+        return [_parse_host(cell) for line in lines for cell in _cells(line)]
     by_rank = {int(pair["rank"]): pair["host"] or pair["name"] for pair in pairs}
     if len(by_rank) < len(pairs) or max(by_rank) >= len(pairs):
-        raise UsageError(f"{where}: expected a line for each rank from 0 to {len(pairs) - 1}")
-    return [_host(by_rank[rank]) for rank in range(len(pairs))]
+        raise UsageError(
+            f"{error_prefix}: expected a line for each rank from 0 to {len(pairs) - 1}"
+        )
+    return [_parse_host(by_rank[rank]) for rank in range(len(pairs))]
 
 
-def _table_as_labelled_lines(where: str, lines: list[str]) -> list[str] | None:
+def _table_as_labelled_lines(error_prefix: str, lines: list[str]) -> list[str] | None:
     """Return a line `RANK: HOST` for each row if the first line has the titles of a rank column and
     a host column, and None otherwise. Raises UsageError for a row that lacks either.
     """
@@ -125,16 +130,20 @@ def _table_as_labelled_lines(where: str, lines: list[str]) -> list[str] | None:
         return [cell.strip(" \"'") for cell in line.split(delimiter)]
 
     titles = [title.lower() if _is_header(title, []) else "" for title in split(lines[0])]
-    rank = next((i for i, title in enumerate(titles) if title.startswith("rank")), None)
-    host = next((i for i, title in enumerate(titles) if title and "rank" not in title), None)
-    if rank is None or host is None:
+    rank_column = next((i for i, title in enumerate(titles) if title.startswith("rank")), None)
+    host_column = next((i for i, title in enumerate(titles) if title and "rank" not in title), None)
+    if rank_column is None or host_column is None:
         return None
     labelled = []
     for line in lines[1:]:
         cells = split(line) if delimiter and delimiter in line else _cells(line.replace(":", " "))
-        text = f"{cells[rank]}: {cells[host]}" if len(cells) > max(rank, host) else ""
+        text = (
+            f"{cells[rank_column]}: {cells[host_column]}"
+            if len(cells) > max(rank_column, host_column)
+            else ""
+        )
         if _LABELLED.fullmatch(text) is None:
-            raise UsageError(f"{where}: {quoted(line)}: expected a rank and its host")
+            raise UsageError(f"{error_prefix}: {quoted(line)}: expected a rank and its host")
         labelled.append(text)
     return labelled
 
@@ -143,24 +152,25 @@ def _cells(line: str) -> list[str]:
     return [cell for cell in re.split(r"[\s,;\"']+", line) if cell]
 
 
-def _host(cell: str) -> int | str:
+def _parse_host(cell: str) -> int | str:
     return int(cell) if _NUMBER.fullmatch(cell) else cell
 
 
-def _to_host_numbers(where: str, hosts: list[Any]) -> list[int]:
+def _to_host_numbers(error_prefix: str, hosts: list[Any]) -> list[int]:
     """Return the hosts as numbers. Raises UsageError unless either all have a number or all have a
     name.
     """
     expected = "expected the number of each rank's host, or the name of each"
     if not hosts:
-        raise UsageError(f"{where}: it is empty: {expected}")
+        raise UsageError(f"{error_prefix}: it is empty: {expected}")
     is_number = [type(host) is int for host in hosts]
     if all(is_number):
         return hosts
     is_name = [isinstance(host, str) and _NAME.fullmatch(host) is not None for host in hosts]
     if not all(is_name):
-        odd = hosts[(is_number if is_number[0] else is_name).index(False)]
-        raise UsageError(f"{where}: {quoted(odd)}: {expected}")
+        is_valid = is_number if is_number[0] else is_name  # the first host decides
+        first_invalid = hosts[is_valid.index(False)]
+        raise UsageError(f"{error_prefix}: {quoted(first_invalid)}: {expected}")
     names = [host.lower() for host in hosts]
     by_name = {
         name: number for number, name in enumerate(sorted(set(names), key=_natural_sort_key))

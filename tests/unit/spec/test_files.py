@@ -8,7 +8,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.spec.text_files import is_file, is_folder, read_text
 
 
-def test_what_is_there(tmp_path: Path) -> None:
+def test_files_and_folders_are_distinguished(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("mine")
     assert is_file(tmp_path / "file")
     assert is_folder(tmp_path)
@@ -17,7 +17,7 @@ def test_what_is_there(tmp_path: Path) -> None:
         assert not is_folder(tmp_path / nothing)
 
 
-def test_where_the_system_does_not_tell_the_reason_is_told(tmp_path: Path) -> None:
+def test_a_failing_stat_reports_its_reason(tmp_path: Path) -> None:
     """A link to itself stands for a folder that may not be read: root may read them all."""
     (tmp_path / "loop").symlink_to("loop")
     with pytest.raises(UsageError, match=r"cannot read .*Too many levels"):

@@ -73,7 +73,7 @@ def test_sizes_are_numbers_as_anywhere() -> None:
         ("", "--groups is empty"),
     ],
 )
-def test_what_is_no_groups(text: str, why: str) -> None:
+def test_invalid_groups_are_usage_errors(text: str, why: str) -> None:
     with pytest.raises(UsageError, match=why):
         parse_groups(text)
 
@@ -97,7 +97,7 @@ def test_what_is_no_groups(text: str, why: str) -> None:
         ('{"tp": [[0, -1]]}', "has rank -1"),
     ],
 )
-def test_what_a_file_cannot_say(tmp_path: Path, content: str, why: str) -> None:
+def test_invalid_group_files_are_usage_errors(tmp_path: Path, content: str, why: str) -> None:
     path = tmp_path / "groups.json"
     path.write_text(content)
     with pytest.raises(UsageError, match=why):

@@ -44,7 +44,7 @@ def test_a_whole_number_however_it_is_typed(text: str, count: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("parse", "text", "says"),
+    ("parse", "text", "message"),
     [
         (parse_count, "many", "'many' is no whole number: expected one such as 1024, 98,304"),
         (parse_count, "1.5", "'1.5' is no whole number, but 1.5"),
@@ -68,8 +68,10 @@ def test_a_whole_number_however_it_is_typed(text: str, count: int) -> None:
         (parse_ranks, ",".join(f"{n}0000-{n}9999" for n in range(1, 200)), "expected at most"),
     ],
 )
-def test_what_they_do_not_take(parse: Callable[[str], object], text: str, says: str) -> None:
-    with pytest.raises(UsageError, match=re.escape(says)):
+def test_invalid_numbers_are_usage_errors(
+    parse: Callable[[str], object], text: str, message: str
+) -> None:
+    with pytest.raises(UsageError, match=re.escape(message)):
         parse(text)
 
 
@@ -105,7 +107,7 @@ def test_a_list_that_is_meant_as_one_needs_no_remark(text: str) -> None:
     assert remark_on_list(text) is None
 
 
-def test_what_a_number_is_taken_for_is_told_where_it_could_be_another() -> None:
+def test_an_ambiguous_number_gets_a_remark() -> None:
     assert remark_on_number("96K") == "96K is taken for 98,304: K is 1,024"
     assert remark_on_number("98,304") == "98,304 is taken for 98304"
     assert remark_on_numbers("8,96K") == "96K is taken for 98,304: K is 1,024"

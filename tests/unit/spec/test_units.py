@@ -105,7 +105,7 @@ RUBBISH = [
 @pytest.mark.parametrize(
     "text", [*RUBBISH, "1KiB", "1h30", "30min 1h", "1h -5s", "-1", "-5ms", "1e999h"]
 )
-def test_what_is_no_time_is_refused_and_the_text_says_what_would_be_one(text: str) -> None:
+def test_invalid_time_error_shows_examples(text: str) -> None:
     with pytest.raises(UsageError, match="10s"):
         parse_time(text)
 
@@ -124,7 +124,7 @@ def test_what_is_no_time_is_refused_and_the_text_says_what_would_be_one(text: st
         "9000000TiB",
     ],
 )
-def test_what_is_no_size_is_refused_and_the_text_says_what_would_be_one(text: str) -> None:
+def test_invalid_size_error_shows_examples(text: str) -> None:
     with pytest.raises(UsageError, match="64KiB"):
         parse_size(text)
 
@@ -181,7 +181,7 @@ def test_nothing_is_suggested_where_nothing_comes_near() -> None:
     assert suggest_name("zzz", []) == "(there are none)"
 
 
-def test_what_may_follow_a_name_is_suggested_with_it() -> None:
+def test_a_suffix_is_suggested_with_the_name() -> None:
     assert "'nccl-root+more'?" in suggest_name("nccl-rot+mor", NAMES, "+more")
     assert suggest_name("nccl-rot", NAMES, "+more").endswith("tcpstore, some with +more)")
 
@@ -202,7 +202,7 @@ def test_bandwidths_and_auto() -> None:
 
 
 @pytest.mark.parametrize(
-    ("parse", "text", "says"),
+    ("parse", "text", "message"),
     [
         (parse_bandwidth, "2TB", "expected bytes a second"),
         (parse_bandwidth, "2TB/min", "expected bytes a second"),
@@ -210,6 +210,8 @@ def test_bandwidths_and_auto() -> None:
         (parse_time_or_auto, "best", "'best' is not a time"),
     ],
 )
-def test_what_they_do_not_take(parse: Callable[[str], object], text: str, says: str) -> None:
-    with pytest.raises(UsageError, match=re.escape(says)):
+def test_invalid_values_are_usage_errors(
+    parse: Callable[[str], object], text: str, message: str
+) -> None:
+    with pytest.raises(UsageError, match=re.escape(message)):
         parse(text)

@@ -107,7 +107,7 @@ def damaged(draw: st.DrawFn, text: str) -> str:
     return text
 
 
-def refused(parse: Callable[[Any], object], given: object) -> str | None:
+def usage_error(parse: Callable[[Any], object], given: object) -> str | None:
     """Why `parse` does not take it. Anything but a UsageError fails the test."""
     try:
         parse(given)
@@ -117,20 +117,22 @@ def refused(parse: Callable[[Any], object], given: object) -> str | None:
 
 
 @pytest.mark.parametrize("parse", TYPED, ids=lambda parse: parse.__name__)
-def test_what_is_right_is_taken_and_what_is_long_is_refused_at_once(
+def test_valid_texts_parse_and_long_ones_fail_quickly(
     parse: Callable[[str], object],
 ) -> None:
     for text in TYPED[parse]:
-        assert refused(parse, text) is None
+        assert usage_error(parse, text) is None
         for long in (text * 1000, f"{text}," * 1000, "9" * 20_000, "1," * 5000):
-            assert len(refused(parse, long) or "") < 1000
+            assert len(usage_error(parse, long) or "") < 1000
 
 
 @settings(max_examples=100)
 @given(st.sampled_from(list(TYPED)), st.data())
-def test_what_is_typed(parse: Callable[[str], object], data: st.DataObject) -> None:
+def test_damaged_arguments_give_short_usage_errors(
+    parse: Callable[[str], object], data: st.DataObject
+) -> None:
     typed = st.one_of(st.text(max_size=12), *map(damaged, TYPED[parse]))
-    assert len(refused(parse, data.draw(typed)) or "") < 1000
+    assert len(usage_error(parse, data.draw(typed)) or "") < 1000
 
 
 @pytest.fixture(scope="module")
@@ -145,20 +147,20 @@ def test_a_file_is_read_however_it_was_saved(file: Path, kind: str) -> None:
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
         for end in ("\n", "\r\n"):
             file.write_text(text.replace("\n", f" {end}{end}"), encoding=encoding, newline="")
-            assert refused(read, str(file)) is None
+            assert usage_error(read, str(file)) is None
 
 
 @settings(max_examples=50)
 @given(st.sampled_from(list(FILES)), st.data())
-def test_what_a_file_holds(file: Path, kind: str, data: st.DataObject) -> None:
+def test_damaged_files_give_short_usage_errors(file: Path, kind: str, data: st.DataObject) -> None:
     text, read = FILES[kind]
     file.write_text(data.draw(damaged(text)), errors="surrogateescape", newline="")
-    assert len(refused(read, str(file)) or "") < 2000
+    assert len(usage_error(read, str(file)) or "") < 2000
 
 
 @settings(max_examples=40)
 @given(st.data())
-def test_what_a_stored_result_holds(data: st.DataObject) -> None:
+def test_damaged_results_give_usage_errors(data: st.DataObject) -> None:
     text = to_json(RESULT).decode()
     given = data.draw(damaged(text)).encode(errors="surrogateescape")
-    refused(lambda stored: render(from_json(stored)), given)
+    usage_error(lambda stored: render(from_json(stored)), given)

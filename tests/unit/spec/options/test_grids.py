@@ -52,7 +52,7 @@ def test_ranks_go_by_both_names_of_the_command_line() -> None:
 
 def test_every_combination_in_order() -> None:
     specs = specs_of({"np": [4, 8], "allgather": "ring,ring-bidir", "steps": 1})
-    assert [(each.nranks, each.allgather) for each in specs] == [
+    assert [(spec.nranks, spec.allgather) for spec in specs] == [
         (4, "ring"),
         (4, "ring-bidir"),
         (8, "ring"),
@@ -61,7 +61,7 @@ def test_every_combination_in_order() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "message"),
     [
         ({}, "np is missing"),
         ({"np": 8, "formaton": "ring"}, "did you mean 'formation'"),
@@ -75,6 +75,6 @@ def test_every_combination_in_order() -> None:
         ({"np": 8, "out": os.devnull}, "unknown key 'out'"),
     ],
 )
-def test_what_is_refused_names_the_option(options: dict[str, object], says: str) -> None:
-    with pytest.raises(UsageError, match=says):
+def test_an_error_names_the_option(options: dict[str, object], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         specs_of(options)

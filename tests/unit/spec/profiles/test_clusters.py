@@ -35,7 +35,7 @@ def test_when_a_syn_is_sent_again(
     assert costs.syn_give_up_s == gives_up_s
 
 
-def test_what_is_no_release(tmp_path: Path) -> None:
+def test_invalid_kernel_release_is_a_usage_error(tmp_path: Path) -> None:
     file = cluster_of('release = { value = "jammy", source = "lsb_release" }', tmp_path)
     with pytest.raises(UsageError, match=r"kernel\.release: 'jammy': expected a Linux release"):
         find_cluster(file, 64)

@@ -12,7 +12,7 @@ MEAN_S, COUNT = 4e-6, 400_000
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_one_by_one_and_by_the_pool_it_is_the_same(shape: str) -> None:
+def test_single_and_vectorized_samples_agree(shape: str) -> None:
     jitter = Jitter(MEAN_S, shape)
     draws = random.Random(1)
     singly = np.array([jitter.draw(draws) for _ in range(COUNT)])
@@ -33,7 +33,7 @@ def test_shapes_differ_in_their_tails() -> None:
     assert tails["uniform"] < tails["exponential"] < tails["lognormal"]
 
 
-def test_none_is_none_and_an_unknown_one_is_told() -> None:
+def test_zero_jitter_is_false_and_an_unknown_shape_is_an_error() -> None:
     assert not Jitter()
     with pytest.raises(UsageError, match="no jitter 'normal'"):
         Jitter(MEAN_S, "normal")

@@ -45,7 +45,7 @@ def cluster() -> Cluster:
         "０ ０ １ １ ２ ２",
     ],
 )
-def test_every_form_says_the_same(tmp_path: Path, cluster: Cluster, text: str) -> None:
+def test_all_file_formats_give_the_same_hosts(tmp_path: Path, cluster: Cluster, text: str) -> None:
     path = tmp_path / "order.txt"
     for encoding in ("utf-8", "utf-16"):
         path.write_text(text, encoding=encoding, newline="")
@@ -53,7 +53,7 @@ def test_every_form_says_the_same(tmp_path: Path, cluster: Cluster, text: str) -
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("[0.9, 0.2]", "0.9: expected the number of each rank's host"),
         ("0.9 0.2", "'0.9': expected the number"),
@@ -73,13 +73,15 @@ def test_every_form_says_the_same(tmp_path: Path, cluster: Cluster, text: str) -
         ("a b c d e f g h i", "expected hosts from 0 to 7"),
     ],
 )
-def test_what_names_no_hosts(tmp_path: Path, cluster: Cluster, text: str, says: str) -> None:
+def test_invalid_files_are_usage_errors(
+    tmp_path: Path, cluster: Cluster, text: str, message: str
+) -> None:
     path = tmp_path / "order.txt"
     path.write_text(text)
     with pytest.raises(UsageError) as refused:
         read_rank_order(str(path), len(text.split()) if text.startswith("a b") else 2, cluster)
     assert str(refused.value).startswith(f"--rank-order {path}: ")
-    assert says in str(refused.value)
+    assert message in str(refused.value)
 
 
 @pytest.mark.parametrize(
