@@ -15,6 +15,16 @@ def printable(text: str) -> str:
     )
 
 
+def printable_lines(text: str) -> str:
+    """Return `text` with all control characters but line breaks written as escapes."""
+    return "\n".join(map(printable, text.split("\n")))
+
+
+def one_line(text: str) -> str:
+    """Return `text` on one line, with single spaces and with control characters escaped."""
+    return printable(" ".join(text.split()))
+
+
 def escape_html(text: str) -> str:
     """Return `text` with the characters escaped that HTML would take for markup."""
     return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
@@ -33,13 +43,28 @@ def format_size(size_bytes: float, digits: int = 1) -> str:
 
 def pluralize(count: int, noun: str) -> str:
     """Return a count with its noun, such as `1 rank` or `2,048 ranks`."""
-    ending = "" if count == 1 else "es" if noun.endswith("s") else "s"
-    return f"{count:,} {noun}{ending}"
+    plural = f"{noun}es" if noun.endswith("s") else f"{noun}s"
+    return f"{count:,} {noun if count == 1 else plural}"
+
+
+def format_or_dash(value: float | str | None, spec: str = "") -> str:
+    """Return `format(value, spec)`, or `-` for None."""
+    return NO_VALUE if value is None else format(value, spec)
+
+
+def format_significant(value: float | None) -> str:
+    """Return three significant digits, or from 100 on a whole number, which needs no exponent."""
+    return f"{value:.0f}" if value is not None and value >= 100 else format_or_dash(value, ".3g")
+
+
+def format_gib(size_bytes: int) -> str:
+    """Return a size in GiB, with two decimals."""
+    return f"{size_bytes / 2**30:.2f} GiB"
 
 
 def format_number(value: float | None) -> str:
     """Return the number with six significant digits, or `-` for None."""
-    return NO_VALUE if value is None else f"{value:.6g}"
+    return format_or_dash(value, ".6g")
 
 
 def format_bytes(value: float | None) -> str:
@@ -59,7 +84,12 @@ def format_seconds(value: float | None) -> str:
 
 def format_count(value: float | None) -> str:
     """Format a whole number with commas between thousands; None becomes "-"."""
-    return NO_VALUE if value is None else f"{value:,.0f}"
+    return format_or_dash(value, ",.0f")
+
+
+def format_metric(value: float | None, unit: str) -> str:
+    """Format seconds (unit "s"), bytes ("B") or a count (""), each in its usual way."""
+    return {"s": format_seconds, "B": format_bytes, "": format_count}[unit](value)
 
 
 def short_seconds(seconds: float) -> str:

@@ -1,119 +1,117 @@
-"""Formats the reason of a failed run as lines: what happened, where, the evidence, the cause, what
-to do next, and which rank waits for which.
+"""Shows why a command failed, as text and on a page: what happened, where, the evidence, the cause,
+what to do next, and which rank waits for which.
 
-These lines end the table on stdout; a command that fails before it has a table prints them on
-stderr. Control characters in text that came from a peer or the command line are escaped, so that
-none reaches the terminal.
+The lines end the table on stdout; a command that fails before it has a table prints them on stderr.
 """
 
-import textwrap
-
 from emucoll.harness.formatting import printable
+from emucoll.harness.report.model import Block, Line, Table, Text
 from emucoll.harness.report.stacks import stack_lines
-from emucoll.harness.results.schema import Document, RunError, RunResult
+from emucoll.harness.report.terminal import WIDTH, wrap
+from emucoll.harness.results.schema import Document, RunError, RunResult, Waiting
 from emucoll.harness.results.stacks import Stacks
 
 _MAX_WAITING_SHOWN = 20
-"""The number of waiting ranks that are listed; further ranks are only counted, and listed in the
-JSON.
-"""
-
-_WIDTH = 100
-"""The columns of a line."""
+"""The number of waiting ranks that are listed. The JSON lists all of them."""
+_LABEL_COLUMNS = len("  evidence: ")
+"""The room that is left for the longest label."""
 
 
 def render_failure(result: Document) -> str:
-    """Return the failure alone, with where ranks wait, for people; an empty string if the run did
-    not fail.
-    """
-    text = "".join(f"{line}\n" for line in failure_lines(result, comment=""))
+    """Return the failure and the ranks' stacks as plain text; "" if the command did not fail."""
+    text = "".join(f"{printable(line.text)}\n" for line in failure_lines(result))
     return text + render_stacks(None if result.error is None else result.error.stacks, "  ")
 
 
 def render_stacks(stacks: Stacks | None, indent: str = "") -> str:
-    """Return where ranks wait, with a heading; an empty string for None."""
+    """Return where in the code the ranks wait, under a heading; "" for None."""
     if stacks is None:
         return ""
     lines = ["where ranks are:", *(f"  {printable(line)}" for line in stack_lines(stacks))]
     return "".join(f"{indent}{line}\n" for line in lines)
 
 
-def failure_lines(result: Document, comment: str = "# ") -> list[str]:
-    """Return the lines that describe the wrong blocks and the failure, each behind the prefix
-    `comment`; an empty list if the run is ok.
-    """
+def failure_lines(result: Document) -> list[Line]:
+    """Return the lines that describe wrong blocks and the failure; none if the result is ok."""
     lines = _wrong_block_lines(result) if isinstance(result, RunResult) else []
     if (error := result.error) is not None:
-        lines += [
-            *_labelled_lines("FAILED", error.what),
-            *_detail_lines(error),
-            *_waiting_lines(error),
-        ]
+        where = ", ".join(f"{name} {value}" for name, value in _location(error)) or None
+        details = {"where": where, "evidence": error.evidence, "cause": error.cause}
+        lines += _labelled_lines("FAILED", error.what)
+        for label, text in (*details.items(), ("next", error.next)):
+            if text is not None:
+                lines += _labelled_lines(f"  {label}", text)
+        lines += _waiting_lines(error.waiting)
     elif not result.ok:
         lines.append("FAILED")
-    return [f"{comment}{line}" for line in lines]
+    return [Line(line) for line in lines]
+
+
+def _location(error: RunError) -> list[tuple[str, int | str]]:
+    """Return the known ones of the error's rank, phase, peer, worker and host, with their names."""
+    names = ("rank", "phase", "peer", "worker", "host")
+    return [(name, value) for name in names if (value := getattr(error, name)) is not None]
 
 
 def _wrong_block_lines(result: RunResult) -> list[str]:
-    """Return a line for each wrong block that the result lists."""
+    """Return a line for each wrong block that the result lists, and one that counts the rest."""
     lines = []
     for wrong in result.wrong_blocks:
         block = "" if wrong.block is None else f", block {wrong.block}"
-        lines.append(printable(f"WRONG rank {wrong.rank}{block}: {wrong.what}"))
-    more = (result.wrong or 0) - len(lines)
-    if lines and more > 0:
-        lines.append(f"and {more} more wrong blocks")
+        lines.append(f"WRONG rank {wrong.rank}{block}: {wrong.what}")
+    unlisted = (result.wrong or 0) - len(lines)
+    if lines and unlisted > 0:
+        lines.append(f"and {unlisted} more wrong blocks")
     return lines
 
 
-def _detail_lines(error: RunError) -> list[str]:
-    """Return where the error happened, its evidence, its cause and what to do next, as lines."""
-    lines = []
-    places = {
-        "rank": error.rank,
-        "phase": error.phase,
-        "peer": error.peer,
-        "worker": error.worker,
-        "host": error.host,
-    }
-    where = ", ".join(f"{name} {value}" for name, value in places.items() if value is not None)
-    for label, text in (
-        ("where", where or None),
-        ("evidence", error.evidence),
-        ("cause", error.cause),
-        ("next", error.next),
-    ):
-        if text is not None:
-            lines += _labelled_lines(f"  {label}", text)
-    return lines
-
-
-def _waiting_lines(error: RunError) -> list[str]:
-    """Return a line for each waiting rank, with the peer that it waits for."""
-    if not error.waiting:
-        return []
-    lines = ["  who waits for whom:"]
-    for waiting in error.waiting[:_MAX_WAITING_SHOWN]:
-        whom = f"rank {waiting.for_}" if isinstance(waiting.for_, int) else waiting.for_
+def _waiting_lines(waiting_ranks: list[Waiting]) -> list[str]:
+    """Return a line for each waiting rank, with the peer or server that it waits for."""
+    lines = ["  who waits for whom:"] if waiting_ranks else []
+    for waiting in waiting_ranks[:_MAX_WAITING_SHOWN]:
+        peer = f"rank {waiting.for_}" if isinstance(waiting.for_, int) else waiting.for_
         phase = "" if waiting.phase is None else f" in {waiting.phase}"
-        lines.append(
-            printable(f"    rank {waiting.rank}{phase} waits for {whom or 'what it did not say'}")
-        )
-    if (more := len(error.waiting) - _MAX_WAITING_SHOWN) > 0:
-        lines.append(f"    and {more} more (--json lists them all)")
+        lines.append(f"    rank {waiting.rank}{phase} waits for {peer or 'what it did not say'}")
+    if (unlisted := len(waiting_ranks) - _MAX_WAITING_SHOWN) > 0:
+        lines.append(f"    and {unlisted} more (--json lists them all)")
     return lines
 
 
 def _labelled_lines(label: str, text: str) -> list[str]:
-    """Return `label: text`, wrapped, with the lines of `text` (those of a traceback, for example)
-    kept apart.
-    """
+    """Return `label: text`, wrapped. Line breaks in `text`, as in a traceback, are preserved."""
     lines = []
     for line in text.splitlines() or [""]:
-        indented = printable(line.replace("\t", "    "))
-        lines += textwrap.wrap(
-            indented, _WIDTH - 12, break_long_words=False, break_on_hyphens=False
-        ) or [""]
+        lines += wrap(line.replace("\t", "    "), WIDTH - _LABEL_COLUMNS) or [""]
     first, *rest = lines
-    margin = " " * (len(label) + 2)
+    margin = " " * len(f"{label}: ")
     return [f"{label}: {first}", *(f"{margin}{line}".rstrip() for line in rest)]
+
+
+def failure_blocks(result: Document) -> list[Block]:
+    """Return a page's blocks about the failure; none if the result is ok."""
+    error = result.error
+    if error is None:
+        return [] if result.ok else [Text("FAILED", "bad")]
+    details = {"evidence": error.evidence, "likely cause": error.cause, "next": error.next}
+    rows = _location(error) + [(label, text) for label, text in details.items() if text is not None]
+    wrong_blocks = result.wrong_blocks if isinstance(result, RunResult) else []
+    wrong_rows = [(wrong.rank, wrong.block, wrong.what) for wrong in wrong_blocks]
+    wrong_caption = "Wrong blocks, the least travelled first"
+    return [
+        Text(f"FAILED: {error.what}", "bad"),
+        Table(("", ""), rows, words=2).unless_empty(),
+        None if error.stacks is None else Text(render_stacks(error.stacks), "lines"),
+        _waiting_table(error.waiting).unless_empty(),
+        Table(("rank", "block", "what"), wrong_rows, words=3, caption=wrong_caption).unless_empty(),
+    ]
+
+
+def _waiting_table(waiting_ranks: list[Waiting]) -> Table:
+    """Return a table of the waiting ranks, each with the peer or server that it waits for."""
+    rows = [
+        (waiting.rank, waiting.phase, "not told" if waiting.for_ is None else waiting.for_)
+        for waiting in waiting_ranks[:_MAX_WAITING_SHOWN]
+    ]
+    unlisted = len(waiting_ranks) - len(rows)
+    caption = "Who waited for whom" + (f" (and {unlisted} more)" if unlisted else "")
+    return Table(("rank", "in phase", "for"), rows, words=3, caption=caption)

@@ -1,11 +1,9 @@
-"""Formats Markdown for pull requests on GitHub and GitLab: tables, lists, and text in which no
-character acts as markup.
-"""
+"""Writes tables and lists as Markdown, for pull requests on GitHub and GitLab."""
 
 import re
-from collections.abc import Sequence
 
-from emucoll.harness.formatting import printable
+from emucoll.harness.formatting import one_line
+from emucoll.harness.report.model import Notes, Table
 
 _MARKUP = re.compile(
     r"[\\`*~\[\]<>&|$]|(?<![^\W_])_|_(?![^\W_])|^[-+#](?=[-+#]*\s)|(?<=^\d)[.)](?!\S)"
@@ -18,26 +16,30 @@ _MENTION = re.compile(r"@(?=\w)")
 
 
 def escape_markdown(text: str) -> str:
-    """Return `text` on one line, escaped so that a table's cell or a list's item shows it letter by
-    letter.
+    """Return `text` on one line, escaped so that a table's cell or a list's item shows it
+    literally.
 
     Markup is written as character references, since tables and code spans treat backslashes
     differently. An empty comment after `@` keeps `@name` from notifying a user of that name.
     """
-    line = printable(" ".join(text.split()))
-    line = _MARKUP.sub(lambda found: f"&#{ord(found[0])};", line)
+    line = _MARKUP.sub(lambda match: f"&#{ord(match[0])};", one_line(text))
     return _MENTION.sub("@<!-- -->", line)
 
 
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return the lines of a table whose cells are plain text."""
-    return [
-        f"| {' | '.join(head)} |",
-        f"|{'---|' * len(head)}",
-        *(f"| {' | '.join(map(escape_markdown, row))} |" for row in rows),
-    ]
+def render_blocks(*blocks: Table | Notes | None) -> str:
+    """Return tables and lists as Markdown, with all their text escaped."""
+    lines = []
+    for block in blocks:
+        if isinstance(block, Notes):
+            for name, text in block.entries:
+                lines.append(f"- {escape_markdown(name)}: {escape_markdown(text)}")
+        elif block is not None:
+            lines += [f"| {' | '.join(block.head)} |", f"|{'---|' * len(block.head)}"]
+            lines += [f"| {' | '.join(map(escape_markdown, row))} |" for row in block.cells]
+            lines.append("")  # a table ends at an empty line
+    return "".join(f"{line}\n" for line in lines)
 
 
-def item(name: str, text: str) -> str:
-    """Return a list item: the name of a thing, and a text about it."""
-    return f"- {escape_markdown(name)}: {escape_markdown(text)}"
+def render_summary(headline: str, *blocks: Table | Notes | None) -> str:
+    """Return a comment for a pull request: `headline`, which is Markdown, and then the blocks."""
+    return f"{headline}\n\n{render_blocks(*blocks)}".rstrip() + "\n"

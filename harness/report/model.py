@@ -1,167 +1,143 @@
-"""The building blocks of sections: text, tables, charts and their legends.
+"""The blocks that reports are built from. Their text is plain, and each writer escapes it.
 
-Every text is plain: the template escapes it, and `escape_label` escapes what goes into a chart. A
-chart is a plotly.js figure as a dict. A colour in it is the name of a CSS variable, which the
-page's script looks up, so that charts follow the page's light or dark mode.
+Text output is a sequence of `Part`s, which `terminal.render_text` or `markdown.render_blocks`
+writes. An HTML report is a `Page` of `Section`s, which `html.page.render_html` writes. All three
+writers take a `Table`, and all skip a block that is None.
 """
 
-import base64
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from collections.abc import Collection, Sequence
+from typing import Any, Literal, Self, TypeAlias
 
-import numpy as np
-import numpy.typing as npt
+from msgspec import Struct
 
-from emucoll.harness.formatting import escape_html, printable
+from emucoll.harness.formatting import format_or_dash
 
 Json: TypeAlias = dict[str, Any]
-
-TEXT, MUTED, GRID, PANEL = "var(--text)", "var(--muted)", "var(--grid)", "var(--panel)"
-OTHER, NOTHING = "var(--other)", "var(--nothing)"
-PALETTE = tuple(f"var(--c{number})" for number in range(12))
-"""The colours for things that are told apart by colour. When they are used up, `OTHER` follows."""
+Row: TypeAlias = Sequence[str | int | None]
+"""The cells of a table's row. None is shown as `-`."""
 
 
-@dataclass(frozen=True)
-class Text:
-    """A paragraph. Its `look` is `bad` for failures, `quiet` for explanations, `lead` for a
-    verdict, `code` for a command, and `lines` for a command's output, whose lines are not wrapped.
+class Table(Struct, frozen=True):
+    """A table whose columns hold words, which are flush left, or numbers, which are flush right."""
+
+    head: Sequence[str]
+    """The headings. In text output, a line break puts the rest of a heading, such as its unit, on
+    a second line.
+    """
+    rows: Sequence[Row]
+    words: int = 1
+    """The number of leading columns that hold words."""
+    caption: str = ""
+    also_words: Collection[str] = ()
+    """In text output, the headings of further columns that hold words."""
+    is_data: bool = False
+    """In text output, whether the rows are meant for programs too, and so have no leading `#`."""
+    is_folded: bool = False
+    """On a page, whether the table is hidden until the reader clicks on its caption."""
+
+    @property
+    def cells(self) -> list[list[str]]:
+        """The rows, with every cell as text."""
+        return [[format_or_dash(cell) for cell in row] for row in self.rows]
+
+    def unless_empty(self) -> Self | None:
+        """Return this table, or None if it has no rows, so that its headings are left out too."""
+        return self if self.rows else None
+
+
+class Line(Struct, frozen=True):
+    """A line of text output that is never wrapped, for example because it holds a path."""
+
+    text: str
+    prefix: str = "# "
+
+
+class Notes(Struct, frozen=True):
+    """A list of named remarks, each shown as `name: text`."""
+
+    entries: Sequence[tuple[str, str]]
+    prefix: str = ""
+    """What precedes each name on a terminal."""
+
+
+Part: TypeAlias = str | Line | Notes | Table | Sequence["Part"] | None
+"""A piece of text output. A string is a paragraph, and a sequence keeps its elements together."""
+
+
+class Text(Struct, frozen=True):
+    """A paragraph of a page. Its `look` is `lead` for a verdict, `bad` for a failure, `quiet` for
+    an explanation, `code` for a command, and `lines` for a command's output, which is not wrapped.
     """
 
     text: str
     look: Literal["plain", "lead", "bad", "quiet", "code", "lines"] = "plain"
 
 
-@dataclass(frozen=True)
-class Table:
-    """A table of text cells. The first `words` columns hold words, the others numbers."""
-
-    head: Sequence[str]
-    rows: Sequence[Sequence[str]]
-    words: int = 1
-    caption: str = ""
-    is_folded: bool = False
-    """Whether the table is hidden until the reader clicks on its caption."""
-
-
-@dataclass(frozen=True)
-class Chart:
-    """A plotly.js figure. `name` is unique within the page."""
+class Chart(Struct, frozen=True):
+    """A plotly.js figure, as `charts.figure` builds it. `name` is unique within the page."""
 
     name: str
     figure: Json
     height_px: int
     caption: str = ""
     is_half: bool = False
-    """Whether the chart takes half the width, so that two stand side by side where there is
-    room.
-    """
+    """Whether the chart takes half the width, so that two fit side by side."""
 
 
-@dataclass(frozen=True)
-class Legend:
+class Legend(Struct, frozen=True):
     """A list of names with their colours."""
 
     entries: Sequence[tuple[str, str]]
 
 
-@dataclass(frozen=True)
-class Folded:
+class Folded(Struct, frozen=True):
     """A long text that is hidden until the reader clicks on its title."""
 
     title: str
     text: str
 
 
-Block: TypeAlias = Text | Table | Chart | Legend | Folded
+Block: TypeAlias = Text | Table | Chart | Legend | Folded | None
+"""A piece of a page's section."""
 
 
-@dataclass(frozen=True)
-class Section:
-    """A part of the page. Programs find it by `name`, which therefore stays the same."""
+class Section(Struct, frozen=True):
+    """A titled part of a page. Programs find it by `name`, which must therefore not change."""
 
     name: str
     title: str
     blocks: Sequence[Block]
 
 
-def escape_label(text: str) -> str:
-    """Return `text` escaped for a chart: plotly takes some tags for markup."""
-    return escape_html(printable(text))
-
-
-def assign_colours(names: Sequence[str]) -> dict[str, str]:
-    """Give the first names a colour each; names beyond the palette's end get none."""
-    return dict(zip(names, PALETTE, strict=False))
-
-
-def pack_array(values: npt.NDArray[Any]) -> Json:
-    """Return an array in plotly.js's binary form, which takes only a few bytes per value."""
-    code = {"float64": "f8", "float32": "f4", "int32": "i4", "uint8": "u1"}[values.dtype.name]
-    array: Json = {
-        "dtype": code,
-        "bdata": base64.b64encode(np.ascontiguousarray(values).tobytes()).decode("ascii"),
-    }
-    if values.ndim > 1:
-        array["shape"] = ", ".join(map(str, values.shape))
-    return array
-
-
-def layout(x: str = "", y: str = "", **more: Any) -> Json:
-    """Return the layout that all charts share. `x` and `y` are the axes' titles; `more` adds to
-    it.
+class Missing(Struct, frozen=True):
+    """A section that a page lacks, or a part of the result that it cannot show. The JSON of
+    `emucoll report` lists these.
     """
-    base: Json = {
-        "paper_bgcolor": "rgba(0,0,0,0)",
-        "plot_bgcolor": "rgba(0,0,0,0)",
-        "font": {"color": TEXT, "size": 12, "family": "system-ui, sans-serif"},
-        "margin": {"l": 60, "r": 20, "t": 36, "b": 50},
-        "hoverlabel": {"bgcolor": PANEL, "bordercolor": GRID, "font": {"color": TEXT}},
-        "legend": {"font": {"size": 11}},
-        "modebar": {"bgcolor": "rgba(0,0,0,0)", "color": MUTED, "activecolor": TEXT},
-        "uirevision": "kept",
-        "xaxis": axis(x),
-        "yaxis": axis(y),
-    }
-    for key, value in more.items():
-        base[key] = {**base[key], **value} if isinstance(base.get(key), dict) else value
-    return base
+
+    what: str
+    """The name that the section would have."""
+    why: str
+    next: str
+    """What the user can do to get data for it."""
+
+    @classmethod
+    def after_failure(cls, section: str, why: str, command: str) -> Self:
+        """Return the note for a section that is missing because `command` failed too early."""
+        return cls(section, why, f"{command}, once what failed is mended")
 
 
-def axis(title: str, **more: Any) -> Json:
-    """Return an axis with a margin that is wide enough for its numbers."""
-    return {
-        "title": {"text": title, "standoff": 10},
-        "gridcolor": GRID,
-        "zerolinecolor": GRID,
-        "linecolor": GRID,
-        "automargin": True,
-        **more,
-    }
+class Page(Struct, frozen=True):
+    """An HTML report: its sections in order, with a note in place of each that has no data."""
 
+    title: str
+    contents: Sequence[Section | Missing]
 
-def hover_template(unit: str) -> str:
-    """Return the hovertemplate of a point's y value with its unit. Counts are shown as whole
-    numbers.
-    """
-    if unit == "bytes":
-        return "%{y:.4s}B"
-    digits = ",.4~r" if unit == "s" or unit.startswith("%") or unit.endswith("/s") else ",.0f"
-    return f"%{{y:{digits}}} {unit}"
+    @property
+    def sections(self) -> list[Section]:
+        """The sections that are shown."""
+        return [section for section in self.contents if isinstance(section, Section)]
 
-
-def error_bars(
-    values: Sequence[float], lows: Sequence[float | None], highs: Sequence[float | None]
-) -> Json:
-    """Return error bars from `lows` to `highs`; a point whose bounds are None gets none."""
-    return {
-        "type": "data",
-        "symmetric": False,
-        "array": [
-            0.0 if high is None else high - value for high, value in zip(highs, values, strict=True)
-        ],
-        "arrayminus": [
-            0.0 if low is None else value - low for low, value in zip(lows, values, strict=True)
-        ],
-    }
+    @property
+    def missing(self) -> list[Missing]:
+        """The notes about sections that have no data."""
+        return [note for note in self.contents if isinstance(note, Missing)]

@@ -14,7 +14,7 @@ events last.
 """
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,7 +25,7 @@ import numpy.typing as npt
 from emucoll.harness.results.analysis.notable_ranks import natural_sort_key
 from emucoll.harness.results.analysis.span_nesting import SpanTree, nest
 from emucoll.harness.results.analysis.time_series import Counter, counters_of
-from emucoll.harness.results.recording import Recording
+from emucoll.harness.results.recording import Recording, ServerSpans
 from emucoll.harness.results.schema import RunResult
 from emucoll.spans import PEER_ALL, PEER_ROOT, PEER_STORE
 from emucoll.wire.protobuf import double, message, number, text
@@ -86,40 +86,46 @@ def build_trace(result: RunResult, recording: Recording, ranks: dict[int, str]) 
     strings = _Strings(result, recording)
     tracks = [_track(_RUN, f"run ({result.kind})")]
     events = [*_run_slices(result, recording)]
-    spans_of = {}
+
+    spans_per_rank = {}
     host, hosts = -1, result.spec.host_map
     for rank, spans in _spans_by_rank(recording, ranks):
-        spans_of[rank] = len(spans.named)
+        spans_per_rank[rank] = len(spans.named)
         if hosts.host_of(rank) != host:
             host = hosts.host_of(rank)
             pid = _RANK_TID + hosts.ranks_of(host).start
-            process = message(3, number(1, pid), text(6, f"host {host}"))
-            tracks.append(_descriptor(_HOST | host, process))
+            tracks.append(_descriptor(_HOST | host, _process(pid, f"host {host}")))
+        # A ThreadDescriptor (pid, tid, thread_name), below its host's track (parent_uuid).
         thread = message(4, number(1, pid), number(2, _RANK_TID + rank), text(5, ranks[rank]))
         tracks.append(_descriptor(_RANK | rank, number(5, _HOST | host), thread))
-        for lane, top in enumerate(nest(spans.named)):
+        # Slices on one track must nest, so spans that merely overlap go to further tracks.
+        for lane, trees in enumerate(nest(spans.named)):
             uuid = _RANK | rank
             if lane > 0:
                 uuid = _LANE | rank * _CHILDREN + lane
                 tracks.append(_track(uuid, f"{ranks[rank]}, side by side {lane}", _RANK | rank))
-            events += strings.slices(uuid, top, spans)
-    counters = {}
+            events += strings.slices(uuid, trees, spans)
+
+    counter_names = {}
     for index, name in enumerate(sorted(recording.series, key=natural_sort_key)):
-        found = counters_of(recording.series[name])
-        counters[name] = [counter.name for counter in found]
-        tracks += _server_tracks(index, name, found)
-        events += _server_events(index, found)
+        counters = counters_of(recording.series[name])
+        counter_names[name] = [counter.name for counter in counters]
+        tracks += _server_tracks(index, name, counters)
+        events += _server_events(index, counters)
+
     served = {}
     for server, spans in _spans_by_server(recording, ranks):
-        role, _, iroot = server.partition(" ")
-        uuid = _SERVED | (int(iroot) + 1 if iroot else 0)
-        parent = _SERVER | list(counters).index(role) if role in counters else None
-        tracks.append(_track(uuid, server, parent, number(12, _CHILDREN)))
-        top = [SpanTree(at, *each, []) for at, each in enumerate(spans.named)]
-        events += strings.slices(uuid, top, spans)
-        served[server] = len(top)
+        role, _, root_number = server.partition(" ")
+        uuid = _SERVED | (int(root_number) + 1 if root_number else 0)
+        parent = _SERVER | list(counter_names).index(role) if role in counter_names else None
+        after_counters = number(12, _CHILDREN)  # sibling_order_rank
+        tracks.append(_track(uuid, server, parent, after_counters))
+        trees = [SpanTree(index, *span, []) for index, span in enumerate(spans.named)]
+        events += strings.slices(uuid, trees, spans)
+        served[server] = len(trees)
+
     first = _packet(strings.interned(), flags=_FIRST_PACKET)
-    return PerfettoTrace(b"".join([first, *tracks, *events]), spans_of, counters, served)
+    return PerfettoTrace(b"".join([first, *tracks, *events]), spans_per_rank, counter_names, served)
 
 
 @dataclass(frozen=True)
@@ -132,19 +138,24 @@ class _Spans:
     peers: list[int]
 
 
+def _select_spans(
+    columns: Recording | ServerSpans, indices: npt.NDArray[np.intp], phase_names: Sequence[str]
+) -> _Spans:
+    phases = columns.phase[indices].tolist()
+    names = [phase_names[phase] for phase in phases]
+    begins, ends = _to_ns(columns.begin[indices]), _to_ns(columns.end[indices])
+    named = list(zip(names, begins, ends, strict=True))
+    return _Spans(named, phases, columns.peer[indices].tolist())
+
+
 def _spans_by_rank(recording: Recording, ranks: Iterable[int]) -> Iterator[tuple[int, _Spans]]:
-    """Yield the spans of each rank in ascending order, also of ranks that have none."""
+    """Yield the ranks in ascending order with their spans, also ranks that have none."""
     chosen = np.array(sorted(ranks), dtype=np.int32)
-    here = np.flatnonzero(np.isin(recording.rank, chosen))
-    order = here[np.argsort(recording.rank[here], kind="stable")]
-    bounds = np.searchsorted(recording.rank[order], [*chosen, np.iinfo(np.int32).max])
-    for rank, (first, last) in zip(chosen.tolist(), itertools.pairwise(bounds), strict=True):
-        of_rank = order[first:last]
-        phases = recording.phase[of_rank].tolist()
-        begins, ends = _to_ns(recording.begin[of_rank]), _to_ns(recording.end[of_rank])
-        names = (recording.names[phase] for phase in phases)
-        named = list(zip(names, begins, ends, strict=True))
-        yield rank, _Spans(named, phases, recording.peer[of_rank].tolist())
+    indices = np.flatnonzero(np.isin(recording.rank, chosen))
+    by_rank = indices[np.argsort(recording.rank[indices], kind="stable")]
+    bounds = np.searchsorted(recording.rank[by_rank], [*chosen, np.iinfo(np.int32).max])
+    for rank, (start, stop) in zip(chosen.tolist(), itertools.pairwise(bounds), strict=True):
+        yield rank, _select_spans(recording, by_rank[start:stop], recording.names)
 
 
 def _spans_by_server(recording: Recording, ranks: Iterable[int]) -> Iterator[tuple[str, _Spans]]:
@@ -152,19 +163,16 @@ def _spans_by_server(recording: Recording, ranks: Iterable[int]) -> Iterator[tup
     served = recording.served
     if served is None:
         return
-    shown = np.isin(served.peer, np.array(sorted(ranks)))
-    took_s = served.end - served.begin
-    for of_role in (served.server == PEER_STORE, served.server != PEER_STORE):
-        places = np.flatnonzero(of_role)
-        shown[places[np.argsort(-took_s[places], kind="stable")[:_MAX_LONGEST_SLICES]]] = True
-    for server in np.unique(served.server[shown]).tolist():
-        mine = np.flatnonzero(shown & (served.server == server))
-        phases = served.phase[mine].tolist()
-        begins, ends = _to_ns(served.begin[mine]), _to_ns(served.end[mine])
-        names = (recording.names[phase] for phase in phases)
-        named = list(zip(names, begins, ends, strict=True))
+    is_shown = np.isin(served.peer, np.array(sorted(ranks)))
+    duration_s = served.end - served.begin
+    for has_role in (served.server == PEER_STORE, served.server != PEER_STORE):
+        indices = np.flatnonzero(has_role)
+        longest_first = indices[np.argsort(-duration_s[indices], kind="stable")]
+        is_shown[longest_first[:_MAX_LONGEST_SLICES]] = True
+    for server in np.unique(served.server[is_shown]).tolist():
+        indices = np.flatnonzero(is_shown & (served.server == server))
         name = "store" if server == PEER_STORE else f"root {server}"
-        yield name, _Spans(named, phases, served.peer[mine].tolist())
+        yield name, _select_spans(served, indices, recording.names)
 
 
 def _to_ns(times_s: npt.NDArray[np.float64]) -> list[int]:
@@ -183,7 +191,9 @@ class _Strings:
         self._others = {name: len(self._names) + 1 + i for i, name in enumerate(others)}
 
     def interned(self) -> bytes:
-        """Return the field TracePacket.interned_data, which holds all texts."""
+        """Return the field TracePacket.interned_data: the names of events (field 2), the names of
+        annotations (3) and their string values (29), each as a pair of iid and text.
+        """
         names = [message(2, number(1, i + 1), text(2, name)) for i, name in enumerate(self._names)]
         annotations = [
             message(3, number(1, i + 1), text(2, name)) for i, name in enumerate(_ANNOTATIONS)
@@ -192,27 +202,29 @@ class _Strings:
         strings = [message(29, number(1, iid), text(2, name)) for name, iid in values.items()]
         return message(12, *names, *annotations, *strings)
 
-    def slices(self, track: int, top: list[SpanTree], spans: _Spans) -> Iterator[bytes]:
+    def slices(self, track: int, trees: list[SpanTree], spans: _Spans) -> Iterator[bytes]:
         """Yield the events of nested spans: each begins before those within it, and ends after
         them.
         """
-        on_track = number(11, track)
-        for each in top:
-            details = self._details(each, spans)
-            yield _event(each.begin, _SLICE_BEGIN, on_track, *details)
-            yield from self.slices(track, each.within, spans)
-            yield _event(each.end, _SLICE_END, on_track)
+        on_track = number(11, track)  # track_uuid
+        for span in trees:
+            details = self._details(span, spans)
+            yield _event(span.begin, _SLICE_BEGIN, on_track, *details)
+            yield from self.slices(track, span.within, spans)
+            yield _event(span.end, _SLICE_END, on_track)
 
-    def _details(self, each: SpanTree, spans: _Spans) -> Iterator[bytes]:
-        """Yield a slice's name and annotations."""
-        iid, peer = spans.phases[each.index] + 1, spans.peers[each.index]
+    def _details(self, span: SpanTree, spans: _Spans) -> Iterator[bytes]:
+        """Yield a slice's name (name_iid), and its phase, peer and kind as DebugAnnotations
+        (field 4), whose values are integers (4) or interned strings (17).
+        """
+        iid, peer = spans.phases[span.index] + 1, spans.peers[span.index]
         yield number(10, iid)
         yield message(4, number(1, _PHASE), number(17, iid))
         if peer >= 0:
             yield message(4, number(1, _PEER), number(4, peer))
         elif peer in _PEERS:
             yield message(4, number(1, _PEER), number(17, self._others[_PEERS[peer]]))
-        if each.name in self._charged:
+        if span.name in self._charged:
             yield message(4, number(1, _KIND), number(17, self._others["charged"]))
 
 
@@ -223,28 +235,23 @@ def _run_slices(result: RunResult, recording: Recording) -> Iterator[bytes]:
     last_s = float(recording.end.max()) if len(recording.end) else 0.0
     total_s = last_s if result.total_s is None else result.total_s
     [end] = _to_ns(np.array([total_s]))
-    said: dict[str, Any] = {
+    metadata: dict[str, Any] = {
         "kind": result.kind,
         "saturated": result.saturated,
         "wrong": result.wrong,
         "warnings": [warning.code for warning in result.warnings],
-        "spec": _fields(result.spec),
-        "environment": _fields(result.environment),
+        "spec": msgspec.to_builtins(result.spec),
+        "environment": msgspec.to_builtins(result.environment),
     }
-    del said["spec"]["out"]  # says nothing about the run, and is wrong once the directory is moved
-    track = number(11, _RUN)
-    annotations = _debug_annotations(4, said)
+    del metadata["spec"]["out"]  # it is wrong once the directory is moved
+    track = number(11, _RUN)  # track_uuid
+    annotations = _debug_annotations(4, metadata)
     yield _event(0, _SLICE_BEGIN, track, text(23, "run"), annotations)
     if result.formation is not None and result.formation.seconds is not None:
         [formed] = _to_ns(np.array([min(result.formation.seconds, total_s)]))
         yield _event(0, _SLICE_BEGIN, track, text(23, f"formation {result.formation.name}"))
         yield _event(formed, _SLICE_END, track)
     yield _event(end, _SLICE_END, track)
-
-
-def _fields(value: msgspec.Struct | None) -> Any:
-    """Return a Struct's fields as a dict; None has none."""
-    return {} if value is None else msgspec.to_builtins(value)
 
 
 def _debug_annotations(field: int, values: Mapping[str, Any]) -> bytes:
@@ -266,9 +273,9 @@ def _annotation(field: int, value: Any, name: bytes = b"") -> bytes:
         case float():
             packed = double(5, value)
         case dict():
-            packed = _debug_annotations(11, value)
+            packed = _debug_annotations(11, value)  # dict_entries
         case list() | tuple():
-            packed = b"".join(_annotation(12, each) for each in value)
+            packed = b"".join(_annotation(12, element) for element in value)  # array_values
         case _:
             packed = text(6, str(value))
     return message(field, name, packed)
@@ -277,40 +284,45 @@ def _annotation(field: int, value: Any, name: bytes = b"") -> bytes:
 def _server_tracks(index: int, name: str, counters: list[Counter]) -> Iterator[bytes]:
     """Yield the track of a server's process, and below it one for each counter, in their order."""
     parent = _SERVER | index
-    process = message(3, number(1, index + 1), text(6, name))
-    yield _descriptor(parent, process, _EXPLICIT)
-    for place, counter in enumerate(counters):
+    yield _descriptor(parent, _process(index + 1, name), _EXPLICIT)
+    for position, counter in enumerate(counters):
+        # A CounterDescriptor (field 8) has either a well-known unit or a unit_name.
         unit = number(3, _SIZE_BYTES) if counter.unit == "bytes" else text(6, counter.unit)
-        order = number(12, place)
-        yield _track(_counter_track(index, place), counter.name, parent, message(8, unit), order)
+        order = number(12, position)  # sibling_order_rank
+        yield _track(_counter_track(index, position), counter.name, parent, message(8, unit), order)
 
 
 def _server_events(index: int, counters: list[Counter]) -> Iterator[bytes]:
-    """Yield an event for each value of the counters."""
-    for place, counter in enumerate(counters):
-        track = number(11, _counter_track(index, place))
+    """Yield a counter event (double_counter_value, field 44) for each sample of a server."""
+    for position, counter in enumerate(counters):
+        track = number(11, _counter_track(index, position))  # track_uuid
         for at_ns, value in zip(_to_ns(counter.at_s), counter.values.tolist(), strict=True):
             yield _event(max(at_ns, _FIRST_NS), _COUNTER, track, double(44, value))
 
 
-def _counter_track(server: int, place: int) -> int:
+def _counter_track(server: int, position: int) -> int:
     """Return the uuid of a server's counter track."""
-    return _COUNTER_TRACK | server * _CHILDREN + place
+    return _COUNTER_TRACK | server * _CHILDREN + position
+
+
+def _process(pid: int, name: str) -> bytes:
+    """Return the field TrackDescriptor.process, which makes a track a process."""
+    return message(3, number(1, pid), text(6, name))
 
 
 def _track(uuid: int, name: str, parent: int | None = None, *fields: bytes) -> bytes:
     """Return the descriptor of a track that is neither a process nor a thread."""
-    within = () if parent is None else (number(5, parent),)
+    within = () if parent is None else (number(5, parent),)  # parent_uuid
     return _descriptor(uuid, *within, text(2, name), *fields)
 
 
 def _descriptor(uuid: int, *fields: bytes) -> bytes:
-    """Return a packet that describes a track."""
+    """Return a packet with a TrackDescriptor (field 60) that has these further fields."""
     return _packet(message(60, number(1, uuid), *fields))
 
 
 def _event(at_ns: int, *fields: bytes) -> bytes:
-    """Return a packet with an event at `at_ns`."""
+    """Return a packet with a timestamp (field 8) and a TrackEvent (11) that has these fields."""
     return _packet(number(8, at_ns), message(11, *fields))
 
 

@@ -13,13 +13,10 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from io import TextIOBase
-from typing import TYPE_CHECKING, TextIO, cast
+from typing import TextIO, cast
 
-from emucoll.harness.formatting import printable
+from emucoll.harness.formatting import printable, printable_lines
 from emucoll.harness.report.live.board import Bar, current_board
-
-if TYPE_CHECKING:
-    from rich.progress import TaskID
 
 PLAIN_INTERVAL_S = 5.0
 """The least number of seconds between two plain lines."""
@@ -42,10 +39,10 @@ class Progress:
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._out = _Stderr(sys.stderr if stream is None else stream)
+        self._out = _SafeStream(sys.stderr if stream is None else stream)
         self._clock = clock
         self._started = clock()
-        self._last = float("-inf")
+        self._last_shown = float("-inf")
         self._enabled = enabled
         self.expects_more_runs = False
         """True if the command goes on after a run, so that a Ctrl-C at its very end still
@@ -80,20 +77,19 @@ class Progress:
         if (board := current_board()) is not None:
             board.whole = Bar(detail, fraction, time_left_s)
         if self._is_due():
-            self._show(
-                stage, fraction, "" if time_left_s is None else _time_left_text(time_left_s), detail
-            )
+            left = "" if time_left_s is None else _time_left_text(time_left_s)
+            self._show(stage, fraction, left, detail)
 
     def _is_due(self) -> bool:
         """Return whether progress is shown at all and enough time has passed since the last
         drawing.
         """
         interval = PLAIN_INTERVAL_S if self._bar is None else DRAW_INTERVAL_S
-        return self._enabled and self._clock() - self._last >= interval
+        return self._enabled and self._clock() - self._last_shown >= interval
 
     def _show(self, stage: str, fraction: float, left: str, detail: str) -> None:
-        """Draw the bar, or write a plain line."""
-        now = self._last = self._clock()
+        """Draw the bar, or write a plain line. `left` describes the time left."""
+        now = self._last_shown = self._clock()
         fraction = min(1.0, max(0.0, fraction))
         stage, detail = printable(stage), printable(detail)  # users name spans and runs
         if self._bar is not None:
@@ -101,19 +97,17 @@ class Progress:
         else:
             elapsed = now - self._started
             text = _join_texts(left, detail)
-            self._out.write(f"[{elapsed:7.1f} s] {stage} {fraction:4.0%}  {text}\n")
-            self._out.flush()
+            self._out.write_line(f"[{elapsed:7.1f} s] {stage} {fraction:4.0%}  {text}")
 
     def note(self, text: str) -> None:
         """Write a line that stays on the screen (process ids, warnings), above the bar if there is
         one. Control characters other than line breaks are escaped.
         """
-        text = "\n".join(map(printable, text.split("\n")))
+        text = printable_lines(text)
         if self._bar is not None:
             self._bar.note(text)
         else:
-            self._out.write(f"{text}\n")
-            self._out.flush()
+            self._out.write_line(text)
 
     def close(self) -> None:
         """Remove the bar and show nothing more. It may be called twice."""
@@ -127,7 +121,6 @@ class Silent(Progress):
     """A progress that shows nothing, for runs within a command that shows a progress of its own."""
 
     def __init__(self) -> None:
-        """Create a disabled progress."""
         super().__init__(enabled=False)
         self.expects_more_runs = True
 
@@ -146,10 +139,10 @@ class Callback(Silent):
         self._call = call
 
     def _is_due(self) -> bool:
-        return self._call is not None and self._clock() - self._last >= DRAW_INTERVAL_S
+        return self._call is not None and self._clock() - self._last_shown >= DRAW_INTERVAL_S
 
     def _show(self, stage: str, fraction: float, left: str, detail: str) -> None:
-        self._last = self._clock()
+        self._last_shown = self._clock()
         if self._call is not None:
             self._call(stage, min(1.0, max(0.0, fraction)), _join_texts(left, detail))
 
@@ -162,29 +155,26 @@ class _Bar:
     only the stage, the bar, the percentage and the time left remain.
     """
 
-    def __init__(self, out: "_Stderr") -> None:
+    def __init__(self, out: "_SafeStream") -> None:
         # Imported here: where stderr is no terminal, rich's import would only cost time.
         from rich.console import Console
         from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
         from rich.progress import Progress as RichProgress
         from rich.table import Column
 
-        def column(share_of_the_rest: int | None = None) -> Column:
-            return Column(no_wrap=True, overflow="ellipsis", ratio=share_of_the_rest)
+        def column(width_ratio: int | None = None) -> Column:
+            return Column(no_wrap=True, overflow="ellipsis", ratio=width_ratio)
 
         self._console = Console(file=cast(TextIO, out), highlight=False, markup=False)
+        elapsed = TimeElapsedColumn(table_column=column())
+        left = TextColumn("{task.fields[left]}", markup=False, table_column=column())
+        detail = TextColumn("{task.fields[detail]}", markup=False, table_column=column(2))
         has_room = self._console.width >= MIN_COLUMNS_FOR_DETAIL
         self._progress = RichProgress(
             TextColumn("{task.description}", markup=False, table_column=column()),
             BarColumn(bar_width=None, table_column=column(1)),
             TaskProgressColumn(table_column=column()),
-            *([TimeElapsedColumn(table_column=column())] if has_room else []),
-            TextColumn("{task.fields[left]}", markup=False, table_column=column()),
-            *(
-                [TextColumn("{task.fields[detail]}", markup=False, table_column=column(2))]
-                if has_room
-                else []
-            ),
+            *([elapsed, left, detail] if has_room else [left]),
             expand=True,
             console=self._console,
             auto_refresh=False,
@@ -192,7 +182,7 @@ class _Bar:
             redirect_stdout=False,
             redirect_stderr=False,
         )
-        self._task: TaskID = self._progress.add_task("starting", total=1.0, left="", detail="")
+        self._task = self._progress.add_task("starting", total=1.0, left="", detail="")
         self._progress.start()
 
     def draw(self, stage: str, fraction: float, left: str, detail: str) -> None:
@@ -208,7 +198,7 @@ class _Bar:
         self._progress.stop()
 
 
-class _Stderr(TextIOBase):
+class _SafeStream(TextIOBase):
     """A wrapper of a stream that may fail: after the first failure everything that is written is
     dropped.
 
@@ -250,6 +240,10 @@ class _Stderr(TextIOBase):
                 self._give_up()
         return len(text)
 
+    def write_line(self, text: str) -> None:
+        self.write(f"{text}\n")
+        self.flush()
+
     def flush(self) -> None:
         if self._stream is not None:
             try:
@@ -266,11 +260,11 @@ class _Stderr(TextIOBase):
         stream, self._stream = self._stream, None
         if stream is not None:
             with contextlib.suppress(OSError, ValueError):
-                nowhere = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+                devnull = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
                 try:
-                    os.dup2(nowhere, stream.fileno())
+                    os.dup2(devnull, stream.fileno())
                 finally:
-                    os.close(nowhere)
+                    os.close(devnull)
 
 
 def is_ready_to_write(stream: TextIO, patience_s: float = 0.0) -> bool:

@@ -6,26 +6,24 @@ from collections.abc import Collection, Iterable, Sequence
 
 from emucoll.hosts import HostMap, RanksPerHost
 
-_MAX_SEQUENCES_NAMED = 6
-"""The largest number of sequences of consecutive ranks or hosts that are named; the rest is
-counted.
-"""
+_MAX_RANGES_NAMED = 6
+"""The most ranges of consecutive ranks or hosts that are named. The rest is counted."""
 
 
 def name_ranks(ranks: Collection[int], nranks: int, ranks_per_host: RanksPerHost) -> str:
     """Return a text that names these ranks of a run with `nranks` ranks. If they are all the ranks
     of their hosts, the hosts are named as well.
     """
-    among = sorted(set(ranks))
-    if len(among) == nranks > 1:
+    ranks = set(ranks)
+    if len(ranks) == nranks > 1:
         return f"all {nranks} ranks"
-    words = name_numbers("rank", among)
+    text = name_numbers("rank", ranks)
     host_map = HostMap(nranks, ranks_per_host)
-    hosts = sorted({host_map.host_of(rank) for rank in among})
-    theirs = sum(len(host_map.ranks_of(host)) for host in hosts)
-    if ranks_per_host != 1 and theirs == len(among) > 1:
-        return f"{name_numbers('host', hosts)} ({words})"
-    return words
+    hosts = {host_map.host_of(rank) for rank in ranks}
+    fills_hosts = len(ranks) == sum(len(host_map.ranks_of(host)) for host in hosts)
+    if ranks_per_host != 1 and fills_hosts and len(ranks) > 1:
+        return f"{name_numbers('host', hosts)} ({text})"
+    return text
 
 
 def name_numbers(noun: str, numbers: Iterable[int]) -> str:
@@ -33,27 +31,23 @@ def name_numbers(noun: str, numbers: Iterable[int]) -> str:
     `ranks 1, 3, 5, 7, 9, 11 and 40 more`.
     """
     numbers = sorted(set(numbers))
-    runs = _consecutive_ranges(numbers)
-    words = [
-        f"{low}" if low == high else f"{low} to {high}" if high > low + 1 else f"{low}, {high}"
-        for low, high in runs[:_MAX_SEQUENCES_NAMED]
-    ]
-    more = sum(high - low + 1 for low, high in runs[_MAX_SEQUENCES_NAMED:])
-    if more:
-        words.append(f"{more} more")
+    ranges = _consecutive_ranges(numbers)
+    items: list[str] = []
+    for span in ranges[:_MAX_RANGES_NAMED]:
+        items += [f"{span[0]} to {span[-1]}"] if len(span) > 2 else map(str, span)
+    if unnamed := sum(map(len, ranges[_MAX_RANGES_NAMED:])):
+        items.append(f"{unnamed} more")
     plural = "s" if len(numbers) > 1 else ""
-    *others, last = ", ".join(words).split(", ")
+    *others, last = items or [""]
     return f"{noun}{plural} {', '.join(others)} and {last}" if others else f"{noun}{plural} {last}"
 
 
-def _consecutive_ranges(numbers: Sequence[int]) -> list[tuple[int, int]]:
-    """Return the first and last number of each sequence of consecutive numbers. `numbers` are
-    ascending.
-    """
-    runs: list[tuple[int, int]] = []
+def _consecutive_ranges(numbers: Sequence[int]) -> list[range]:
+    """Split ascending numbers into ranges of consecutive ones."""
+    ranges: list[range] = []
     for number in numbers:
-        if runs and runs[-1][1] == number - 1:
-            runs[-1] = runs[-1][0], number
+        if ranges and ranges[-1].stop == number:
+            ranges[-1] = range(ranges[-1].start, number + 1)
         else:
-            runs.append((number, number))
-    return runs
+            ranges.append(range(number, number + 1))
+    return ranges

@@ -9,13 +9,13 @@ MAX_PLACES_SHOWN, MAX_CALLERS_SHOWN, MAX_CYCLE_SHOWN = 12, 4, 16
 
 
 def stack_lines(stacks: Stacks) -> list[str]:
-    """Return the places with their ranks, and the cycle. The lines are not escaped."""
+    """Describe where in the code the ranks wait, and any wait cycle. Nothing is escaped."""
     lines = [line for place in stacks.places[:MAX_PLACES_SHOWN] for line in _place_lines(place)]
     if (more := len(stacks.places) - MAX_PLACES_SHOWN) > 0:
         lines.append(f"and {more} more places (--json lists them all)")
     if stacks.cycle:
         lines.append(describe_cycle(stacks))
-        lines += [_variables_line(rank, own) for rank, own in stacks.variables.items()]
+        lines += [_variables_line(rank, values) for rank, values in stacks.variables.items()]
     if stacks.silent:
         lines.append(f"no answer from {', '.join(stacks.silent)}")
     return lines or ["no rank is under way at this moment"]
@@ -26,7 +26,9 @@ def describe_cycle(stacks: Stacks) -> str:
     cycle = stacks.cycle
     if len(cycle) == 1:
         return f"rank {cycle[0]} waits for itself"
-    shown = [*map(str, cycle[:MAX_CYCLE_SHOWN]), *["…"] * (len(cycle) > MAX_CYCLE_SHOWN)]
+    shown = [str(rank) for rank in cycle[:MAX_CYCLE_SHOWN]]
+    if len(cycle) > MAX_CYCLE_SHOWN:
+        shown.append("…")
     text = f"{len(cycle)} ranks wait in a circle: {' → '.join(shown)} → {cycle[0]}"
     if stacks.cycle_is_guessed:
         text += " (if the last number in a store's key is the rank that sets it)"
@@ -34,17 +36,17 @@ def describe_cycle(stacks: Stacks) -> str:
 
 
 def _place_lines(place: Place) -> list[str]:
-    """Return which ranks are at a place, the line and its callers, and the first rank's numbers."""
-    who = name_numbers("rank", place.ranks)
+    """Describe a place in the code: its ranks, its callers, and the first rank's variables."""
+    ranks = name_numbers("rank", place.ranks)
     if len(place.ranks) > 1:
-        who = f"{pluralize(len(place.ranks), 'rank')} ({who.removeprefix('ranks ')})"
+        ranks = f"{pluralize(len(place.ranks), 'rank')} ({ranks.removeprefix('ranks ')})"
     if place.phase == "bootstrap.barrier":
-        return [f"{who}: formed, waiting for the others"]
+        return [f"{ranks}: formed, waiting for the others"]
     if place.file is None:
-        return [f"{who}: {place.phase}"]
-    doing = "blocking the worker" if place.blocks_worker else "waiting"
+        return [f"{ranks}: {place.phase}"]
+    state = "blocking the worker" if place.blocks_worker else "waiting"
     call = "" if place.call is None else f" in {place.call}"
-    lines = [f"{who}: {doing}{call}, phase {place.phase}"]
+    lines = [f"{ranks}: {state}{call}, phase {place.phase}"]
     lines.append(f"  {place.file}:{place.line} in {place.function}")
     if place.code is not None:
         lines.append(f"    {place.code}")
@@ -55,6 +57,5 @@ def _place_lines(place: Place) -> list[str]:
 
 
 def _variables_line(rank: int, variables: dict[str, str]) -> str:
-    return f"  rank {rank} has " + ", ".join(
-        f"{name} = {value}" for name, value in variables.items()
-    )
+    values = ", ".join(f"{name} = {value}" for name, value in variables.items())
+    return f"  rank {rank} has {values}"

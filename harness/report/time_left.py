@@ -2,7 +2,7 @@
 
 The stages of a run rarely go at one pace: ranks are let in a few at a time, buffers fill, and other
 programs come and go. The mean pace is slow to notice that, and the pace of the latter half of the
-time swings with every hiccup. The estimate is the geometric mean of what the two say.
+time swings with every hiccup. The estimate is the geometric mean of the estimates from both.
 
 This module is pure: it gets times and shares, and returns seconds.
 """
@@ -51,17 +51,19 @@ class TimeLeft:
             return None
         at_s, share = self._steps[-1]
         passed_s = at_s - self.began_s
-        if share < (MIN_SHARE_TO_ESTIMATE if passed_s < EARLY_ESTIMATE_S else EARLY_ESTIMATE_SHARE):
+        min_share = MIN_SHARE_TO_ESTIMATE if passed_s < EARLY_ESTIMATE_S else EARLY_ESTIMATE_SHARE
+        if share < min_share:
             return None
-        to_do = max(0.0, 1.0 - share)
+        # The mean pace is measured from the first step, unless the warm-up was most of the time.
         first_s, first_share = self._steps[0]
         if first_s - self.began_s > MAX_WARMUP_SHARE * passed_s:
             first_s, first_share = self.began_s, 0.0
         mean_pace = (share - first_share) / (at_s - first_s)
         late_pace = (share - self._share_at(at_s - passed_s / 2)) / (passed_s / 2)
-        estimated_s = to_do / (mean_pace * late_pace) ** 0.5
+        pace = (mean_pace * late_pace) ** 0.5  # their geometric mean
+        estimated_s = max(0.0, 1.0 - share) / pace
         since_s = now_s - at_s
-        if since_s > 2 * estimated_s + 1.0:
+        if since_s > 2 * estimated_s + 1.0:  # long overdue
             return None
         return max(0.0, estimated_s - since_s)
 
@@ -71,5 +73,5 @@ class TimeLeft:
         """
         steps = [(self.began_s, 0.0), *self._steps]
         after = bisect_right(steps, when_s, key=itemgetter(0))
-        (since_s, before), (until_s, then) = steps[after - 1], steps[after]
-        return before + (then - before) * (when_s - since_s) / (until_s - since_s)
+        (from_s, from_share), (until_s, until_share) = steps[after - 1], steps[after]
+        return from_share + (until_share - from_share) * (when_s - from_s) / (until_s - from_s)

@@ -1,82 +1,67 @@
-"""Formats the result of a run as text in the style of nccl-tests: comment lines that begin with
-`#`, and its columns and units.
+"""Formats the result of a run as text in the style of nccl-tests.
 
 Each line that does not begin with `#` is one AllGather, in the format of all_gather_perf (only out
 of place, and with two more columns at the end), so that programs which read nccl-tests' output can
 read this. The layout is plain ASCII without colours. Everything shown is in the result.
 """
 
-import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Sequence
 from statistics import median, stdev
 
-from emucoll.harness.formatting import printable
+from msgspec.structs import asdict
+
+from emucoll.harness.formatting import format_gib, format_or_dash, format_significant, printable
+from emucoll.harness.report.common import (
+    describe_environment,
+    saved_line,
+    warning_notes,
+    work_counts,
+)
 from emucoll.harness.report.failure import failure_lines
-from emucoll.harness.results.environment import Environment
+from emucoll.harness.report.model import Line, Part, Row, Table
+from emucoll.harness.report.terminal import join_blocks as join_blocks
+from emucoll.harness.report.terminal import render_text
+from emucoll.harness.report.terminal import wrap_comment as wrap_comment
 from emucoll.harness.results.saving import is_saved
-from emucoll.harness.results.schema import AllGather, Document, Phase, RunResult
+from emucoll.harness.results.schema import AllGather, BringUp, Group, Phase, RunResult
 from emucoll.harness.results.storage import RANKS_FILE, RESULT_FILE
-from emucoll.harness.results.work import Work
 from emucoll.harness.spec.groups import CALLED_INITS, format_groups
 from emucoll.harness.spec.run import Spec, format_injection
 from emucoll.harness.spec.skew import format_skew
 from emucoll.hosts import host_sizes
 
-_WIDTH = 100
-"""The columns of a line."""
-_NO_VALUE = "-"
-"""Stands in a table for a value that is not known."""
+_MAX_EXTERNAL_RANKS_SHOWN = 32
 
 
 def render(result: RunResult, kept_in: str | None = None) -> str:
-    """Return the text of a whole run, for stdout; it ends with a newline. `kept_in` is its folder
-    in the history.
-    """
-    blocks = [
-        _header_lines(result),
+    """Return the text of a whole run, for stdout. `kept_in` is its folder in the history."""
+    caveat = describe_caveat(result)
+    return render_text(
+        _header(result),
         _hosts_table(result),
-        _formation_lines(result),
+        _formation_line(result),
         _repeat_lines(result),
-        _restarts_table(result),
-        _allgathers_table(result),
+        _restarts_table(result.restarts),
+        _nccl_tests_table(result),
+        _deliveries_table(result.allgathers) if result.nranks else None,
         _phases_table(result),
         _work_table(result),
-        _memory_lines(result),
-        _simulation_lines(result),
-        _groups_table(result),
-        _warning_lines(result),
+        [_describe_memory(result), _describe_descriptors(result)],
+        _describe_simulation(result),
+        _groups_table(result.groups),
+        warning_notes(result),
         failure_lines(result),
-        _caveat_lines(result),
-        _result_files(result) if kept_in is None else saved_lines(result, kept_in, RESULT_FILE),
-    ]
-    lines: list[str] = []
-    for block in filter(None, blocks):
-        lines += [*block, "#"]
-    return "\n".join(lines[:-1]) + "\n"
+        None if caveat is None else f"What this cannot tell: {caveat}",
+        _result_files_line(result) if kept_in is None else saved_line(result, kept_in),
+    )
 
 
-def align(rows: Sequence[Sequence[str]], left: int = 1, indent: str = "# ") -> list[str]:
-    """Return the rows as lines, with each column as wide as its widest cell. The first `left`
-    columns are aligned left, the others right. Control characters in cells are escaped.
-    """
-    rows = [tuple(map(printable, row)) for row in rows]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = []
-    for row in rows:
-        cells = [
-            cell.ljust(width) if column < left else cell.rjust(width)
-            for column, (cell, width) in enumerate(zip(row, widths, strict=True))
-        ]
-        lines.append((indent + "  ".join(cells)).rstrip())
-    return lines
-
-
-def _header_lines(result: RunResult) -> list[str]:
+def _header(result: RunResult) -> list[str]:
     """Return the lines about the spec, the machine, the servers and the total time."""
     lines = [] if result.spec is None else _spec_lines(result.spec, result)
     if result.environment is not None:
         lines.append(describe_environment(result.environment))
-    real = [f"{role}: {what}" for role, what in result.servers.items() if what != "built-in"]
+    real = [f"{role}: {server}" for role, server in result.servers.items() if server != "built-in"]
     if real:
         lines.append(f"real servers {', '.join(map(printable, real))}")
     if result.total_s is not None:
@@ -86,29 +71,31 @@ def _header_lines(result: RunResult) -> list[str]:
         if result.charged_s is not None:
             times += f"; of each, {result.charged_s:.3f} s of local work are charged, not run"
         lines.append(f"{times} ({result.kind})")
-    return [each for line in lines for each in wrap_comment(line)]
+    return lines
 
 
 def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     """Return the lines that describe what was run, and with which options."""
-    window = result.start_window
+    start = "all ranks start together" if spec.start_skew is None else "no start-window"
+    if result.start_window is not None:
+        start = f"start-window {result.start_window} per worker"
     lines = [
-        f"nranks {spec.nranks} workers {_count(result.workers)} "
-        f"ranks-per-host {','.join(map(str, host_sizes(spec.ranks_per_host)))} "
-        + _describe_start_window(spec, window),
-        f"{_describe_algorithms(spec)} {_describe_servers(spec, result)}".rstrip(),
+        f"nranks {spec.nranks} workers {format_or_dash(result.workers)} "
+        f"ranks-per-host {','.join(map(str, host_sizes(spec.ranks_per_host)))} {start}",
+        f"{_describe_algorithms(spec)} {_describe_servers(spec, result)}",
         f"world {'hosts' if spec.launch else spec.world} IPv{spec.ip} seed {spec.seed} "
         f"deadline {spec.deadline_s:g} s",
     ]
-    if drivers := {each.driver for each in result.allgathers if each.driver}:
+    if drivers := {gather.driver for gather in result.allgathers if gather.driver}:
         driver = "compiled and python" if len(drivers) > 1 or "both" in drivers else drivers.pop()
-        lines.append(f"driver {driver}" + " in ring order" * (spec.serve == "in-ring-order"))
+        order = " in ring order" if spec.serve == "in-ring-order" else ""
+        lines.append(f"driver {driver}{order}")
     if not spec.nvls:
         lines.append("no-nvls")
     if spec.hop_delay_s:
-        within = spec.intra_host_delay_s
-        near = "" if within is None else f", {within:g} s within a host"
-        lines.append(f"hop-delay {spec.hop_delay_s:g} s{near}")
+        local_s = spec.intra_host_delay_s
+        within_host = "" if local_s is None else f", {local_s:g} s within a host"
+        lines.append(f"hop-delay {spec.hop_delay_s:g} s{within_host}")
     if spec.start_skew is not None:
         lines.append(f"start-skew {format_skew(spec.start_skew)}")
     if spec.groups:
@@ -116,27 +103,20 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
         lines.append(f"groups {printable(groups)} by {spec.group_init}")
     if spec.group_init in CALLED_INITS:
         lines.append(f"group-callers {spec.group_callers} group-barrier {spec.group_barrier}")
-    if spec.external_ranks:
-        lines.append(f"external ranks {' '.join(map(str, spec.external_ranks[:32]))}")
+    if external := spec.external_ranks[:_MAX_EXTERNAL_RANKS_SHOWN]:
+        lines.append(f"external ranks {' '.join(map(str, external))}")
     if spec.inject:
         lines.append(f"injected {' '.join(map(format_injection, spec.inject))}")
     return lines
 
 
-def _describe_start_window(spec: Spec, window: int | None) -> str:
-    """Return how many ranks were let in at once, as text."""
-    if window is not None:
-        return f"start-window {window} per worker"
-    return "all ranks start together" if spec.start_skew is None else "no start-window"
-
-
 def _describe_servers(spec: Spec, result: RunResult) -> str:
-    """Return the root and store that the run had; if it failed before they were known, those that
-    the spec asks for.
+    """Name the root and store that the run used. If it failed before they were known, name those
+    that the spec sets explicitly.
     """
-    values = {name: getattr(spec, name) for name in ("root", "store")}
-    has = result.servers or {name for name, value in values.items() if value != "builtin"}
-    return " ".join(f"{name} {printable(values[name])}" for name in values if name in has)
+    servers = {"root": spec.root, "store": spec.store}
+    used = result.servers or {role for role, server in servers.items() if server != "builtin"}
+    return " ".join(f"{role} {printable(servers[role])}" for role in servers if role in used)
 
 
 def _describe_algorithms(spec: Spec) -> str:
@@ -149,70 +129,46 @@ def _describe_algorithms(spec: Spec) -> str:
     return f"{formation} allgather {allgather} record {spec.record_bytes} bytes"
 
 
-def describe_environment(environment: Environment) -> str:
-    """Return the software and machine of a run on one line."""
-    parts = [
-        f"emucoll {environment.version}",
-        f"Python {environment.python}",
-        environment.loop,
-        environment.kernel,
-        f"{environment.cores} cores",
-    ]
-    if environment.cpu_model is not None:
-        parts.append(environment.cpu_model)
-    if environment.memory_bytes is not None:
-        parts.append(f"{_gib(environment.memory_bytes)} of memory")
-    if environment.nofile is not None:
-        parts.append(f"{environment.nofile} descriptors")
-    if environment.load_average is not None:
-        parts.append(f"load {environment.load_average:g} before")
-    return ", ".join(parts)
-
-
-def _hosts_table(result: RunResult) -> list[str]:
-    """Return what each host ran, and how well its clock is known."""
+def _hosts_table(result: RunResult) -> Part:
+    """Return what each host of a multi-host run ran, and the uncertainty of its clock."""
     if not result.hosts:
-        return []
-    rows: list[tuple[str, ...]] = [("host", "address", "ranks", "workers", "clock", "")]
+        return None
+    rows = []
     for host in result.hosts:
-        counts, clock = (
-            map(str, (host.ranks, host.workers)),
-            f"+-{host.clock_uncertainty_s * 1e3:.2g} ms",
-        )
-        rows.append(
-            (host.name, " ".join(host.addresses), *counts, clock, "servers" * host.has_servers)
-        )
-    lines = align(rows, left=2)
-    if result.resolution_s is not None:
-        lines.append(f"# wall times are rounded to {result.resolution_s * 1e3:g} ms")
-    return lines
+        clock = f"+-{host.clock_uncertainty_s * 1e3:.2g} ms"
+        servers = "servers" if host.has_servers else ""
+        rows.append((host.name, " ".join(host.addresses), host.ranks, host.workers, clock, servers))
+    table = Table(("host", "address", "ranks", "workers", "clock", ""), rows, words=2)
+    if result.resolution_s is None:
+        return table
+    return [table, f"wall times are rounded to {result.resolution_s * 1e3:g} ms"]
 
 
-def _formation_lines(result: RunResult) -> list[str]:
+def _formation_line(result: RunResult) -> Line | None:
+    """Return how long ring formation (bootstrap) took."""
     formation = result.formation
     if formation is None:
-        return []
-    name = printable(formation.name)
+        return None
     if formation.seconds is None:
-        return [f"# formation {name}: not all ranks formed"]
-    line = f"# formation {name}: {_count(result.nranks)} ranks in {formation.seconds:.3f} s"
+        return Line(f"formation {formation.name}: not all ranks formed")
+    text = f"{format_or_dash(result.nranks)} ranks in {formation.seconds:.3f} s"
     if formation.ranks_per_s is not None:
-        line += f", {formation.ranks_per_s:.0f} ranks/s"
+        text += f", {formation.ranks_per_s:.0f} ranks/s"
     if formation.roots is not None and formation.roots > 1:
-        line += f", {formation.roots} roots"
-    return [line]
+        text += f", {formation.roots} roots"
+    return Line(f"formation {formation.name}: {text}")
 
 
 def _repeat_lines(result: RunResult) -> list[str]:
     """Return how the times varied, if the run was repeated."""
     if len(result.repeats) < 2:
         return []
-    totals = [each.total_s for each in result.repeats]
-    formations = [each.formation_s or 0.0 for each in result.repeats]
+    totals = [repeat.total_s for repeat in result.repeats]
+    formations = [repeat.formation_s or 0.0 for repeat in result.repeats]
     return [
-        f"# total {median(totals):.4g} s, {describe_spread(totals)}",
-        f"# formation {median(formations):.4g} s, {describe_spread(formations)}",
-        "# all else describes the last run",
+        f"total {median(totals):.4g} s, {describe_spread(totals)}",
+        f"formation {median(formations):.4g} s, {describe_spread(formations)}",
+        "all else describes the last run",
     ]
 
 
@@ -222,106 +178,89 @@ def describe_spread(seconds: Sequence[float]) -> str:
     return f"median of {len(seconds)}: {low:.3g} to {high:.3g} s, stdev {stdev(seconds):.2g} s"
 
 
-def _restarts_table(result: RunResult) -> list[str]:
-    """Return a table of all bring-ups, if there were several."""
-    if not result.restarts:
-        return []
-    rows: list[tuple[str, ...]] = [
-        ("bring-up", "formation", "total", "mean total", "conns", "retries", "#wrong"),
-        ("", "(s)", "(s)", "(s)", "", "", ""),
-    ]
-    for number, each in enumerate(result.restarts):
-        times = map(_seconds, (each.formation_s, each.total_s, each.mean_total_s))
-        counts = map(_count, (each.connections, each.retries, each.wrong))
-        rows.append((str(number), *times, *counts))
-    last = "the rest describes the last bring-up; the servers' work and #wrong cover all of them"
-    return [*align(rows), f"# {last}"]
+def _restarts_table(bring_ups: Sequence[BringUp]) -> Part:
+    """Return a row for each time that the ranks were brought up, if they were restarted."""
+    head = ("bring-up", "formation\n(s)", "total\n(s)", "mean total\n(s)", "conns", "retries")
+    rows = []
+    for number, bring_up in enumerate(bring_ups):
+        times = map(_format_time, (bring_up.formation_s, bring_up.total_s, bring_up.mean_total_s))
+        rows.append((number, *times, bring_up.connections, bring_up.retries, bring_up.wrong))
+    note = "the rest describes the last bring-up; the servers' work and #wrong cover all of them"
+    return [Table((*head, "#wrong"), rows), note] if rows else None
 
 
-def _allgathers_table(result: RunResult) -> list[str]:
-    """Return the AllGathers in the format of all_gather_perf, with a table of their deliveries."""
+def _nccl_tests_table(result: RunResult) -> Part:
+    """Return the AllGathers in the format of all_gather_perf, each followed by its name and steps.
+
+    `size` is the size of one rank's result, and `count` the size of what one rank sends.
+    """
     if not result.allgathers or not result.nranks:
-        return []
-    head = [
-        ("size", "count", "type", "redop", "root", "time", "algbw", "busbw", "#wrong"),
-        ("(B)", "(elements)", "", "", "", "(us)", "(GB/s)", "(GB/s)", ""),
-    ]
-    ranks = result.nranks if result.spec is None else result.spec.ranks_here
-    rows = [*head, *(_nccl_tests_row(gather, ranks) for gather in result.allgathers)]
-    # Data lines carry no comment sign, and say at their end which AllGather and how much of it.
-    names = ["allgather", "", *_gather_names(result.allgathers)]
-    steps = ["steps", "", *map(_format_steps, result.allgathers)]
-    width = max(map(len, names))
-    lines = [
-        f"{'# ' if number < len(head) else '  '}{line}  {name:{width}}  {step}".rstrip()
-        for number, (line, name, step) in enumerate(
-            zip(align(rows, left=0, indent=""), names, steps, strict=True)
-        )
-    ]
+        return None
+    nranks = result.nranks if result.spec is None else result.spec.ranks_here
+    head = ["size\n(B)", "count\n(elements)", "type", "redop", "root", "time\n(us)"]
+    head += ["algbw\n(GB/s)", "busbw\n(GB/s)", "#wrong", "allgather", "steps"]
+    rows = []
+    for gather, name in zip(result.allgathers, _gather_names(result.allgathers), strict=True):
+        # A rank ends up with the blocks that it has received, and its own.
+        blocks = nranks if gather.transfers is None else gather.transfers // nranks + 1
+        buffer = (blocks * gather.record_bytes, gather.record_bytes, "uint8", "none", -1)
+        rows.append((*buffer, *_nccl_tests_measurements(gather), name, _format_steps(gather)))
     verdict = "N/A, nothing was verified"
     if result.wrong is not None:
         verdict = f"{result.wrong} {'FAILED' if result.wrong else 'OK'}"
-    lines.append(f"# Out of bounds values : {verdict}")
-    return [*lines, "#", *_deliveries_table(result.allgathers)]
+    table = Table(head, rows, words=0, also_words=("allgather", "steps"), is_data=True)
+    return [table, f"Out of bounds values : {verdict}"]
+
+
+def _nccl_tests_measurements(gather: AllGather) -> Row:
+    """Return the cells time, algbw, busbw and #wrong, with N/A for what is not known."""
+    return (
+        "N/A" if gather.seconds is None else _format_microseconds(gather.seconds * 1e6),
+        # The two decimals of nccl-tests would show 0.00 GB/s for small records.
+        *("N/A" if rate is None else f"{rate:.3g}" for rate in (gather.algbw, gather.busbw)),
+        "N/A" if gather.wrong is None else gather.wrong,
+    )
+
+
+def _format_microseconds(microseconds: float) -> str:
+    """Return a time with the precision that nccl-tests uses."""
+    if microseconds >= 10_000:
+        return f"{microseconds:.0f}"
+    return f"{microseconds:.1f}" if microseconds >= 100 else f"{microseconds:.2f}"
 
 
 def _gather_names(gathers: Sequence[AllGather]) -> list[str]:
     """Return the AllGathers' names, with their phases if there are several AllGathers."""
     if len(gathers) == 1:
-        return [printable(gathers[0].name)]
-    return [printable(f"{gather.name} {gather.phase or ''}".rstrip()) for gather in gathers]
+        return [gathers[0].name]
+    return [f"{gather.name} {gather.phase or ''}".rstrip() for gather in gathers]
 
 
-def _nccl_tests_row(gather: AllGather, nranks: int) -> tuple[str, ...]:
-    """Return one AllGather as a row of all_gather_perf: `format_bytes` is the size of one rank's
-    result, `count` the size of what one rank sends.
-    """
-    blocks = nranks if gather.transfers is None else gather.transfers // nranks + 1
-    return (
-        str(blocks * gather.record_bytes),
-        str(gather.record_bytes),
-        "uint8",
-        "none",
-        "-1",
-        _microseconds(gather.seconds),
-        _format_significant(gather.algbw),
-        _format_significant(gather.busbw),
-        "N/A" if gather.wrong is None else str(gather.wrong),
-    )
-
-
-def _deliveries_table(gathers: Sequence[AllGather]) -> list[str]:
-    """Return a table of how the blocks of each AllGather were delivered, and notes about what it
-    does not show.
-    """
+def _deliveries_table(gathers: Sequence[AllGather]) -> Part:
+    """Return a table of how the blocks of each AllGather were delivered, followed by notes."""
     head = ("allgather", "steps", "blocks", "blocks/s", "reads", "writes", "blocks/read", "flow")
-    rows: list[tuple[str, ...]] = [head]
-    notes = []
+    rows, notes = [], []
     for gather, name in zip(gathers, _gather_names(gathers), strict=True):
-        rows.append(
-            (
-                name,
-                _format_steps(gather) or _NO_VALUE,
-                _count(gather.transfers),
-                _rate(gather.transfers_per_s),
-                _count(gather.reads),
-                _count(gather.writes),
-                _rate(gather.blocks_per_read),
-                _join_words(gather.flow, gather.frames),
-            )
-        )
+        steps = _format_steps(gather)
+        blocks = gather.transfers, format_significant(gather.transfers_per_s)
+        calls = gather.reads, gather.writes, format_significant(gather.blocks_per_read)
+        rows.append((name, steps or None, *blocks, *calls, describe_flow(gather)))
         if _is_partial(gather):
-            text = f"only the first {_format_steps(gather)} steps ran; nothing is extrapolated"
+            text = f"only the first {steps} steps ran; nothing is extrapolated"
             notes.append(f"NOTE {gather.name}: {text}")
         if gather.note is not None:
             notes.append(f"NOTE {gather.name}: {gather.note}")
-    return align(rows) + [line for note in dict.fromkeys(notes) for line in wrap_comment(note)]
+    return [Table(head, rows).unless_empty(), *dict.fromkeys(notes)]
+
+
+def describe_flow(gather: AllGather) -> str | None:
+    """Return how an AllGather's blocks travelled, such as `lockstep sized`; None if not known."""
+    return " ".join(filter(None, (gather.flow, gather.frames))) or None
 
 
 def _is_partial(gather: AllGather) -> bool:
     """Return whether only the first steps of the AllGather were run."""
-    known = gather.steps is not None and gather.of_steps is not None
-    return known and gather.steps != gather.of_steps
+    return gather.steps is not None and gather.of_steps not in (None, gather.steps)
 
 
 def _format_steps(gather: AllGather) -> str:
@@ -331,165 +270,103 @@ def _format_steps(gather: AllGather) -> str:
     return f"{gather.steps} of {gather.of_steps}" if _is_partial(gather) else str(gather.steps)
 
 
-def _phases_table(result: RunResult) -> list[str]:
-    """Return a table of the phases, indented by what they are within, with the sum of their
-    means.
-    """
+def _phases_table(result: RunResult) -> Table | None:
+    """Return the phases' times, with nested phases indented, and the sum of their means."""
     if not result.phases:
-        return []
-    rows: list[tuple[str, ...]] = [
-        ("phase", "mean", "p50", "p99", "max", "cpu", "kind"),
-        ("", "(s)", "(s)", "(s)", "(s)", "(s, all)", ""),
-    ]
-    # A short run's phases would all be 0.000.
+        return None
+    # With three decimals, a short run's phases would all be 0.000.
     decimals = 3 if result.mean_total_s is None or result.mean_total_s >= 1 else 6
-    names = {phase.name for phase in result.phases}
-    outside = [p for p in result.phases if p.within is not None and p.within not in names]
-    rows += [
-        _phase_row("  " * depth, phase, decimals)
-        for depth, phase in _phases_with_depth(result.phases)
-    ]
-    total = _seconds(result.mean_total_s, decimals)
+
+    def row(prefix: str, phase: Phase) -> Row:
+        times = (phase.mean_s, phase.p50_s, phase.p99_s, phase.max_s, phase.cpu_s)
+        return (prefix + phase.name, *(_format_time(time, decimals) for time in times), phase.kind)
+
+    rows = [row("  " * depth, phase) for depth, phase in _walk_phases(result.phases)]
+    total = _format_time(result.mean_total_s, decimals)
     rows.append(("mean total", total, "", "", "", "", "the sum of those not indented"))
-    # Admission, say, is outside a rank's own total: it takes no part in the sum.
-    rows += [_phase_row("outside it: ", phase, decimals) for phase in outside]
-    # The last column is text: flush left, as its heading.
-    width = max(len(row[-1]) for row in rows)
-    return align([(*row[:-1], row[-1].ljust(width)) for row in rows])
+    # A phase whose parent is no phase, such as admission, is not part of a rank's total.
+    parents = {None, *(phase.name for phase in result.phases)}
+    rows += [row("outside it: ", phase) for phase in result.phases if phase.within not in parents]
+    head = ("phase", "mean\n(s)", "p50\n(s)", "p99\n(s)", "max\n(s)", "cpu\n(s, all)", "kind")
+    return Table(head, rows, also_words=("kind",))
 
 
-def _phase_row(prefix: str, phase: Phase, decimals: int) -> tuple[str, ...]:
-    numbers = (phase.mean_s, phase.p50_s, phase.p99_s, phase.max_s, phase.cpu_s)
-    cells = (_seconds(number, decimals) for number in numbers)
-    return (prefix + printable(phase.name), *cells, phase.kind)
+def _walk_phases(
+    phases: Sequence[Phase], parent: str | None = None, depth: int = 0
+) -> Iterator[tuple[int, Phase]]:
+    """Yield the phases within `parent` depth first, each with its depth."""
+    for phase in phases:
+        if phase.within == parent:
+            yield depth, phase
+            if phase.name != parent and depth < len(phases):  # guards against cyclic nesting
+                yield from _walk_phases(phases, phase.name, depth + 1)
 
 
-def _phases_with_depth(phases: Sequence[Phase]) -> list[tuple[int, Phase]]:
-    """Return the phases with their depth, each phase after the one that contains it, otherwise in
-    the given order.
-    """
-    ordered: list[tuple[int, Phase]] = []
-
-    def descend(within: str | None, depth: int) -> None:
-        for phase in phases:
-            if phase.within == within:
-                ordered.append((depth, phase))
-                if phase.name != within and depth < len(phases):
-                    descend(phase.name, depth + 1)
-
-    descend(None, 0)
-    return ordered
+def _work_table(result: RunResult) -> Part:
+    """Return the counted work by role (ranks, root, store, controller), and the hot keys."""
+    counters = ("messages", "bytes", "conns", "retries", "requests", "syscalls")
+    rows = []
+    for role, work in asdict(result.work).items():
+        if work is not None:
+            peak_mib = None if work.peak_rss_bytes is None else f"{work.peak_rss_bytes / 2**20:.1f}"
+            rows.append((role, *work_counts(work), _format_time(work.cpu_s), peak_mib))
+    table = Table(("work", *counters, "cpu\n(s)", "peak rss\n(MiB)"), rows)
+    return [table, _describe_hot_keys(result)] if rows else None
 
 
-def _work_table(result: RunResult) -> list[str]:
-    roles = {
-        "ranks": result.work.ranks,
-        "root": result.work.root,
-        "store": result.work.store,
-        "controller": result.work.controller,
-    }
-    rows: list[tuple[str, ...]] = [
-        (
-            "work",
-            "messages",
-            "bytes",
-            "conns",
-            "retries",
-            "requests",
-            "syscalls",
-            "cpu",
-            "peak rss",
-        ),
-        ("", "", "", "", "", "", "", "(s)", "(MiB)"),
-    ]
-    rows += [_work_row(role, work) for role, work in roles.items() if work is not None]
-    return align(rows) + _hot_key_lines(result) if len(rows) > 2 else []
+def _describe_hot_keys(result: RunResult) -> str | None:
+    """Name the store's keys that were requested at least once for every two ranks."""
+    threshold = (result.nranks or 0) / 2
+    hot_keys = [hot_key for hot_key in result.hot_keys if hot_key.requests >= threshold]
+    if not hot_keys or threshold <= 1:  # one reader per key is normal
+        return None
+    requests = (f"{hot_key.key!r} {hot_key.requests} times" for hot_key in hot_keys)
+    return f"the store was asked for {', '.join(requests)}"
 
 
-def _hot_key_lines(result: RunResult) -> list[str]:
-    """Return a line about the keys that were requested at least once for every two ranks. One
-    reader per key is normal, and not mentioned.
-    """
-    asked = [
-        f"{each.key!r} {each.requests} times"
-        for each in result.hot_keys
-        if each.requests >= (result.nranks or 0) / 2 > 1
-    ]
-    return wrap_comment(f"the store was asked for {', '.join(asked)}") if asked else []
-
-
-def _work_row(role: str, work: Work) -> tuple[str, ...]:
-    counts = (work.messages, work.bytes, work.connections, work.retries, work.requests)
-    peak = _NO_VALUE if work.peak_rss_bytes is None else f"{work.peak_rss_bytes / 2**20:.1f}"
-    return (role, *map(_count, counts), _count(work.syscalls), _seconds(work.cpu_s), peak)
-
-
-def _memory_lines(result: RunResult) -> list[str]:
-    memory, descriptors = result.memory, result.descriptors
-    parts = []
+def _describe_memory(result: RunResult) -> str | None:
+    memory, parts = result.memory, []
     if memory.rss_bytes_per_rank is not None:
         parts.append(f"{memory.rss_bytes_per_rank / 2**10:.2f} KiB of worker per rank")
     if memory.peak_rss_bytes is not None:
-        parts.append(f"{_gib(memory.peak_rss_bytes)} in all processes at their peaks")
+        parts.append(f"{format_gib(memory.peak_rss_bytes)} in all processes at their peaks")
     if memory.kernel_socket_bytes is not None:
-        parts.append(f"{_gib(memory.kernel_socket_bytes)} in the kernel's sockets beside")
-    lines = wrap_comment(f"memory {', '.join(parts)}") if parts else []
-    parts = []
+        parts.append(f"{format_gib(memory.kernel_socket_bytes)} in the kernel's sockets beside")
+    return f"memory {', '.join(parts)}" if parts else None
+
+
+def _describe_descriptors(result: RunResult) -> str | None:
+    descriptors, parts = result.descriptors, []
     if descriptors.held_per_rank is not None:
         parts.append(f"{descriptors.held_per_rank:g} held per rank")
     if descriptors.peak_per_worker is not None:
-        whose = "in a worker at its peak"
-        if result.spec is not None and result.spec.world == "virtual":
-            whose = "in a rank at its peak"
-        parts.append(f"{descriptors.peak_per_worker} {whose}")
-    return lines + ([f"# descriptors {', '.join(parts)}"] if parts else [])
+        holder = "rank" if result.spec is not None and result.spec.world == "virtual" else "worker"
+        parts.append(f"{descriptors.peak_per_worker} in a {holder} at its peak")
+    return f"descriptors {', '.join(parts)}" if parts else None
 
 
-def _simulation_lines(result: RunResult) -> list[str]:
-    took = result.simulation
-    if took is None:
-        return []
-    return wrap_comment(
-        f"simulated in {took.seconds:.1f} s of this machine's time, {took.events} events, "
-        f"{_gib(took.peak_rss_bytes)} of its memory; trace {result.trace_hash}"
+def _describe_simulation(result: RunResult) -> str | None:
+    """Return what a run in virtual time has cost this machine."""
+    if (cost := result.simulation) is None:
+        return None
+    return (
+        f"simulated in {cost.seconds:.1f} s of this machine's time, {cost.events} events, "
+        f"{format_gib(cost.peak_rss_bytes)} of its memory; trace {result.trace_hash}"
     )
 
 
-def _groups_table(result: RunResult) -> list[str]:
-    if not result.groups:
-        return []
-    rows: list[tuple[str, ...]] = [
-        ("group", "count", "size", "time", "conns", "requests", "#wrong", "descriptors"),
-        ("", "", "(ranks)", "(s)", "", "", "", ""),
-    ]
-    for group in result.groups:
-        shape = (printable(group.kind), str(group.count), str(group.size), _seconds(group.seconds))
-        rows.append(
-            (
-                *shape,
-                *map(_count, (group.connections, group.requests, group.wrong, group.descriptors)),
-            )
-        )
-    return align(rows)
+def _groups_table(groups: Sequence[Group]) -> Table | None:
+    """Return a row for each kind of process group."""
+    counters = ("conns", "requests", "#wrong", "descriptors")
+    rows = []
+    for group in groups:
+        counts = group.connections, group.requests, group.wrong, group.descriptors
+        rows.append((group.kind, group.count, group.size, _format_time(group.seconds), *counts))
+    return Table(("group", "count", "size\n(ranks)", "time\n(s)", *counters), rows).unless_empty()
 
 
-def _warning_lines(result: RunResult) -> list[str]:
-    lines = []
-    for warning in result.warnings:
-        lines += wrap_comment(f"WARNING {warning.code}: {warning.text}")
-    return lines
-
-
-def _caveat_lines(result: RunResult) -> list[str]:
-    """Return the lines about what the run's times do not show."""
-    told = caveat_text(result)
-    return [] if told is None else wrap_comment(f"What this cannot tell: {told}")
-
-
-def caveat_text(result: RunResult) -> str | None:
-    """Return a text about what the run's times say of a real cluster, and what they do not; None if
-    no time was measured.
-    """
+def describe_caveat(result: RunResult) -> str | None:
+    """Explain which numbers of a measured run apply to a real cluster; None for other runs."""
     if result.total_s is None or result.kind != "measured":
         return None
     cores = "these" if result.environment is None else str(result.environment.cores)
@@ -502,102 +379,18 @@ def caveat_text(result: RunResult) -> str | None:
     return text
 
 
-def _result_files(result: RunResult) -> list[str]:
-    """Return a line that names the files of the result."""
+def _result_files_line(result: RunResult) -> Line | None:
+    """Return a line that names the files which --out has saved."""
     if result.spec is None:
-        return []
+        return None
     if result.spec.out is None:
-        return ["# Result: not kept (--out DIR keeps it and every rank's times)"]
+        return Line("Result: not kept (--out DIR keeps it and every rank's times)")
     if not is_saved(result):
-        return ["# Result: not kept"]
-    out = printable(result.spec.out).rstrip("/")
-    if not result.phases:
-        return [f"# Result: {out}/{RESULT_FILE}"]
-    return [f"# Result: {out}/{RESULT_FILE}, every rank's times: {out}/{RANKS_FILE}"]
+        return Line("Result: not kept")
+    out = result.spec.out.rstrip("/")
+    rank_times = f", every rank's times: {out}/{RANKS_FILE}" if result.phases else ""
+    return Line(f"Result: {out}/{RESULT_FILE}{rank_times}")
 
 
-def wrap_comment(text: str) -> list[str]:
-    """Return `text` as comment lines, with all lines after the first indented."""
-    lines = textwrap.wrap(
-        printable(" ".join(text.split())),
-        _WIDTH - 4,
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
-    return [f"# {line}" if number == 0 else f"#   {line}" for number, line in enumerate(lines)]
-
-
-def _join_words(*words: str | None) -> str:
-    """Join the words that are known with spaces."""
-    return " ".join(word for word in words if word is not None) or _NO_VALUE
-
-
-def _count(value: int | None) -> str:
-    return _NO_VALUE if value is None else str(value)
-
-
-def _rate(value: float | None) -> str:
-    """Return a rate with three significant digits, or as a whole number from 100 on."""
-    if value is None:
-        return _NO_VALUE
-    return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
-
-
-def _seconds(value: float | None, decimals: int = 3) -> str:
-    return _NO_VALUE if value is None else f"{value:.{decimals}f}"
-
-
-def _format_significant(value: float | None) -> str:
-    """Return three significant digits: the two decimals of nccl-tests would show 0.00 for small
-    records.
-    """
-    return "N/A" if value is None else f"{value:.3g}"
-
-
-def _microseconds(seconds: float | None) -> str:
-    """Return the time in microseconds, with the precision that nccl-tests uses."""
-    if seconds is None:
-        return "N/A"
-    value = seconds * 1e6
-    if value >= 10_000:
-        return f"{value:.0f}"
-    return f"{value:.1f}" if value >= 100 else f"{value:.2f}"
-
-
-def _gib(size_bytes: int) -> str:
-    return f"{size_bytes / 2**30:.2f} GiB"
-
-
-def join_blocks(blocks: Iterable[Sequence[str]]) -> str:
-    """Join blocks of lines into one text, with an empty comment line between two blocks. Empty
-    blocks are left out.
-    """
-    lines: list[str] = []
-    for block in filter(None, blocks):
-        lines += [*block, "#"]
-    return "\n".join(lines[:-1]) + "\n"
-
-
-def saved_lines(
-    document: Document, out: str | None, result: str, report: str | None = None
-) -> list[str]:
-    """Return a line that says where a result and its report were saved, or that they were not."""
-    if out is None:
-        return ["# Result: not kept (--out DIR keeps it)"]
-    if not is_saved(document):
-        return [f"# Result: not kept whole in {printable(out)}"]
-    folder = printable(out).rstrip("/")
-    beside = "" if report is None else f", report: {folder}/{report}"
-    return [f"# Result: {folder}/{result}{beside}"]
-
-
-def saved_picture_lines(
-    document: Document, out: str | None, result: str, picture: str
-) -> list[str]:
-    """Return a line that says where a result and its picture were saved, or that they were not."""
-    if out is None:
-        return ["# Result: not kept (--out DIR keeps it, with a picture over n)"]
-    if not is_saved(document):
-        return [f"# Result: not kept whole in {printable(out)}"]
-    folder = printable(out).rstrip("/")
-    return [f"# Result: {folder}/{result}, picture: {folder}/{picture}"]
+def _format_time(seconds: float | None, decimals: int = 3) -> str:
+    return format_or_dash(seconds, f".{decimals}f")

@@ -1,10 +1,9 @@
-"""The short answer for a terminal: five labelled lines, then the warnings that change how their
+"""Formats the summary for a terminal: five labelled lines, then the warnings that change how their
 numbers are read. The details of a failure come before them.
 """
 
 import shlex
 import shutil
-import textwrap
 from collections.abc import Sequence
 from statistics import median
 
@@ -12,6 +11,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import pluralize, printable, short_seconds
 from emucoll.harness.report.failure import render_failure
+from emucoll.harness.report.terminal import wrap
 from emucoll.harness.results.phases import largest_phase
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, RunResult, RunWarning
@@ -19,7 +19,7 @@ from emucoll.harness.runtime.report import describe_spread
 from emucoll.plans.steps import REST
 
 UNKNOWN = "not known: it did not come to its end"
-_LABEL_COLUMNS = 9
+_LABEL_COLUMNS, _MIN_WIDTH = 9, 40
 
 
 def render_short(
@@ -32,12 +32,14 @@ def render_short(
     kept_as: str | None = None,
     caveats: Sequence[RunWarning] = (),
 ) -> str:
-    """Return the short answer of any command. `worked` is said if it did. `kept_as` is its id in
-    the history, and `caveats` are warnings beside the result's own.
+    """Return a command's five-line summary, for a terminal.
+
+    `worked` follows "OK" if the command succeeded; `ran`, `time` and `longest` follow the labels of
+    those names. `kept_as` is the run's id in the history, and `caveats` are further warnings.
     """
     error, details = result.error, ""
     if error is not None:
-        if error.stacks is not None:  # they have the waiting ranks in fewer lines
+        if error.stacks is not None:  # the stacks show the waiting ranks in fewer lines
             result = replace(result, error=replace(error, waiting=[]))
         details = render_failure(result) + "\n"
     rows = [
@@ -45,41 +47,37 @@ def render_short(
         ("ran", ran),
         ("time", time),
         ("longest", longest),
-        ("more", _where_more_is(result, kept_as)),
+        ("more", _describe_further_output(result, kept_as)),
     ]
     lines = [f"{label:{_LABEL_COLUMNS}}{printable(text)}" for label, text in rows]
+    width = max(_MIN_WIDTH, shutil.get_terminal_size().columns)
     for warning in (*caveats, *result.warnings):
-        lines += textwrap.wrap(
-            printable(f"{'WARNING':{_LABEL_COLUMNS}}{warning.code}: {warning.text}"),
-            max(40, shutil.get_terminal_size().columns),
-            subsequent_indent=" " * _LABEL_COLUMNS,
-            break_long_words=False,
-            break_on_hyphens=False,
-        )
+        text = f"{'WARNING':{_LABEL_COLUMNS}}{warning.code}: {warning.text}"
+        lines += wrap(text, width, next_indent=" " * _LABEL_COLUMNS)
     return details + "".join(f"{line}\n" for line in lines)
 
 
-def _where_more_is(result: Document, kept_as: str | None) -> str:
-    """Return how to see all tables and the report."""
+def _describe_further_output(result: Document, kept_as: str | None) -> str:
+    """Return the commands that show all tables and the HTML report. `kept_as` is the run's id in
+    the history.
+    """
     out = result.spec.out if result.spec is not None and is_saved(result) else None
     tables = "-v" if kept_as is None else f"-v, or emucoll show {kept_as}"
-    source = out or kept_as
-    page = (
-        "--out DIR, then emucoll report DIR"
-        if source is None
-        else f"emucoll report {shlex.quote(source)}"
-    )
+    page = "--out DIR, then emucoll report DIR"
+    if (source := out or kept_as) is not None:
+        page = f"emucoll report {shlex.quote(source)}"
     return f"tables: {tables}; a page: {page}"
 
 
 def render_short_run(result: RunResult, kept_as: str | None) -> str:
-    """Return the short answer of `emucoll run`."""
+    """Return the five-line summary of `emucoll run`."""
     spec = result.spec
     assert spec is not None, "a run that has begun has a spec"
     where = f"in virtual time on {spec.cluster}" if spec.cluster else "over real sockets"
     if result.hosts:
         where += f" on {pluralize(len(result.hosts), 'host')}"
-    blocks = sum(each.transfers or 0 for each in result.allgathers if each.wrong is not None)
+    # `wrong` is None for an AllGather whose data was not verified.
+    blocks = sum(gather.transfers or 0 for gather in result.allgathers if gather.wrong is not None)
     verified = f"{pluralize(blocks, 'block')} arrived, every byte right"
     return render_short(
         result,
@@ -93,10 +91,10 @@ def render_short_run(result: RunResult, kept_as: str | None) -> str:
 
 
 def _describe_time(result: RunResult) -> str:
-    """Return the run's time and kind, with its spread or else with the formation's part."""
+    """Return the total time, with its spread over repeats or else with the bootstrap's time."""
     if result.total_s is None:
         return UNKNOWN
-    if len(totals := [each.total_s for each in result.repeats]) > 1:
+    if len(totals := [repeat.total_s for repeat in result.repeats]) > 1:
         return f"{short_seconds(median(totals))} ({result.kind}), {describe_spread(totals)}"
     text = f"{short_seconds(result.total_s)} ({result.kind})"
     if result.formation is not None and result.formation.seconds is not None:
@@ -105,7 +103,7 @@ def _describe_time(result: RunResult) -> str:
 
 
 def _describe_longest(result: RunResult) -> str:
-    """Return the largest phase, and its share."""
+    """Return the longest phase, and its share of a rank's time."""
     phase = largest_phase(result)
     if phase is None or phase.mean_s is None or not result.mean_total_s:
         return UNKNOWN
@@ -115,7 +113,7 @@ def _describe_longest(result: RunResult) -> str:
 
 
 def _caveats(result: RunResult) -> list[RunWarning]:
-    """Return as warnings what the tables say beside their numbers."""
+    """Return, as warnings, the caveats that the full tables print beside their numbers."""
     texts = {}
     if result.saturated:
         texts["saturated"] = (

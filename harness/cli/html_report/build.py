@@ -1,48 +1,85 @@
-"""Puts a report together: every section in its order, and a line for each one that is missing."""
+"""Loads the directory that a command has saved, chooses the sections of its HTML report, and writes
+the report. Whatever is missing or damaged raises a UsageError that says what to do.
+"""
 
-from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple, TypeAlias, get_args
 
-import msgspec
+import numpy as np
+from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.cli.html_report import counts, environment, ranks, servers, verdict
-from emucoll.harness.cli.html_report import critical_path as path
-from emucoll.harness.cli.html_report import flame_graphs as flames
-from emucoll.harness.cli.html_report import ft_job as job
-from emucoll.harness.cli.html_report import phases as time
-from emucoll.harness.cli.html_report import size_charts as pictures
-from emucoll.harness.cli.html_report.loader import (
-    JobMaterial,
-    Material,
-    MultiSizeResult,
-    SizesMaterial,
-    load_material,
-    unknown_parts,
-)
-from emucoll.harness.cli.html_report.schema import Missing, ReportResult
+from emucoll.harness.cli.html_report.schema import ReportResult
 from emucoll.harness.formatting import printable
-from emucoll.harness.report.model import Section, Text
-from emucoll.harness.resilience.ft.spec import FtSpec
-from emucoll.harness.results.storage import REPORT_FILE, check_file_writable, save_file
-from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
-
-_SECTIONS: tuple[Callable[[Material], Section | Missing], ...] = (
-    verdict.section,
-    time.section,
-    flames.section,
-    ranks.section,
-    path.section,
-    servers.section,
-    counts.section,
-    environment.section,
+from emucoll.harness.report.common import environment_section
+from emucoll.harness.report.html.page import render_html
+from emucoll.harness.report.model import Missing, Page, Section, Text
+from emucoll.harness.resilience.ett.html_report import ett_page
+from emucoll.harness.resilience.ett.schema import EttResult
+from emucoll.harness.resilience.ft.html_report import job_page
+from emucoll.harness.resilience.ft.schema import FtResult
+from emucoll.harness.results.codec import decode, schema_of
+from emucoll.harness.results.forward_compatibility import unknown_keys, writer_release
+from emucoll.harness.results.recording import Recording, load_recording
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.storage import (
+    PAIR_FILE,
+    RECORDING_FILE,
+    REPORT_FILE,
+    RESULT_FILE,
+    RUN_FOLDER,
+    check_file_writable,
+    save_file,
 )
+from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
+from emucoll.harness.runtime.html_ranks import ranks_section
+from emucoll.harness.runtime.html_report import counts_section, phases_section, verdict_section
+from emucoll.harness.runtime.html_servers import servers_section
+from emucoll.harness.runtime.report import describe_caveat
+from emucoll.harness.scaling.compare.html_report import Side, two_runs_page
+from emucoll.harness.scaling.gallery.html_report import gallery_page
+from emucoll.harness.scaling.gallery.schema import GalleryResult
+from emucoll.harness.scaling.history.store import ENTRY_FILE, History
+from emucoll.harness.scaling.profile.html_critical_path import (
+    critical_path_section,
+    critical_path_to_show,
+)
+from emucoll.harness.scaling.profile.html_flame_graphs import export_files, flames_section
+from emucoll.harness.scaling.profile.html_report import growth_section, profile_verdict_section
+from emucoll.harness.scaling.profile.report import CAVEAT
+from emucoll.harness.scaling.profile.samples import Samples, load_samples
+from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
+from emucoll.harness.scaling.project.html_report import projection_page
+from emucoll.harness.scaling.project.schema import ProjectResult
+from emucoll.harness.scaling.sweep.html_report import sweep_page
+from emucoll.harness.scaling.sweep.schema import SweepResult
+from emucoll.harness.spec.run import INT_MAX
+
+MultiSizeResult: TypeAlias = ProjectResult | SweepResult | EttResult | GalleryResult
+"""Results over many sizes, whose page begins with a chart over the number of ranks."""
+AnyResult: TypeAlias = RunResult | ProfileResult | FtResult | MultiSizeResult
+_TYPES_BY_SCHEMA: dict[str, type[AnyResult]] = {cls.schema: cls for cls in get_args(AnyResult)}
+_HOW_TO_MAKE = "emucoll run … --out {0} writes one, and so do emucoll profile and emucoll ft run"
 
 
-_SECTIONS_OF_ONE_RUN = ("ranks", "servers", "counts")
-"""The sections that a profile's report makes from one run instead of from the whole profile."""
+class _Directory(NamedTuple):
+    """What a command has saved in a directory. What is not there is None."""
+
+    path: str
+    result: AnyResult
+    run: RunResult | None = None
+    """The result itself if it is a run, or else a run of a profile's largest size."""
+    recording: Recording | None = None
+    """The recording of `run`."""
+    samples: Samples | None = None
+
+    @property
+    def command(self) -> str:
+        """The command that writes such a directory again, as advice to the user."""
+        name = {ProfileResult: "profile", FtResult: "ft run"}.get(type(self.result), "run")
+        is_in_history = Path(self.path, ENTRY_FILE).exists()
+        out = "DIR" if is_in_history else printable(self.path).rstrip("/") or "/"
+        return f"emucoll {name} … --out {out}"
 
 
 def write_report(directory: str, out: str | None = None) -> ReportResult:
@@ -51,120 +88,194 @@ def write_report(directory: str, out: str | None = None) -> ReportResult:
     With `out` only that file is written. Without it the report goes to `directory`/report.html, and
     flame graphs and speedscope files of the samples go beside it. Raises UsageError.
     """
-    material = load_material(directory)
-    file = str(Path(directory) / REPORT_FILE) if out is None else out
+    saved = _load_directory(directory)
+    result = saved.result
+    file = str(Path(directory, REPORT_FILE)) if out is None else out
     check_file_writable(file)
-    parts = _build_sections(material)
-    shown = [each for each in parts if isinstance(each, Section)]
-    missing = [each for each in parts if isinstance(each, Missing)]
-    page = render_page(_title(material), shown, missing).encode(errors="backslashreplace")
-    missing += unknown_parts(directory, material.result)
-    of_ranks = material if isinstance(material, Material) else None
-    beside = flames.export_files(of_ranks) if of_ranks is not None and out is None else {}
-    names = [each.name for each in shown]
-    for name, data in beside.items():
-        save_file(data, str(Path(directory) / name))
-    save_file(page, file)
+    path: list[PathSegment] | Missing = []
+    if isinstance(result, RunResult | ProfileResult):
+        path = critical_path_to_show(result, saved.recording, saved.command)
+        page = _run_or_profile_page(result, saved, path)
+    elif isinstance(result, FtResult):
+        page = job_page(result, saved.command)
+    else:
+        page = _multi_size_page(result)
+    exports = export_files(saved.samples) if out is None else {}
+    beside = {str(Path(directory, name)): data for name, data in exports.items()}
+    report = _save_page(page, file, result.schema, beside)
+    report.warnings = [warning for warning in result.warnings if warning.code == QUEUE_WARNING]
+    report.critical_path = [] if isinstance(path, Missing) else path
+    for key in unknown_keys(Path(directory, RESULT_FILE).read_bytes(), type(result)):
+        advice = f"{writer_release(result)}, which wrote it, shows it"
+        report.missing.append(Missing(key, "this release of emucoll does not know it", advice))
+    return report
+
+
+def write_pair_report(directories: list[str], out: str | None) -> ReportResult:
+    """Write the page about the runs in two directories, to `out` or into the second directory.
+    Raises UsageError.
+    """
+    a, b = map(_load_side, directories)
+    file = str(Path(directories[1], PAIR_FILE)) if out is None else out
+    check_file_writable(file)
+    return _save_page(two_runs_page(a, b), file, RunResult.schema, beside={})
+
+
+def _save_page(page: Page, file: str, schema: str, beside: dict[str, bytes]) -> ReportResult:
+    """Save the page about a result of type `schema`, and the files `beside` it, given by path."""
+    html = render_html(page).encode(errors="backslashreplace")
+    for path, data in (*beside.items(), (file, html)):
+        save_file(data, path)
     return ReportResult(
         ok=True,
-        warnings=[each for each in material.result.warnings if each.code == QUEUE_WARNING],
-        of=material.result.schema,
+        of=schema,
         file=file,
-        bytes=len(page),
-        sections=names,
-        missing=missing,
-        beside=[str(Path(directory) / name) for name in beside],
-        critical_path=of_ranks.path if of_ranks is not None and "path" in names else [],
+        bytes=len(html),
+        sections=[section.name for section in page.sections],
+        missing=page.missing,
+        beside=list(beside),
     )
 
 
 def render_picture(result: MultiSizeResult) -> str:
-    """Return the page that `emucoll project`, `sweep` and `ett` keep beside their result, as HTML.
-    Raises UsageError where plotly or jinja2 is missing.
+    """Return the HTML page that `emucoll project`, `sweep`, `ett` and `gallery` save beside their
+    result. Raises UsageError if plotly or jinja2 is not installed.
     """
-    return render_page(pictures.title_of(result), pictures.sections(result), [])
-
-
-def _build_sections(material: Material | JobMaterial | SizesMaterial) -> list[Section | Missing]:
-    """Return every section of the report, or the reason why it is missing."""
-    if isinstance(material, SizesMaterial):
-        return [*pictures.sections(material.result)]
-    if isinstance(material, JobMaterial):
-        return [make(material) for make in job.SECTIONS]
-    parts = [make(material) for make in _SECTIONS]
-    return [_add_run_note(each, material) if isinstance(each, Section) else each for each in parts]
-
-
-def _add_run_note(section: Section, material: Material) -> Section:
-    """Add a note to a section that is about one run of a profile, whose AllGathers may be cut
-    short.
-    """
-    run = material.run
-    if run in (None, material.result) or section.name not in _SECTIONS_OF_ONE_RUN:
-        return section
-    assert run is not None
-    steps = None if run.spec is None else run.spec.steps
-    cut = "" if steps is None else f", whose AllGathers were cut to {steps} steps"
-    of_which = Text(f"Of a run of {run.nranks:,} ranks here{cut}.", "quiet")
-    return replace(section, blocks=[of_which, *section.blocks])
+    return render_html(_multi_size_page(result))
 
 
 def render_page(title: str, shown: list[Section], missing: list[Missing]) -> str:
-    """Return the page as HTML. Raises UsageError where plotly or jinja2 is missing."""
+    """Return a page of these sections as HTML."""
+    return render_html(Page(title, [*shown, *missing]))
+
+
+def _multi_size_page(result: MultiSizeResult) -> Page:
+    match result:
+        case ProjectResult():
+            return projection_page(result)
+        case EttResult():
+            return ett_page(result)
+        case SweepResult():
+            return sweep_page(result)
+        case GalleryResult():
+            return gallery_page(result)
+
+
+def _run_or_profile_page(
+    result: RunResult | ProfileResult, saved: _Directory, path: list[PathSegment] | Missing
+) -> Page:
+    """Return the page of a run or a profile, whose critical path is `path`. In a profile, the
+    sections about ranks, servers and counts describe its largest run.
+    """
+    command = saved.command
+    ranks = ranks_section(saved.run, saved.recording, command)
+    servers, counts = servers_section(saved.recording), counts_section(saved.run, command)
+    if isinstance(result, RunResult):
+        size = "" if result.spec is None else f"{result.spec.nranks:,} ranks"
+        verdict, time = verdict_section(result), phases_section(result, command)
+        environment = environment_section(result, describe_caveat(result))
+    else:
+        size = "" if result.spec is None else f"towards {result.spec.target:,} ranks"
+        verdict, time = profile_verdict_section(result), growth_section(result, command)
+        environment = environment_section(result, CAVEAT, result.inputs)
+        ranks, servers, counts = (_name_run(part, saved.run) for part in (ranks, servers, counts))
+    flames = flames_section(result, saved.samples, command)
+    critical_path = path if isinstance(path, Missing) else critical_path_section(result, path)
+    sections = [verdict, time, flames, ranks, critical_path, servers, counts, environment]
+    return Page("emucoll" if result.spec is None else f"{result.spec.label}: {size}", sections)
+
+
+def _name_run(section: Section | Missing, run: RunResult | None) -> Section | Missing:
+    """Begin a section of a profile's page with a note that it describes only the run `run`."""
+    if run is None or isinstance(section, Missing):
+        return section
+    steps = None if run.spec is None else run.spec.steps
+    cut = "" if steps is None else f", whose AllGathers were cut to {steps} steps"
+    note = Text(f"Of a run of {run.nranks:,} ranks here{cut}.", "quiet")
+    return replace(section, blocks=[note, *section.blocks])
+
+
+def _load_side(directory: str) -> Side:
+    """Load one of two runs to compare. Raises UsageError if the directory holds anything else."""
+    saved = _load_directory(directory)
+    if not isinstance(saved.result, RunResult):
+        expected = "expected two single runs; emucoll compare takes sweeps"
+        raise UsageError(f"{directory} holds {saved.result.schema}: {expected}")
+    source, history = directory, History()
+    for run in history.entries():
+        if run.commit is not None and history.library.folder(run.id) == directory:
+            source = f"run {run.id} at {run.commit.label}, {run.commit.subject}"
+    return Side(saved.result, source, ranks_section(saved.run, saved.recording, saved.command))
+
+
+def _load_directory(directory: str) -> _Directory:
+    """Load a result, and for a run or profile also its recording and samples. Raises UsageError."""
+    result = _load_result(directory)
+    if not isinstance(result, RunResult | ProfileResult):
+        return _Directory(directory, result)
+    run, run_directory = result if isinstance(result, RunResult) else None, directory
+    if run is None and Path(directory, RUN_FOLDER, RESULT_FILE).is_file():
+        run_directory = str(Path(directory, RUN_FOLDER))
+        largest = _load_result(run_directory)
+        run = largest if isinstance(largest, RunResult) else None
     try:
-        from jinja2 import Environment, PackageLoader, StrictUndefined
-        from plotly.offline import get_plotlyjs
-    except ImportError as error:
-        raise UsageError(
-            f"a page needs plotly and jinja2 ({error}); pip install plotly jinja2"
-        ) from None
-    templates = Environment(
-        loader=PackageLoader("emucoll.harness.report.html"),
-        autoescape=True,
-        undefined=StrictUndefined,
-        finalize=_printable_value,
-        trim_blocks=True,
-        lstrip_blocks=True,
+        recording, samples = load_recording(run_directory), load_samples(directory)
+        nranks = INT_MAX if run is None else run.nranks or INT_MAX
+        if recording is not None and not _is_consistent(recording, nranks):
+            file = Path(run_directory, RECORDING_FILE)
+            raise UsageError(f"cannot read {file}: its arrays do not belong together")
+    except UsageError as error:
+        advice = _HOW_TO_MAKE.format(printable(directory))
+        advice += "; or remove that file, for a report without it"
+        raise UsageError(f"{error}\n{advice}") from error
+    return _Directory(directory, result, run, recording, samples)
+
+
+def _is_consistent(recording: Recording, nranks: int) -> bool:
+    """Return whether a recording's arrays fit each other, its names, and a run of `nranks`."""
+    columns = (recording.rank, recording.phase, recording.begin, recording.end)
+    if recording.rank.ndim != 1 or any(column.shape != recording.rank.shape for column in columns):
+        return False
+    return len(recording.rank) == 0 or bool(
+        recording.phase.max() < len(recording.names)
+        and 0 <= recording.rank.min() <= recording.rank.max() < nranks
+        and np.isfinite(recording.begin).all()
+        and np.isfinite(recording.end).all()
     )
-    templates.filters["json"] = _script_safe_json
-    return templates.get_template("page.html").render(
-        title=title,
-        sections=shown,
-        missing=missing,
-        kind=lambda block: type(block).__name__,
-        plotly=get_plotlyjs(),
-    )
 
 
-def _printable_value(value: Any) -> Any:
-    """Return `value` as a template may print it: text without control characters, lines kept."""
-    if type(value) is not str:  # Markup, a subclass of str, is our own
-        return value
-    return "\n".join(map(printable, value.expandtabs(4).split("\n")))
+def _load_result(directory: str) -> AnyResult:
+    """Load and decode a directory's result.json. Raises UsageError."""
+    data, name = _read_result_file(directory), printable(directory)
+    advice = _HOW_TO_MAKE.format(name)
+    try:
+        schema = schema_of(data)
+    except UsageError as error:
+        problem = f"is cut or is no result of emucoll ({error.__cause__})"
+        raise UsageError(f"{name}/{RESULT_FILE} {problem}: {advice}") from None
+    if schema not in _TYPES_BY_SCHEMA:
+        expected = f"{' or '.join(_TYPES_BY_SCHEMA)}, as this version's commands write with --out"
+        raise UsageError(f"{name} holds {printable(schema)}: expected {expected}")
+    try:
+        return decode(data, _TYPES_BY_SCHEMA[schema])
+    except UsageError as error:
+        problem = f"lacks what this version of emucoll writes ({error})"
+        raise UsageError(f"{name}/{RESULT_FILE} {problem}: {advice}") from error
 
 
-def _script_safe_json(value: object) -> str:
-    """Return `value` as JSON in which nothing can end the script element that holds it."""
-    text = msgspec.json.encode(value).decode()
-    return text.replace("<", "\\u003c").replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
-
-
-def _title(material: Material | JobMaterial | SizesMaterial) -> str:
-    """Return the page's title: what was run, and with how many ranks."""
-    if isinstance(material, SizesMaterial):
-        return pictures.title_of(material.result)
-    if isinstance(material, JobMaterial):
-        return _title_of_job(material.result.spec)
-    spec = material.result.spec
-    if spec is None:
-        return "emucoll"
-    size = f"{spec.nranks:,} ranks" if hasattr(spec, "nranks") else f"towards {spec.target:,} ranks"
-    return f"{spec.label}: {size}"
-
-
-def _title_of_job(spec: FtSpec | None) -> str:
-    """Return the title of a fault-tolerant job's page."""
-    if spec is None:
-        return "Fault-tolerant job"
-    size = f"{spec.replicas:,} × {spec.ranks_per_replica:,} ranks"
-    return f"Fault-tolerant job: {size}, {spec.steps:,} steps"
+def _read_result_file(directory: str) -> bytes:
+    """Read a directory's result.json. Raises UsageError, which names what is there instead."""
+    path, name = Path(directory), printable(directory)
+    advice = _HOW_TO_MAKE.format(name)
+    try:
+        if not path.is_dir():
+            problem = "is no directory" if path.exists() else "is not there"
+            raise UsageError(f"{name} {problem}: {advice}")
+        return (path / RESULT_FILE).read_bytes()
+    except FileNotFoundError:
+        first_files = sorted(entry.name for entry in path.iterdir())[:8]
+        contents = f"it holds {printable(', '.join(first_files))}" if first_files else "it is empty"
+        raise UsageError(f"{name} has no {RESULT_FILE} ({contents}): {advice}") from None
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", None) or error
+        raise UsageError(f"cannot read {name}/{RESULT_FILE}: {reason}") from None

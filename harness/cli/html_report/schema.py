@@ -1,23 +1,12 @@
-"""The parts of emucoll.report/1: what a report shows, and what it could not show. Nothing is
-calculated here.
-"""
+"""Defines emucoll.report/1: what a report shows, and what it could not show."""
 
 from typing import ClassVar
 
 import msgspec
 
+from emucoll.harness.report.model import Missing
 from emucoll.harness.results.schema import Document
 from emucoll.harness.scaling.profile.schema import PathSegment
-
-
-class Missing(msgspec.Struct, frozen=True, kw_only=True):
-    """A section that the page does not have, or a part of the result that it cannot show."""
-
-    what: str
-    """The name that the section would have in `sections`."""
-    why: str
-    next: str
-    """What to do so that there is data for it."""
 
 
 class ReportResult(Document, kw_only=True, tag="emucoll.report/1"):

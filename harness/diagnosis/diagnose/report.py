@@ -1,50 +1,48 @@
-"""Renders a diagnosis for a terminal and as Markdown. Text from the job's files stays text."""
+"""Shows a diagnosis as text, as Markdown and as a page."""
 
-import textwrap
 from collections import Counter
 
 from emucoll.harness.diagnosis.diagnose.schema import DiagnoseResult
-from emucoll.harness.formatting import printable
-from emucoll.harness.report.markdown import item
+from emucoll.harness.report.markdown import render_blocks
+from emucoll.harness.report.model import Notes, Page, Section, Text
+from emucoll.harness.report.terminal import WIDTH, wrap
 
-_WIDTH, _LABEL_WIDTH = 100, 10
+_LABEL_WIDTH = 10
 
 
 def rows_of(result: DiagnoseResult) -> list[tuple[str, str]]:
-    """Return the diagnosis as labels and sentences, the verdict first."""
+    """Return the diagnosis as pairs of a label and a sentence, the verdict first."""
     rows = [(result.verdict.upper(), result.summary or "")]
-    for number, culprit in enumerate(result.culprits):
-        rows += [("also", culprit.what)] * bool(number)
-        rows += [
-            ("since", culprit.since or "not known: no time stamp tells it"),
-            ("phase", culprit.phase),
-            ("certain", "yes" if culprit.certain else "no"),
-        ]
-    rows += [("evidence", each) for each in result.evidence]
-    rows += [("next", result.next)] if result.next else []
-    kinds = Counter(each.kind for each in result.read if not each.why)
-    torn = sum(each.unread > 0 for each in result.read)
-    files = ", ".join(f"{count:,} × {kind}" for kind, count in kinds.items())
-    rows.append(("read", files + f"; {torn:,} torn or unread" * bool(torn)))
-    return rows + [("warning", each.text) for each in result.warnings]
+    for index, culprit in enumerate(result.culprits):
+        if index > 0:  # the summary describes the first culprit
+            rows.append(("also", culprit.what))
+        rows.append(("since", culprit.since or "not known: no time stamp tells it"))
+        rows += [("phase", culprit.phase), ("certain", "yes" if culprit.certain else "no")]
+    rows += [("evidence", evidence) for evidence in result.evidence]
+    if result.next:
+        rows.append(("next", result.next))
+    # Only a file that was skipped has a `why`.
+    files_by_kind = Counter(file.kind for file in result.read if not file.why)
+    files = ", ".join(f"{count:,} × {kind}" for kind, count in files_by_kind.items())
+    if incomplete := sum(file.unread > 0 for file in result.read):
+        files += f"; {incomplete:,} torn or unread"
+    return [*rows, ("read", files), *(("warning", warning.text) for warning in result.warnings)]
 
 
 def render_diagnosis(result: DiagnoseResult) -> str:
-    """Return the text for stdout."""
-    return "".join(
-        textwrap.fill(
-            printable(text),
-            _WIDTH,
-            initial_indent=label.ljust(_LABEL_WIDTH),
-            subsequent_indent=" " * _LABEL_WIDTH,
-            break_long_words=False,
-            break_on_hyphens=False,
-        )
-        + "\n"
-        for label, text in rows_of(result)
-    )
+    """Return the diagnosis for stdout, with the labels in a column of their own."""
+    margin = " " * _LABEL_WIDTH
+    rows = (wrap(text, WIDTH, label.ljust(_LABEL_WIDTH), margin) for label, text in rows_of(result))
+    return "".join("\n".join(lines) + "\n" for lines in rows)
 
 
 def render_markdown(result: DiagnoseResult) -> str:
-    """Return a list for an issue or a pull request."""
-    return "".join(f"{item(label, text)}\n" for label, text in rows_of(result))
+    """Return the diagnosis as a list for an issue or a pull request."""
+    return render_blocks(Notes(rows_of(result)))
+
+
+def diagnosis_page(result: DiagnoseResult) -> Page:
+    """Return the diagnosis as a page with one section, whose title is the verdict."""
+    (verdict, summary), *rows = rows_of(result)
+    blocks = [Text(summary, "lead"), *(Text(f"{label}: {text}") for label, text in rows)]
+    return Page("Who holds the job up", [Section("verdict", verdict, blocks)])

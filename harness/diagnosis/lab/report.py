@@ -1,9 +1,10 @@
-"""Renders the lab's scores as text."""
+"""Formats the scores of `emucoll lab` as text."""
 
 from collections import Counter
 
-from emucoll.harness.diagnosis.lab.schema import LabResult
-from emucoll.harness.runtime.report import align, join_blocks, wrap_comment
+from emucoll.harness.diagnosis.lab.schema import LabResult, Trial
+from emucoll.harness.report.model import Row, Table
+from emucoll.harness.report.terminal import render_text
 
 _LEGEND = (
     "right: exactly the ranks, or no hang in a healthy job. wrong: another rank as certain, or a "
@@ -13,45 +14,37 @@ _LEGEND = (
 
 
 def render_lab(result: LabResult) -> str:
-    """Return the text for stdout."""
-    rows = [["detector", "set", "jobs", *result.scores[0].outcomes, "includes"]]
-    for each in result.scores:
-        rows.append(
-            [
-                each.detector,
-                each.set,
-                *map(str, (each.jobs, *each.outcomes.values(), each.includes)),
-            ]
-        )
-    head, *scores = align(rows, left=2)
-    scores = [head, *(f" {line[1:]}" for line in scores)]
-    return join_blocks(
-        [scores, _kinds_table(result), _first_mistakes(result), wrap_comment(_LEGEND)]
-    )
-
-
-def _kinds_table(result: LabResult) -> list[str]:
-    whole = [each for each in result.trials if each.set == "whole"]
-    jobs = Counter((each.kind, each.detector) for each in whole)
-    right = Counter((each.kind, each.detector) for each in whole if each.outcome == "right")
-    detectors = dict.fromkeys(each.detector for each in whole)
-    rows = [
-        [kind, *(f"{right[kind, each]}/{jobs[kind, each]}" for each in detectors)]
-        for kind in sorted({each.kind for each in whole})
+    """Return the text for stdout, with a row of data for each detector and set of files."""
+    head = ("detector", "set", "jobs", *result.scores[0].outcomes, "includes")
+    rows: list[Row] = [
+        (score.detector, score.set, score.jobs, *score.outcomes.values(), score.includes)
+        for score in result.scores
     ]
-    return align([["right, with all files", *detectors], *rows]) if rows else []
+    scores = Table(head, rows, words=2, is_data=True)
+    return render_text(scores, _kinds_table(result.trials), _first_mistakes(result.trials), _LEGEND)
 
 
-def _first_mistakes(result: LabResult) -> list[str]:
+def _kinds_table(trials: list[Trial]) -> Table | None:
+    """Return how often each detector was right, by kind of job, when it was given all files."""
+    trials = [trial for trial in trials if trial.set == "whole"]
+    jobs = Counter((trial.kind, trial.detector) for trial in trials)
+    right = Counter((trial.kind, trial.detector) for trial in trials if trial.outcome == "right")
+    detectors = dict.fromkeys(trial.detector for trial in trials)
+    rows = [
+        [kind, *(f"{right[kind, detector]}/{jobs[kind, detector]}" for detector in detectors)]
+        for kind in sorted({trial.kind for trial in trials})
+    ]
+    return Table(("right, with all files", *detectors), rows).unless_empty()
+
+
+def _first_mistakes(trials: list[Trial]) -> list[str]:
     """Return a sentence about each detector's first wrong answer, and its first failure."""
-    first = {(each.detector, each.outcome): each for each in reversed(result.trials)}
+    # In reverse order, the first trial with a key is the one that stays in the dict.
+    first = {(trial.detector, trial.outcome): trial for trial in reversed(trials)}
     return [
-        line
-        for each in first.values()
-        if each.outcome in ("wrong", "failed")
-        for line in wrap_comment(
-            f"{each.detector}, {each.outcome}: {each.named or 'a hang'}; it was {each.kind} "
-            f"{each.expected}. To keep that job: emucoll lab --sets {each.set} --seed {each.seed} "
-            f"--seeds 1 -np {each.nranks} --out DIR"
-        )
+        f"{trial.detector}, {trial.outcome}: {trial.named or 'a hang'}; it was {trial.kind} "
+        f"{trial.expected}. To keep that job: emucoll lab --sets {trial.set} --seed {trial.seed} "
+        f"--seeds 1 -np {trial.nranks} --out DIR"
+        for trial in first.values()
+        if trial.outcome in ("wrong", "failed")
     ]

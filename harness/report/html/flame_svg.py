@@ -29,18 +29,18 @@ rect:hover { stroke: #ffffff }
 
 
 def flame_svg(flame: Flame, title: str) -> str:
-    """Return the SVG: the root of the tree at the top, and below each function what it called."""
+    """Return a flame graph: the root at the top, and below each function what it called."""
     whole_s = flame.total_s[0] or 1.0
     left = _left_edges(flame)
     top = 2 * _MARGIN_PX + 18
     bars, deepest = [], 0
-    for at, name in enumerate(flame.names):
-        width = flame.total_s[at] / whole_s * _WIDTH_PX
+    for node, name in enumerate(flame.names):
+        width = flame.total_s[node] / whole_s * _WIDTH_PX
         if width < _MIN_WIDTH_PX:
             continue
-        deepest = max(deepest, flame.depths[at])
-        y = top + flame.depths[at] * _ROW_PX
-        bars.append(_bar(name, left[at] * _WIDTH_PX, y, width, flame.total_s[at], whole_s))
+        deepest = max(deepest, flame.depths[node])
+        y = top + flame.depths[node] * _ROW_PX
+        bars.append(_bar(name, left[node] * _WIDTH_PX, y, width, flame.total_s[node], whole_s))
     width, height = _WIDTH_PX + 2 * _MARGIN_PX, top + (deepest + 1) * _ROW_PX + _MARGIN_PX
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
@@ -57,25 +57,25 @@ def _left_edges(flame: Flame) -> list[float]:
     """
     whole_s = flame.total_s[0] or 1.0
     left = [0.0] * len(flame.names)
-    used = [0.0] * len(flame.names)
-    for at in range(1, len(flame.names)):
-        parent = flame.parents[at]
-        left[at] = left[parent] + used[parent]
-        used[parent] += flame.total_s[at] / whole_s
+    used = [0.0] * len(flame.names)  # the width of each node's children so far
+    for node in range(1, len(flame.names)):
+        parent = flame.parents[node]
+        left[node] = left[parent] + used[parent]
+        used[parent] += flame.total_s[node] / whole_s
     return left
 
 
 def _bar(name: str, x: float, y: int, width: float, seconds: float, whole_s: float) -> str:
     """Return the SVG of one function's bar, with as much of its name as there is room for."""
     letters = int((width - 6) / _LETTER_PX)
-    shown = ""
+    label = ""
     if letters >= 3:
         short = name if len(name) <= letters else f"{name[: letters - 1]}…"
-        shown = f'<text x="{x + 3:.1f}" y="{y + 12}">{_escape_text(short)}</text>'
-    tip = f"{name}: {seconds:.4g} s, {seconds / whole_s:.1%}"
+        label = f'<text x="{x + 3:.1f}" y="{y + 12}">{_escape_text(short)}</text>'
+    tooltip = f"{name}: {seconds:.4g} s, {seconds / whole_s:.1%}"
     return (
-        f'<g><title>{_escape_text(tip)}</title><rect x="{x:.2f}" y="{y}" width="{width:.2f}" '
-        f'height="{_ROW_PX - 1}" fill="{_colour(name)}"/>{shown}</g>\n'
+        f'<g><title>{_escape_text(tooltip)}</title><rect x="{x:.2f}" y="{y}" width="{width:.2f}" '
+        f'height="{_ROW_PX - 1}" fill="{_colour(name)}"/>{label}</g>\n'
     )
 
 
@@ -84,9 +84,9 @@ def _colour(name: str) -> str:
     number = zlib.crc32(name.encode(errors="backslashreplace"))
     hue, lightness = (15 + number % 40) / 360, (62 + number // 64 % 16) / 100
     shade = hls_to_rgb(hue, lightness, 0.9)
-    return "#" + "".join(f"{round(255 * each):02x}" for each in shade)  # every viewer reads hex
+    # Hexadecimal, because every SVG viewer reads it.
+    return "#" + "".join(f"{round(255 * channel):02x}" for channel in shade)
 
 
 def _escape_text(text: str) -> str:
-    """Return `text` escaped for SVG, without control characters."""
     return escape(printable(text), quote=True)

@@ -28,7 +28,7 @@ class Bar(msgspec.Struct, frozen=True):
 
 
 class Figures(msgspec.Struct, frozen=True):
-    """What a process does per second, and its levels."""
+    """A process's counters as rates per second, and its gauges (`levels`)."""
 
     rates: dict[str, float]
     levels: dict[str, float]
@@ -50,10 +50,9 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Board:
-    """What was posted last. One thread posts, and others take snapshots."""
+    """The latest state of a command. One thread posts to it, and others take snapshots."""
 
     def __init__(self) -> None:
-        """Begin empty."""
         self._lock = threading.Lock()
         self._opened = time.monotonic()
         self.whole: Bar | None = None
@@ -61,7 +60,7 @@ class Board:
         self.begin_run("", is_simulated=False)
 
     def begin_run(self, title: str, is_simulated: bool) -> None:
-        """Forget the run before."""
+        """Clear what the previous run has posted, and start the clock of a new one."""
         with self._lock:
             self._title, self._is_simulated = title, is_simulated
             self._began = time.monotonic()
@@ -70,10 +69,11 @@ class Board:
             self._vitals: dict[str, tuple[Vitals, Vitals]] = {}
 
     def post_phases(self, stage: Bar | None, phases: Mapping[str, int]) -> None:
-        """Note how far the run is, and how many ranks are in each phase."""
+        """Record the run's progress, and how many ranks are in each phase."""
         now_s = round(time.monotonic() - self._began, 2)
         with self._lock:
             self._stage, moments = stage, self._moments
+            # The last sample is replaced until it is far enough from the one before it.
             if len(moments) > 1 and moments[-1][0] - moments[-2][0] < now_s / MAX_MOMENTS:
                 moments.pop()
             if len(moments) >= MAX_MOMENTS:
@@ -81,32 +81,35 @@ class Board:
             moments.append((now_s, dict(phases)))
 
     def post_vitals(self, process: str, vitals: Vitals) -> None:
-        """Note the figures of a process. One whose name begins with `worker` runs ranks."""
+        """Record a process's latest counters, and keep the previous ones for computing rates."""
         with self._lock:
             _, before = self._vitals.get(process, (vitals, vitals))
             self._vitals[process] = before, vitals
 
     def snapshot(self) -> Snapshot:
-        """Return the present state."""
+        """Return the present state. The processes named `worker…` are summed as the ranks."""
         with self._lock:
             figures = {name: _figures(*pair) for name, pair in self._vitals.items()}
             workers = [figures.pop(name) for name in self._vitals if name.startswith("worker")]
-            slow = [each for _, vitals in self._vitals.values() for each in vitals.slowest]
+            slow = [rank for _, vitals in self._vitals.values() for rank in vitals.slowest]
+            rates = _sum_by_name([worker.rates for worker in workers])
+            levels = _sum_by_name([worker.levels for worker in workers])
             return Snapshot(
                 elapsed_s=time.monotonic() - self._opened,
                 run=self._title,
                 is_simulated=self._is_simulated,
                 bars=[bar for bar in (self.whole, self._stage) if bar is not None],
                 moments=list(self._moments),
-                ranks=Figures(_add([w.rates for w in workers]), _add([w.levels for w in workers])),
+                ranks=Figures(rates, levels),
                 servers=figures,
-                slowest=sorted(slow, key=lambda each: -each.seconds)[:MAX_SLOWEST],
+                slowest=sorted(slow, key=lambda rank: -rank.seconds)[:MAX_SLOWEST],
             )
 
 
 def _figures(before: Vitals, now: Vitals) -> Figures:
-    """Return the rates between two reports. Totals begin anew when ranks are restarted."""
+    """Return the rates between two reports of a process, and its latest levels."""
     passed_s = now.at_s - before.at_s
+    # Totals restart from 0 when the ranks are restarted, so a difference can be negative.
     rates = {
         name: max(0.0, total - before.totals.get(name, 0.0)) / passed_s
         for name, total in now.totals.items()
@@ -115,8 +118,7 @@ def _figures(before: Vitals, now: Vitals) -> Figures:
     return Figures(rates, now.levels)
 
 
-def _add(parts: list[dict[str, float]]) -> dict[str, float]:
-    """Return the sum of each name's values."""
+def _sum_by_name(parts: list[dict[str, float]]) -> dict[str, float]:
     sums: Counter[str] = Counter()
     for part in parts:
         sums.update(part)

@@ -24,7 +24,7 @@ from emucoll.harness.report.live.board import Board
 REFRESH_S = 0.5
 """The seconds between two states that a page gets."""
 HANDOVER_S = 5.0
-"""The most seconds that an ending command waits for open pages to fetch their end."""
+"""The most seconds that an ending command waits for open pages to fetch the report."""
 SILENCE_S = 10.0
 """The seconds after which a client that sends or reads nothing is dropped, and a page that has not
 asked counts as closed.
@@ -51,10 +51,11 @@ class LiveServer(socketserver.ThreadingTCPServer):
         self.cpu_s = 0.0
         """The CPU seconds that the threads of this server have used."""
         self._board, self._title = board, title
-        self._report: bytes | None = None
+        self.report = b""
+        """The HTML report with which the command has ended; empty if there is none."""
         self._ended = threading.Event()
         self._viewers: dict[str, float] = {}
-        """When each open page has asked last, by the name that it has drawn for itself."""
+        """The time of each open page's last request, by the page's random id."""
         self._viewers_changed = threading.Condition()
         self._free_clients = threading.Semaphore(MAX_CLIENTS)
         self._counted = threading.local()
@@ -65,12 +66,13 @@ class LiveServer(socketserver.ThreadingTCPServer):
 
     def end(self, report: bytes | None) -> None:
         """Hand the report to the pages that are open, and stop serving."""
-        self._report = report
+        self.report = report or b""
         self._ended.set()
-        since = time.monotonic() - SILENCE_S
+        # A page leaves `_viewers` once it has the report. One that is silent counts as closed.
+        silent_since = time.monotonic() - SILENCE_S
         with self._viewers_changed:
             self._viewers_changed.wait_for(
-                lambda: all(asked < since for asked in self._viewers.values()), HANDOVER_S
+                lambda: all(polled < silent_since for polled in self._viewers.values()), HANDOVER_S
             )
         self.shutdown()
         self.server_close()
@@ -87,19 +89,14 @@ class LiveServer(socketserver.ThreadingTCPServer):
         state = msgspec.structs.asdict(self._board.snapshot())
         return msgspec.json.encode({**state, "title": self._title, "page_cpu_s": self.cpu_s})
 
-    @property
-    def report(self) -> bytes:
-        """The page with which the command has ended; empty if there is none."""
-        return self._report or b""
-
     def forget(self, viewer: str) -> None:
-        """Note that a page has got its end."""
+        """Record that a page has received the final report, so that `end` need not wait for it."""
         with self._viewers_changed:
             self._viewers.pop(viewer, None)
             self._viewers_changed.notify()
 
     def count_cpu(self) -> None:
-        """Add to `cpu_s` what the calling thread has used since it called last."""
+        """Add to `cpu_s` the CPU time that the calling thread has used since its last call."""
         used_s = time.thread_time()
         with self._viewers_changed:
             self.cpu_s += used_s - getattr(self._counted, "used_s", 0.0)
@@ -119,7 +116,7 @@ class LiveServer(socketserver.ThreadingTCPServer):
             self._free_clients.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Say nothing of clients that go away."""
+        """Report errors, except those of a client that has disconnected."""
         if not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)
 
@@ -149,9 +146,9 @@ class _Request(BaseHTTPRequestHandler):
                 self.server.forget(viewer)
         self.server.count_cpu()
 
-    def _answer(self, kind: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> None:
+    def _answer(self, mime_type: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> None:
         self.send_response(status)
-        self.send_header("Content-Type", f"{kind}; charset=utf-8")
+        self.send_header("Content-Type", f"{mime_type}; charset=utf-8")
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Content-Security-Policy", _POLICY)
         self.send_header("Cache-Control", "no-store")
@@ -160,14 +157,12 @@ class _Request(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Log nothing: stderr is the run's."""
+        """Log nothing, because stderr shows the run's progress."""
 
 
 def _page() -> bytes:
-    """Return the live page, in the style of the report."""
-    own, style = (
-        files("emucoll.harness.report.live"),
-        files("emucoll.harness") / "report/html/templates/style.css",
-    )
-    page = (own / "live.html").read_bytes().replace(b"/* style.css */", style.read_bytes())
-    return page.replace(b"/* live.js */", (own / "live.js").read_bytes())
+    """Return the live page's HTML, with its script and the report's style sheet inlined."""
+    package = files("emucoll.harness.report")
+    page = (package / "live/live.html").read_bytes()
+    page = page.replace(b"/* style.css */", (package / "html/templates/style.css").read_bytes())
+    return page.replace(b"/* live.js */", (package / "live/live.js").read_bytes())

@@ -1,29 +1,23 @@
-"""Formats how a run is shared out among hosts."""
+"""Formats how the ranks of a run are distributed over hosts."""
 
 from emucoll.harness.formatting import format_bytes
+from emucoll.harness.report.model import Table
+from emucoll.harness.report.terminal import text_lines
 from emucoll.harness.runtime.launch.placement import Distribution
-from emucoll.harness.runtime.report import align
 
 
 def distribution_lines(distribution: Distribution) -> list[str]:
-    """Return a table with a line for each host: what it has, can hold and gets."""
-    rows = [
-        ("host", "address", "cores", "memory", "holds", "by its", "ranks", "workers", "window", "")
-    ]
+    """Return a table with a line for each host: its hardware, its capacity and its ranks."""
+    head = ("host", "address", "cores", "memory", "holds", "by its", "ranks", "workers", "window")
+    rows = []
     for host in distribution.hosts:
-        machine, (address, *more) = host.facts.machine, host.addresses
-        rows.append(
-            (
-                host.name,
-                f"{address} +{len(more)}" if more else address,
-                str(machine.cores_allowed or "-"),
-                format_bytes(machine.memory_available_bytes),
-                str(host.room.ranks),
-                host.room.limit,
-                str(host.ranks),
-                str(host.workers),
-                str(host.window or "-"),
-                "servers" if host is distribution.servers_on else "",
-            )
-        )
-    return align(rows, left=2)
+        machine = host.facts.machine
+        address, *other_addresses = host.addresses
+        if other_addresses:
+            address += f" +{len(other_addresses)}"
+        hardware = machine.cores_allowed or None, format_bytes(machine.memory_available_bytes)
+        capacity = host.room.ranks, host.room.limit
+        assigned = host.ranks, host.workers, host.window or None
+        servers = "servers" if host is distribution.servers_on else ""
+        rows.append((host.name, address, *hardware, *capacity, *assigned, servers))
+    return text_lines(Table((*head, ""), rows, words=2))

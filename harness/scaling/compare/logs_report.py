@@ -1,249 +1,173 @@
-"""Renders a comparison with logs as text: lines that begin with `#`, in the same layout as the
-table of `emucoll run`, with one block for each communicator.
-
-This module shows what the result holds.
+"""Formats the analysis of NCCL logs as text: the problems first, then each communicator's phases,
+beside those of an emulated run if there is one.
 """
 
-import textwrap
 from collections import Counter
 from collections.abc import Sequence
 from statistics import median
 
 from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogPhase
-from emucoll.harness.formatting import printable
+from emucoll.harness.formatting import format_or_dash, printable
+from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.failure import failure_lines
-from emucoll.harness.runtime.report import align, wrap_comment
-from emucoll.harness.scaling.compare.schema import CompareResult, Row
+from emucoll.harness.report.model import Line, Part, Table
+from emucoll.harness.report.terminal import WIDTH, render_text, wrap
+from emucoll.harness.scaling.compare.schema import CompareResult, RankRow, Row
 
-MAX_COMMUNICATORS = 8
-"""The highest number of communicators in the text. The JSON document lists all of them."""
-MAX_TROUBLES = 5
-"""The highest number of troubles in the text."""
-MAX_RANKS = 16
-"""The highest number of ranks of two jobs in the text."""
-_WIDTH = 100
-_NONE = "-"
+MAX_COMMUNICATORS, _MAX_PROBLEMS, _MAX_RANKS, _MAX_FILE_NAMES = 8, 5, 16, 4
+"""How many of each the text lists. The JSON has all of them."""
 
 
 def render_compare(result: CompareResult) -> str:
-    """Return the whole comparison as text for stdout, ending with a newline."""
-    blocks = [*_trouble_blocks(result), *(_two_jobs_blocks(result) or [_operand_lines(result)])]
+    """Return the whole comparison as text for stdout."""
+    parts = _problem_parts(result)
+    if result.ranks:  # two jobs are compared rank by rank
+        parts += [_two_jobs_phases_table(result), _two_jobs_ranks_table(result.ranks)]
+    else:
+        parts.append(_describe_operands(result))
     for communicator in _communicators_to_show(result):
-        blocks.append(_head(communicator))
-        blocks.append(_phases_table(communicator.phases))
-        rows = [row for row in result.rows if row.communicator == communicator.index]
-        blocks.append(_comparison_table(rows))
-        blocks.append(
-            [line for text in communicator.findings for line in wrap_comment(f"- {text}")]
-        )
-    more = len(result.communicators) - MAX_COMMUNICATORS
-    if more > 0:
-        blocks.append([f"# and {more} more communicators (--json lists them all)"])
-    blocks.append([line for text in result.findings for line in wrap_comment(text)])
-    blocks.append(
-        [
-            line
-            for each in result.warnings
-            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
+        parts += [
+            _describe_communicator(communicator),
+            _phases_table(communicator.phases) if communicator.phases else "no timings",
+            _run_table([row for row in result.rows if row.communicator == communicator.index]),
+            [f"- {finding}" for finding in communicator.findings],
         ]
-    )
-    blocks.append(failure_lines(result))
-    lines: list[str] = []
-    for block in filter(None, blocks):
-        lines += [*block, "#"]
-    return "\n".join(lines[:-1]) + "\n"
+    if (omitted := len(result.communicators) - MAX_COMMUNICATORS) > 0:
+        parts.append(f"and {omitted} more communicators (--json lists them all)")
+    return render_text(*parts, result.findings, warning_notes(result), failure_lines(result))
 
 
-def _trouble_blocks(result: CompareResult) -> list[list[str]]:
-    """Return one block for each trouble with what to do about it, or a single block that says that
-    nothing is wrong.
-    """
+def _problem_parts(result: CompareResult) -> list[Part]:
+    """Return each problem with the advice on it, or the summary if there is no problem."""
     if not result.troubles:
-        return [[]] if result.summary is None else [wrap_comment(result.summary)]
-    blocks = [
-        [*wrap_comment(each.what), *_indented(f"next: {each.next}")]
-        for each in result.troubles[:MAX_TROUBLES]
-    ]
-    if (more := len(result.troubles) - MAX_TROUBLES) > 0:
-        blocks.append([f"# and {more} more troubles (--json lists them all)"])
-    return blocks
+        return [result.summary]
+    parts: list[Part] = []
+    for problem in result.troubles[:_MAX_PROBLEMS]:
+        advice = wrap(f"next: {problem.next}", WIDTH, first_indent="#   ", next_indent="#     ")
+        parts.append([problem.what, *(Line(line, prefix="") for line in advice)])
+    if (omitted := len(result.troubles) - _MAX_PROBLEMS) > 0:
+        parts.append(f"and {omitted} more troubles (--json lists them all)")
+    return parts
 
 
-def _two_jobs_blocks(result: CompareResult) -> list[list[str]]:
-    """Return the phases of two jobs, and the ranks whose change is least like the others'. A late
-    rank is among them: it takes no longer, while all others do.
-    """
-    if not result.ranks:
-        return []
-
-    def cells(*values: float | None) -> list[str]:
-        return [_NONE if value is None else f"{value:.4g}" for value in values]
-
-    phases = [["phase", "base (s)", "candidate (s)", "ratio", "verdict"]]
-    for row in result.rows:
-        phases.append(
-            [row.metric, *cells(row.base, row.candidate, row.ratio), row.verdict or _NONE]
-        )
-    changes = {each: (each.candidate_s or 0.0) - (each.base_s or 0.0) for each in result.ranks}
-    usual_s, notes = median(changes.values()), Counter(each.note for each in result.ranks)
-    shown = sorted(changes, key=lambda each: (notes[each.note], -abs(changes[each] - usual_s)))
-    ranks = [["rank", "base (s)", "candidate (s)", "differs most in"]]
-    for each in shown[:MAX_RANKS]:
-        ranks.append(
-            [
-                str(each.rank),
-                *cells(each.base_s, each.candidate_s),
-                each.note or each.phase or _NONE,
-            ]
-        )
+def _two_jobs_phases_table(result: CompareResult) -> Table:
+    """Return each phase's mean time in two real jobs."""
     base, candidate = result.operands[0].names
-    title = f"two jobs, base {base} and candidate {candidate}: a rank's mean time to initialize"
-    title += " (for a hang in a later collective, see emucoll diagnose)"
-    order = "ranks, those first whose change is least like the others' (--json has all)"
-    return [wrap_comment(title) + align(phases), wrap_comment(order) + align(ranks)]
+    caption = f"two jobs, base {base} and candidate {candidate}: a rank's mean time to initialize"
+    caption += " (for a hang in a later collective, see emucoll diagnose)"
+    rows = []
+    for row in result.rows:
+        numbers = (format_or_dash(number, ".4g") for number in (row.base, row.candidate, row.ratio))
+        rows.append((row.metric, *numbers, row.verdict))
+    return Table(("phase", "base (s)", "candidate (s)", "ratio", "verdict"), rows, caption=caption)
 
 
-def _indented(text: str) -> list[str]:
-    """Return the lines of a text that is indented below a trouble."""
-    return textwrap.wrap(
-        printable(text),
-        _WIDTH,
-        initial_indent="#   ",
-        subsequent_indent="#     ",
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
+def _two_jobs_ranks_table(ranks: Sequence[RankRow]) -> Table:
+    """Return the ranks whose change between two jobs is least like the others'. This finds a late
+    rank too: it takes no longer, while all others do.
+    """
+    change_s = {rank: (rank.candidate_s or 0.0) - (rank.base_s or 0.0) for rank in ranks}
+    median_s = median(change_s.values())
+    note_counts = Counter(rank.note for rank in ranks)
+
+    def most_unusual_first(rank: RankRow) -> tuple[int, float]:
+        return note_counts[rank.note], -abs(change_s[rank] - median_s)
+
+    rows = []
+    for rank in sorted(change_s, key=most_unusual_first)[:_MAX_RANKS]:
+        times = (format_or_dash(seconds, ".4g") for seconds in (rank.base_s, rank.candidate_s))
+        rows.append((rank.rank, *times, rank.note or rank.phase))
+    caption = "ranks, those first whose change is least like the others' (--json has all)"
+    return Table(("rank", "base (s)", "candidate (s)", "differs most in"), rows, caption=caption)
 
 
 def _communicators_to_show(result: CompareResult) -> list[LogCommunicator]:
-    """Return the communicators to show: first those with troubles, then those that are compared
+    """Return the communicators to show: first those with problems, then those that are compared
     with the run, then others.
     """
-    troubled = {each.communicator for each in result.troubles}
+    with_problems = {problem.communicator for problem in result.troubles}
     compared = {row.communicator for row in result.rows}
 
-    def place(each: LogCommunicator) -> tuple[bool, bool]:
-        return each.index not in troubled, each.index not in compared
+    def priority(communicator: LogCommunicator) -> tuple[bool, bool]:
+        return communicator.index not in with_problems, communicator.index not in compared
 
-    return sorted(result.communicators, key=place)[:MAX_COMMUNICATORS]
+    return sorted(result.communicators, key=priority)[:MAX_COMMUNICATORS]
 
 
-def _operand_lines(result: CompareResult) -> list[str]:
-    """Return the lines that say what is compared, and which NCCL versions wrote the logs."""
-    lines = []
+def _describe_operands(result: CompareResult) -> list[str]:
+    """Return sentences about what is compared, and which NCCL versions wrote the logs."""
+    sentences = []
     for operand in result.operands:
-        what = "run" if operand.kind == "run" else "NCCL logs"
-        names = ", ".join(map(printable, operand.names[:4]))
-        if len(operand.names) > 4:
-            names += f" and {len(operand.names) - 4} more"
-        lines += wrap_comment(f"{operand.role} {what} {names}: {operand.text}")
-    if result.versions:
-        versions = (
-            f"{name} ({count} process{'es' if count > 1 else ''})"
-            for name, count in result.versions.items()
-        )
-        lines += wrap_comment(f"versions {', '.join(versions)}")
-    return lines
+        kind = "run" if operand.kind == "run" else "NCCL logs"
+        names = ", ".join(map(printable, operand.names[:_MAX_FILE_NAMES]))
+        if (omitted := len(operand.names) - _MAX_FILE_NAMES) > 0:
+            names += f" and {omitted} more"
+        sentences.append(f"{operand.role} {kind} {names}: {operand.text}")
+    versions = [
+        f"{version} ({count} process{'es' if count > 1 else ''})"
+        for version, count in result.versions.items()
+    ]
+    return [*sentences, f"versions {', '.join(versions)}"] if versions else sentences
 
 
-def _head(communicator: LogCommunicator) -> list[str]:
+def _describe_communicator(communicator: LogCommunicator) -> str:
     """Return the line that introduces a communicator: its name, its parent and its ranks."""
-    parts = [f"communicator {communicator.index}:"]
-    parts += filter(None, (communicator.function, communicator.comm_id))
+    words = [f"communicator {communicator.index}:"]
+    words += filter(None, (communicator.function, communicator.comm_id))
     if communicator.is_split:
-        parent = "an unseen one" if communicator.parent is None else str(communicator.parent)
-        parts.append(f"child of {parent}")
+        parent = "an unseen one" if communicator.parent is None else communicator.parent
+        words.append(f"child of {parent}")
         if communicator.child_count is not None:
-            parts.append(f"count {communicator.child_count}")
+            words.append(f"count {communicator.child_count}")
         if communicator.color is not None:
-            parts.append(f"color {communicator.color}")
+            words.append(f"color {communicator.color}")
     if communicator.generation:
-        parts.append(f"generation {communicator.generation}")
+        words.append(f"generation {communicator.generation}")
+    ranks = f"nranks {communicator.nranks}, {communicator.seen} seen, {communicator.unseen} unseen"
     if communicator.nranks is None:
-        parts.append(f"of unknown size, {communicator.seen} seen")
-    else:
-        parts.append(
-            f"nranks {communicator.nranks}, {communicator.seen} seen, {communicator.unseen} unseen"
-        )
-    notes = []
+        ranks = f"of unknown size, {communicator.seen} seen"
     if communicator.incomplete:
-        notes.append(f", {communicator.incomplete} incomplete")
+        ranks += f", {communicator.incomplete} incomplete"
     if communicator.nodes is not None:
-        notes.append(f", {communicator.nodes} node{'s' if communicator.nodes > 1 else ''}")
+        ranks += f", {communicator.nodes} node{'s' if communicator.nodes > 1 else ''}"
     if communicator.slowest_rank is not None:
-        notes.append(f", slowest rank {communicator.slowest_rank}")
-    return wrap_comment(" ".join(parts) + "".join(notes))
+        ranks += f", slowest rank {communicator.slowest_rank}"
+    return " ".join([*words, ranks])
 
 
-def _phases_table(phases: Sequence[LogPhase]) -> list[str]:
-    """Return the table of a communicator's phases."""
-    if not phases:
-        return ["# no timings"]
-    rows: list[tuple[str, ...]] = [
-        ("phase", "ranks", "mean", "p50", "p99", "max", "of rank", "share", "by rank"),
-        ("", "", "(s)", "(s)", "(s)", "(s)", "", "", ""),
-    ]
+def _phases_table(phases: Sequence[LogPhase]) -> Table:
+    """Return the statistics of a communicator's phases over its ranks."""
+    statistics = ("mean\n(s)", "p50\n(s)", "p99\n(s)", "max\n(s)")
+    rows = []
     for phase in phases:
-        indent = "" if phase.within is None else "  "
+        # The nested phases are NCCL's "Bootstrap timings", which it logs with six decimals.
+        indent, digits = ("", ".3f") if phase.within is None else ("  ", ".6f")
         times = (phase.mean_s, phase.p50_s, phase.p99_s, phase.max_s)
-        rows.append(
-            (
-                indent + printable(phase.name),
-                str(phase.ranks),
-                *(_seconds(time, phase.within is not None) for time in times),
-                _NONE if phase.max_rank is None else str(phase.max_rank),
-                _percent(phase.share),
-                _format_share_range(phase.share_min, phase.share_max),
-            )
-        )
-    return align(rows)
+        seconds = (format(time, digits) for time in times)
+        shares = format_or_dash(phase.share, ".1%"), _share_range(phase.share_min, phase.share_max)
+        rows.append((indent + phase.name, phase.ranks, *seconds, phase.max_rank, *shares))
+    return Table(("phase", "ranks", *statistics, "of rank", "share", "by rank"), rows)
 
 
-def _comparison_table(rows: Sequence[Row]) -> list[str]:
-    """Return the table that has the run's phases beside those of the communicator."""
-    if not rows:
-        return []
-    lines: list[tuple[str, ...]] = [
-        ("beside the run", "emulated", "share", "real", "share", "ratio", "verdict", "note"),
-        ("", "(s)", "", "(s)", "", "", "", ""),
-    ]
-    for row in rows:
-        fine = row.metric.startswith("bootstrap")
-        lines.append(
-            (
-                ("  " if "." in row.metric else "") + printable(row.metric),
-                _seconds(row.base, fine),
-                _percent(row.base_share),
-                _seconds(row.candidate, fine),
-                _percent(row.candidate_share),
-                _NONE if row.ratio is None else f"{row.ratio:.3g}",
-                row.verdict or _NONE,
-                row.note or "" if row.base is not None else "",
-            )
-        )
-    # The last column holds text, so it is aligned to the left like its heading.
-    width = max(len(line[-1]) for line in lines)
-    table = align([(*line[:-1], line[-1].ljust(width)) for line in lines])
-    if any(row.base is None for row in rows):
-        table.append("# emulated -: the run has no such phase")
-    return table
-
-
-def _seconds(value: float | None, fine: bool) -> str:
-    """Return a time with as many decimals as the log has. `fine` is True for the six decimals of
-    Bootstrap timings.
-    """
-    if value is None:
-        return _NONE
-    return f"{value:.6f}" if fine else f"{value:.3f}"
-
-
-def _percent(share: float | None) -> str:
-    return _NONE if share is None else f"{share:.1%}"
-
-
-def _format_share_range(low: float | None, high: float | None) -> str:
-    """Return the shares from `low` to `high` as text."""
+def _share_range(low: float | None, high: float | None) -> str | None:
     if low is None or high is None:
-        return _NONE
-    return _percent(low) if low == high else f"{low:.1%}-{high:.1%}"
+        return None
+    return f"{low:.1%}" if low == high else f"{low:.1%}-{high:.1%}"
+
+
+def _run_table(phases: Sequence[Row]) -> Part:
+    """Return the emulated run's phases (the base) beside the real communicator's (candidate)."""
+    head = ("beside the run", "emulated\n(s)", "share", "real\n(s)", "share", "ratio", "verdict")
+    rows = []
+    for phase in phases:
+        name = f"  {phase.metric}" if "." in phase.metric else phase.metric
+        digits = ".6f" if phase.metric.startswith("bootstrap") else ".3f"  # as NCCL logs them
+        emulated = format_or_dash(phase.base, digits), format_or_dash(phase.base_share, ".1%")
+        real = format_or_dash(phase.candidate, digits), format_or_dash(phase.candidate_share, ".1%")
+        ratio = format_or_dash(phase.ratio, ".3g")
+        note = phase.note if phase.note and phase.base is not None else ""
+        rows.append((name, *emulated, *real, ratio, phase.verdict, note))
+    table = Table((*head, "note"), rows, also_words=("note",)).unless_empty()
+    if any(phase.base is None for phase in phases):
+        return [table, "emulated -: the run has no such phase"]
+    return table

@@ -1,67 +1,54 @@
-"""Renders a comparison of runs as text, in the style of asv (airspeed velocity), or as Markdown for
+"""Formats a comparison of runs as text, in the style of asv (airspeed velocity), or as Markdown for
 a pull request.
-
-This module shows what the result holds and calculates nothing.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 
-from emucoll.harness.formatting import format_quantity, printable
-from emucoll.harness.report import markdown
+from emucoll.harness.formatting import format_or_dash, format_quantity, printable
+from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.failure import failure_lines
-from emucoll.harness.runtime.report import align, join_blocks, wrap_comment
+from emucoll.harness.report.markdown import render_summary
+from emucoll.harness.report.model import Table
+from emucoll.harness.report.terminal import render_text
 from emucoll.harness.scaling.compare.schema import CompareResult, Row
 
 _MARKS = {"worse": "+", "better": "-", "noise": "~", "same": " "}
 """The mark in front of a row, by verdict."""
-_DIFFERING = ("worse", "better")
-"""The verdicts that say that the two sides differ."""
+_SIGNIFICANT = ("worse", "better")
+"""The verdicts by which the two sides differ."""
 _WHOLE_RUN_METRICS = ("total_s", "formation_s", "ranks.", "root.", "store.", "rss_", "peak_")
 """Prefixes of the metrics that describe a whole run and not one of its phases."""
-_HEADINGS = ("", "metric", "what", "ranks", "base", "candidate", "ratio", "95 %", "verdict")
-"""The headings of the table."""
+_HEADINGS = ("metric", "what", "ranks", "base", "candidate", "ratio", "95 %", "verdict")
 
 
 def render_differences(result: CompareResult) -> str:
-    """Return the whole comparison as text for stdout, ending with a newline."""
-    shown = _rows_to_show(result.rows)
-    blocks = [
-        [
-            line
-            for each in result.operands
-            for line in wrap_comment(f"{each.role} {printable(each.names[0])}: {each.text}")
-        ],
-        align([_HEADINGS, *map(_cells, shown)], left=3) if shown else [],
-        wrap_comment(f"{summary(result.rows)} (--json lists all)") if result.rows else [],
-        [
-            line
-            for each in result.warnings
-            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
-        ],
+    """Return the whole comparison as text for stdout."""
+    rows = [(_MARKS[row.verdict or "noise"], *_cells(row)) for row in result.rows if _is_shown(row)]
+    return render_text(
+        [f"{side.role} {printable(side.names[0])}: {side.text}" for side in result.operands],
+        Table(("", *_HEADINGS), rows, words=3).unless_empty(),
+        f"{_count_verdicts(result.rows)} (--json lists all)" if result.rows else None,
+        warning_notes(result),
         failure_lines(result),
-    ]
-    return join_blocks(blocks)
+    )
 
 
 def render_markdown(result: CompareResult) -> str:
     """Return the comparison as Markdown for a pull request: a table of what is worse or better, and
     the number of other metrics.
     """
-    clear = [row for row in result.rows if row.verdict in _DIFFERING]
-    lines = [f"**{summary(result.rows)}**", ""]
-    if clear:
-        lines += [*markdown.table(_HEADINGS[1:], [_cells(row)[1:] for row in clear]), ""]
-    lines += [markdown.item(each.code, each.text) for each in result.warnings]
-    return "\n".join(lines).rstrip() + "\n"
+    rows = [_cells(row) for row in result.rows if row.verdict in _SIGNIFICANT]
+    table = Table(_HEADINGS, rows).unless_empty()
+    return render_summary(f"**{_count_verdicts(result.rows)}**", table, warning_notes(result))
 
 
-def summary(rows: Sequence[Row]) -> str:
-    """Return how many metrics have each verdict."""
-    both = [row for row in rows if not _is_one_sided(row)]
-    counts = [(sum(row.verdict == verdict for row in both), verdict) for verdict in _MARKS]
-    words = {"noise": "too noisy to tell"}
-    counts.append((len(rows) - len(both), "on one side alone"))
-    return ", ".join(f"{count} {words.get(verdict, verdict)}" for count, verdict in counts if count)
+def _count_verdicts(rows: Sequence[Row]) -> str:
+    """Return how many metrics have each verdict, such as `2 worse, 40 same`."""
+    counts = Counter("one-sided" if _is_one_sided(row) else row.verdict for row in rows)
+    words = {"noise": "too noisy to tell", "one-sided": "on one side alone"}
+    verdicts = [verdict for verdict in (*_MARKS, "one-sided") if counts[verdict]]
+    return ", ".join(f"{counts[verdict]} {words.get(verdict, verdict)}" for verdict in verdicts)
 
 
 def _is_one_sided(row: Row) -> bool:
@@ -69,35 +56,20 @@ def _is_one_sided(row: Row) -> bool:
     return row.base is None or row.candidate is None
 
 
-def _rows_to_show(rows: Sequence[Row]) -> list[Row]:
-    """Return the rows to show: those that are worse or better, and of the inconclusive ones only
-    those about the whole run.
+def _is_shown(row: Row) -> bool:
+    """Return whether the text lists this metric: if it is worse or better, or if it is too noisy
+    to judge and describes the whole run.
     """
-    return [
-        row
-        for row in rows
-        if row.verdict in _DIFFERING
-        or (
-            row.verdict == "noise"
-            and not _is_one_sided(row)
-            and row.metric.startswith(_WHOLE_RUN_METRICS)
-        )
-    ]
+    if row.verdict == "noise":
+        return not _is_one_sided(row) and row.metric.startswith(_WHOLE_RUN_METRICS)
+    return row.verdict in _SIGNIFICANT
 
 
-def _cells(row: Row) -> tuple[str, ...]:
-    """Return a row of the table, in the order of the headings."""
-    interval = "-"
+def _cells(row: Row) -> tuple[str | None, ...]:
+    """Return a metric's cells in the order of `_HEADINGS`."""
+    values = (format_quantity(value, row.unit, digits=4) for value in (row.base, row.candidate))
+    ratio, interval = format_or_dash(row.ratio, ".3g"), None
     if row.low is not None and row.high is not None and row.low != row.high:
         interval = f"{row.low:.3g}-{row.high:.3g}"
-    return (
-        _MARKS[row.verdict or "noise"],
-        row.metric,
-        row.of or "",
-        str(row.nranks),
-        format_quantity(row.base, row.unit, digits=4),
-        format_quantity(row.candidate, row.unit, digits=4),
-        "-" if row.ratio is None else f"{row.ratio:.3g}",
-        interval,
-        row.note or row.verdict or "-",
-    )
+    verdict = row.note or row.verdict
+    return (row.metric, row.of or "", str(row.nranks), *values, ratio, interval, verdict)

@@ -1,7 +1,10 @@
-"""Renders the gallery as text: the list of stories, or each replay beside what was published."""
+"""Formats the gallery as text: the list of stories, or each replay beside what was published."""
 
-from emucoll.harness.results.storage import GALLERY_FILE, RESULT_FILE
-from emucoll.harness.runtime.report import align, join_blocks, saved_picture_lines, wrap_comment
+from emucoll.harness.formatting import NO_VALUE, format_significant
+from emucoll.harness.report.common import saved_line
+from emucoll.harness.report.model import Line, Part, Table
+from emucoll.harness.report.terminal import align, render_text
+from emucoll.harness.results.storage import GALLERY_FILE
 from emucoll.harness.scaling.gallery.schema import GalleryResult, Point, ToldStory
 from emucoll.harness.scaling.project.published import BASIS_LEGEND, TOLERANCE
 
@@ -9,37 +12,41 @@ MISS_TEXT = f"MISS: more than a factor of {TOLERANCE} from the published figure.
 
 
 def render_gallery(result: GalleryResult) -> str:
-    """Return the text for stdout."""
+    """Return the replayed stories as text for stdout; without a name, the list of all stories."""
     spec = result.spec
     if spec is None or spec.name is None:
-        rows = [(each.name, each.title, each.source) for each in result.stories]
+        rows = [(story.name, story.title, story.source) for story in result.stories]
         hint = "emucoll gallery NAME replays a story; NAME may be all."
-        return "\n".join([*align(rows, left=3, indent=""), "", hint, ""])
-    blocks = []
+        return "\n".join([*align(rows, left=range(3), prefix=""), "", hint, ""])
+    parts: list[Part] = []
     for story in result.stories:
         where = "this machine" if story.kind == "measured" else spec.cluster
-        table = align(rows_of(story), left=2)
-        blocks += [
-            wrap_comment(f"{story.title} ({story.source})") + wrap_comment(story.mechanism),
-            [table[0], *(f" {line[1:]}" for line in table[1:])],
-            wrap_comment(f"Own figures are {story.kind}, on {where}. {story.replay}")
-            + wrap_comment(basis_text(story)),
-            [f"# To vary it: {story.command}"],
+        parts += [
+            [f"{story.title} ({story.source})", story.mechanism],
+            story_table(story),
+            [f"Own figures are {story.kind}, on {where}. {story.replay}", describe_basis(story)],
+            Line(f"To vary it: {story.command}"),
         ]
-    saved = saved_picture_lines(result, spec.out, RESULT_FILE, GALLERY_FILE)
-    return join_blocks([*blocks, [f"# {MISS_TEXT}", *wrap_comment(BASIS_LEGEND), *saved]])
+    saved = saved_line(result, spec.out, picture=GALLERY_FILE)
+    return render_text(*parts, [MISS_TEXT, BASIS_LEGEND, saved])
 
 
-def basis_text(story: ToldStory) -> str:
-    """Say whether a story's figures are predicted or reconstructed, and from what. The text is
+def describe_basis(story: ToldStory) -> str:
+    """State whether a story's figures are predicted or reconstructed, and from what. The text is
     empty for a result that was stored without this.
     """
     return "" if story.basis is None else f"{story.basis.capitalize()}: {story.based_on}"
 
 
+def story_table(story: ToldStory) -> Table:
+    """Return the table of a story's figures, for text and page."""
+    head, *rows = rows_of(story)
+    return Table(head, rows, words=2, is_data=True)
+
+
 def rows_of(story: ToldStory) -> list[tuple[str, ...]]:
-    """Return a story's table, its head first."""
-    published = {each.n: _figures(each) for each in story.published}
+    """Return the headings, then a row for each of emucoll's figures beside the published one."""
+    published_by_size = {point.n: _figures(point) for point in story.published}
     rows: list[tuple[str, ...]] = [("n", "figure", "published", "own", "5 %", "95 %", "basis", "")]
     for point in story.own:
         intervals = {
@@ -47,21 +54,21 @@ def rows_of(story: ToldStory) -> list[tuple[str, ...]]:
             "after": (point.after_low_s, point.after_high_s),
             "ratio": (None, None),
         }
-        for name, own in _figures(point).items():
-            theirs = published.get(point.n, {}).get(name)
-            verdict = "-" if theirs is None else "MISS" if name in point.misses else "ok"
-            numbers = map(_number, (theirs, own, *intervals[name]))
-            # Only a figure that was published can have been reconstructed.
-            basis = story.basis if theirs is not None or story.basis == "predicted" else None
+        for name, value in _figures(point).items():
+            published = published_by_size.get(point.n, {}).get(name)
+            verdict = "MISS" if name in point.misses else "ok"
+            basis = story.basis or NO_VALUE
+            if published is None:
+                verdict = NO_VALUE
+                if story.basis != "predicted":  # only a published figure can be reconstructed
+                    basis = NO_VALUE
+            numbers = map(format_significant, (published, value, *intervals[name]))
             label = name if name == "ratio" else f"{name} (s)"
-            rows.append((str(point.n), label, *numbers, basis or "-", verdict))
+            rows.append((str(point.n), label, *numbers, basis, verdict))
     return rows
 
 
 def _figures(point: Point) -> dict[str, float | None]:
+    """Return the times before and after a story's improvement, and the speed-up."""
     ratio = point.before_s / point.after_s if point.after_s else None
     return {"before": point.before_s, "after": point.after_s, "ratio": ratio}
-
-
-def _number(value: float | None) -> str:
-    return "-" if value is None else f"{value:.0f}" if value >= 100 else f"{value:.3g}"

@@ -1,23 +1,21 @@
-"""Draws a metric over commits as text: a bar for each commit."""
+"""Formats a metric over commits as text, with a bar for each commit."""
 
 from emucoll.harness.formatting import format_quantity, pluralize, printable
-from emucoll.harness.runtime.report import align, join_blocks, wrap_comment
+from emucoll.harness.report.model import Line, Table
+from emucoll.harness.report.terminal import render_text
 from emucoll.harness.scaling.history.schema import HistoryResult, Point, Series
 
-BAR_COLUMNS, SUBJECT_COLUMNS = 20, 36
+_BAR_COLUMNS, _SUBJECT_COLUMNS = 20, 36
 """The widths of the longest bar and of a commit's subject."""
 
 
 def render_history(result: HistoryResult) -> str:
     """Return a table for each series, for stdout."""
-    blocks = [
-        [*wrap_comment(describe_series(each)), *_table(each.points, result)]
-        for each in result.series
-    ]
-    blocks += [wrap_comment(f"WARNING {each.code}: {each.text}") for each in result.warnings]
-    if result.file is not None:
-        blocks.append([f"# Picture: {printable(result.file)}"])
-    return join_blocks(blocks)
+    return render_text(
+        *(_series_table(series, result.metric or "", result.unit) for series in result.series),
+        *(f"WARNING {warning.code}: {warning.text}" for warning in result.warnings),
+        None if result.file is None else Line(f"Picture: {result.file}"),
+    )
 
 
 def describe_series(series: Series) -> str:
@@ -33,31 +31,26 @@ def name_point(point: Point) -> str:
 
 
 def describe_point(point: Point) -> str:
-    """Return the commit's subject, unless something else was run."""
+    """Return the commit's subject, or a note if the run had uncommitted changes."""
     if point.commit is None:
         return ""
     return "(uncommitted changes)" if point.commit.is_dirty else point.commit.subject
 
 
-def _table(points: list[Point], result: HistoryResult) -> list[str]:
-    """Return a line for each point, with its change from the commit before. A trial before it was
-    committed must not take the blame from its commit.
-    """
-    rows = [("commit", "runs", result.metric or "", "spread", "change")]
-    before = None
-    for point in points:
-        off = max(point.high - point.value, point.value - point.low)
-        spread = f"±{off / point.value:.0%}" if off and point.value else "-"
-        change = f"{point.value / before.value - 1:+.0%}" if before and before.value else "-"
-        value = format_quantity(point.value, result.unit, digits=4 if result.unit else 15)
-        rows.append((name_point(point), str(len(point.runs)), value, spread, change))
+def _series_table(series: Series, metric: str, unit: str) -> Table:
+    """Return a row for each commit: the metric, its change from the previous commit, and a bar."""
+    largest = max(point.value for point in series.points) or 1.0
+    rows, previous = [], 0.0
+    for point in series.points:
+        value = format_quantity(point.value, unit, digits=4 if unit else 15)  # counts are exact
+        deviation = max(point.high - point.value, point.value - point.low)
+        spread = f"±{deviation / point.value:.0%}" if deviation and point.value else None
+        change = f"{point.value / previous - 1:+.0%}" if previous else None
+        bar = ("█" * round(_BAR_COLUMNS * point.value / largest)).ljust(_BAR_COLUMNS)
+        subject = printable(describe_point(point))[:_SUBJECT_COLUMNS]
+        rows.append((name_point(point), len(point.runs), value, spread, change, bar, subject))
+        # A run with uncommitted changes is no reference, or their commit would show no change.
         if point.commit is None or not point.commit.is_dirty:
-            before = point
-    head, *body = align(rows, indent="  ")
-    most = max(point.value for point in points) or 1.0
-    lines = [f"#{head[1:]}"]
-    for line, point in zip(body, points, strict=True):
-        bar = "█" * round(BAR_COLUMNS * point.value / most)
-        subject = printable(describe_point(point))[:SUBJECT_COLUMNS]
-        lines.append(f"{line}  {bar:{BAR_COLUMNS}}  {subject}".rstrip())
-    return lines
+            previous = point.value
+    head = ("commit", "runs", metric, "spread", "change", "", "")
+    return Table(head, rows, caption=describe_series(series), also_words=("",), is_data=True)

@@ -1,16 +1,14 @@
-"""Renders a profile as text, the verdict first. Lines about anything but a finding begin with `#`,
-as in a run's table.
-
-It shows what the result holds, and calculates nothing.
-"""
+"""Formats a profile as text, the verdict first. Each line without a leading `#` is one finding."""
 
 from collections.abc import Sequence
 
-from emucoll.harness.formatting import format_quantity, printable, short_seconds
+from emucoll.harness.formatting import format_or_dash, format_quantity, printable, short_seconds
+from emucoll.harness.report.common import saved_line, warning_notes
+from emucoll.harness.report.model import Table
+from emucoll.harness.report.terminal import render_text, text_lines
 from emucoll.harness.results.analysis.growth import TERMS
 from emucoll.harness.results.schema import RunWarning
-from emucoll.harness.results.storage import REPORT_FILE, RESULT_FILE
-from emucoll.harness.runtime.report import align, join_blocks, saved_lines, wrap_comment
+from emucoll.harness.results.storage import REPORT_FILE
 from emucoll.harness.runtime.short_report import UNKNOWN, render_short
 from emucoll.harness.scaling.profile.schema import (
     UNITS,
@@ -20,9 +18,9 @@ from emucoll.harness.scaling.profile.schema import (
     ProfileResult,
 )
 
-_NONE = "-"
 _MAX_FUNCTIONS = 12
-"""The most functions that are shown; the JSON has all."""
+"""The most functions that are shown. The JSON has all of them."""
+_GROWTH_HEADINGS = ("law", "exponent")
 CAVEAT = (
     "GPU work, topology search and connections to peers are in no plan. A law carries what was "
     "measured here far beyond the sizes that were run; seconds of virtual time are played at the "
@@ -31,228 +29,171 @@ CAVEAT = (
 
 
 def render_profile(result: ProfileResult) -> str:
-    """Return the whole text for stdout. It ends with a newline."""
-    ends = (0, 0) if result.spec is None else (min(result.spec.n), max(result.spec.n))
-    blocks = [
-        _verdict_lines(result),
-        _header_lines(result),
+    """Return the whole profile as text for stdout."""
+    spec = result.spec
+    extreme_sizes = (0, 0) if spec is None else (min(spec.n), max(spec.n))
+    return render_text(
+        _verdict_sentences(result),
+        _header_sentences(result),
         _findings_table(result.findings),
-        critical_path_lines(result.critical_path, "at the target"),
-        _figures_table([each for each in result.figures if each.function is None], ends),
-        _functions_table([each for each in result.figures if each.function is not None], ends),
-        [
-            line
-            for each in result.warnings
-            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
-        ],
-        wrap_comment(f"What this cannot tell: {CAVEAT}"),
-        saved_lines(
-            result, None if result.spec is None else result.spec.out, RESULT_FILE, REPORT_FILE
-        ),
-    ]
-    return join_blocks(blocks)
+        _critical_path_table(result.critical_path, "at the target"),
+        _phases_table(result.figures, extreme_sizes),
+        _functions_table(result.figures, extreme_sizes),
+        warning_notes(result),
+        f"What this cannot tell: {CAVEAT}",
+        saved_line(result, None if spec is None else spec.out, report=REPORT_FILE),
+    )
 
 
 def render_short_profile(result: ProfileResult) -> str:
-    """Return the short answer about a profile, for a terminal."""
-    spec, verdict = result.spec, result.verdict
+    """Return the five-line summary of a profile, for a terminal."""
+    spec, verdict, fastest = result.spec, result.verdict, result.fastest_growing
     assert spec is not None, "a profile that has begun has a spec"
-    time = UNKNOWN
+    worked, time, longest = "", UNKNOWN, UNKNOWN
+    if verdict is not None:
+        worked = f"the bottleneck: {verdict.entity}, {verdict.phase}, {verdict.resource}"
+        longest = verdict.text
     if result.total_at_target_s is not None:
+        # The whole time exceeds the simulated total if measured CPU was added to it.
         whole_s = result.whole_at_target_s or result.total_at_target_s
-        is_simulated = _is_simulated(result) and whole_s == result.total_at_target_s
+        is_simulated = is_target_simulated(result) and whole_s == result.total_at_target_s
         kind = "simulated" if is_simulated else "projected"
         time = f"{short_seconds(whole_s)} for {spec.target:,} ranks on {spec.cluster} ({kind})"
-    fastest = result.fastest_growing
-    return render_short(
-        result,
-        worked=""
-        if verdict is None
-        else f"the bottleneck: {verdict.entity}, {verdict.phase}, {verdict.resource}",
-        ran=f"{min(spec.n):,} to {max(spec.n):,} ranks, {spec.label}, {len(spec.n)} sizes × "
-        f"{spec.repeat}",
-        time=time,
-        longest=UNKNOWN if verdict is None else verdict.text,
-        caveats=[] if fastest is None else [RunWarning(code="grows-faster", text=fastest.text)],
-    )
+    sizes = f"{min(spec.n):,} to {max(spec.n):,} ranks"
+    ran = f"{sizes}, {spec.label}, {len(spec.n)} sizes × {spec.repeat}"
+    caveats = [] if fastest is None else [RunWarning(code="grows-faster", text=fastest.text)]
+    return render_short(result, worked=worked, ran=ran, time=time, longest=longest, caveats=caveats)
 
 
-def _verdict_lines(result: ProfileResult) -> list[str]:
-    """Return the lines of the verdict, or why there is none."""
+def _verdict_sentences(result: ProfileResult) -> list[str]:
+    """Return the verdict and the fastest growing finding, or why there is no verdict."""
     if result.verdict is None:
-        why = "" if result.error is None else f": {printable(result.error.what)}"
-        return wrap_comment(f"no verdict{why}")
-    lines = wrap_comment(f"VERDICT {printable(result.verdict.text)}")
-    if result.fastest_growing is not None:
-        lines += wrap_comment(f"FASTEST GROWING {printable(result.fastest_growing.text)}")
-    return lines
+        reason = "" if result.error is None else f": {printable(result.error.what)}"
+        return [f"no verdict{reason}"]
+    findings = {"VERDICT": result.verdict, "FASTEST GROWING": result.fastest_growing}
+    return [f"{label} {printable(finding.text)}" for label, finding in findings.items() if finding]
 
 
-def _header_lines(result: ProfileResult) -> list[str]:
-    """Return the lines that say what was run and how long the target takes."""
-    spec = result.spec
+def _header_sentences(result: ProfileResult) -> list[str]:
+    """Return which sizes were run, and how long initialization takes at the target size."""
+    spec, total_s = result.spec, result.total_at_target_s
     if spec is None:
         return []
-    sizes, did = ", ".join(map(str, spec.n)), "run" if result.error is None else "asked for"
-    is_whole = result.total_at_target_s is not None
-    lines = wrap_comment(
-        f"{printable(spec.label)}: {sizes} ranks {did} here, "
+    verb = "run" if result.error is None else "asked for"
+    runs = (
+        f"{printable(spec.label)}: {', '.join(map(str, spec.n))} ranks {verb} here, "
         f"{spec.repeat} times each; {spec.target} in virtual time on {printable(spec.cluster)}"
-        f"{'' if is_whole else ', which it did not come to'}"
     )
-    if result.total_at_target_s is None:
-        return lines
-    how = "simulated" if _is_simulated(result) else "carried on: see the warning target-not-played"
-    whole_s = result.whole_at_target_s or result.total_at_target_s
-    took = f"{whole_s:.4g} s"
-    if whole_s > result.total_at_target_s:
-        more_s = whole_s - result.total_at_target_s
-        took += f", of which {result.total_at_target_s:.4g} s"
-        how += f"), and {more_s:.4g} s of CPU that was measured to be more (measured"
-    lines += wrap_comment(
-        f"{spec.target} ranks take {took} ({how}); shares are of this; below are seconds of "
-        "the critical path, whereas emucoll project has means over the ranks"
-    )
-    return lines
-
-
-def _is_simulated(result: ProfileResult) -> bool:
-    """Return whether the target was simulated instead of extrapolated."""
-    return all(each.code != "target-not-played" for each in result.warnings)
-
-
-def format_laws(each: Finding | GrowthFigure) -> str:
-    """Return the laws that fit equally well; "cannot tell" where all of them do."""
-    return "cannot tell" if len(each.laws) == len(TERMS) else " or ".join(each.laws) or each.law
-
-
-def _findings_table(findings: Sequence[Finding]) -> list[str]:
-    """Return the table of findings. Its rows do not begin with `#`."""
-    rows: list[tuple[str, ...]] = [
-        ("entity", "phase", "of", "law", "exponent", "at target", "that is", "share", "kind")
+    if total_s is None:
+        return [f"{runs}, which it did not come to"]
+    method = "simulated"
+    if not is_target_simulated(result):
+        method = "carried on: see the warning target-not-played"
+    whole_s = result.whole_at_target_s or total_s
+    time = f"{whole_s:.4g} s ({method})"
+    if whole_s > total_s:
+        added = f"{whole_s - total_s:.4g} s of CPU that was measured to be more (measured)"
+        time = f"{whole_s:.4g} s, of which {total_s:.4g} s ({method}), and {added}"
+    return [
+        runs,
+        f"{spec.target} ranks take {time}; shares are of this; below are seconds of the critical "
+        "path, whereas emucoll project has means over the ranks",
     ]
-    for each in findings:
-        unit = UNITS.get(each.resource, "")
-        shares: list[float | None] = [*each.shares_by_law.values()] or [each.share_at_target]
-        share = " or ".join(_NONE if one is None else f"{one:.1%}" for one in shares)
-        rows.append(
-            (
-                each.entity,
-                printable(each.phase),
-                each.resource,
-                format_laws(each),
-                _format_exponent(each),
-                f"{each.at_target:.4g} {unit}".rstrip() + _format_range(each),
-                _in_other_unit(each),
-                share,
-                each.kind,
-            )
-        )
-    lines = align(_pad_left_columns(rows, (0, 1, 2, 3, 4)))
-    return lines[:1] + [f" {line[1:]}" for line in lines[1:]]
 
 
-def _in_other_unit(each: Finding) -> str:
-    """Return the amount in another unit: the hours of all ranks, which wait meanwhile, or the
-    amount per rank.
-    """
-    one, total = each.per_rank_at_target, each.in_total_at_target
-    if one is None or total is None:
-        return _NONE
-    unit = UNITS.get(each.resource, "")
+def is_target_simulated(result: ProfileResult) -> bool:
+    """Return whether the target size was simulated, and not extrapolated from smaller ones."""
+    return all(warning.code != "target-not-played" for warning in result.warnings)
+
+
+def format_growth(fit: Finding | GrowthFigure) -> str:
+    """Return the complexities that fit equally well, such as `n or n log n`."""
+    if len(fit.laws) == len(TERMS):  # all candidates fit
+        return "cannot tell"
+    return " or ".join(fit.laws) or fit.law
+
+
+def format_exponent(fit: Finding | GrowthFigure) -> str:
+    """Return the fitted exponent with its range, such as `1.02 [0.98, 1.05]`."""
+    text = format_or_dash(fit.exponent, "z.2f")  # z turns -0.00 into 0.00
+    if None not in (fit.exponent, fit.low, fit.high):
+        text += f" [{fit.low:z.2f}, {fit.high:z.2f}]"
+    return text
+
+
+def _findings_table(findings: Sequence[Finding]) -> Table:
+    """Return a row of data for each finding: how it grows, and its size at the target."""
+    rows = []
+    for finding in findings:
+        subject = finding.entity, finding.phase, finding.resource
+        growth = format_growth(finding), format_exponent(finding)
+        amount = f"{finding.at_target:.4g} {UNITS.get(finding.resource, '')}".rstrip()
+        if finding.at_target_low is not None and finding.at_target_high is not None:
+            amount += f" [{finding.at_target_low:.3g}, {finding.at_target_high:.3g}]"
+        shares = " or ".join(f"{share:.1%}" for share in finding.shares_by_law.values())
+        shares = shares or format_or_dash(finding.share_at_target, ".1%")
+        rows.append((*subject, *growth, amount, _restate_amount(finding), shares, finding.kind))
+    head = ("entity", "phase", "of", *_GROWTH_HEADINGS, "at target", "that is", "share", "kind")
+    return Table(head, rows, words=5, is_data=True)
+
+
+def _restate_amount(finding: Finding) -> str | None:
+    """Return a time at the target as hours summed over all ranks, and other amounts per rank."""
+    if finding.per_rank_at_target is None or finding.in_total_at_target is None:
+        return None
+    unit = UNITS.get(finding.resource, "")
     if unit != "s":
-        return f"{format_quantity(one, unit)} a rank"
-    hours = total / 3600
+        return f"{format_quantity(finding.per_rank_at_target, unit)} a rank"
+    hours = finding.in_total_at_target / 3600
     return f"{hours:,.0f} h of all" if hours >= 100 else f"{hours:.3g} h of all"
 
 
-def _format_range(each: Finding) -> str:
-    """Return the range of an extrapolated amount; "" where there is none."""
-    if each.at_target_low is None or each.at_target_high is None:
-        return ""
-    return f" [{each.at_target_low:.3g}, {each.at_target_high:.3g}]"
+def critical_path_lines(path: Sequence[PathSegment], where: str) -> list[str]:
+    """Return the critical path as the lines of a table. `where` completes its title."""
+    return text_lines(_critical_path_table(path, where))
 
 
-def _format_exponent(each: Finding | GrowthFigure) -> str:
-    """Format the exponent with its range."""
-    if each.exponent is None:
-        return _NONE
-    value, low, high = (
-        f"{number:.2f}".replace("-0.00", "0.00") for number in (each.exponent, each.low, each.high)
-    )
-    return f"{value} [{low}, {high}]"
-
-
-def critical_path_lines(links: Sequence[PathSegment], where: str) -> list[str]:
-    """Return the critical path as a table."""
-    if not links:
-        return []
-    rows: list[tuple[str, ...]] = [("who", "phase", "what", "from", "until")]
-    for each in links:
-        times = (f"{each.from_s:.4g}", f"{each.until_s:.4g}")
-        rows.append((each.who, printable(each.phase), each.what, *times))
-    title = f"critical path {where}: whom everybody waited for, in seconds"
-    return [f"# {title}", *align(_pad_left_columns(rows, (0, 1, 2)))]
-
-
-def _size_headers(ends: tuple[int, int]) -> tuple[str, ...]:
-    """Return the heads of the columns for the smallest and the largest size."""
-    return tuple(f"at {n}" for n in ends)
-
-
-def _amounts_at_ends(each: GrowthFigure, ends: tuple[int, int]) -> tuple[str, ...]:
-    """Return the amounts at the smallest and the largest size that were run here."""
-    values = map(each.at, ends)
-    return tuple(_NONE if value is None else format_quantity(value, each.unit) for value in values)
-
-
-def _figures_table(figures: Sequence[GrowthFigure], ends: tuple[int, int]) -> list[str]:
-    """Return the table of all figures but those of functions."""
-    rows: list[tuple[str, ...]] = [
-        ("entity", "phase", "of", *_size_headers(ends), "law", "exponent", "at target", "kind")
+def _critical_path_table(path: Sequence[PathSegment], where: str) -> Table | None:
+    rows = [
+        (step.who, step.phase, step.what, f"{step.from_s:.4g}", f"{step.until_s:.4g}")
+        for step in path
     ]
-    for each in figures:
-        at_target = _NONE if each.at_target is None else format_quantity(each.at_target, each.unit)
-        rows.append(
-            (
-                each.entity,
-                printable(each.phase),
-                each.resource,
-                *_amounts_at_ends(each, ends),
-                format_laws(each),
-                _format_exponent(each),
-                at_target,
-                each.kind,
-            )
-        )
-    return align(_pad_left_columns(rows, (0, 1, 2, 5, 6)))
+    head = ("who", "phase", "what", "from", "until")
+    caption = f"critical path {where}: whom everybody waited for, in seconds"
+    return Table(head, rows, words=3, caption=caption).unless_empty()
 
 
-def _functions_table(figures: Sequence[GrowthFigure], ends: tuple[int, int]) -> list[str]:
-    """Return the table of functions' own CPU, the most at the target first."""
-    if not figures:
-        return []
-    rows: list[tuple[str, ...]] = [
-        ("role", "function", *_size_headers(ends), "law", "exponent", "at target")
-    ]
-    for each in sorted(figures, key=lambda each: -(each.at_target or each.values[-1]))[
-        :_MAX_FUNCTIONS
-    ]:
-        at_target = _NONE if each.at_target is None else f"{each.at_target:.3g} s"
-        function = printable(each.function or "")
-        its = (*_amounts_at_ends(each, ends), format_laws(each), _format_exponent(each), at_target)
-        rows.append((each.entity, function, *its))
-    return ["# own CPU of functions, by samples", *align(_pad_left_columns(rows, (0, 1, 4, 5)))]
+def _growth_cells(figure: GrowthFigure, sizes: Sequence[int]) -> tuple[str, ...]:
+    """Return a figure's values at these numbers of ranks, its complexity and its exponent."""
+    values = (format_quantity(figure.at(n), figure.unit) for n in sizes)
+    return (*values, format_growth(figure), format_exponent(figure))
 
 
-def _pad_left_columns(
-    rows: Sequence[tuple[str, ...]], left: Sequence[int]
-) -> list[tuple[str, ...]]:
-    """Return the rows with the cells of the columns in `left` padded, so that they are flush
-    left.
-    """
-    widths = {column: max(len(row[column]) for row in rows) for column in left}
-    return [
-        tuple(cell.ljust(widths[i]) if i in widths else cell for i, cell in enumerate(row))
-        for row in rows
-    ]
+def _phases_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Table:
+    """Return how each phase's use of each resource grows. Figures of functions are left out."""
+    rows = []
+    for figure in figures:
+        if figure.function is None:
+            subject = figure.entity, figure.phase, figure.resource
+            at_target = format_quantity(figure.at_target, figure.unit)
+            rows.append((*subject, *_growth_cells(figure, sizes), at_target, figure.kind))
+    size_headings = (f"at {n}" for n in sizes)
+    head = ("entity", "phase", "of", *size_headings, *_GROWTH_HEADINGS, "at target", "kind")
+    return Table(head, rows, words=3, also_words=_GROWTH_HEADINGS)
+
+
+def _functions_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Table | None:
+    """Return the functions with the most self CPU time at the target."""
+    functions = largest_first([figure for figure in figures if figure.function is not None])
+    rows = []
+    for figure in functions[:_MAX_FUNCTIONS]:
+        at_target = format_quantity(figure.at_target, "s")
+        rows.append((figure.entity, figure.function, *_growth_cells(figure, sizes), at_target))
+    head = ("role", "function", *(f"at {n}" for n in sizes), *_GROWTH_HEADINGS, "at target")
+    caption = "own CPU of functions, by samples"
+    return Table(head, rows, words=2, caption=caption, also_words=_GROWTH_HEADINGS).unless_empty()
+
+
+def largest_first(figures: Sequence[GrowthFigure]) -> list[GrowthFigure]:
+    """Sort figures by their value at the target or, without one, at the largest size."""
+    return sorted(figures, key=lambda figure: -(figure.at_target or figure.values[-1]))

@@ -1,159 +1,137 @@
-"""Formats a sweep as text: a line for each size of each series, then the laws of growth. Also
-formats the list of stored runs. Repeats are shown as their median and the largest deviation from
-it.
+"""Formats a sweep as text: a line for each size of each series, then how the metrics grow. Also
+formats the list of stored runs.
 """
 
 from collections.abc import Sequence
 from datetime import datetime
 from statistics import median
 
-from emucoll.harness.formatting import (
-    format_number,
-    format_quantity,
-    pluralize,
-    printable,
-)
+from emucoll.harness.formatting import format_number, format_quantity, pluralize
+from emucoll.harness.report.common import saved_line, warning_notes
 from emucoll.harness.report.failure import failure_lines
+from emucoll.harness.report.model import Line, Part, Row, Table
+from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.analysis.growth import CONSTANT, MIN_SIZES, TERMS
 from emucoll.harness.results.metrics import metrics_of
-from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.storage import RESULT_FILE, SWEEP_PICTURE_FILE
-from emucoll.harness.runtime.report import align, join_blocks, wrap_comment
+from emucoll.harness.results.storage import SWEEP_PICTURE_FILE
 from emucoll.harness.scaling.sweep.schema import KeptRun, Law, RunsResult, StoredRun, SweepResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec, points_of
 from emucoll.harness.spec.series import series_key, series_names
 
-_COLUMNS: dict[str, tuple[str, str, float]] = {
-    "total_s": ("total", "(s)", 1.0),
-    "formation_s": ("formation", "(s)", 1.0),
-    "ranks.cpu_s": ("cpu ranks", "(s)", 1.0),
-    "store.cpu_s": ("cpu store", "(s)", 1.0),
-    "root.cpu_s": ("cpu root", "(s)", 1.0),
-    "rss_bytes_per_rank": ("memory", "(KiB/rank)", 1024.0),
+_HEADINGS = {
+    "total_s": "total\n(s)",
+    "formation_s": "formation\n(s)",
+    "ranks.cpu_s": "cpu ranks\n(s)",
+    "store.cpu_s": "cpu store\n(s)",
+    "root.cpu_s": "cpu root\n(s)",
+    "rss_bytes_per_rank": "memory\n(KiB/rank)",
 }
-"""The metrics that the table shows if a run has them: the column's title, its unit, and the value
-by which the metric is divided to be in that unit.
-"""
+"""The metrics that the table shows if any run has them, with their headings."""
+_DIVISORS = {"rss_bytes_per_rank": 1024}
+"""What a metric is divided by to be in the unit of its heading, where that is not 1."""
 
 
 def render_sweep(result: SweepResult) -> str:
-    """Return the text of a whole sweep, for stdout; it ends with a newline."""
+    """Return the whole sweep as text for stdout."""
     spec = result.spec
     assert spec is not None, "a sweep that has run has a spec"
-    out = printable(spec.out).rstrip("/")
-    blocks = [
-        wrap_comment(
-            f"{len(result.points)} runs: {len(spec.runs)} specs, {spec.repeat} times each, in "
-            "random order; the median of the repeats, and how far off the furthest is"
-        ),
+    out = spec.out.rstrip("/")
+    hint = f"emucoll runs --in {out} lists the runs, emucoll show ID --in {out} shows one"
+    return render_text(
+        f"{len(result.points)} runs: {len(spec.runs)} specs, {spec.repeat} times each, in "
+        "random order; the median of the repeats, and how far off the furthest is",
         _points_table(spec, result.points),
-        _laws_table(result.laws),
-        [
-            line
-            for each in result.warnings
-            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
-        ],
+        _growth_table(result.laws),
+        warning_notes(result),
         failure_lines(result),
-        [
-            f"# Result: {out}/{RESULT_FILE}, picture: {out}/{SWEEP_PICTURE_FILE}"
-            if is_saved(result)
-            else f"# Result: not kept whole in {out}",
-            f"# emucoll runs --in {out} lists the runs, emucoll show ID --in {out} shows one",
-        ],
-    ]
-    return join_blocks(blocks)
+        [saved_line(result, out, picture=SWEEP_PICTURE_FILE), Line(hint)],
+    )
 
 
-def _points_table(spec: SweepSpec, results: Sequence[RunResult]) -> list[str]:
-    """Return the table of all runs, with a line for each size of each series."""
+def _points_table(spec: SweepSpec, results: Sequence[RunResult]) -> Table:
+    """Return a row for each size of each series, with the medians of its successful repeats."""
     names = series_names(spec.runs)
-    groups: dict[tuple[str, int], list[RunResult]] = {}
+    repeats: dict[tuple[str, int], list[RunResult]] = {}
     for point, result in zip(points_of(spec), results, strict=True):
-        groups.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(result)
-    values = {key: [metrics_of(each) for each in of if each.ok] for key, of in groups.items()}
-    shown = [name for name in _COLUMNS if any(name in one for of in values.values() for one in of)]
-    rows: list[tuple[str, ...]] = [
-        ("what", "ranks", "ok", *(_COLUMNS[name][0] for name in shown)),
-        ("", "", "", *(_COLUMNS[name][1] for name in shown)),
-    ]
-    for (what, n), of in sorted(groups.items()):
-        metrics = values[what, n]
-        cells = (
-            _median_and_spread(
-                [one[name].value / _COLUMNS[name][2] for one in metrics if name in one]
-            )
-            for name in shown
-        )
-        rows.append((what, str(n), f"{len(metrics)}/{len(of)}", *cells))
-    head, units, *body = align(rows, indent="  ")
-    return [f"#{head[1:]}", f"#{units[1:]}", *body]
+        repeats.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(result)
+    available = {metric for result in results if result.ok for metric in metrics_of(result)}
+    shown = [metric for metric in _HEADINGS if metric in available]
+    rows = []
+    for (series, nranks), runs in sorted(repeats.items()):
+        measured = [metrics_of(run) for run in runs if run.ok]
+        cells = []
+        for metric in shown:
+            values = [metrics[metric].value for metrics in measured if metric in metrics]
+            cells.append(_median_and_spread([value / _DIVISORS.get(metric, 1) for value in values]))
+        rows.append((series, nranks, f"{len(measured)}/{len(runs)}", *cells))
+    head = ("what", "ranks", "ok\n", *(_HEADINGS[metric] for metric in shown))
+    return Table(head, rows, is_data=True)
 
 
-def _median_and_spread(values: Sequence[float]) -> str:
-    """Return the median, and how far the value furthest from it is away, in percent."""
+def _median_and_spread(values: Sequence[float]) -> str | None:
+    """Return the median, and the largest deviation from it in percent."""
     if not values:
-        return "-"
+        return None
     middle = median(values)
-    off = max(abs(each - middle) for each in values)
-    return f"{middle:.4g} ±{off / middle:.0%}" if off else f"{middle:.4g}"
+    deviation = max(abs(value - middle) for value in values)
+    return f"{middle:.4g} ±{deviation / middle:.0%}" if deviation else f"{middle:.4g}"
 
 
-def _laws_table(laws: Sequence[Law]) -> list[str]:
-    """Return the table of the laws of growth, or a line that says how many sizes they need."""
-    most = max((len(each.sizes) for each in laws), default=1)
-    if most < MIN_SIZES:
-        return [f"# {most} size{'s' if most > 1 else ''}: a law of growth needs {MIN_SIZES}"]
-    rows: list[tuple[str, ...]] = [("of", "metric", "law", "exponent", "smallest", "largest")]
-    for each in laws:
-        exponent = "-"
-        if each.exponent is not None:
-            exponent = (
-                f"{each.exponent:.2f} [{format_number(each.low)}, {format_number(each.high)}]"
-            )
-        ends = (format_quantity(each.values[at], each.unit) for at in (0, -1))
-        rows.append((each.of, each.metric, _growth_text(each), exponent, *ends))
-    return align(rows, left=3)
+def _growth_table(fits: Sequence[Law]) -> Part:
+    """Return how each metric grows with the ranks, or a note that there are too few sizes."""
+    sizes = max((len(fit.sizes) for fit in fits), default=1)
+    if sizes < MIN_SIZES:
+        return f"{pluralize(sizes, 'size')}: a law of growth needs {MIN_SIZES}"
+    rows = []
+    for fit in fits:
+        exponent = None
+        if fit.exponent is not None:
+            exponent = f"{fit.exponent:.2f} [{format_number(fit.low)}, {format_number(fit.high)}]"
+        ends = (format_quantity(value, fit.unit) for value in (fit.values[0], fit.values[-1]))
+        rows.append((fit.of, fit.metric, _format_growth(fit), exponent, *ends))
+    return Table(("of", "metric", "law", "exponent", "smallest", "largest"), rows, words=3)
 
 
-def _growth_text(law: Law) -> str:
-    """Return a law as text. If the values fit more than two laws, only the slowest and the fastest
-    are named: the others lie between them. A metric that shows no growth is called constant even
-    though slow growth may hide in it.
+def _format_growth(fit: Law) -> str:
+    """Return the complexities that fit a metric. Of more than two, only the slowest and the fastest
+    are named. A metric that shows no growth is called constant, though slow growth may hide in it.
     """
-    if law.law == CONSTANT:
-        return law.law
-    if len(law.laws) < 3:
-        return " or ".join(law.laws) or law.law
-    slowest, *_, fastest = sorted(law.laws, key=list(TERMS).index)
+    if fit.law == CONSTANT:
+        return fit.law
+    if len(fit.laws) <= 2:
+        return " or ".join(fit.laws) or fit.law
+    slowest, *_, fastest = sorted(fit.laws, key=list(TERMS).index)
     return f"{slowest} to {fastest}"
 
 
 def render_runs(result: RunsResult) -> str:
-    """Return the list of stored runs, for stdout; it ends with a newline."""
-    lines = []
-    columns = ("id", "ranks", "ok", "total", "formation", "cpu", "finished")
-    if result.of is not None:
-        head, *body = align([columns, *map(_run_row, result.runs)], indent="  ")
-        count = f"# {len(result.runs)} of {result.of} runs in {printable(result.directory or '')}"
-        lines += [f"#{head[1:]}", *body, count]
+    """Return the list of a sweep's stored runs, and of the runs in the history, for stdout."""
+    head = ("id", "ranks", "ok", "total", "formation", "cpu", "finished")
+    parts: list[Part] = []
+    if result.of is not None:  # the number of all runs in the sweep's directory
+        parts.append(Table(head, [_run_row(run) for run in result.runs], is_data=True))
+        parts.append(Line(f"{len(result.runs)} of {result.of} runs in {result.directory or ''}"))
     if result.history or result.of is None:
-        rows = [(*columns, "commit", "kind", "what"), *map(_kept_run_row, result.history)]
-        head, *body = align(rows, indent="  ")
-        lines += [f"#{head[1:]}", *body, f"# {pluralize(len(body), 'run')} from the history"]
-    return "".join(f"{line}\n" for line in lines)
+        rows = [_history_row(run) for run in result.history]
+        parts.append(Table((*head, "commit", "kind", "what"), rows, is_data=True))
+        parts.append(f"{pluralize(len(rows), 'run')} from the history")
+    return render_text(parts)
 
 
-def _kept_run_row(run: KeptRun) -> tuple[str, ...]:
-    """Return the row of a run of the history in the list."""
-    commit = "-" if run.commit is None else run.commit.label
-    return (*_run_row(run), commit, run.kind or "-", run.plan or f"{run.formation} {run.allgather}")
+def _history_row(run: KeptRun) -> Row:
+    commit = None if run.commit is None else run.commit.label
+    return (*_run_row(run), commit, run.kind, run.plan or f"{run.formation} {run.allgather}")
 
 
-def _run_row(run: StoredRun) -> tuple[str, ...]:
-    """Return the row of a stored run in the list."""
+def _run_row(run: StoredRun) -> Row:
     finished = datetime.fromtimestamp(run.finished_at).astimezone()
     times = (run.total_s, run.formation_s, run.cpu_s)
-    seconds = ("-" if each is None else f"{each:.3f} s" for each in times)
-    ok = "yes" if run.ok else "no"
-    return (printable(run.id), str(run.nranks), ok, *seconds, f"{finished:%Y-%m-%d %H:%M:%S}")
+    seconds = (None if time is None else f"{time:.3f} s" for time in times)
+    return (
+        run.id,
+        run.nranks,
+        "yes" if run.ok else "no",
+        *seconds,
+        f"{finished:%Y-%m-%d %H:%M:%S}",
+    )

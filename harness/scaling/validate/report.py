@@ -1,12 +1,12 @@
-"""Render the result of `emucoll validate` as text. It shows what the result holds, and only medians
-are computed here.
-"""
+"""Formats `emucoll validate` as text: the model beside measured or published times."""
 
 from collections.abc import Sequence
 from statistics import median
 
-from emucoll.harness.formatting import printable
-from emucoll.harness.runtime.report import align, join_blocks, wrap_comment
+from emucoll.harness.formatting import format_or_dash, printable
+from emucoll.harness.report.common import warning_notes
+from emucoll.harness.report.model import Line, Part, Table
+from emucoll.harness.report.terminal import render_text
 from emucoll.harness.scaling.project.published import BASIS_LEGEND, is_miss
 from emucoll.harness.scaling.validate.schema import (
     PublishedPhase,
@@ -26,157 +26,97 @@ _TITLES: dict[Regime, str] = {
 
 
 def render_validate(result: ValidateResult) -> str:
-    """Return the text of the result for stdout. It ends with a newline."""
-    blocks = [
-        _head(result),
+    """Return the whole result as text for stdout."""
+    out = None if result.spec is None else result.spec.out
+    return render_text(
+        _header(result),
         *(_points_table(regime, result.points) for regime in _TITLES),
         _ratios_table(result.ratios),
         _published_table(result.published),
-        _published_ratio_lines(result.published_ratios),
+        [_describe_published_ratio(ratio) for ratio in result.published_ratios],
         _published_phases_table(result.published_phases),
-        [
-            line
-            for each in result.warnings
-            for line in wrap_comment(f"WARNING {each.code}: {each.text}")
-        ],
-        _saved_to_line(result),
-    ]
-    return join_blocks(blocks)
+        warning_notes(result),
+        Line("Result: not kept (--out FILE keeps it)" if out is None else f"Result: {out}"),
+    )
 
 
-def _head(result: ValidateResult) -> list[str]:
-    """Return the lines that say what was compared."""
+def _header(result: ValidateResult) -> list[str]:
+    """Return what the model is compared with, and where its costs come from."""
     if result.published:
-        title = "# what others published beside what the model says: projected"
-        return [title, *wrap_comment(BASIS_LEGEND)]
-    lines = ["# the model beside runs that it did not see: measured"]
+        return ["what others published beside what the model says: projected", BASIS_LEGEND]
+    costs = "calibrated with at most 1,024 ranks, in turns with the runs"
     if result.calibration is not None:
-        return lines + wrap_comment(f"costs: calibration {printable(result.calibration)}")
-    return lines + wrap_comment(
-        "costs: calibrated with at most 1,024 ranks, in turns with the runs"
-    )
+        costs = f"calibration {printable(result.calibration)}"
+    return ["the model beside runs that it did not see: measured", f"costs: {costs}"]
 
 
-def _points_table(regime: Regime, points: Sequence[ValidatedPoint]) -> list[str]:
-    """Return the table of one regime, followed by the errors of each quantity."""
-    here = [point for point in points if point.regime == regime]
-    if not here:
-        return []
-    rows: list[tuple[str, ...]] = [
-        ("formation or AllGather", "n", "of", "predicted", "measured", "error", "spread", "cores"),
-        ("", "", "", "(s)", "(s)", "", "", "busy"),
+def _points_table(regime: Regime, points: Sequence[ValidatedPoint]) -> Part:
+    """Return predicted beside measured times in one regime, then each phase's median error."""
+    head = ["formation or AllGather", "n", "of", "predicted\n(s)", "measured\n(s)", "error"]
+    head += ["spread", "cores\nbusy"]
+    rows = []
+    errors_by_phase: dict[str, list[float]] = {}
+    for point in points:
+        if point.regime == regime:
+            subject = point.formation or point.allgather or "", point.n, point.phase
+            times = f"{point.predicted_s:.4g}", f"{point.measured_s:.4g}"
+            busy = format_or_dash(point.cores_busy, ".0%")
+            rows.append((*subject, *times, f"{point.error:+.1%}", f"{point.spread:.1%}", busy))
+            errors_by_phase.setdefault(point.phase, []).append(abs(point.error))
+    table = Table(head, rows, caption=_TITLES[regime], also_words=("of",), is_data=True)
+    summaries = [
+        f"{phase}: median error {median(errors):.1%}, worst {max(errors):.1%}, "
+        f"of {len(errors)} points"
+        for phase, errors in errors_by_phase.items()
     ]
-    for each in here:
-        busy = "-" if each.cores_busy is None else f"{each.cores_busy:.0%}"
-        rows.append(
-            (
-                printable(each.formation or each.allgather or ""),
-                str(each.n),
-                each.phase,
-                f"{each.predicted_s:.4g}",
-                f"{each.measured_s:.4g}",
-                f"{each.error:+.1%}",
-                f"{each.spread:.1%}",
-                busy,
-            )
-        )
-    names, phases = (max(len(row[column]) for row in rows) for column in (0, 2))
-    flush = [(row[0].ljust(names), row[1], row[2].ljust(phases), *row[3:]) for row in rows]
-    lines = align(flush, left=0)
-    kinds = list(dict.fromkeys(each.phase for each in here))
-    summary = []
-    for kind in kinds:
-        errors = [abs(each.error) for each in here if each.phase == kind]
-        text = f"{kind}: median error {median(errors):.1%}, worst {max(errors):.1%}"
-        summary += wrap_comment(f"{text}, of {len(errors)} points")
-    return [
-        *wrap_comment(_TITLES[regime]),
-        *lines[:2],
-        *(f" {line[1:]}" for line in lines[2:]),
-        *summary,
-    ]
+    return [table.unless_empty(), summaries]
 
 
-def _ratios_table(ratios: Sequence[RatioPoint]) -> list[str]:
-    """Return the table that compares steps of AllGathers with each other."""
-    if not ratios:
-        return []
-    rows: list[tuple[str, ...]] = [("a step of", "÷ of", "n", "predicted", "measured", "error")]
-    for each in ratios:
-        numbers = (f"{each.predicted:.4f}", f"{each.measured:.4f}", f"{each.error:+.1%}")
-        rows.append((printable(each.allgather), each.base, str(each.n), *numbers))
-    names = max(len(row[0]) for row in rows)
-    return align([(row[0].ljust(names), *row[1:]) for row in rows])
-
-
-def _published_table(rows: Sequence[PublishedRow]) -> list[str]:
-    """Return the table of published total times beside the model's."""
-    if not rows:
-        return []
-    table: list[tuple[str, ...]] = [
-        ("system", "as", "n", "published", "projected", "low", "high", "residual", "", "basis"),
-        ("", "", "", "(s)", "(s)", "(5 %)", "(95 %)", "", "", ""),
-    ]
-    for row in rows:
-        word = "fitted" if row.fitted else "inside" if row.inside else "OUTSIDE"
-        numbers = (row.published_s, row.projected_s, row.low_s, row.high_s)
-        table.append(
-            (
-                row.system,
-                row.plan,
-                str(row.n),
-                *(f"{each:.4g}" for each in numbers),
-                f"{row.residual:+.1%}",
-                word,
-                row.basis or "-",
-            )
-        )
-    lines = align(table, left=0)
-    origins = dict.fromkeys(
-        f"{row.system} is {row.basis}: {row.based_on}" for row in rows if row.basis is not None
-    )
-    return [
-        *lines[:2],
-        *(f" {line[1:]}" for line in lines[2:]),
-        *(line for origin in origins for line in wrap_comment(origin)),
-    ]
-
-
-def _published_ratio_lines(ratios: Sequence[PublishedRatio]) -> list[str]:
-    """Return the lines that compare the two published systems with each other."""
-    lines = []
+def _ratios_table(ratios: Sequence[RatioPoint]) -> Table | None:
+    """Return the predicted and the measured ratio between the steps of two AllGathers."""
+    rows = []
     for ratio in ratios:
-        verdict = "inside" if ratio.low <= ratio.published <= ratio.high else "OUTSIDE"
-        basis = "" if ratio.basis is None else f"; {ratio.basis}: {ratio.based_on}"
-        lines += wrap_comment(
-            f"{ratio.n} ranks: {ratio.base} takes {ratio.projected:.3g} times as long as "
-            f"{ratio.system} (between {ratio.low:.3g} and {ratio.high:.3g}); published: "
-            f"{ratio.published:.3g} times, {verdict}{basis}"
-        )
-    return lines
+        numbers = f"{ratio.predicted:.4f}", f"{ratio.measured:.4f}", f"{ratio.error:+.1%}"
+        rows.append((ratio.allgather, ratio.base, ratio.n, *numbers))
+    return Table(("a step of", "÷ of", "n", "predicted", "measured", "error"), rows).unless_empty()
 
 
-def _published_phases_table(phases: Sequence[PublishedPhase]) -> list[str]:
-    """Return the table of the real timing line beside the model's phases."""
+def _published_table(totals: Sequence[PublishedRow]) -> Part:
+    """Return published total times beside the model's, then the basis of each system's figures."""
+    head = ["system", "as", "n", "published\n(s)", "projected\n(s)", "low\n(5 %)", "high\n(95 %)"]
+    head += ["residual", "", "basis"]
+    rows, bases = [], []
+    for total in totals:
+        times = (total.published_s, total.projected_s, total.low_s, total.high_s)
+        verdict = "inside" if total.inside else "OUTSIDE"
+        agreement = f"{total.residual:+.1%}", "fitted" if total.fitted else verdict, total.basis
+        seconds = (f"{time:.4g}" for time in times)
+        rows.append((total.system, total.plan, total.n, *seconds, *agreement))
+        if total.basis is not None:
+            bases.append(f"{total.system} is {total.basis}: {total.based_on}")
+    return [Table(head, rows, words=0, is_data=True).unless_empty(), *dict.fromkeys(bases)]
+
+
+def _describe_published_ratio(ratio: PublishedRatio) -> str:
+    """Return a sentence that compares two systems, by the model and as published."""
+    verdict = "inside" if ratio.low <= ratio.published <= ratio.high else "OUTSIDE"
+    basis = "" if ratio.basis is None else f"; {ratio.basis}: {ratio.based_on}"
+    return (
+        f"{ratio.n} ranks: {ratio.base} takes {ratio.projected:.3g} times as long as "
+        f"{ratio.system} (between {ratio.low:.3g} and {ratio.high:.3g}); published: "
+        f"{ratio.published:.3g} times, {verdict}{basis}"
+    )
+
+
+def _published_phases_table(phases: Sequence[PublishedPhase]) -> Part:
+    """Return the phases of a published NCCL timing line beside the model's."""
     if not phases:
-        return []
-    table: list[tuple[str, ...]] = [
-        ("phase", "published", "projected", "projected ÷", "", "basis"),
-        ("", "(s)", "(s)", "published", "", ""),
-    ]
-    for row in phases:
-        numbers = (f"{row.published_s:.4g}", f"{row.projected_s:.4g}", f"{row.ratio:.2f}")
-        table.append((row.phase, *numbers, "MISS" if is_miss(row.ratio) else "ok", row.basis))
+        return None
+    head = ("phase", "published\n(s)", "projected\n(s)", "projected ÷\npublished", "", "basis")
+    rows = []
+    for phase in phases:
+        numbers = f"{phase.published_s:.4g}", f"{phase.projected_s:.4g}", f"{phase.ratio:.2f}"
+        rows.append((phase.phase, *numbers, "MISS" if is_miss(phase.ratio) else "ok", phase.basis))
     first = phases[0]
-    return [
-        *wrap_comment(f"a real timing line of {first.n} ranks ({first.source}), as {first.plan}"),
-        *align(table),
-        *wrap_comment(f"{first.basis}: {first.based_on}"),
-    ]
-
-
-def _saved_to_line(result: ValidateResult) -> list[str]:
-    """Return the line that says where the result was saved."""
-    if result.spec is None or result.spec.out is None:
-        return ["# Result: not kept (--out FILE keeps it)"]
-    return [f"# Result: {printable(result.spec.out)}"]
+    caption = f"a real timing line of {first.n} ranks ({first.source}), as {first.plan}"
+    return [Table(head, rows, caption=caption), f"{first.basis}: {first.based_on}"]

@@ -84,20 +84,20 @@ def test_work_that_is_not_ranks_says_what_it_is() -> None:
         (-1.0, "an unknown time left"),
     ],
 )
-def test_any_estimate_can_be_said(left: float | None, text: str) -> None:
+def test_any_estimate_can_be_formatted(left: float | None, text: str) -> None:
     progress, stream, _ = plain()
     progress.update(COUNTS, 8, "formation", 0.1, left)
     assert f"%  {text}, 8 ranks" in stream.getvalue()
 
 
 @pytest.mark.parametrize(("fraction", "text"), [(-1.0, " 0% "), (7.0, " 100% ")])
-def test_a_share_stays_a_share(fraction: float, text: str) -> None:
+def test_the_fraction_is_clamped(fraction: float, text: str) -> None:
     progress, stream, _ = plain()
     progress.update({}, 8, "formation", fraction)
     assert text in stream.getvalue()
 
 
-def test_switched_off_it_keeps_to_notes() -> None:
+def test_disabled_progress_writes_only_notes() -> None:
     progress, stream, _ = plain(enabled=False)
     progress.update(COUNTS, 8, "formation", 0.1)
     progress.note("worker 0: pid 17")

@@ -61,7 +61,7 @@ def test_the_time_left_of_a_real_run(name: str, part: float) -> None:
     assert 1 / 1.5 < left_s / ((1 - part) * whole_s) < 1.5
 
 
-def test_nothing_is_told_before_something_is_known() -> None:
+def test_no_estimate_before_enough_progress() -> None:
     assert told([], 3.0) is None
     assert told([(0.1, 0.01)], 0.2) is None
     assert told([(100.0, 0.04)], 100.0) == pytest.approx(2400)
@@ -72,13 +72,13 @@ def test_the_time_since_the_last_report_has_passed() -> None:
     assert told([(10.0, 0.5)], 14.0) == pytest.approx(6)
 
 
-def test_what_stands_still_has_no_time_left_to_tell() -> None:
+def test_no_estimate_when_progress_stalls() -> None:
     """A rank that hangs must not read as `about 0 s left` until the deadline."""
     assert told([(10.0, 0.5)], 60.0) is None
 
 
 def test_a_slow_beginning_does_not_count() -> None:
-    curve = [(20.0 + each, each / 100) for each in range(1, 51)]
+    curve = [(20.0 + step, step / 100) for step in range(1, 51)]
     assert told(curve, 70.0) == pytest.approx(50, rel=0.1)
 
 
@@ -88,8 +88,8 @@ def test_first_reports_that_come_together_are_no_pace() -> None:
 
 
 def test_a_slower_pace_is_noticed() -> None:
-    fast_then_slow = [(each, each / 20) for each in range(1, 11)]
-    fast_then_slow += [(10.0 + 10 * each, 0.5 + each / 100) for each in range(1, 11)]
+    fast_then_slow = [(step, step / 20) for step in range(1, 11)]
+    fast_then_slow += [(10.0 + 10 * step, 0.5 + step / 100) for step in range(1, 11)]
     left_s = told(fast_then_slow, 110.0)
     assert left_s is not None and left_s > 100
 

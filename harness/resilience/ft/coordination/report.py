@@ -1,111 +1,92 @@
-"""Render the results of `emucoll ft torchft` as text.
-
-Lines that begin with `#` are for people. Each other line is one size. The text shows what the
-result holds, and nothing is computed here.
-"""
+"""Formats the result of `emucoll ft torchft` as text. Each line without a `#` is one size."""
 
 from collections.abc import Sequence
 
-from emucoll.harness.formatting import format_bytes, format_number, pluralize, printable
+from emucoll.harness.formatting import (
+    format_bytes,
+    format_number,
+    format_or_dash,
+    pluralize,
+    printable,
+)
+from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.failure import failure_lines
+from emucoll.harness.report.model import Row, Table
+from emucoll.harness.report.terminal import render_text
 from emucoll.harness.resilience.ft.coordination.schema import (
     CoordinationResult,
     MetricGrowth,
     Point,
 )
-from emucoll.harness.resilience.ft.coordination.spec import CoordinationSpec
 from emucoll.harness.results.analysis.growth import MIN_SIZES
-from emucoll.harness.runtime.report import align, join_blocks, wrap_comment
 
 _LIMITATIONS = (
     "What this cannot tell: all processes share this machine's cores. CPU and bytes carry over to "
     "a cluster; rounds and heartbeats, which wait for cores here, do not."
 )
-"""The limits of the result, as printed at the end."""
 _METRIC_LABELS = {
     "lighthouse_cpu_s": "CPU of the lighthouse",
     "manager_cpu_s": "CPU of a manager",
     "round_s": "a round",
 }
-"""The metrics in words."""
 
 
 def render_coordination(result: CoordinationResult) -> str:
-    """Return the text of the result for stdout. It ends with a newline."""
-    spec = result.spec
-    if spec is None:
+    """Return the whole result as text for stdout."""
+    if result.spec is None:
         return ""
-    return join_blocks(
-        [
-            _head(result, spec),
-            _points_table(result.points),
-            _law_lines(result.laws),
-            _breaking_point_lines(result),
-            [line for w in result.warnings for line in wrap_comment(f"WARNING {w.code}: {w.text}")],
-            failure_lines(result),
-            wrap_comment(_LIMITATIONS),
-        ]
-    )
-
-
-def _head(result: CoordinationResult, spec: CoordinationSpec) -> list[str]:
-    """Return the lines that say what was measured."""
-    return wrap_comment(
+    return render_text(
         f"the lighthouse and managers of {printable(result.release or 'torchft')}, asked by "
-        f"emulated ranks; medians of up to {spec.rounds} rounds, a view and a vote each"
+        f"emulated ranks; medians of up to {result.spec.rounds} rounds, a view and a vote each",
+        _points_table(result.points),
+        [_describe_growth(growth) for growth in result.laws],
+        _describe_breaking_point(result),
+        warning_notes(result),
+        failure_lines(result),
+        _LIMITATIONS,
     )
 
 
-def _points_table(points: Sequence[Point]) -> list[str]:
-    """Return the table of sizes."""
-    rows: list[tuple[str, ...]] = [
-        ("replicas", "ranks", "real", "a round", "heartbeat", "lighthouse", "a manager", "a view"),
-        ("", "(each)", "managers", "(s)", "(slowest, s)", "(CPU s)", "(CPU s)", ""),
-    ]
-    for each in points:
-        times = each.round_s, each.heartbeat_s, each.lighthouse_cpu_s, each.manager_cpu_s
-        counts = each.replicas, each.ranks, each.managers
-        seconds = ("-" if value is None else f"{value:.4f}" for value in times)
-        rows.append((*map(str, counts), *seconds, format_bytes(each.view_bytes)))
-    lines = align(rows, left=0)
-    return lines[:2] + [f" {line[1:]}" for line in lines[2:]]  # rows of data do not begin with #
+def _points_table(points: Sequence[Point]) -> Table:
+    """Return what a quorum round costs at each size."""
+    head = ["replicas", "ranks\n(each)", "real\nmanagers", "a round\n(s)"]
+    head += ["heartbeat\n(slowest, s)", "lighthouse\n(CPU s)", "a manager\n(CPU s)", "a view"]
+    rows: list[Row] = []
+    for point in points:
+        size = point.replicas, point.ranks, point.managers
+        times = point.round_s, point.heartbeat_s, point.lighthouse_cpu_s, point.manager_cpu_s
+        seconds = (format_or_dash(time, ".4f") for time in times)
+        rows.append((*size, *seconds, format_bytes(point.view_bytes)))
+    return Table(head, rows, words=0, is_data=True)
 
 
-def _law_lines(laws: Sequence[MetricGrowth]) -> list[str]:
-    """Return the lines that describe all laws."""
-    return [line for law in laws for line in wrap_comment(_describe_law(law))]
-
-
-def _describe_law(law: MetricGrowth) -> str:
-    """Describe a law of growth or, where there is none, the growth between the two largest
-    sizes.
+def _describe_growth(growth: MetricGrowth) -> str:
+    """Describe how a metric grows with the replicas or ranks: by the complexity that was fitted
+    or, if there is none, by the ratio between the two largest sizes.
     """
-    each = " in each replica" if law.by == "replicas" else ""
-    what = f"{law.of}{each}: {_METRIC_LABELS[law.metric]}"
-    if law.laws:
-        interval = ""
-        if law.exponent is not None:
-            interval = (
-                f", exponent {law.exponent:.2f} [{format_number(law.low)}, "
-                f"{format_number(law.high)}]"
-            )
-        return f"{what} grows with n {law.by} as {' or '.join(law.laws)}{interval}"
-    few = len(law.sizes) < MIN_SIZES
-    why = f"a law needs {MIN_SIZES} sizes" if few else "no single law fits all sizes"
-    if law.last_exponent is None:
-        return f"{what}: {why}"
-    (size, value), (larger, more) = list(zip(law.sizes, law.values, strict=True))[-2:]
+    per_replica = " in each replica" if growth.by == "replicas" else ""
+    subject = f"{growth.of}{per_replica}: {_METRIC_LABELS[growth.metric]}"
+    if growth.laws:
+        text = f"{subject} grows with n {growth.by} as {' or '.join(growth.laws)}"
+        if growth.exponent is not None:
+            interval = f"[{format_number(growth.low)}, {format_number(growth.high)}]"
+            text += f", exponent {growth.exponent:.2f} {interval}"
+        return text
+    has_few_sizes = len(growth.sizes) < MIN_SIZES
+    reason = f"a law needs {MIN_SIZES} sizes" if has_few_sizes else "no single law fits all sizes"
+    if growth.last_exponent is None:
+        return f"{subject}: {reason}"
+    smaller, larger = growth.sizes[-2:]
     return (
-        f"{what} was {more / value:.3g} times as much with {larger} {law.by} as with {size}: n to "
-        f"the power of {law.last_exponent:.2g} ({why})"
+        f"{subject} was {growth.values[-1] / growth.values[-2]:.3g} times as much with {larger} "
+        f"{growth.by} as with {smaller}: n to the power of {growth.last_exponent:.2g} ({reason})"
     )
 
 
-def _breaking_point_lines(result: CoordinationResult) -> list[str]:
-    """Return the lines that name the first limit."""
-    found = result.breaks
-    if found is None:
-        return ["# nothing breaks at these sizes"]
-    how = "breaks first" if found.seen else "will break first, as calculated"
-    where = f"{pluralize(found.replicas, 'replica')} of {pluralize(found.ranks, 'rank')}"
-    return wrap_comment(f"{how}: {where}: {printable(found.text)}")
+def _describe_breaking_point(result: CoordinationResult) -> str:
+    """Name the first limit that was hit, or that is calculated to be hit at a larger size."""
+    if (limit := result.breaks) is None:
+        return "nothing breaks at these sizes"
+    verdict = "breaks first" if limit.seen else "will break first, as calculated"
+    size = f"{pluralize(limit.replicas, 'replica')} of {pluralize(limit.ranks, 'rank')}"
+    return f"{verdict}: {size}: {printable(limit.text)}"

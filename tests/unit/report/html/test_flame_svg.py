@@ -37,13 +37,13 @@ def test_bars_are_as_wide_as_their_time() -> None:
     assert lefts[1:] == [0, 0, 0, 900]
 
 
-def test_text_is_text() -> None:
+def test_names_are_escaped() -> None:
     root = drawn([[NASTY]], [1.0])
     assert not list(root.iter(f"{SVG}script"))
     [_, tip] = widths(root)
     assert tip.startswith("<lambda> (\"a&b'.py\\x00\\udcff:3)</title><script>")
 
 
-def test_what_cannot_be_seen_is_not_drawn_and_nothing_is_a_picture() -> None:
+def test_tiny_bars_are_left_out_and_an_empty_tree_has_no_bars() -> None:
     assert len(widths(drawn([["a"], ["b"]], [1e6, 1.0]))) == 2
     assert widths(drawn([], [])) == {}

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from emucoll.harness.cli.html_report.build import write_report
-from emucoll.harness.cli.html_report.ft_replicas import format_members
 from emucoll.harness.report.progress import Silent
+from emucoll.harness.resilience.ft.html_report import format_members
 from emucoll.harness.resilience.ft.run import run_job
 from emucoll.harness.resilience.ft.schema import FtResult, ReplicaFailure, StallParts, ViewMembers
 from emucoll.harness.resilience.ft.spec import FtSpec, parse_fault
@@ -49,12 +49,12 @@ def test_a_job_that_survived(tmp_path: Path) -> None:
     assert "The job survived the loss of a replica: 20 of 20 steps in " in text
     assert "is lost" in text
     figure = read(tmp_path).figures["replicas"]
-    lost = next(each for each in figure["data"] if each["name"] == "is lost")
+    lost = next(trace for trace in figure["data"] if trace["name"] == "is lost")
     assert (lost["y"], lost["base"], lost["x"]) == (
         *(["replica 1"], [pytest.approx(1, abs=0.01)], [pytest.approx(1, abs=0.01)]),
     )
-    signs = [each for each in figure["data"] if each["type"] == "scatter"]
-    shown = [(each["marker"]["symbol"], set(each["y"])) for each in signs]
+    signs = [trace for trace in figure["data"] if trace["type"] == "scatter"]
+    shown = [(trace["marker"]["symbol"], set(trace["y"])) for trace in signs]
     assert shown == [("diamond", {"views"}), ("x", {"replica 1"}), ("triangle-up", {"replica 1"})]
 
 
@@ -72,7 +72,7 @@ def test_a_job_that_never_began(tmp_path: Path) -> None:
     (tmp_path / "result.json").write_bytes(to_json(result))
     report = write_report(str(tmp_path))
     assert report.sections == ["verdict", "environment"]
-    assert {each.what for each in report.missing} == {"time", "replicas", "views", "counts"}
+    assert {note.what for note in report.missing} == {"time", "replicas", "views", "counts"}
     page = read(tmp_path)
     assert len(page.scripts) == 2, "plotly and ours"
     assert "<script>alert(1)</script>" in "".join(page.words)
@@ -109,15 +109,15 @@ def test_plotly_takes_every_chart(tmp_path: Path) -> None:
         Figure(data=plain["data"], layout=plain["layout"])
 
 
-def test_what_an_earlier_command_left_is_not_taken_for_the_jobs(tmp_path: Path) -> None:
+def test_stale_files_in_the_directory_are_not_shown(tmp_path: Path) -> None:
     (tmp_path / "report.html").write_text("of a run")
     job_in(tmp_path)
-    assert [each.name for each in tmp_path.iterdir()] == ["result.json"]
+    assert [file.name for file in tmp_path.iterdir()] == ["result.json"]
 
 
 @pytest.mark.parametrize(
     ("replicas", "text"),
     [([], ""), ([3], "3"), ([0, 1], "0, 1"), ([0, 1, 2, 3, 5, 7, 8, 9], "0–3, 5, 7–9")],
 )
-def test_members_are_told_in_runs(replicas: list[int], text: str) -> None:
+def test_members_are_formatted_as_ranges(replicas: list[int], text: str) -> None:
     assert format_members([str(replica) for replica in replicas]) == text

@@ -36,7 +36,7 @@ def test_a_run_of_something_that_is_not_known(
 ) -> None:
     result, text = reported(run_in(tmp_path, whole_run()), change)
     assert result.sections == ["verdict", "time", "ranks", "servers", "counts", "environment"]
-    [path] = [each for each in result.missing if each.what == "path"]
+    [path] = [note for note in result.missing if note.what == "path"]
     assert unknown in path.why
     assert "emucoll 0.1.0, which wrote it" in path.next
     assert unknown in text
@@ -44,7 +44,7 @@ def test_a_run_of_something_that_is_not_known(
 
 def test_a_part_that_is_not_known(tmp_path: Path) -> None:
     result, _ = reported(run_in(tmp_path, whole_run()), {"racks": [{"name": "a"}]})
-    assert "racks" in [each.what for each in result.missing]
+    assert "racks" in [note.what for note in result.missing]
 
 
 def test_a_profile_of_a_plan_and_a_resource_that_are_not_known(tmp_path: Path) -> None:

@@ -126,7 +126,7 @@ def profile_in(directory: Path, **changes: Any) -> Path:
 
 def _plain(sampled: list[RoleSamples]) -> dict[str, Any]:
     """What a file can hold of them."""
-    text = json.dumps([msgspec.to_builtins(each) for each in sampled])
+    text = json.dumps([msgspec.to_builtins(samples) for samples in sampled])
     plain = json.loads(text.replace("\\udcff", "?"))
     return {"schema": "emucoll.samples/1", "sampled": plain}
 
@@ -205,9 +205,9 @@ def test_every_section_is_there(tmp_path: Path, of: str) -> None:
             *("rank.svg", "rank.speedscope.json", "root.svg", "root.speedscope.json"),
         }
     assert result.sections == shown
-    assert {each.what for each in result.missing} == missing
+    assert {note.what for note in result.missing} == missing
     page = read(tmp_path)
-    assert [each for each in page.ids if not each.startswith("chart-")] == [*shown, "missing"]
+    assert [name for name in page.ids if not name.startswith("chart-")] == [*shown, "missing"]
     assert len(page.ids) == len(set(page.ids)), "an id stands there twice"
     assert result.file == str(tmp_path / "report.html")
     assert result.bytes == (tmp_path / "report.html").stat().st_size < 6_000_000
@@ -219,14 +219,14 @@ def test_a_profile_shows_a_run_of_its_largest_size(tmp_path: Path) -> None:
     result = write_report(str(tmp_path))
     assert result.missing == []
     assert {"ranks", "servers", "counts"} < set(result.sections)
-    assert [each.who for each in result.critical_path] == ["rank 9", "root 0"]
+    assert [segment.who for segment in result.critical_path] == ["rank 9", "root 0"]
     text = "".join(read(tmp_path).words)
     assert "Of a run of 98,304 ranks here" in text
     assert "Whose time it was, together 2.5 s" in text
 
 
 @pytest.mark.parametrize("of", ["run", "failed", "profile"])
-def test_text_stays_text(tmp_path: Path, of: str) -> None:
+def test_markup_in_results_is_escaped(tmp_path: Path, of: str) -> None:
     if of == "profile":
         write_report(str(profile_in(tmp_path)))
     else:
@@ -235,7 +235,7 @@ def test_text_stays_text(tmp_path: Path, of: str) -> None:
         write_report(str(run_in(tmp_path, result, recorded=not is_failed)))
     page = read(tmp_path)
     assert len(page.scripts) == 2, "plotly and ours"
-    assert not [each for each in page.scripts if each.startswith("alert")]
+    assert not [script for script in page.scripts if script.startswith("alert")]
     assert "<script>alert(1)</script>" in "".join(page.words) or of == "run"
     for name, figure in page.figures.items():
         assert "<script" not in json.dumps(figure), f"{name} would take it for markup"
@@ -291,7 +291,7 @@ def test_rates_and_sums_are_those_of_the_samples(tmp_path: Path) -> None:
     assert (formed["x"], formed["y"]) == ([0.0, 0.1, 0.2, 0.3, 0.3], [0, 0, 30, 50, 50])
 
 
-def test_a_function_is_as_wide_as_its_law_says(tmp_path: Path) -> None:
+def test_flame_widths_follow_the_fitted_growth(tmp_path: Path) -> None:
     write_report(str(profile_in(tmp_path)))
     [icicle] = read(tmp_path).figures["scaling-rank"]["data"]
     by_name = dict(zip(icicle["labels"], icicle["values"], strict=True))
@@ -311,10 +311,10 @@ def test_a_failed_run_is_reported_as_far_as_it_came(tmp_path: Path) -> None:
     text = " ".join(read(tmp_path).words)
     for told in ("deadline of 10 s reached", "rank 7 never started", "run again without"):
         assert told in text
-    assert all(each.next for each in result.missing)
+    assert all(note.next for note in result.missing)
 
 
-def test_what_was_refused_before_it_ran_is_reported(tmp_path: Path) -> None:
+def test_a_run_that_failed_before_it_started_is_reported(tmp_path: Path) -> None:
     save(failure_result("nothing ran", next="something else"), {}, tmp_path)
     assert write_report(str(tmp_path)).sections == ["verdict", "environment"]
     assert "nothing ran" in " ".join(read(tmp_path).words)
@@ -329,7 +329,7 @@ def test_a_profile_that_failed_is_reported(tmp_path: Path) -> None:
     assert result.sections == ["verdict", "flames", "environment"]
 
 
-def test_the_page_may_lie_elsewhere(tmp_path: Path) -> None:
+def test_out_chooses_the_file(tmp_path: Path) -> None:
     """And then it is alone: the directory may be somebody else's."""
     out = tmp_path / "deep" / "page.html"
     directory = profile_in(tmp_path / "profile")
@@ -341,7 +341,7 @@ def test_the_page_may_lie_elsewhere(tmp_path: Path) -> None:
     assert list(out.parent.iterdir()) == [out]
 
 
-def test_a_target_that_was_not_played_is_no_point(tmp_path: Path) -> None:
+def test_an_extrapolated_target_gets_no_marker(tmp_path: Path) -> None:
     """Its bar says so, and a dashed line leads to where it would be."""
     sizes = {"simulated_at_target": False, "kind": "simulated", "resource": "wait"}
     figures = [growing("rank", "bootstrap.delay", "n", 1.0, **sizes)]
@@ -373,7 +373,7 @@ def test_why_there_are_no_flames(
     tmp_path: Path, changes: dict[str, Any], why: str, next: str
 ) -> None:
     (profile_in(tmp_path, **changes) / "samples.json").unlink()
-    missing = {each.what: each for each in write_report(str(tmp_path)).missing}["flames"]
+    missing = {note.what: note for note in write_report(str(tmp_path)).missing}["flames"]
     assert why in missing.why
     assert next in missing.next
 
@@ -394,7 +394,9 @@ def test_why_there_are_no_flames(
         ({"result.json": b'{"schema": "emucoll.doctor/1"}'}, "holds emucoll.doctor/1: expected"),
     ],
 )
-def test_what_is_refused(tmp_path: Path, files: dict[str, bytes] | None, says: str) -> None:
+def test_directories_without_a_result_are_usage_errors(
+    tmp_path: Path, files: dict[str, bytes] | None, says: str
+) -> None:
     directory = tmp_path / "d"
     if files is not None:
         directory.mkdir()
@@ -414,7 +416,7 @@ def test_a_file_is_no_directory(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["recording.npz", "samples.json"])
 @pytest.mark.parametrize("data", [b"", b"PK\x03\x04 cut", b'{"schema": "emucoll.samples/1"'])
-def test_what_is_damaged_is_refused_with_what_makes_it(
+def test_a_damaged_file_is_a_usage_error_that_names_the_command(
     tmp_path: Path, name: str, data: bytes
 ) -> None:
     profile_in(tmp_path)

@@ -54,34 +54,36 @@ def test_every_span_of_every_rank_is_a_slice(recorded: RecordedRun) -> None:
         assert thread.pid == host.descriptor.process.pid == 1_000_000 + rank // 8 * 8
         spans = Counter(
             (
-                recording.names[recording.phase[each]],
-                ns(recording.begin[each]),
-                ns(recording.end[each]),
-                None if (peer := int(recording.peer[each])) == NO_PEER else SERVERS.get(peer, peer),
+                recording.names[recording.phase[index]],
+                ns(recording.begin[index]),
+                ns(recording.end[index]),
+                None
+                if (peer := int(recording.peer[index])) == NO_PEER
+                else SERVERS.get(peer, peer),
             )
-            for each in np.flatnonzero(recording.rank == rank)
+            for index in np.flatnonzero(recording.rank == rank)
         )
         found = [
-            (each.name, each.begin, each.end, each.details.get("peer")) for each in track.slices
+            (span.name, span.begin, span.end, span.details.get("peer")) for span in track.slices
         ]
         assert Counter(found) == spans
-        assert all(each.details["phase"] == each.name for each in track.slices)
+        assert all(span.details["phase"] == span.name for span in track.slices)
 
 
 def test_slices_nest_as_their_names_do(recorded: RecordedRun) -> None:
     trace = loaded(recorded, {0: "rank 0", 9: "rank 9"})
     for name in ("rank 0", "rank 9"):
         slices = trace.named(name).slices
-        names = {each.name for each in slices}
-        nested = [each for each in slices if each.name.rpartition(".")[0] in names]
+        names = {span.name for span in slices}
+        nested = [span for span in slices if span.name.rpartition(".")[0] in names]
         assert len(nested) >= 8
-        assert any(each.begin == each.end for each in nested), "a boundary case is not there"
-        for each in slices:
-            parent = "" if each.parent is None else each.parent.name
-            assert parent == (each.name.rpartition(".")[0] if each in nested else "")
+        assert any(span.begin == span.end for span in nested), "a boundary case is not there"
+        for span in slices:
+            parent = "" if span.parent is None else span.parent.name
+            assert parent == (span.name.rpartition(".")[0] if span in nested else "")
 
 
-def test_the_run_says_what_it_was(recorded: RecordedRun) -> None:
+def test_the_run_slice_is_annotated_with_its_spec(recorded: RecordedRun) -> None:
     whole, formation = loaded(recorded, {0: "rank 0"}).named("run (simulated)").slices
     result = recorded.result
     assert result.formation is not None
@@ -94,7 +96,7 @@ def test_the_run_says_what_it_was(recorded: RecordedRun) -> None:
     assert "out" not in whole.details["spec"]
 
 
-def test_only_what_was_asked_for_and_the_same_again(recorded: RecordedRun) -> None:
+def test_only_chosen_ranks_are_exported_deterministically(recorded: RecordedRun) -> None:
     ranks = {3: "rank 3 (slowest)", 17: "rank 17"}
     first = build_trace(recorded.result, recorded.recording, ranks)
     again = build_trace(recorded.result, recorded.recording, ranks)
@@ -117,26 +119,28 @@ def test_tasks_side_by_side_get_tracks_of_their_own(recorded: RecordedRun) -> No
         served=None,
     )
     trace = Loaded(build_trace(recorded.result, recording, {5: "rank 5"}).data)
-    shape = [(each.name, each.parent and each.parent.name) for each in trace.named("rank 5").slices]
+    shape = [(span.name, span.parent and span.parent.name) for span in trace.named("rank 5").slices]
     assert shape == [("all", None), ("one", "all"), ("other", "all")]
     [beside] = trace.children("rank 5").values()
-    assert [(each.name, each.begin, each.end) for each in beside.slices] == [
+    assert [(span.name, span.begin, span.end) for span in beside.slices] == [
         ("other", ns(2.0), ns(4.0))
     ]
 
 
-def test_what_a_root_did_for_them(recorded: RecordedRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_slices_of_the_chosen_ranks(
+    recorded: RecordedRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """And what took it the longest."""
     monkeypatch.setattr("emucoll.harness.report.perfetto._MAX_LONGEST_SLICES", 1)
     traced = build_trace(recorded.result, recorded.recording, {3: "rank 3", 17: "rank 17"})
     slices = Loaded(traced.data).named("root 0").slices
     assert traced.served == {"root 0": len(slices)}
-    of_them = [(each.details["peer"], each.name) for each in slices]
+    of_them = [(span.details["peer"], span.name) for span in slices]
     assert {(3, "check-in"), (17, "check-in"), (3, "answer"), (17, "answer")} <= set(of_them)
     assert len(slices) in (4, 5)
     served = recorded.recording.served
     assert served is not None
-    assert max(each.end - each.begin for each in slices) == ns((served.end - served.begin).max())
+    assert max(span.end - span.begin for span in slices) == ns((served.end - served.begin).max())
 
 
 def test_counters_are_the_samples(recorded: RecordedRun) -> None:
@@ -155,7 +159,7 @@ def test_counters_are_the_samples(recorded: RecordedRun) -> None:
         "worker 10": ["memory"],
     }
     assert list(counters) == traced.counters["store"]
-    order = [each.descriptor.sibling_order_rank for each in counters.values()]
+    order = [counter.descriptor.sibling_order_rank for counter in counters.values()]
     assert order == [0, 1, 2]
 
     assert counters["requests"].descriptor.counter.unit_name == "requests/s"
@@ -181,14 +185,14 @@ def test_counters_are_the_samples(recorded: RecordedRun) -> None:
 def test_charged_work_is_called_so(recorded: RecordedRun) -> None:
     name = "rest.same_process"
     phases = [
-        structs.replace(each, kind="charged") if each.name == name else each
-        for each in recorded.result.phases
+        structs.replace(phase, kind="charged") if phase.name == name else phase
+        for phase in recorded.result.phases
     ]
     result = structs.replace(recorded.result, phases=phases)
     slices = (
         Loaded(build_trace(result, recorded.recording, {7: "rank 7"}).data).named("rank 7").slices
     )
-    kinds = {each.name: each.details.get("kind") for each in slices}
+    kinds = {span.name: span.details.get("kind") for span in slices}
     assert kinds.pop(name) == "charged"
     assert set(kinds.values()) == {None}
 

@@ -63,17 +63,17 @@ def test_a_projection(tmp_path: Path) -> None:
     assert "Initialization (projected)" in text
     assert NASTY in text
     first, second = page.figures["plan-0"], page.figures["plan-1"]
-    bars = {each["name"]: each["y"] for each in first["data"] if each["type"] == "bar"}
+    bars = {trace["name"]: trace["y"] for trace in first["data"] if trace["type"] == "bar"}
     assert bars == {
         "bootstrap": pytest.approx([2.6, 2.6]),
         "bootstrap.ring": [6.0, 6.0],
         "all else": pytest.approx([1.4, 1.4]),
     }
-    assert "published" in [each["name"] for each in first["data"]]
+    assert "published" in [trace["name"] for trace in first["data"]]
     # One scale for both, with room for the interval, and one legend beside no plot.
     assert first["layout"]["yaxis"]["range"] == second["layout"]["yaxis"]["range"]
     assert first["layout"]["yaxis"]["range"][1] > 15
-    assert not any(each["layout"]["showlegend"] for each in page.figures.values())
+    assert not any(figure["layout"]["showlegend"] for figure in page.figures.values())
 
 
 def test_a_projection_of_nothing(tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ def test_a_projection_of_nothing(tmp_path: Path) -> None:
         ("sweep", {"metric-0", "metric-1"}, "tcpstore ring"),
     ],
 )
-def test_of_the_kept_result_alone(
+def test_the_page_is_rebuilt_from_the_saved_result(
     repository: Path, tmp_path: Path, kept: str, charts: set[str], says: str
 ) -> None:
     """Though the picture that the command drew is gone."""
@@ -98,5 +98,5 @@ def test_of_the_kept_result_alone(
     assert write_report(str(tmp_path)).sections == ["picture", "numbers", "environment"]
     page = read(tmp_path)
     assert page.figures.keys() >= charts
-    assert all(each["data"] for each in page.figures.values())
+    assert all(figure["data"] for figure in page.figures.values())
     assert says in " ".join(page.words)

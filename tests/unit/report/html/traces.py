@@ -80,7 +80,7 @@ class Loaded:
         kinds = ("event_names", "debug_annotation_names", "debug_annotation_string_values")
         for kind in kinds if place == 0 else ():
             entries = getattr(packet.interned_data, kind)
-            texts = {each.iid: each.name if kind != kinds[2] else each.str for each in entries}
+            texts = {entry.iid: entry.name if kind != kinds[2] else entry.str for entry in entries}
             assert len(texts) == len(entries)
             assert 0 not in texts
             self._texts[kind] = texts
@@ -101,7 +101,10 @@ class Loaded:
             track.values.append((at, event.double_counter_value))
         elif event.type == event.TYPE_SLICE_BEGIN:
             name = event.name or self._texts["event_names"][event.name_iid]
-            details = {self._name(each): self._value(each) for each in event.debug_annotations}
+            details = {
+                self._name(annotation): self._value(annotation)
+                for annotation in event.debug_annotations
+            }
             stack.append(Slice(name, at, -1, details, stack[-1] if stack else None))
             track.slices.append(stack[-1])
         else:
@@ -115,9 +118,9 @@ class Loaded:
 
     def _value(self, annotation: Any) -> Any:
         if annotation.dict_entries:
-            return {each.name: self._value(each) for each in annotation.dict_entries}
+            return {entry.name: self._value(entry) for entry in annotation.dict_entries}
         if annotation.array_values:
-            return [self._value(each) for each in annotation.array_values]
+            return [self._value(entry) for entry in annotation.array_values]
         kind = annotation.WhichOneof("value")
         if kind == "string_value_iid":
             return self._texts["debug_annotation_string_values"][

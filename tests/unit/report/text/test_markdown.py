@@ -8,6 +8,7 @@ from markdown_it import MarkdownIt
 
 from emucoll.harness.formatting import printable
 from emucoll.harness.report import markdown
+from emucoll.harness.report.model import Notes, Table
 
 NASTY = st.one_of(
     st.text(),
@@ -43,8 +44,10 @@ def one_line(text: str) -> str:
 @given(st.lists(st.tuples(NASTY, NASTY), min_size=1, max_size=3))
 @example([("a|b\\|c", "<img src=x>"), ("`one", "two`"), ("# x\r\ny", "1. @somebody _all_")])
 def test_a_table_holds_what_was_put_into_it(rows: list[tuple[str, str]]) -> None:
-    read = Cells("\n".join(markdown.table(("one", "two"), rows)))
-    assert [each.strip() for each in read.texts] == [one_line(cell) for row in rows for cell in row]
+    read = Cells(markdown.render_blocks(Table(("one", "two"), rows)))
+    assert [shown.strip() for shown in read.texts] == [
+        one_line(cell) for row in rows for cell in row
+    ]
     assert read.elements == {"table", "thead", "tbody", "tr", "th", "td"}
 
 
@@ -52,16 +55,18 @@ def test_a_table_holds_what_was_put_into_it(rows: list[tuple[str, str]]) -> None
 @given(NASTY, NASTY)
 @example("- # 1. name", "| a |\n|---|\n&lt;")
 def test_an_item_holds_what_was_put_into_it(name: str, text: str) -> None:
-    read = Cells(markdown.item(name, text))
-    assert [each.strip() for each in read.texts] == [f"{one_line(name)}: {one_line(text)}".strip()]
+    read = Cells(markdown.render_blocks(Notes([(name, text)])))
+    assert [shown.strip() for shown in read.texts] == [
+        f"{one_line(name)}: {one_line(text)}".strip()
+    ]
     assert read.elements == {"ul", "li"}
 
 
-def test_what_is_no_markup_stays_readable() -> None:
+def test_plain_text_is_not_escaped() -> None:
     assert markdown.escape_markdown("store.cpu_s of nccl-2.27.7, 64 ranks") == (
         "store.cpu_s of nccl-2.27.7, 64 ranks"
     )
 
 
-def test_nobody_is_called() -> None:
+def test_mentions_notify_nobody() -> None:
     assert "@somebody" not in markdown.escape_markdown("by @somebody")

@@ -5,6 +5,7 @@ import msgspec
 import pytest
 
 from emucoll.harness.report.failure import render_failure
+from emucoll.harness.report.terminal import align
 from emucoll.harness.results.schema import (
     Formation,
     RunError,
@@ -14,7 +15,7 @@ from emucoll.harness.results.schema import (
     WrongBlock,
     failure_result,
 )
-from emucoll.harness.runtime.report import align, render
+from emucoll.harness.runtime.report import render
 from emucoll.harness.spec.run import Spec
 from tests.unit.report.text.results import failed_run, gather, phase, whole_run
 
@@ -24,7 +25,7 @@ GOLDEN = Path(__file__).parent / "golden"
 @pytest.mark.parametrize(
     ("name", "result"), [("run.txt", whole_run()), ("failure.txt", failed_run())]
 )
-def test_the_table_is_as_it_was(name: str, result: RunResult) -> None:
+def test_the_table_matches_the_golden_file(name: str, result: RunResult) -> None:
     assert render(result) == (GOLDEN / name).read_text(encoding="utf-8")
 
 
@@ -32,7 +33,7 @@ def rows(text: str) -> list[list[str]]:
     return [line.split() for line in text.splitlines() if not line.startswith("#")]
 
 
-def test_what_reads_nccl_tests_reads_this() -> None:
+def test_rows_parse_as_nccl_tests_output() -> None:
     text = render(whole_run())
     [row] = rows(text)
     assert row[:9] == [
@@ -109,7 +110,7 @@ def test_phases_lie_beneath_what_they_are_within_and_admission_outside_the_sum()
     ]
 
 
-def test_phases_within_each_other_end() -> None:
+def test_cyclically_nested_phases_terminate() -> None:
     circle = [phase("a", 1.0), phase("a", 1.0, within="a"), phase("b", 1.0, within="b")]
     assert "# a " in render(msgspec.structs.replace(whole_run(), phases=circle))
 
@@ -161,14 +162,14 @@ def test_every_line_but_the_data_is_a_comment_of_100_columns(result: RunResult) 
         assert line == line.rstrip()
 
 
-def test_where_the_result_lies_is_said_last() -> None:
+def test_the_last_line_names_the_result_files() -> None:
     assert render(whole_run()).splitlines()[-1] == (
         "# Result: out/demo/result.json, every rank's times: out/demo/ranks.npz"
     )
     assert "not kept" in render(failed_run()).splitlines()[-1]
 
 
-def test_what_loopback_cannot_tell_is_said() -> None:
+def test_the_loopback_caveat_is_printed() -> None:
     text = " ".join(render(whole_run()).replace("#", " ").split())
     assert "wall time on 2 cores is the sum of all ranks' work, not a cluster's time" in text
     assert "This run was saturated" in text

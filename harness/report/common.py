@@ -1,0 +1,99 @@
+"""Builds what the reports of several commands have in common: warnings, where the result was saved,
+the environment, the inputs and the counted work.
+"""
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from emucoll.harness.formatting import format_bytes, format_count, format_gib, format_seconds
+from emucoll.harness.report.model import Block, Folded, Line, Notes, Section, Table, Text
+from emucoll.harness.results.environment import Environment
+from emucoll.harness.results.saving import is_saved
+from emucoll.harness.results.schema import Document
+from emucoll.harness.results.storage import RESULT_FILE
+from emucoll.harness.results.work import Work
+from emucoll.harness.spec.profiles.inputs import Input
+
+
+def warning_notes(result: Document) -> Notes:
+    """Return the result's warnings, each under its code."""
+    return Notes([(warning.code, warning.text) for warning in result.warnings], "WARNING ")
+
+
+def saved_line(result: Document, out: str | None, *, report: str = "", picture: str = "") -> Line:
+    """Return the line that reports whether the result was saved in the directory `out`. `report`
+    or `picture` is the name of a page that the command saves beside it.
+    """
+    if out is None:
+        with_picture = ", with a picture over n" if picture else ""
+        return Line(f"Result: not kept (--out DIR keeps it{with_picture})")
+    if not is_saved(result):
+        return Line(f"Result: not kept whole in {out}")
+    files = {"Result": RESULT_FILE, "report": report, "picture": picture}
+    paths = (f"{label}: {out.rstrip('/')}/{file}" for label, file in files.items() if file)
+    return Line(", ".join(paths))
+
+
+def describe_environment(environment: Environment) -> str:
+    """Return the software and machine of a run on one line."""
+    parts = [f"emucoll {environment.version}", f"Python {environment.python}", environment.loop]
+    parts += [environment.kernel, f"{environment.cores} cores"]
+    if environment.cpu_model is not None:
+        parts.append(environment.cpu_model)
+    if environment.memory_bytes is not None:
+        parts.append(f"{format_gib(environment.memory_bytes)} of memory")
+    if environment.nofile is not None:
+        parts.append(f"{environment.nofile} descriptors")
+    if environment.load_average is not None:
+        parts.append(f"load {environment.load_average:g} before")
+    return ", ".join(parts)
+
+
+def environment_section(
+    result: Document, caveat: str | None = None, inputs: Sequence[Input] = ()
+) -> Section:
+    """Return a page's last section: warnings, the limits of the numbers (`caveat`), the machine,
+    the inputs of the calculation, and the spec.
+    """
+    warnings = Table(("warning", ""), warning_notes(result).entries, words=2)
+    blocks: list[Block] = [warnings.unless_empty()]
+    if caveat is not None:
+        blocks.append(Text(f"What this cannot tell: {caveat}"))
+    if result.environment is not None:
+        blocks.append(Text(describe_environment(result.environment), "quiet"))
+        if result.environment.command is not None:
+            blocks.append(Text(result.environment.command, "code"))
+    rows = [
+        (entry.name, entry.origin, entry.because, f"{entry.value:g} {entry.unit or ''}".rstrip())
+        for entry in inputs
+    ]
+    blocks.append(Table(("input", "from", "because", "value"), rows, words=3).unless_empty())
+    if result.spec is not None:
+        spec = msgspec.json.format(msgspec.json.encode(result.spec)).decode()
+        blocks.append(Folded("What was asked for, defaults filled in", spec))
+    return Section("environment", "Warnings, limits and environment", blocks)
+
+
+def chart_sections(
+    charts: Sequence[Block], text: str, title: str = "Over the sizes"
+) -> list[Section]:
+    """Return a section with the charts, if there are any, and one with a command's text output."""
+    numbers = Section("numbers", "In numbers", [Text(text, "lines")])
+    return [Section("picture", title, charts), numbers] if charts else [numbers]
+
+
+def work_counts(work: Work) -> tuple[int | None, ...]:
+    """Return the counters of `work`, in the order in which tables show them."""
+    return work.messages, work.bytes, work.connections, work.retries, work.requests, work.syscalls
+
+
+def work_table(work_by_role: Mapping[str, Work | None], caption: str = "Work") -> Table:
+    """Return a page's table of work, with a row for each role whose work was counted."""
+    counters = ("messages", "bytes", "connections", "retries", "requests", "system calls")
+    rows = []
+    for role, work in work_by_role.items():
+        if work is not None:
+            usage = format_seconds(work.cpu_s), format_bytes(work.peak_rss_bytes)
+            rows.append((role, *map(format_count, work_counts(work)), *usage))
+    return Table(("role", *counters, "CPU", "peak memory"), rows, caption=caption)

@@ -1,0 +1,44 @@
+"""Fills the template of an HTML report. The templates hold all markup, style and script."""
+
+from typing import Any
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.formatting import printable_lines
+from emucoll.harness.report.model import Page
+
+
+def render_html(page: Page) -> str:
+    """Return the page as HTML. Raises UsageError if plotly or jinja2 is not installed."""
+    try:
+        from jinja2 import Environment, PackageLoader, StrictUndefined
+        from plotly.offline import get_plotlyjs
+    except ImportError as error:
+        raise UsageError(
+            f"a page needs plotly and jinja2 ({error}); pip install plotly jinja2"
+        ) from None
+    templates = Environment(
+        loader=PackageLoader("emucoll.harness.report.html"),
+        autoescape=True,
+        undefined=StrictUndefined,
+        finalize=_escape_control_characters,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    templates.filters["json"] = _script_safe_json
+    return templates.get_template("page.html").render(
+        page=page, type_name=lambda block: type(block).__name__, plotly=get_plotlyjs()
+    )
+
+
+def _escape_control_characters(value: Any) -> Any:
+    """Return a value that the template is about to print, with control characters escaped."""
+    # Not isinstance: Markup, a subclass of str, is the template's own HTML.
+    return printable_lines(value.expandtabs(4)) if type(value) is str else value
+
+
+def _script_safe_json(value: object) -> str:
+    """Return `value` as JSON in which nothing can end the script element that holds it."""
+    text = msgspec.json.encode(value).decode()
+    return text.replace("<", "\\u003c").replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")

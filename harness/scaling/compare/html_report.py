@@ -1,0 +1,124 @@
+"""Builds the page that shows two runs, A and B, side by side."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import format_metric, format_or_dash
+from emucoll.harness.report import charts
+from emucoll.harness.report.model import Block, Chart, Legend, Missing, Page, Section, Table, Text
+from emucoll.harness.results.environment import environment_differences
+from emucoll.harness.results.metrics import Metric, is_common_metric, metrics_of
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.html_report import verdict_section
+
+_COLOURS = charts.assign_colours(("A", "B"))
+
+
+class Side(NamedTuple):
+    """One of the two runs."""
+
+    result: RunResult
+    source: str
+    """Its directory, or its id and commit in the history."""
+    ranks: Section | Missing
+    """The section about ranks over time, as on the run's own page."""
+
+
+def two_runs_page(a: Side, b: Side) -> Page:
+    """Return a page with both verdicts, the options that differ, and the numbers side by side."""
+    comparisons = (_differences_section, _phases_section, _metrics_section)
+    sections = [_verdicts_section(a, b), *(build(a.result, b.result) for build in comparisons)]
+    return Page("Two runs", [*sections, _rename("A", a.ranks), _rename("B", b.ranks)])
+
+
+def _verdicts_section(a: Side, b: Side) -> Section:
+    """Return the ratio of the total times, then each run's source, verdict and warnings."""
+    blocks: list[Block] = []
+    if a.result.total_s and b.result.total_s and a.result.kind == b.result.kind:
+        ratio = b.result.total_s / a.result.total_s
+        text = f"B took {ratio:.3g} times as long as A ({a.result.kind}, one run each)."
+        blocks.append(Text(text, "lead"))
+    for letter, (result, source, _) in (("A", a), ("B", b)):
+        label = "" if result.spec is None else f"{result.spec.label}, "
+        blocks.append(Legend([(f"{letter}: {label}{source}", _COLOURS[letter])]))
+        blocks += verdict_section(result).blocks
+        blocks += [Text(f"{warning.code}: {warning.text}", "quiet") for warning in result.warnings]
+    return Section("verdict", "Verdicts", blocks)
+
+
+def _differences_section(a: RunResult, b: RunResult) -> Section:
+    """Return the options in which the runs differ, and how their machines differ."""
+    spec_a, spec_b = (msgspec.to_builtins(run.spec) or {} for run in (a, b))
+    rows = [
+        (option, format_or_dash(spec_a.get(option)), format_or_dash(spec_b.get(option)))
+        for option in spec_a | spec_b
+        if option != "out" and spec_a.get(option) != spec_b.get(option)
+    ]
+    blocks = [Table(("option", "A", "B"), rows, words=3).unless_empty() or Text("No option.")]
+    if a.kind != b.kind:
+        blocks.append(Text(f"A is {a.kind} and B {b.kind}: only counts compare.", "bad"))
+    elif differences := environment_differences(a.environment, b.environment):
+        blocks.append(Text(f"The machines differ: {', '.join(differences)}.", "bad"))
+    return Section("differences", "What differs", blocks)
+
+
+def _phases_section(a: RunResult, b: RunResult) -> Section | Missing:
+    """Return each phase's mean time in both runs, as bars and as a table."""
+    means_a, means_b = _phase_means(a), _phase_means(b)
+    names = sorted(means_a | means_b)
+    if not names:
+        return Missing("time", "both runs failed", "mend what the verdicts name")
+    bars = [
+        charts.horizontal_bars(
+            name=f"{letter} ({run.kind})",
+            y=[charts.escape_label(name) for name in names],
+            x=[means[name].value if name in means else None for name in names],
+            marker={"color": _COLOURS[letter]},
+        )
+        for letter, run, means in (("A", a, means_a), ("B", b, means_b))
+    ]
+    figure = charts.figure(bars, "mean seconds", yaxis={"autorange": "reversed"})
+    chart = Chart("phases", figure, 110 + 32 * len(names))
+    return Section("time", "Time by phase", [chart, _ratio_table("phase", names, means_a, means_b)])
+
+
+def _phase_means(run: RunResult) -> dict[str, Metric]:
+    means = [(phase.name, phase.mean_s) for phase in run.phases]
+    return {name: Metric(mean, "s", "time") for name, mean in means if mean is not None}
+
+
+def _metrics_section(a: RunResult, b: RunResult) -> Section:
+    """Return the totals, counts and memory of both runs."""
+    metrics_a, metrics_b = metrics_of(a), metrics_of(b)
+    names = [name for name in metrics_a | metrics_b if is_common_metric(name)]
+    table = _ratio_table("metric", names, metrics_a, metrics_b)
+    note = "Counts are exact. Measured seconds vary: emucoll compare judges sweeps with repeats."
+    return Section("counts", "Totals and work", [table, Text(note, "quiet")])
+
+
+def _ratio_table(
+    heading: str, names: Sequence[str], a: dict[str, Metric], b: dict[str, Metric]
+) -> Table:
+    """Return a row for each name, with its value in A and in B, and their ratio."""
+    rows = []
+    for name in names:
+        in_a, in_b = metrics = a.get(name), b.get(name)
+        values = (metric and format_metric(metric.value, metric.unit) for metric in metrics)
+        ratio = f"{in_b.value / in_a.value:.3g}" if in_a and in_b and in_a.value else None
+        rows.append((name, *values, ratio))
+    return Table((heading, "A", "B", "B ÷ A"), rows)
+
+
+def _rename(letter: str, ranks: Section | Missing) -> Section | Missing:
+    """Put a run's letter into the names of its section and charts, which must be unique."""
+    name = f"ranks-{letter.lower()}"
+    if isinstance(ranks, Missing):
+        return replace(ranks, what=name)
+    blocks = [
+        replace(block, name=f"{name}-{block.name}") if isinstance(block, Chart) else block
+        for block in ranks.blocks
+    ]
+    return Section(name, f"{ranks.title}: {letter}", blocks)

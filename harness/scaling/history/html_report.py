@@ -1,0 +1,43 @@
+"""Builds the page of `emucoll history --out`: a chart over the commits for each series."""
+
+from emucoll.harness.report import charts
+from emucoll.harness.report.common import chart_sections
+from emucoll.harness.report.html.page import render_html
+from emucoll.harness.report.model import Chart, Json, Page
+from emucoll.harness.scaling.history.report import (
+    describe_point,
+    describe_series,
+    name_point,
+    render_history,
+)
+from emucoll.harness.scaling.history.schema import HistoryResult, Point
+
+
+def render_history_page(result: HistoryResult) -> str:
+    """Return the page as HTML, with the most recently run series first."""
+    y_title = f"{result.metric} ({result.unit})" if result.unit else f"{result.metric}"
+    blocks = [
+        Chart(f"series-{number}", _figure(series.points, y_title), 320, describe_series(series))
+        for number, series in enumerate(reversed(result.series))
+    ]
+    sections = chart_sections(blocks, render_history(result), "Over the commits")
+    return render_html(Page(f"History of {result.metric}", sections))
+
+
+def _figure(points: list[Point], y_title: str) -> Json:
+    """Return a line through each commit's median, with bars from its lowest to highest value."""
+    positions = list(range(len(points)))
+    above = [point.high - point.value for point in points]
+    below = [point.value - point.low for point in points]
+    line = charts.scatter(
+        "lines+markers",
+        x=positions,
+        y=[point.value for point in points],
+        error_y={"array": above, "arrayminus": below},
+        line={"color": charts.PALETTE[0]},
+        text=[charts.escape_label(describe_point(point)) for point in points],
+        hovertemplate="%{y:.4g} %{text}<extra></extra>",
+    )
+    names = [charts.escape_label(name_point(point)) for point in points]
+    x_axis, y_axis = {"tickvals": positions, "ticktext": names}, {"rangemode": "tozero"}
+    return charts.figure([line], "commit", charts.escape_label(y_title), xaxis=x_axis, yaxis=y_axis)

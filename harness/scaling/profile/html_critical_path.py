@@ -1,0 +1,126 @@
+"""Builds a page's section about the critical path, of a run or at a profile's target: the chain of
+ranks and servers that all others waited for, from the start until the last rank is done.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from emucoll.errors import UsageError
+from emucoll.harness.formatting import format_seconds
+from emucoll.harness.report import charts
+from emucoll.harness.report.model import Block, Chart, Json, Legend, Missing, Section, Table, Text
+from emucoll.harness.results.forward_compatibility import unknown_names, writer_release
+from emucoll.harness.results.recording import Recording
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.scaling.profile.critical_path import critical_path_of_run
+from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
+
+_MAX_IN_CHART, _MAX_IN_TABLE = 400, 60
+"""The most segments of the path that are shown. The longest are chosen."""
+
+
+def critical_path_to_show(
+    result: RunResult | ProfileResult, recording: Recording | None, command: str
+) -> list[PathSegment] | Missing:
+    """Return a profile's stored critical path, or compute a run's from its recording. If there is
+    none, return why. `command` is how to repeat the run.
+    """
+    if isinstance(result, ProfileResult):
+        advice = "see the profile's warnings, and its error"
+        return result.critical_path or Missing("path", "no target was played", advice)
+    if recording is None or result.spec is None:
+        return Missing("path", "no span was kept", f"{command} keeps them")
+    if unknown := unknown_names(result.spec):
+        why = f"this release of emucoll does not know {' and '.join(unknown)}"
+        return Missing("path", why, f"{writer_release(result)}, which wrote it, shows it")
+    with_full_queue = {word for queue in result.full_queues for word in queue.who.split()}
+    try:
+        path = critical_path_of_run(result.spec, recording, with_full_queue & {"root", "store"})
+    except UsageError as error:  # the user's own plan cannot be imported from this directory
+        return Missing("path", str(error), "go where the run's plan is found")
+    return path or Missing("path", "no rank was in a phase", "emucoll run … --out of one that is")
+
+
+def critical_path_section(result: RunResult | ProfileResult, path: list[PathSegment]) -> Section:
+    """Return the path as one row of bars, coloured by activity, and as tables."""
+    where = "At the target, in virtual time"
+    if isinstance(result, RunResult):
+        kind = "" if result.kind is None else f", as {result.kind}"
+        where = f"From the last rank done back to the start{kind}"
+    seconds = defaultdict[str, float](float)
+    for segment in path:
+        seconds[segment.what] += _duration_s(segment)
+    colours = charts.assign_colours(sorted(seconds, key=lambda activity: -seconds[activity]))
+    legend = [(f"{name}: {format_seconds(seconds[name])}", colours[name]) for name in colours]
+    total_s = path[-1].until_s - path[0].from_s
+    blocks: list[Block] = [
+        Text(f"{where}: whom everybody waited for.", "quiet"),
+        Legend(legend),
+        Chart("path", _path_figure(_longest(path, _MAX_IN_CHART), colours), 150),
+        _entities_table(path, total_s),
+        _segments_table(path, total_s),
+    ]
+    return Section("path", "The critical path", blocks)
+
+
+def _duration_s(segment: PathSegment) -> float:
+    return segment.until_s - segment.from_s
+
+
+def _longest(path: Sequence[PathSegment], count: int) -> list[PathSegment]:
+    """Return the `count` longest segments in the order of time."""
+    longest = sorted(path, key=_duration_s, reverse=True)[:count]
+    return sorted(longest, key=lambda segment: segment.from_s)
+
+
+def _entities_table(path: Sequence[PathSegment], total_s: float) -> Table:
+    """Return the path's time by entity (rank, root, store) and phase, the largest first."""
+    totals = defaultdict[tuple[str, str], float](float)
+    for segment in path:
+        entity = segment.who.partition(" ")[0]  # `rank` of `rank 7`
+        totals[entity, segment.phase] += _duration_s(segment)
+    rows = [
+        (entity, phase, format_seconds(seconds), f"{seconds / total_s:.1%}" if total_s else None)
+        for (entity, phase), seconds in sorted(totals.items(), key=lambda item: -item[1])
+    ]
+    caption = f"Whose time it was, together {format_seconds(total_s)}"
+    return Table(("entity", "phase", "time", "of the whole"), rows, words=2, caption=caption)
+
+
+def _path_figure(path: Sequence[PathSegment], colours: dict[str, str]) -> Json:
+    """Return the path as one row of bars. `colours` maps activities to their colours."""
+    escape = charts.escape_label
+    fills = [colours.get(step.what, charts.OTHER) for step in path]
+    bars = charts.horizontal_bars(
+        base=[step.from_s for step in path],
+        x=[_duration_s(step) for step in path],
+        y=[""] * len(path),
+        text=[f"{escape(step.phase)}<br>{escape(step.who)}" for step in path],
+        textposition="inside",
+        insidetextanchor="middle",
+        textangle=0,
+        constraintext="inside",
+        customdata=[f"{escape(step.what)}, {format_seconds(_duration_s(step))}" for step in path],
+        marker={"color": fills, "line": {"color": "var(--page)", "width": 1}},
+        hovertemplate="%{text}<br>%{customdata}, from %{base:.6g} s<extra></extra>",
+    )
+    return charts.figure(
+        [bars],
+        "seconds",
+        barmode="overlay",
+        margin={"l": 10},
+        yaxis={"visible": False},
+        uniformtext={"mode": "hide", "minsize": 11},
+    )
+
+
+def _segments_table(path: Sequence[PathSegment], total_s: float) -> Table:
+    """Return a table of the longest segments in the order of time."""
+    rows = []
+    for segment in _longest(path, _MAX_IN_TABLE):
+        times = map(format_seconds, (segment.from_s, segment.until_s, _duration_s(segment)))
+        share = f"{_duration_s(segment) / total_s:.1%}" if total_s else None
+        rows.append((segment.who, segment.phase, segment.what, *times, share))
+    caption = f"The {len(rows):,} longest of {len(path):,}" if len(rows) < len(path) else ""
+    head = ("who", "phase", "what", "from", "until", "took", "of the whole")
+    return Table(head, rows, words=3, caption=caption)

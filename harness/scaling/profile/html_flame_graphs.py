@@ -1,0 +1,259 @@
+"""Builds a page's section about CPU: flame graphs of each role as sampled, and as extrapolated to
+the target size.
+
+`export_files` gives the same samples to other programs, as SVG and as speedscope files.
+"""
+
+import msgspec
+
+from emucoll import __version__
+from emucoll.errors import UsageError
+from emucoll.harness.formatting import format_seconds
+from emucoll.harness.report import charts
+from emucoll.harness.report.html.flame_svg import flame_svg
+from emucoll.harness.report.model import Block, Chart, Json, Legend, Missing, Section, Text
+from emucoll.harness.results.analysis.call_tree import (
+    UNKNOWN_GROWTH,
+    Flame,
+    FunctionGrowth,
+    Profile,
+    merge,
+    prune,
+    speedscope,
+    unknown_share,
+)
+from emucoll.harness.results.forward_compatibility import unknown_names
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.storage import FLAMES_SUFFIX, ROLES, SPEEDSCOPE_SUFFIX
+from emucoll.harness.scaling.profile.hot_functions import (
+    counts_for_all_steps,
+    role_cpu_s,
+    seconds_per_sample,
+)
+from emucoll.harness.scaling.profile.samples import RoleSamples, Samples
+from emucoll.harness.scaling.profile.schema import GrowthFigure, ProfileResult
+from emucoll.harness.scaling.profile.spec import ProfileSpec
+
+_ROW_PX = 22
+_MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
+"""The least share of a flame graph's width that is drawn: narrower bars cannot be seen."""
+_PACKAGE_COLOURS = {
+    "emucoll": charts.PALETTE[4],
+    "harness": charts.PALETTE[5],
+    "everything else": charts.OTHER,
+}
+"""The colours of flame graphs by the package that a function is from."""
+_MIN_SAMPLES = 1000
+"""The number of a role's samples below which a function's fitted growth may be due to chance."""
+_NEGLIGIBLE_SHARE = 0.005
+"""The share of samples with unknown growth up to which they are not mentioned."""
+_MAX_EXPONENT = 2.0
+"""The exponent from which on all functions have the last colour of the scale."""
+_UNKNOWN_EXPONENT = -0.4
+"""The place on the colour scale for functions whose exponent is not known."""
+
+
+def flames_section(
+    result: RunResult | ProfileResult, samples: Samples | None, command: str
+) -> Section | Missing:
+    """Return each role's flame graphs, or why there are none. `command` is how to repeat it."""
+    largest = [by_size[-1] for by_size in _samples_by_role(samples).values()]
+    if not largest:
+        return _explain_no_samples(result, command)
+    blocks: list[Block] = []
+    if isinstance(result, ProfileResult) and result.spec is not None:
+        explanation = (
+            "At the target: as wide as a function's own CPU would be there, by the law of that "
+            "function, as a share of its role's; coloured by the exponent with which it, and "
+            f"all that it calls, grows. {_describe_step_limit(result.spec)}"
+        )
+        blocks.append(Text(explanation, "quiet"))
+        for sampled in largest:
+            blocks += _target_blocks(sampled, result.figures, result.spec.target)
+    blocks.append(Text("As sampled, at the largest size:", "quiet"))
+    blocks.append(Legend(list(_PACKAGE_COLOURS.items())))
+    return Section("flames", "Where the CPU goes", [*blocks, *map(_sampled_chart, largest)])
+
+
+def _explain_no_samples(result: RunResult | ProfileResult, command: str) -> Missing:
+    """Return the reason why no stacks were sampled, and what to do about it."""
+    if isinstance(result, RunResult):
+        advice = "emucoll profile … --out DIR samples what each role does"
+        return Missing("flames", "a run is not sampled", advice)
+    for warning in result.warnings:
+        if warning.code == "not-sampled":
+            return Missing("flames", warning.text, f"{command} again after that")
+    if result.spec is not None and not result.spec.sample:
+        return Missing("flames", "it was told not to sample", f"{command} without --no-sample")
+    return Missing("flames", "no stack was sampled (samples.json)", command)
+
+
+def export_files(samples: Samples | None) -> dict[str, bytes]:
+    """Return two files for each role, by name: an SVG flame graph of its largest size, and a
+    speedscope file with all sizes.
+    """
+    files = {}
+    for role, by_size in _samples_by_role(samples).items():
+        profiles = [
+            Profile(f"{role}, {sampled.n:,} ranks", sampled.stacks, _seconds_by_stack(sampled))
+            for sampled in by_size
+        ]
+        document = speedscope(f"emucoll {role}", profiles, f"emucoll {__version__}")
+        flame = _call_tree(by_size[-1], _MIN_SHARE_IN_SVG)
+        cpu = format_seconds(flame.total_s[0])
+        svg = flame_svg(flame, f"{role}, {by_size[-1].n:,} ranks: {cpu} of CPU a bring-up")
+        files[f"{role}{FLAMES_SUFFIX}"] = svg.encode(errors="backslashreplace")
+        files[f"{role}{SPEEDSCOPE_SUFFIX}"] = msgspec.json.encode(document)
+    return files
+
+
+def _samples_by_role(samples: Samples | None) -> dict[str, list[RoleSamples]]:
+    """Return each role's samples by ascending size. Roles idle at the largest size are left out."""
+    by_size = sorted([] if samples is None else samples.sampled, key=lambda sampled: sampled.n)
+    by_role = {role: [sampled for sampled in by_size if sampled.role == role] for role in ROLES}
+    return {role: sizes for role, sizes in by_role.items() if sizes and any(sizes[-1].counts)}
+
+
+def _describe_step_limit(spec: ProfileSpec) -> str:
+    """Return a note if only the first steps of the AllGathers were run, else ""."""
+    if unknown_names(spec):  # a newer release wrote the spec
+        return ""
+    try:
+        steps = spec.real_run_spec(max(spec.n)).steps
+    except UsageError:  # the user's own plan or cluster cannot be found from this directory
+        return ""
+    return "" if steps is None else f"What AllGathers call counts for all steps; {steps} were run."
+
+
+def _seconds_by_stack(sampled: RoleSamples) -> list[float]:
+    """Return the CPU seconds of each stack in one bring-up, all processes of the role together."""
+    sample_s = sampled.every_s / max(1, sampled.bring_ups)
+    return [count * sample_s for count in sampled.counts]
+
+
+def _call_tree(sampled: RoleSamples, min_share: float) -> Flame:
+    """Merge a role's stacks into a call tree, without calls below `min_share` of the whole."""
+    return prune(merge(sampled.role, sampled.stacks, _seconds_by_stack(sampled)), min_share)
+
+
+def _sampled_chart(sampled: RoleSamples) -> Chart:
+    """Return a flame graph of a role's samples as they were taken, coloured by package."""
+    flame = _call_tree(sampled, _MIN_SHARE_ON_PAGE)
+    colours = [_PACKAGE_COLOURS[_package(function)] for function in flame.names]
+    caption = f"{sampled.role}: {sum(sampled.counts):,} samples at {sampled.n:,} ranks"
+    return _flame_chart(f"flame-{sampled.role}", flame, {"colors": colours}, caption)
+
+
+def _package(function: str) -> str:
+    """Return the key in `_PACKAGE_COLOURS` of a function that is named as `name (file:line)`."""
+    _, _, file = function.rpartition(" (")
+    parts = file.replace("\\", "/").split("/")
+    return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), "everything else")
+
+
+def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: int) -> list[Block]:
+    """Return a flame graph of one rank's or one server's CPU, extrapolated from `sampled` to
+    `target` ranks, followed by notes on its limits.
+    """
+    role = sampled.role
+    growth = _growth_by_function(role, sampled.n, figures)
+    if not growth:
+        return [Text(f"{role}: no law is known of any of its functions.", "quiet")]
+    counts = counts_for_all_steps(sampled)
+    seconds = [count * seconds_per_sample(sampled) for count in counts]
+    default_growth, assumption = UNKNOWN_GROWTH, f"they are as wide as at {sampled.n:,} ranks"
+    if (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
+        measured_s, at_target_s = role_cpu
+        default_growth = FunctionGrowth(at_target_s / measured_s, None)
+        assumption = f"they are taken to grow as all CPU of {role} does"
+        # The role's total is known more exactly than the sum of its functions, so scale to it.
+        unscaled = merge(role, sampled.stacks, seconds, growth, default_growth)
+        seconds = [stack_s * (at_target_s / unscaled.total_s[0]) for stack_s in seconds]
+    flame = prune(merge(role, sampled.stacks, seconds, growth, default_growth), _MIN_SHARE_ON_PAGE)
+    owner = f"one {role}" if role == "rank" or sampled.roots > 1 else f"the {role}"
+    caption = (
+        f"{role} at {target:,} ranks: {format_seconds(flame.total_s[0])} of CPU of {owner}, by the "
+        f"laws of its functions ({sum(sampled.counts):,} samples at {sampled.n:,} ranks)"
+    )
+    blocks: list[Block] = [
+        _flame_chart(f"scaling-{role}", flame, _exponent_colours(flame), caption)
+    ]
+    if sum(sampled.counts) < _MIN_SAMPLES:
+        note = f"So few samples tell little of how a function of {role} grows: see its exponent's"
+        blocks.append(Text(f"{note} range under All figures before you believe a width.", "quiet"))
+    if (unknown := unknown_share(sampled.stacks, counts, growth)) > _NEGLIGIBLE_SHARE:
+        note = f"{unknown:.0%} of the samples of {role} are in functions of which no law is known"
+        blocks.append(Text(f"{note}: {assumption}.", "quiet"))
+    return blocks
+
+
+def _exponent_colours(flame: Flame) -> Json:
+    """Return a plotly marker that colours each bar by its growth exponent. The scale begins at 0;
+    a grey strip below it is for functions whose exponent is not known.
+    """
+    # Positions on a colour scale run from 0 (cmin) to 1 (cmax).
+    zero = -_UNKNOWN_EXPONENT / (_MAX_EXPONENT - _UNKNOWN_EXPONENT)
+    unknown_strip = [[0, charts.OTHER], [zero, charts.OTHER]]
+    gradient = [[zero, "var(--low)"], [(1 + zero) / 2, "var(--middle)"], [1, "var(--high)"]]
+    exponents = [
+        _UNKNOWN_EXPONENT if value is None else max(0.0, value) for value in flame.exponents
+    ]
+    return {
+        "colors": exponents,
+        "cmin": _UNKNOWN_EXPONENT,
+        "cmax": _MAX_EXPONENT,
+        "colorscale": unknown_strip + gradient,
+        "showscale": True,
+        "colorbar": {
+            "title": {"text": "exponent", "side": "right"},
+            "thickness": 12,
+            "outlinewidth": 0,
+            "tickvals": [_UNKNOWN_EXPONENT / 2, 0, 1, _MAX_EXPONENT],
+            "ticktext": ["not known", "0", "1", "2 or more"],
+        },
+    }
+
+
+def _growth_by_function(
+    role: str, n: int, figures: list[GrowthFigure]
+) -> dict[str, FunctionGrowth]:
+    """Return how the CPU time of each of a role's functions grows from `n` ranks to the target."""
+    growth = {}
+    for figure in figures:
+        if figure.function is None or figure.entity != role or figure.at_target is None:
+            continue
+        if (measured := figure.at(n) or 0.0) > 0:
+            growth[figure.function] = FunctionGrowth(figure.at_target / measured, figure.exponent)
+    return growth
+
+
+def _flame_chart(name: str, flame: Flame, marker: Json, caption: str) -> Chart:
+    """Return a call tree as a flame graph with its root on top. `marker` colours its bars."""
+    root_s = flame.total_s[0] or 1.0
+    hover_texts = [
+        f"{format_seconds(total_s)}, {total_s / root_s:.1%}; itself {format_seconds(self_s)}"
+        + ("" if exponent is None else f"; exponent {exponent:.2f}")
+        for total_s, self_s, exponent in zip(
+            flame.total_s, flame.own_s, flame.exponents, strict=True
+        )
+    ]
+    trace = {
+        "type": "icicle",
+        "ids": [str(node) for node in range(len(flame.names))],
+        "labels": [charts.escape_label(function) for function in flame.names],
+        "parents": ["" if parent < 0 else str(parent) for parent in flame.parents],
+        "values": flame.total_s,
+        "branchvalues": "total",
+        "tiling": {"orientation": "v", "pad": 1},
+        "pathbar": {"visible": False},
+        "leaf": {"opacity": 1},
+        "marker": {**marker, "line": {"width": 0}},
+        "customdata": hover_texts,
+        "textinfo": "label",
+        "textposition": "middle left",
+        "hovertemplate": "%{label}<br>%{customdata}<extra></extra>",
+    }
+    margin = {"l": 0, "r": 0, "t": 4, "b": 4}
+    figure = charts.figure([trace], margin=margin, uniformtext={"mode": "hide", "minsize": 10})
+    height_px = max(180, 30 + _ROW_PX * (1 + max(flame.depths)))
+    return Chart(name, figure | charts.NO_TOOLBAR, height_px, caption)

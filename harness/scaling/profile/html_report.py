@@ -1,0 +1,245 @@
+"""Builds the first sections of a profile's page: the verdict, the initialization time by phase over
+the sizes, every series with its extrapolation to the target, and the findings.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from emucoll.harness.formatting import format_metric, format_seconds
+from emucoll.harness.report import charts
+from emucoll.harness.report.failure import failure_blocks
+from emucoll.harness.report.model import Block, Chart, Json, Missing, Section, Table, Text
+from emucoll.harness.results.analysis.growth_curve import curve
+from emucoll.harness.scaling.profile.report import (
+    format_exponent,
+    format_growth,
+    is_target_simulated,
+    largest_first,
+)
+from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
+
+_MAX_SERIES, _MAX_VISIBLE = 20, 12
+"""The most series of a chart, and how many of them are visible until the reader clicks on more."""
+_MIN_SHARE_COLOURED = 0.005
+"""The least share of the time at the largest size for which a phase gets a colour of its own."""
+_WIDE_RATIO = 1e4
+"""The ratio of a chart's largest to its least value above which only powers of ten get ticks."""
+_CHARTS = {
+    "s": ("growth-seconds", "seconds", "Seconds of one rank or server"),
+    "B": ("growth-bytes", "bytes", "Bytes of all ranks, or of a server"),
+    "": (
+        "growth-counts",
+        "number",
+        "Messages, connections and requests, of all ranks or of a server",
+    ),
+}
+"""For each unit, its chart's name, y axis title and caption."""
+
+
+def profile_verdict_section(result: ProfileResult) -> Section:
+    """Return a profile's first section: the bottleneck, the time at the target, and any failure."""
+    blocks: list[Block] = []
+    if result.verdict is not None:
+        blocks.append(Text(result.verdict.text, "lead"))
+    if result.fastest_growing is not None:
+        blocks.append(Text(f"Fastest growing: {result.fastest_growing.text}"))
+    if result.total_at_target_s is not None and result.spec is not None:
+        time = format_seconds(result.whole_at_target_s or result.total_at_target_s)
+        is_simulated = is_target_simulated(result)
+        method = "in virtual time" if is_simulated else "carried on from smaller sizes, not played"
+        cluster = "" if result.cluster is None else f" on: {result.cluster}"
+        blocks.append(Text(f"{result.spec.target:,} ranks take {time} ({method}){cluster}"))
+    return Section("verdict", "Verdict", blocks + failure_blocks(result))
+
+
+def growth_section(result: ProfileResult, command: str) -> Section | Missing:
+    """Return charts and tables of how each figure grows. `command` is how to repeat the profile."""
+    if result.spec is None or not result.figures:
+        return Missing.after_failure("time", "the profile ended before it had figures", command)
+    target = result.spec.target
+    phases = [figure for figure in result.figures if figure.function is None]
+    blocks = [_stacked_phases_chart(phases, target)]
+    for unit in _CHARTS:
+        if series := [figure for figure in phases if figure.unit == unit and any(figure.values)]:
+            blocks.append(_growth_chart(unit, largest_first(series)[:_MAX_SERIES], target))
+    blocks.append(_findings_table(result.findings).unless_empty())
+    blocks.append(_figures_table(result.figures, (min(result.spec.n), max(result.spec.n))))
+    return Section("time", "What grows, and to what", blocks)
+
+
+def _stacked_phases_chart(figures: Sequence[GrowthFigure], target: int) -> Block:
+    """Return a bar for each size, stacked from the simulated seconds of the phases on the critical
+    path. Small phases are merged.
+    """
+    phases = [figure for figure in figures if figure.kind == "simulated" and figure.unit == "s"]
+    if not phases:
+        return Text("Virtual time told nothing: there is no time to stack.", "quiet")
+    sizes = _sizes_with_target(phases, target)
+    seconds = {_series_name(phase): _values_by_size(phase, target) for phase in phases}
+    at_largest = {name: by_size.get(sizes[-1], 0.0) for name, by_size in seconds.items()}
+    names = sorted(at_largest, key=lambda name: -at_largest[name])
+    min_s = _MIN_SHARE_COLOURED * sum(at_largest.values())
+    colours = charts.assign_colours([name for name in names if at_largest[name] >= min_s])
+    if rest := [name for name in names if name not in colours]:
+        seconds["all else"] = {n: sum(seconds[name].get(n, 0.0) for name in rest) for n in sizes}
+        colours["all else"] = charts.OTHER
+    labels = [f"{n:,}" for n in sizes]
+    if not any(phase.simulated_at_target for phase in phases):
+        labels[-1] += ", carried on"
+    bars = [
+        {
+            "type": "bar",
+            "name": name,
+            "x": labels,
+            "y": [seconds[name].get(n) for n in sizes],
+            "customdata": [format_seconds(seconds[name].get(n)) for n in sizes],  # y may be a share
+            "marker": {"color": colour},
+            "hovertemplate": "%{x} ranks: %{customdata}<extra>%{fullData.name}</extra>",
+        }
+        for name, colour in colours.items()
+    ]
+    buttons = {
+        "seconds": {"barnorm": "", "yaxis.title.text": "seconds"},
+        "shares": {"barnorm": "percent", "yaxis.title.text": "% of the whole"},
+    }
+    figure = charts.figure(
+        bars,
+        "ranks",
+        "seconds",
+        barmode="stack",
+        xaxis={"type": "category"},
+        legend={"traceorder": "reversed"},
+        updatemenus=[_button_row(buttons)],
+        margin={"t": 50},
+    )
+    caption = "Init time by phase, in virtual time along the critical path"
+    return Chart("stacked", figure, 430, caption)
+
+
+def _sizes_with_target(figures: Sequence[GrowthFigure], target: int) -> list[int]:
+    return sorted({n for figure in figures for n in figure.sizes} | {target})
+
+
+def _values_by_size(figure: GrowthFigure, target: int) -> dict[int, float]:
+    """Return a figure's values by number of ranks, including the one at the target."""
+    by_size = dict(zip(figure.sizes, figure.values, strict=True))
+    if figure.at_target is not None:
+        by_size.setdefault(target, figure.at_target)
+    return by_size
+
+
+def _button_row(changes_by_label: Mapping[str, Json]) -> Json:
+    """Return a plotly menu: a row of buttons, each of which makes its changes to the layout."""
+    buttons = [
+        {"label": label, "method": "relayout", "args": [changes]}
+        for label, changes in changes_by_label.items()
+    ]
+    position = {"direction": "right", "x": 0, "xanchor": "left", "y": 1.02, "yanchor": "bottom"}
+    colours = {"bgcolor": charts.PANEL, "bordercolor": charts.GRID}
+    style = {"showactive": False, **colours, "font": {"color": charts.TEXT, "size": 11}}
+    return {"type": "buttons", **position, **style, "buttons": buttons}
+
+
+def _growth_chart(unit: str, series: Sequence[GrowthFigure], target: int) -> Chart:
+    """Return a log-log chart of figures that have the same unit, over the number of ranks."""
+    name, y_title, caption = _CHARTS[unit]
+    traces = [
+        trace for index, figure in enumerate(series) for trace in _traces(figure, index, target)
+    ]
+    values = [value for figure in series for value in (*figure.values, figure.at_target or 0)]
+    is_wide = max(values) > _WIDE_RATIO * min(value for value in values if value > 0)
+    # On a log axis, plotly's dtick 1 labels powers of ten, and "D2" also their 2- and 5-fold.
+    dtick = 1 if unit == "s" or is_wide else "D2"
+    tick_format = {"exponentformat": "power"} if unit == "s" else {"tickformat": "~s"}
+    keys = ("xaxis.type", "xaxis.tickmode", "yaxis.type", "yaxis.tickmode", "yaxis.dtick")
+    buttons: Json = {
+        "log–log": dict(zip(keys, ("log", "array", "log", "linear", dtick), strict=True)),
+        "linear": dict(zip(keys, ("linear", "auto", "linear", "auto", None), strict=True)),
+    }
+    sizes = _sizes_with_target(series, target)
+    chart = charts.figure(
+        traces,
+        "ranks",
+        y_title,
+        xaxis={"type": "log", "tickmode": "array", "tickvals": sizes, "tickformat": ",d"},
+        yaxis={"type": "log", "dtick": dtick, **tick_format},
+        updatemenus=[_button_row(buttons)],
+        margin={"t": 50},
+        shapes=[charts.vertical_line(target)],
+    )
+    caption += ": points were run here (filled) or played (open), dashed lines are laws"
+    return Chart(name, chart, max(380, 130 + 19 * len(series)), caption)
+
+
+def _traces(figure: GrowthFigure, index: int, target: int) -> list[Json]:
+    """Return the traces of a chart's series number `index`: its points, and if possible a dashed
+    line along its fitted growth, from the largest size below the target to the target.
+    """
+    colour = charts.cycle_colour(index)
+    value = charts.hover_template("bytes" if figure.unit == "B" else figure.unit)
+    shared = {
+        "hovertemplate": f"%{{x:,.0f}} ranks: {value}<extra>%{{fullData.name}}</extra>",
+        "legendgroup": str(index),
+        "visible": True if index < _MAX_VISIBLE else "legendonly",
+    }
+    points = list(zip(figure.sizes, figure.values, strict=True))
+    symbol = "diamond-open" if figure.kind == "simulated" else "circle"
+    markers = charts.scatter(
+        "lines+markers" if figure.simulated_at_target else "markers",
+        name=f"{_series_name(figure)}, {figure.resource} {figure.kind}",
+        x=[n for n, value in points if value > 0],  # a log axis cannot show 0
+        y=[value for _, value in points if value > 0],
+        marker={"color": colour, "symbol": symbol, "size": 8},
+        line={"color": colour, "width": 1},
+    )
+    below_target = [(n, value) for n, value in points if n < target]
+    line = None
+    if below_target and figure.at_target is not None:
+        line = curve(figure.law, below_target[-1], (target, figure.at_target))
+    if line is None:
+        return [markers | shared]
+    x, y = line
+    exponent = "" if figure.exponent is None else f", exponent {format_exponent(figure)}"
+    name = f"{_series_name(figure)}: {charts.escape_label(figure.law)}{exponent}"
+    style = {"color": colour, "dash": "dash", "width": 1.5}
+    dashed = charts.scatter("lines", name=name, showlegend=False, x=x, y=y, line=style)
+    return [markers | shared, dashed | shared]
+
+
+def _series_name(figure: GrowthFigure) -> str:
+    return charts.escape_label(f"{figure.entity} {figure.phase}")
+
+
+def _findings_table(findings: Sequence[Finding]) -> Table:
+    """Return a row for each finding: how it grows, how to avoid it, and its size at the target."""
+    head = ["who", "phase", "of", "law", "kind", "where, and what avoids it", "exponent"]
+    head += ["at the target", "share there"]
+    rows = []
+    for finding in findings:
+        subject = finding.entity, finding.phase, finding.resource
+        advice = " · ".join(filter(None, (finding.location, finding.known_fix))) or None
+        growth = format_growth(finding), finding.kind, advice, format_exponent(finding)
+        amount = format_metric(finding.at_target, UNITS.get(finding.resource, ""))
+        rows.append((*subject, *growth, amount, _format_shares(finding)))
+    return Table(head, rows, words=6, caption="Findings, the worst at the target first")
+
+
+def _format_shares(finding: Finding) -> str | None:
+    """Return the share at the target, or one for each complexity if several fit equally well."""
+    if by_growth := finding.shares_by_law:
+        return " or ".join(f"{share:.1%} as {growth}" for growth, share in by_growth.items())
+    return None if finding.share_at_target is None else f"{finding.share_at_target:.1%}"
+
+
+def _figures_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Table:
+    """Return all figures, including functions, with their values at `sizes` and at the target."""
+    head = ["who", "phase or function", "of", "law", "kind", "exponent"]
+    head += [*(f"at {n:,}" for n in sizes), "at the target"]
+    rows = []
+    for figure in figures:
+        if figure.values:
+            subject = figure.entity, figure.function or figure.phase, figure.resource
+            growth = format_growth(figure), figure.kind, format_exponent(figure)
+            values = (*map(figure.at, sizes), figure.at_target)
+            amounts = (format_metric(value, UNITS.get(figure.resource, "")) for value in values)
+            rows.append((*subject, *growth, *amounts))
+    return Table(head, rows, words=5, caption="All figures", is_folded=True)
