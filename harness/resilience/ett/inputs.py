@@ -35,14 +35,17 @@ ValuePicker: TypeAlias = Callable[[Value], float]
 
 @dataclass(kw_only=True)
 class Inputs:
-    """All numbers that the model needs. Times are in seconds."""
+    """All numbers that the model needs, and their sources. Times are in seconds."""
 
+    spec: EttSpec
+    profile_values: Mapping[str, Value]
+    """The values of the profile by key; empty without a profile."""
     sizes: tuple[int, ...]
     """The numbers of GPUs to calculate for."""
     gpus_per_node: int
     per_1000_node_days: float
     """The failure rate: failures per 1,000 node-days."""
-    counted: int | None
+    observed_failures: int | None
     """The number of observed failures that the rate was calculated from; None if the rate itself
     was given.
     """
@@ -79,43 +82,43 @@ def nominal_value(value: Value) -> float:
     return value.value
 
 
+@dataclass
 class _InputSources:
     """Looks up the model's inputs in the options, a measured job, the profile and the defaults, in
     this order, and records where each value was found.
     """
 
-    def __init__(
-        self, profile: Profile | None, pick: ValuePicker, measured: Mapping[str, float], where: str
-    ) -> None:
-        self._measured = measured
-        self._where = where
-        self._values: Mapping[str, Value] = {} if profile is None else profile.values
-        self._pick = pick
-        self.listed: list[Input] = []
+    profile_values: Mapping[str, Value]
+    pick: ValuePicker
+    measured: Mapping[str, float]
+    measured_source: str
+    """Where the measured values come from, in words."""
+    listed: list[Input] = field(default_factory=list)
 
     def __contains__(self, key: str) -> bool:
-        return key in self._values
+        """Return whether the profile has this key."""
+        return key in self.profile_values
 
     def value(
-        self, key: str, flag: str, given: float | None, default: float, unit: str | None = "s"
+        self, key: str, flag: str, given: float | None, default: float = 0.0, unit: str | None = "s"
     ) -> float:
         """Return the value of `key` from the first source that has it, and record it. `given` is
         the value of the option `flag`, or None.
         """
         if given is not None:
             return self.record(key, given, unit, "flag", flag)
-        if key in self._measured:
-            return self.record(key, self._measured[key], unit, "measured", self._where)
-        if key in self._values:
+        if key in self.measured:
+            return self.record(key, self.measured[key], unit, "measured", self.measured_source)
+        if key in self.profile_values:
             return self.from_profile(key, unit)
         return self.record(key, default, unit, "default", "neither flag nor profile gives it")
 
     def from_profile(self, key: str, unit: str | None = "s") -> float:
         """Return the profile's value of `key`, and record it."""
-        value = self._values[key]
+        value = self.profile_values[key]
         because = f"assumption: {value.why}" if value.source is None else value.why
         bounds = (value.low, value.high) if value.low < value.high else (None, None)
-        return self.record(key, self._pick(value), unit, "profile", because, bounds)
+        return self.record(key, self.pick(value), unit, "profile", because, bounds)
 
     def record(
         self,
@@ -142,71 +145,79 @@ def make_inputs(
     """Return all numbers that the model needs. `pick` chooses a number from each profile value.
     Raises UsageError if the inputs exclude each other or are out of bounds.
     """
+    profile_values = {} if profile is None else profile.values
     job = None if spec.recovery is None else read_recovery(spec.recovery)
-    measured, where = {}, ""
+    measured, measured_source = {}, ""
     if job is not None:
-        measured = _measured_inputs(job, profile)
-        where = f"mean of {pluralize(job.failures, 'failure')} in {spec.recovery}"
-    sources = _InputSources(profile, pick, measured, where)
-    sizes = spec.n
-    if not sizes:
-        if "n" not in sources:
-            raise UsageError(
-                f"-n is missing, and profile {spec.profile} has no n: expected numbers of GPUs, as "
-                "in -n 16384,98304"
-            )
-        sizes = (int(sources.from_profile("n", "GPUs")),)
-    gpus = int(
-        sources.value(
-            "gpus_per_node", "--gpus-per-node", spec.gpus_per_node, DEFAULT_GPUS_PER_NODE, None
+        measured = _measured_inputs(job, profile_values)
+        measured_source = f"mean of {pluralize(job.failures, 'failure')} in {spec.recovery}"
+    sources = _InputSources(profile_values, pick, measured, measured_source)
+    # The report lists the inputs in the order in which they are looked up.
+    lookup = sources.value
+    if not spec.n and "n" not in sources:
+        raise UsageError(
+            f"-n is missing, and profile {spec.profile} has no n: expected numbers of GPUs, as in "
+            "-n 16384,98304"
         )
+    sizes = spec.n or (int(sources.from_profile("n", "GPUs")),)
+    gpus_per_node = int(
+        lookup("gpus_per_node", "--gpus-per-node", spec.gpus_per_node, DEFAULT_GPUS_PER_NODE, None)
     )
-    rate, counted = _choose_rate(spec, sources, gpus)
-    write, period = _choose_write_time(spec, sources)
+    rate, observed_failures = _choose_rate(spec, sources, gpus_per_node)
+    write_time_s, period_s = _choose_write_time(spec, sources)
     inputs = Inputs(
+        spec=spec,
+        profile_values=profile_values,
         sizes=sizes,
-        gpus_per_node=gpus,
+        gpus_per_node=gpus_per_node,
         per_1000_node_days=rate,
-        counted=counted,
-        write_s=write,
-        shortest_period_s=period,
-        interval_s=_choose_interval(spec, sources, write),
-        detection_s=sources.value("recovery.detection", "--detection", spec.detection_s, 0.0),
-        restart_s=sources.value("recovery.restart", "--restart", spec.restart_s, 0.0),
-        init_s=0.0 if spec.plan else sources.value("recovery.init", "--init", spec.init_s, 0.0),
-        stall_s=sources.value("isolation.stall", "--stall", spec.stall_s, 0.0),
-        confined_share=sources.value(
+        observed_failures=observed_failures,
+        write_s=write_time_s,
+        shortest_period_s=period_s,
+        interval_s=_choose_interval(spec, sources, write_time_s),
+        detection_s=lookup("recovery.detection", "--detection", spec.detection_s),
+        restart_s=lookup("recovery.restart", "--restart", spec.restart_s),
+        init_s=0.0 if spec.plan else lookup("recovery.init", "--init", spec.init_s),
+        stall_s=lookup("isolation.stall", "--stall", spec.stall_s),
+        confined_share=lookup(
             "isolation.confined_share", "--confined-share", spec.confined_share, 1.0, None
         ),
-        replicas=int(
-            sources.value("replicas", "--isolation", spec.isolation, DEFAULT_REPLICAS, None)
-        ),
-        job_length_s=sources.value(
-            "job_length", "--job-length", spec.job_length_s, DEFAULT_JOB_LENGTH_S
-        ),
+        replicas=int(lookup("replicas", "--isolation", spec.isolation, DEFAULT_REPLICAS, None)),
+        job_length_s=lookup("job_length", "--job-length", spec.job_length_s, DEFAULT_JOB_LENGTH_S),
         listed=sources.listed,
     )
-    if spec.isolation is not None or spec.recovery is not None:
+    if spec.isolation is not None or job is not None:
         inputs.isolation = inputs.replicas
-    if job is not None and spec.recovery is not None:
-        inputs.out_s = sources.record(
-            "isolation.out", measured["isolation.out"], "s", "measured", where
-        )
+    if job is not None:
+        out_s = measured["isolation.out"]
+        inputs.out_s = sources.record("isolation.out", out_s, "s", "measured", measured_source)
         if spares := job.recovery.isolation.spares:
-            inputs.spares = int(sources.record("spares", spares, None, "measured", where))
-        inputs.warnings = [*job.warnings, _describe_replacements(inputs, profile, spec.recovery)]
-    for each in inputs.listed:
-        if each.unit == "s" and each.value > MAX_TIME_S:
-            raise UsageError(f"{each.name} is {each.value:g} s: expected at most {MAX_TIME_S:g} s")
-    _check_replicas(inputs.isolation, sizes)
+            inputs.spares = int(sources.record("spares", spares, None, "measured", measured_source))
+        inputs.warnings = [*job.warnings, _describe_replacements(inputs)]
+    _check_inputs(inputs)
     return inputs
 
 
-def _measured_inputs(job: MeasuredJob, profile: Profile | None) -> dict[str, float]:
+def _check_inputs(inputs: Inputs) -> None:
+    """Raise UsageError if a time is too long, or a size has fewer GPUs than there are replicas."""
+    for entry in inputs.listed:
+        if entry.unit == "s" and entry.value > MAX_TIME_S:
+            raise UsageError(
+                f"{entry.name} is {entry.value:g} s: expected at most {MAX_TIME_S:g} s"
+            )
+    for n in inputs.sizes:
+        if inputs.isolation is not None and n < inputs.isolation:
+            raise UsageError(
+                f"--isolation is {inputs.isolation}: {n} GPUs cannot be so many replicas, expected "
+                f"at most {n}"
+            )
+
+
+def _measured_inputs(job: MeasuredJob, profile_values: Mapping[str, Value]) -> dict[str, float]:
     """Return the inputs that a fault-tolerant job has measured, by name.
 
-    It has measured isolation only. How long the whole job takes to restart is another matter, for
-    which a replica's return stands in if the profile does not know better.
+    It has measured isolation only, and not how long the whole job takes to restart. The time that a
+    replica took to return stands in for that, unless the profile has a restart time.
     """
     isolation = job.recovery.isolation
     assert isolation.measured_out_s is not None
@@ -215,16 +226,15 @@ def _measured_inputs(job: MeasuredJob, profile: Profile | None) -> dict[str, flo
         "isolation.out": isolation.measured_out_s,
         "replicas": float(isolation.replicas),
     }
-    if profile is None or "recovery.restart" not in profile.values:
+    if "recovery.restart" not in profile_values:
         values["recovery.restart"] = job.recovery.restart_s
     return values
 
 
-def _describe_replacements(inputs: Inputs, profile: Profile | None, directory: str) -> RunWarning:
-    """Return the warning that says which inputs a measured job has replaced, and which not."""
-    assumed = {} if profile is None else profile.values
+def _describe_replacements(inputs: Inputs) -> RunWarning:
+    """Return the warning that lists which inputs a measured job has replaced, and which not."""
+    assumed, directory = inputs.profile_values, inputs.spec.recovery
     measured = {entry.name: entry.value for entry in inputs.listed if entry.origin == "measured"}
-    whole_s = inputs.detection_s + inputs.restart_s + inputs.init_s
     changes = [
         f"{name} {assumed[name].value:.4g} -> {measured[name]:.4g}{unit}"
         for name, unit in (("isolation.stall", " s"), ("replicas", ""))
@@ -239,23 +249,14 @@ def _describe_replacements(inputs: Inputs, profile: Profile | None, directory: s
         if changes:
             text += f". It replaces the profile's {', '.join(changes)}"
         return RunWarning(code="recovery-replaces", text=text)
-    changes.append(f"the time that a replica is out {whole_s:.4g} -> {inputs.out_s:.4g} s")
+    downtime_s = inputs.detection_s + inputs.restart_s + inputs.init_s
+    changes.append(f"the time that a replica is out {downtime_s:.4g} -> {inputs.out_s:.4g} s")
     text = (
         f"the job in {directory} replaces {', '.join(changes)}. Detection, restart and "
         "initialization still hold for failures that stop the whole job, and without isolation. A "
         "job of another size or step time than yours recovers in another time"
     )
     return RunWarning(code="recovery-replaces", text=text)
-
-
-def _check_replicas(replicas: int | None, sizes: tuple[int, ...]) -> None:
-    """Raise UsageError if a size has fewer GPUs than there are replicas."""
-    for n in sizes:
-        if replicas is not None and n < replicas:
-            raise UsageError(
-                f"--isolation is {replicas}: {n} GPUs cannot be so many replicas, expected "
-                f"at most {n}"
-            )
 
 
 def _choose_rate(
@@ -270,17 +271,19 @@ def _choose_rate(
     if given is not None or not (count_key in sources or mtbf_key in sources):
         return sources.value(key, "--failures-per-1000-node-days", given, 0.0, unit), None
     nodes = nodes_of(int(sources.from_profile("n", "GPUs")), gpus_per_node)
-    counted = None
+    observed_failures = None
     if count_key in sources:
-        counted = int(sources.from_profile(count_key, None))
-        rate = per_1000_node_days(counted, nodes, sources.from_profile("failures.observed"))
+        observed_failures = int(sources.from_profile(count_key, None))
+        rate = per_1000_node_days(
+            observed_failures, nodes, sources.from_profile("failures.observed")
+        )
         because = f"failures.count / (failures.observed x {nodes} nodes)"
     else:
         rate = per_1000_node_days_of(sources.from_profile(mtbf_key), nodes)
         because = f"1 / (failures.mean_time_between x {nodes} nodes)"
     if rate > MAX_RATE:
         raise UsageError(f"the profile's rate is {rate:g} {unit}: expected at most {MAX_RATE:g}")
-    return sources.record(key, rate, unit, "calculated", because), counted
+    return sources.record(key, rate, unit, "calculated", because), observed_failures
 
 
 def _choose_write_time(spec: EttSpec, sources: _InputSources) -> tuple[float, float]:
@@ -293,7 +296,7 @@ def _choose_write_time(spec: EttSpec, sources: _InputSources) -> tuple[float, fl
     by_flags = size_flag is not None or bandwidth_flag is not None
     given = spec.checkpoint_write_s
     if given is not None or not (by_flags or "checkpoint.size" in sources):
-        return sources.value("checkpoint.write", "--checkpoint-write", given, 0.0), 0.0
+        return sources.value("checkpoint.write", "--checkpoint-write", given), 0.0
     if size_flag is None and "checkpoint.size" not in sources:
         raise UsageError("--storage-bandwidth needs --checkpoint-size, or a profile that has it")
     if bandwidth_flag is None and "storage.sustained" not in sources:
@@ -302,34 +305,33 @@ def _choose_write_time(spec: EttSpec, sources: _InputSources) -> tuple[float, fl
     sustained = sources.value(
         "storage.sustained", "--storage-bandwidth", bandwidth_flag, 0.0, "bytes/s"
     )
-    peak, burst = sustained, 0.0
+    peak, burst = sustained, 0.0  # the storage takes the first `burst` bytes at its peak rate
     if "storage.peak" in sources and bandwidth_flag is None:
         peak = max(sustained, sources.from_profile("storage.peak", "bytes/s"))
-        burst = (
-            sources.from_profile("storage.burst", "bytes") if "storage.burst" in sources else 0.0
-        )
-    write = write_s(size, sustained, peak, burst)
-    why = "checkpoint.size / storage.sustained"
+        if "storage.burst" in sources:
+            burst = sources.from_profile("storage.burst", "bytes")
+    write_time_s = write_s(size, sustained, peak, burst)
+    formula = "checkpoint.size / storage.sustained"
     if burst:
-        why = "storage.burst at storage.peak, the rest at storage.sustained"
-    sources.record("checkpoint.write", write, "s", "calculated", why)
+        formula = "storage.burst at storage.peak, the rest at storage.sustained"
+    sources.record("checkpoint.write", write_time_s, "s", "calculated", formula)
     if peak > sustained:
         fastest = "all at storage.peak: no write of this size is faster"
         sources.record("checkpoint.write at peak", size / peak, "s", "calculated", fastest)
-    return write, shortest_period_s(size, sustained)
+    return write_time_s, shortest_period_s(size, sustained)
 
 
-def _choose_interval(spec: EttSpec, sources: _InputSources, write: float) -> float | None:
+def _choose_interval(spec: EttSpec, sources: _InputSources, write_time_s: float) -> float | None:
     """Return the seconds of work between two checkpoint writes, or None to choose the best
     interval.
     """
     key, flag = "checkpoint.interval", "--checkpoint-interval"
     if spec.best_interval or (spec.checkpoint_interval_s is None and key not in sources):
         return None
-    interval = sources.value(key, flag, spec.checkpoint_interval_s, 0.0)
-    if interval == 0 and write > 0:
+    interval = sources.value(key, flag, spec.checkpoint_interval_s)
+    if interval == 0 and write_time_s > 0:
         raise UsageError(
-            f"{flag} is 0 and a write takes {write:g} s: nothing but writing would be done; "
+            f"{flag} is 0 and a write takes {write_time_s:g} s: nothing but writing would be done; "
             "expected more than 0, or auto"
         )
     return interval

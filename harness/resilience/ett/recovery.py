@@ -9,12 +9,12 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.codec import schema_of
-from emucoll.harness.results.schema import RunWarning
+from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.training.recovery import FailureCost, Recovery
 
 SCHEMA = "emucoll.ft/1"
-"""The schema of the documents that are read here."""
+"""The schema of the results that are read here."""
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]
 _CAVEATS = ("replicas-dropped", "not-recovered", "quorum-timeout", "slow-healing")
 """The warnings of a job that also hold for what is calculated from it."""
@@ -49,11 +49,6 @@ class _Parts(msgspec.Struct):
     degraded: float
 
 
-class _Error(msgspec.Struct):
-    what: str
-    cause: str | None = None
-
-
 class _Job(msgspec.Struct):
     """The parts of the job's result that are needed here."""
 
@@ -61,7 +56,7 @@ class _Job(msgspec.Struct):
     failures: list[_Failure]
     parts: _Parts
     warnings: list[RunWarning] = []
-    error: _Error | None = None
+    error: RunError | None = None
     restores: list[object] = []
 
 
@@ -108,10 +103,11 @@ def read_recovery(directory: str) -> MeasuredJob:
         for failure in job.failures
     ]
     recovery = Recovery.of(costs, job.spec.replicas, job.spec.spares)
-    return MeasuredJob(recovery, len(costs), _warnings(job, directory))
+    return MeasuredJob(recovery, len(costs), _collect_warnings(job, directory))
 
 
-def _warnings(job: _Job, directory: str) -> list[RunWarning]:
+def _collect_warnings(job: _Job, directory: str) -> list[RunWarning]:
+    """Return the reasons to doubt what the job in `directory` has measured."""
     texts = {warning.code: warning.text for warning in job.warnings if warning.code in _CAVEATS}
     if job.error is not None:
         texts["job-failed"] = f"the job failed: {job.error.what}"

@@ -1,8 +1,7 @@
-"""The documents of `emucoll ett` (emucoll.ett/1): the effective training time at each size, what
+"""The JSON schema of `emucoll ett` (emucoll.ett/1): the effective training time at each size, what
 the lost time is spent on, and what would raise it.
 
-Effective training time and shares are fractions of the job's whole time; times are in seconds. This
-module only defines the data and calculates nothing.
+Effective training time and shares are fractions of the job's whole time; times are in seconds.
 """
 
 from typing import ClassVar
@@ -75,8 +74,7 @@ class MonteCarloResult(msgspec.Struct, frozen=True, kw_only=True):
     error: float
     """The standard error of `ett`."""
     causes: dict[str, int] = {}
-    """The number of simulated failures by cause, drawn in the proportions of the profile's counts.
-    """
+    """The number of simulated failures by cause, sampled in the proportions of the profile."""
 
 
 class WithoutIsolation(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,7 +87,7 @@ class WithoutIsolation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Curve(msgspec.Struct, frozen=True, kw_only=True):
-    """Effective training time as a function of the number of GPUs, for the picture only."""
+    """Effective training time as a function of the number of GPUs, for the chart only."""
 
     name: str
     n: list[int]

@@ -24,9 +24,7 @@ MAX_TIME_S = 1e12
 
 
 class EttSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """What `emucoll ett` is to calculate. Times are in seconds and sizes in bytes unless a name
-    says otherwise.
-    """
+    """What `emucoll ett` is to calculate. Times are in seconds and sizes in bytes."""
 
     n: tuple[int, ...] = ()
     """The numbers of GPUs; empty to use the profile's."""
@@ -71,18 +69,15 @@ def check(spec: EttSpec) -> None:
         raise UsageError("-n is missing: expected numbers of GPUs, as in -n 16384,98304")
     if len(spec.n) > MAX_SIZES:
         raise UsageError(f"-n names {len(spec.n)} sizes: expected at most {MAX_SIZES}")
-    counts: list[tuple[str, float | None, float, float]] = [
-        *(("-n", n, 1, INT_MAX) for n in spec.n),
-        ("--gpus-per-node", spec.gpus_per_node, 1, INT_MAX),
-        ("--failures-per-1000-node-days", spec.failures_per_1000_node_days, 0, MAX_RATE),
-        ("--isolation", spec.isolation, 2, INT_MAX),
-        ("--confined-share", spec.confined_share, 0, 1),
-        ("--monte-carlo", spec.monte_carlo, 0, MAX_FAILURES),
-        ("--seed", spec.seed, 0, 2**63 - 1),
-        ("--storage-bandwidth", spec.storage_bandwidth, 1, 2**63 - 1),
-    ]
-    for name, value, low, high in counts:
-        _check_bounds(name, value, low, high)
+    for n in spec.n:
+        _check_bounds("-n", n, 1, INT_MAX)
+    _check_bounds("--gpus-per-node", spec.gpus_per_node, 1, INT_MAX)
+    _check_bounds("--failures-per-1000-node-days", spec.failures_per_1000_node_days, 0, MAX_RATE)
+    _check_bounds("--isolation", spec.isolation, 2, INT_MAX)
+    _check_bounds("--confined-share", spec.confined_share, 0, 1)
+    _check_bounds("--monte-carlo", spec.monte_carlo, 0, MAX_FAILURES)
+    _check_bounds("--seed", spec.seed, 0, 2**63 - 1)
+    _check_bounds("--storage-bandwidth", spec.storage_bandwidth, 1, 2**63 - 1)
     _check_effort(spec)
     times = {
         "--checkpoint-write": spec.checkpoint_write_s,
@@ -133,9 +128,9 @@ def _check_combinations(spec: EttSpec) -> None:
         raise UsageError(
             "--init and --plan: a plan says how long init takes; leave one of them out"
         )
-    if spec.isolation is None and spec.recovery is None:
+    if spec.isolation is None and spec.recovery is None and spec.profile is None:
         for flag, value in (("--stall", spec.stall_s), ("--confined-share", spec.confined_share)):
-            if value is not None and spec.profile is None:
+            if value is not None:
                 raise UsageError(
                     f"{flag} applies only with isolation; give --isolation REPLICAS too"
                 )

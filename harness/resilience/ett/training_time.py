@@ -5,8 +5,9 @@ Nothing is run or measured here, so every number is `projected`. Raises UsageErr
 """
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import numpy as np
 
@@ -28,6 +29,7 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.spec.profiles.inputs import Input
 from emucoll.harness.spec.profiles.loader import Profile, Value
+from emucoll.training import model
 from emucoll.training.isolation import (
     Isolation,
     isolated_best_interval_s,
@@ -36,25 +38,13 @@ from emucoll.training.isolation import (
     isolated_parts,
     isolated_young_interval_s,
 )
-from emucoll.training.model import (
-    Job,
-    Parts,
-    best_interval_s,
-    daly_period_s,
-    effective,
-    first_order,
-    parts,
-    refined_period_s,
-    young_interval_s,
-    young_period_s,
-)
 from emucoll.training.montecarlo import jobs_effective, play, play_isolated
 from emucoll.training.rates import mtbf_s, nodes_of
 
 SIMULATED_JOBS = 1_000
 """The number of simulated jobs from which `low` and `high` are determined."""
-INPUT_DRAWS = 200
-"""The number of input sets among which these jobs are divided, each drawn at random from the ranges
+INPUT_SAMPLES = 200
+"""The number of input sets among which these jobs are divided, each sampled from the ranges
 that the profile gives.
 """
 LOW_QUANTILE, HIGH_QUANTILE = 0.05, 0.95
@@ -68,31 +58,44 @@ MAX_FIRST_ORDER_LOSS = 0.3
 approximation is off by 5 %.
 """
 
+_MIN_FAILURES_TO_COMPARE = 10_000
+"""The fewest simulated failures for which the Monte Carlo run is compared with the formula."""
+_MAX_SIZES_NAMED = 5
 _NEGLIGIBLE_ETT = 1e-3
 """The effective training time below which a job is taken never to end. Savings are calculated as if
 the time were at least this, since they would be infinite otherwise.
 """
+_REDUCIBLE_TIMES = {
+    "init_s": "initialization",
+    "write_s": "checkpoint write",
+    "detection_s": "detection",
+    "restart_s": "restart",
+}
+"""The fields of a job for which the gain of a shorter time is reported, with their labels."""
 _TIME_REDUCTIONS = (("half", 0.5), ("none", 0.0))
 """The reductions of a time whose gain is reported, as (name suffix, factor)."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Case:
-    """A job with or without isolation, and the checkpoint interval that was asked for."""
+    """A job of one size and plan, with or without isolation, and its checkpoint interval."""
 
-    job: Job
+    n: int
+    """The number of GPUs."""
+    plan: str | None
+    job: model.Job
     isolation: Isolation | None
     interval_s: float | None
     """Seconds of work between two checkpoint writes; None to use the best interval."""
-    shortest_interval_s: float = 0.0
+    shortest_interval_s: float
     """The shortest interval that the storage keeps up with, in seconds."""
 
-    def interval(self) -> float:
+    def chosen_interval_s(self) -> float:
         """Return the seconds of work between two checkpoint writes."""
         if self.interval_s is not None:
             return self.interval_s
         if self.isolation is None:
-            best = best_interval_s(self.job.mtbf_s, self.job.write_s)
+            best = model.best_interval_s(self.job.mtbf_s, self.job.write_s)
         else:
             best = isolated_best_interval_s(self.job, self.isolation)
         return max(best, self.shortest_interval_s)
@@ -100,14 +103,14 @@ class Case:
     def ett(self) -> float:
         """Return the effective training time by the exact formula."""
         if self.isolation is None:
-            return effective(self.job, self.interval())
-        return isolated_effective(self.job, self.isolation, self.interval())
+            return model.effective(self.job, self.chosen_interval_s())
+        return isolated_effective(self.job, self.isolation, self.chosen_interval_s())
 
-    def parts(self) -> Parts:
+    def parts(self) -> model.Parts:
         """Return the shares of the job's time by what the time is spent on."""
         if self.isolation is None:
-            return parts(self.job, self.interval())
-        return isolated_parts(self.job, self.isolation, self.interval())
+            return model.parts(self.job, self.chosen_interval_s())
+        return isolated_parts(self.job, self.isolation, self.chosen_interval_s())
 
     def first_order(self) -> float:
         """Return the effective training time by the first-order approximation. If no interval was
@@ -116,8 +119,8 @@ class Case:
         interval = self.interval_s
         if self.isolation is None:
             if interval is None:
-                interval = young_interval_s(self.job.mtbf_s, self.job.write_s)
-            return first_order(self.job, max(interval, self.shortest_interval_s))
+                interval = model.young_interval_s(self.job.mtbf_s, self.job.write_s)
+            return model.first_order(self.job, max(interval, self.shortest_interval_s))
         if interval is None:
             interval = isolated_young_interval_s(self.job, self.isolation)
         return isolated_first_order(
@@ -137,21 +140,37 @@ def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> floa
 
 @lru_cache(maxsize=4096)
 def _cached_init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> float:
-    """Return `init_s` from a cache: a projection takes long, and every random draw of the other
+    """Return `init_s` from a cache: a projection takes long, and every random sample of the other
     inputs asks for the same one.
     """
     return init_s(plan, cluster, n, validation)
 
 
-def calculate(spec: EttSpec) -> EttResult:
-    """Return the effective training time at every size. Raises UsageError."""
+def _load_inputs(spec: EttSpec) -> tuple[Inputs, Profile | None]:
+    """Check the spec, and return the model's inputs and the profile. Raises UsageError."""
     check(spec)
     profile = None if spec.profile is None else load_profile(spec.profile)
-    inputs = make_inputs(spec, profile)
+    return make_inputs(spec, profile), profile
+
+
+def calculate(spec: EttSpec) -> EttResult:
+    """Return the effective training time at every size. Raises UsageError."""
+    inputs, profile = _load_inputs(spec)
     points = [
-        _calculate_point(spec, inputs, profile, n, plan)
+        _calculate_point(inputs, profile, build_case(inputs, n, plan, inputs.isolation))
         for n in inputs.sizes
         for plan in spec.plan or (None,)
+    ]
+    init_times = [
+        Input(
+            name=f"init, {point.plan}, {point.n} ranks",
+            value=point.init_s,
+            unit="s",
+            origin="calculated",
+            because=f"emucoll project --plan {point.plan} -np {point.n} --cluster {spec.cluster}",
+        )
+        for point in points
+        if point.plan is not None
     ]
     return EttResult(
         kind="projected",
@@ -159,78 +178,54 @@ def calculate(spec: EttSpec) -> EttResult:
         environment=read_environment(LOOP),
         seed=spec.seed,
         ok=True,
-        warnings=_warnings(spec, inputs, profile, points),
+        warnings=_collect_warnings(inputs, points),
         profile=None if profile is None else profile.text,
-        inputs=[*inputs.listed, *_init_inputs(spec, inputs)],
-        causes=_failures_by_cause(profile),
+        inputs=[*inputs.listed, *init_times],
+        causes=_failures_by_cause(inputs),
         points=points,
     )
 
 
-def _init_inputs(spec: EttSpec, inputs: Inputs) -> list[Input]:
-    """Return the projected initialization times of the plans as inputs for the report."""
-    return [
-        Input(
-            name=f"init, {plan}, {n} ranks",
-            value=_cached_init_s(plan, spec.cluster, n, spec.validation),
-            unit="s",
-            origin="calculated",
-            because=f"emucoll project --plan {plan} -np {n} --cluster {spec.cluster}",
-        )
-        for n in inputs.sizes
-        for plan in spec.plan
-        if spec.cluster is not None
-    ]
-
-
 def curves_of(spec: EttSpec) -> list[Curve]:
-    """Return the curves for the picture: effective training time with and without isolation, up to
+    """Return the curves for the chart: effective training time with and without isolation, up to
     twice the largest size. With plans, the curves have only the sizes that were asked for.
 
     Raises UsageError.
     """
-    check(spec)
-    inputs = make_inputs(spec, None if spec.profile is None else load_profile(spec.profile))
-    replicas = inputs.replicas
-    first = max(
-        replicas, min(SMALLEST_CURVE_SIZE, *inputs.sizes) if inputs.sizes else SMALLEST_CURVE_SIZE
-    )
-    last = max(2 * max(inputs.sizes), first)
-    grid = sorted(inputs.sizes)
-    if not spec.plan:  # with plans, each size would need a slow projection
-        grid = sorted({*map(int, np.geomspace(first, last, CURVE_POINTS)), *grid})
+    inputs, _ = _load_inputs(spec)
+    sizes = sorted(inputs.sizes)
+    if not spec.plan:  # with plans, each further size would need a slow projection
+        smallest = max(inputs.replicas, min(SMALLEST_CURVE_SIZE, *sizes))
+        largest = max(2 * max(sizes), smallest)
+        sizes = sorted({*map(int, np.geomspace(smallest, largest, CURVE_POINTS)), *sizes})
+    variants = {f"isolation, {inputs.replicas} replicas": inputs.replicas, "no isolation": None}
     curves = []
     for plan in spec.plan or (None,):
         prefix = "" if plan is None else f"{plan}, "
-        for count, name in ((replicas, f"isolation, {replicas} replicas"), (None, "no isolation")):
-            sizes = [n for n in grid if count is None or n >= count]
-            cases = [case_of(spec, inputs, n, plan, count) for n in sizes]
-            curves.append(
-                Curve(
-                    name=prefix + name,
-                    n=sizes,
-                    ett=[case.ett() for case in cases],
-                    dashed=count is None,
-                )
-            )
+        for name, replicas in variants.items():
+            possible = [n for n in sizes if replicas is None or n >= replicas]
+            etts = [build_case(inputs, n, plan, replicas).ett() for n in possible]
+            curves.append(Curve(name=prefix + name, n=possible, ett=etts, dashed=replicas is None))
     return curves
 
 
-def case_of(spec: EttSpec, inputs: Inputs, n: int, plan: str | None, replicas: int | None) -> Case:
-    """Return the job on `n` GPUs, isolated into `replicas` replicas unless that is None."""
-    init, replica_init = inputs.init_s, None
+def build_case(inputs: Inputs, n: int, plan: str | None, replicas: int | None) -> Case:
+    """Return the job on `n` GPUs, isolated into `replicas` replicas unless that is None. With a
+    plan, the initialization times are projected.
+    """
+    spec = inputs.spec
+    job_init_s, replica_init_s = inputs.init_s, None
     if plan is not None and spec.cluster is not None:
-        init = _cached_init_s(plan, spec.cluster, n, spec.validation)
+        job_init_s = _cached_init_s(plan, spec.cluster, n, spec.validation)
         if replicas is not None:
-            replica_init = _cached_init_s(
-                plan, spec.cluster, max(1, n // replicas), spec.validation
-            )
-    job = Job(
+            replica_size = max(1, n // replicas)
+            replica_init_s = _cached_init_s(plan, spec.cluster, replica_size, spec.validation)
+    job = model.Job(
         mtbf_s=mtbf_s(nodes_of(n, inputs.gpus_per_node), inputs.per_1000_node_days),
         write_s=inputs.write_s,
         detection_s=inputs.detection_s,
         restart_s=inputs.restart_s,
-        init_s=init,
+        init_s=job_init_s,
     )
     isolation = None
     if replicas is not None:
@@ -238,217 +233,196 @@ def case_of(spec: EttSpec, inputs: Inputs, n: int, plan: str | None, replicas: i
             replicas=replicas,
             stall_s=inputs.stall_s,
             confined_share=inputs.confined_share,
-            init_s=replica_init,
+            init_s=replica_init_s,
             measured_out_s=inputs.out_s,
             spares=inputs.spares,
         )
-    shortest = max(0.0, inputs.shortest_period_s - inputs.write_s)
-    return Case(
-        job=job, isolation=isolation, interval_s=inputs.interval_s, shortest_interval_s=shortest
-    )
+    shortest_interval_s = max(0.0, inputs.shortest_period_s - inputs.write_s)
+    return Case(n, plan, job, isolation, inputs.interval_s, shortest_interval_s)
 
 
-def _calculate_point(
-    spec: EttSpec, inputs: Inputs, profile: Profile | None, n: int, plan: str | None
-) -> EttPoint:
-    """Return the results for `n` GPUs with this plan."""
-    case = case_of(spec, inputs, n, plan, inputs.isolation)
-    ett = case.ett()
+def _calculate_point(inputs: Inputs, profile: Profile | None, case: Case) -> EttPoint:
+    """Return all results for one size and plan."""
+    spec, job, ett = inputs.spec, case.job, case.ett()
     # Each size has a random generator of its own, so that its results do not depend on which
     # other sizes are calculated.
-    draws = np.random.default_rng([spec.seed, n, 0 if plan is None else spec.plan.index(plan)])
-    low, high = _job_bounds(spec, profile, case, n, plan, draws)
-    job = case.job
-    alone = None if case.isolation is None else replace(case, isolation=None)
+    plan_index = 0 if case.plan is None else spec.plan.index(case.plan)
+    rng = np.random.default_rng([spec.seed, case.n, plan_index])
+    low, high = _ett_quantiles(inputs, profile, case, rng)
+    without_isolation = None
+    if case.isolation is not None:
+        whole_job = replace(case, isolation=None)
+        without_isolation = WithoutIsolation(
+            ett=whole_job.ett(),
+            first_order=whole_job.first_order(),
+            checkpoint_interval_s=_finite_or_none(whole_job.chosen_interval_s()),
+        )
     return EttPoint(
-        n=n,
-        plan=plan,
+        n=case.n,
+        plan=case.plan,
         isolation=inputs.isolation,
         ett=ett,
         # Where jobs are so short that most see no failure, even `low` can lie above the mean.
         low=min(low, ett),
         high=max(high, ett),
         first_order=case.first_order(),
-        checkpoint_interval_s=_finite_or_none(case.interval()),
+        checkpoint_interval_s=_finite_or_none(case.chosen_interval_s()),
         parts=EttParts(**vars(case.parts())),
-        nodes=nodes_of(n, inputs.gpus_per_node),
+        nodes=nodes_of(case.n, inputs.gpus_per_node),
         mtbf_s=_finite_or_none(job.mtbf_s),
         checkpoint_write_s=job.write_s,
         init_s=job.init_s,
         job_length_s=inputs.job_length_s,
         failures=inputs.job_length_s / job.mtbf_s,
         intervals=_checkpoint_periods(job),
-        without_isolation=None
-        if alone is None
-        else WithoutIsolation(
-            ett=alone.ett(),
-            first_order=alone.first_order(),
-            checkpoint_interval_s=_finite_or_none(alone.interval()),
-        ),
-        worth=_gains_of_changes(spec, inputs, case, n, plan),
-        monte_carlo=_run_monte_carlo(spec, case, profile, draws),
+        without_isolation=without_isolation,
+        worth=_gains_of_changes(inputs, case),
+        monte_carlo=_run_monte_carlo(inputs, case, rng),
     )
 
 
-def _job_bounds(
-    spec: EttSpec,
-    profile: Profile | None,
-    case: Case,
-    n: int,
-    plan: str | None,
-    draws: np.random.Generator,
+def _ett_quantiles(
+    inputs: Inputs, profile: Profile | None, case: Case, rng: np.random.Generator
 ) -> tuple[float, float]:
     """Return the bounds between which 90 % of jobs lie, given chance and the ranges in the profile.
     All jobs use the interval of `case`, since it has to be chosen before the true values are known.
     """
-    values = [] if profile is None else profile.values.values()
-    times = INPUT_DRAWS if any(value.low < value.high for value in values) else 1
-    shares = []
-    for _ in range(times):
-        inputs = make_inputs(spec, profile, lambda value: _draw_from_range(value, draws))
-        drawn = case_of(spec, inputs, n, plan, inputs.isolation)
-        shares.append(
+    has_ranges = any(value.low < value.high for value in inputs.profile_values.values())
+    samples = INPUT_SAMPLES if has_ranges else 1
+    etts = []
+    for _ in range(samples):
+        sampled_inputs = make_inputs(inputs.spec, profile, partial(_sample_from_range, rng))
+        sampled = build_case(sampled_inputs, case.n, case.plan, sampled_inputs.isolation)
+        etts.append(
             jobs_effective(
-                drawn.job,
-                case.interval(),
-                inputs.job_length_s,
-                draws,
-                jobs=SIMULATED_JOBS // times,
-                isolation=drawn.isolation,
-                counted=inputs.counted,
+                sampled.job,
+                case.chosen_interval_s(),
+                sampled_inputs.job_length_s,
+                rng,
+                jobs=SIMULATED_JOBS // samples,
+                isolation=sampled.isolation,
+                counted=sampled_inputs.observed_failures,
             )
         )
-    low, high = np.quantile(np.concatenate(shares), [LOW_QUANTILE, HIGH_QUANTILE])
+    low, high = np.quantile(np.concatenate(etts), [LOW_QUANTILE, HIGH_QUANTILE])
     return float(low), float(high)
 
 
-def _draw_from_range(value: Value, draws: np.random.Generator) -> float:
+def _sample_from_range(rng: np.random.Generator, value: Value) -> float:
     """Return a random number from the value's range, most likely one near the value itself."""
     if value.low == value.high:
         return value.value
-    return float(draws.triangular(value.low, value.value, value.high))
+    return float(rng.triangular(value.low, value.value, value.high))
 
 
-def _failures_by_cause(profile: Profile | None) -> dict[str, int]:
+def _failures_by_cause(inputs: Inputs) -> dict[str, int]:
     """Return the profile's numbers of failures by cause; empty if it has none."""
-    value = None if profile is None else profile.values.get("failures.causes")
-    return {} if value is None else dict(value.counts)
+    causes = inputs.profile_values.get("failures.causes")
+    return {} if causes is None else dict(causes.counts)
 
 
 def _run_monte_carlo(
-    spec: EttSpec, case: Case, profile: Profile | None, draws: np.random.Generator
+    inputs: Inputs, case: Case, rng: np.random.Generator
 ) -> MonteCarloResult | None:
     """Return the result of the Monte Carlo run, or None if there are no failures to simulate."""
-    if not spec.monte_carlo or math.isinf(case.job.mtbf_s):
+    failures = inputs.spec.monte_carlo
+    if not failures or math.isinf(case.job.mtbf_s):
         return None
     if case.isolation is None:
-        played = play(case.job, case.interval(), spec.monte_carlo, draws)
+        simulated = play(case.job, case.chosen_interval_s(), failures, rng)
     else:
-        played = play_isolated(case.job, case.isolation, case.interval(), spec.monte_carlo, draws)
-    causes = _failures_by_cause(profile)
-    if causes:
-        counts = np.array(list(causes.values()), dtype=float)
-        drawn = draws.multinomial(played.failures, counts / counts.sum())
-        causes = dict(zip(causes, map(int, drawn), strict=True))
+        simulated = play_isolated(case.job, case.isolation, case.chosen_interval_s(), failures, rng)
+    if causes := _failures_by_cause(inputs):
+        weights = np.array(list(causes.values()), dtype=float)
+        counts = rng.multinomial(simulated.failures, weights / weights.sum())
+        causes = dict(zip(causes, map(int, counts), strict=True))
     return MonteCarloResult(
-        failures=played.failures, ett=played.effective, error=played.error, causes=causes
+        failures=simulated.failures, ett=simulated.effective, error=simulated.error, causes=causes
     )
 
 
-def _checkpoint_periods(job: Job) -> CheckpointPeriods:
+def _checkpoint_periods(job: model.Job) -> CheckpointPeriods:
     """Return the best checkpoint periods by different authors' formulas."""
     if math.isinf(job.mtbf_s):
         return CheckpointPeriods()
     return CheckpointPeriods(
-        young_s=young_period_s(job.mtbf_s, job.write_s),
-        daly_s=daly_period_s(job),
-        refined_s=refined_period_s(job),
-        best_s=best_interval_s(job.mtbf_s, job.write_s) + job.write_s,
+        young_s=model.young_period_s(job.mtbf_s, job.write_s),
+        daly_s=model.daly_period_s(job),
+        refined_s=model.refined_period_s(job),
+        best_s=model.best_interval_s(job.mtbf_s, job.write_s) + job.write_s,
     )
 
 
-def _gains_of_changes(
-    spec: EttSpec, inputs: Inputs, case: Case, n: int, plan: str | None
-) -> list[ChangeGain]:
-    """Return what each possible change would gain, the most valuable first."""
-    job, changes = case.job, []
+def _gains_of_changes(inputs: Inputs, case: Case) -> list[ChangeGain]:
+    """Return what each possible change to the job would gain, the most valuable first."""
+    current_ett = case.ett()
+    gpu_hours = case.n * inputs.job_length_s / 3600
+    gains = []
+    for name, text, changed in _possible_changes(inputs, case):
+        ett, saved = changed.ett(), 0.0
+        if max(current_ett, ett) > _NEGLIGIBLE_ETT:
+            saved = gpu_hours * (1.0 - current_ett / max(ett, _NEGLIGIBLE_ETT))
+        gains.append(ChangeGain(change=name, text=text, ett=ett, gpu_hours_saved=saved))
+    return sorted(gains, key=lambda gain: -gain.gpu_hours_saved)
 
-    def add(change: str, text: str, changed: Case) -> None:
-        ett, now = changed.ett(), case.ett()
-        hours = n * inputs.job_length_s / 3600
-        makes_progress = max(now, ett) > _NEGLIGIBLE_ETT
-        saved = hours * (1.0 - now / max(ett, _NEGLIGIBLE_ETT)) if makes_progress else 0.0
-        changes.append(ChangeGain(change=change, text=text, ett=ett, gpu_hours_saved=saved))
 
-    for field, what in (
-        ("init_s", "initialization"),
-        ("write_s", "checkpoint write"),
-        ("detection_s", "detection"),
-        ("restart_s", "restart"),
-    ):
-        seconds = getattr(job, field)
-        if seconds == 0:
+def _possible_changes(inputs: Inputs, case: Case) -> Iterator[tuple[str, str, Case]]:
+    """Yield each single change to the job: its name, its description, and the changed case."""
+    job, isolation = case.job, case.isolation
+    for field, label in _REDUCIBLE_TIMES.items():
+        if (seconds := getattr(job, field)) == 0:
             continue
-        name = field.removesuffix("_s")
-        for ending, factor in _TIME_REDUCTIONS:
+        for suffix, factor in _TIME_REDUCTIONS:
             changed = replace(case, job=replace(job, **{field: seconds * factor}))
-            if field == "init_s" and case.isolation is not None and case.isolation.init_s:
-                alone = replace(case.isolation, init_s=case.isolation.init_s * factor)
-                changed = replace(changed, isolation=alone)
-            text = f"{what} {seconds:.3g} s -> {seconds * factor:.3g} s"
-            add(f"{name}-{ending}", text, changed)
+            if field == "init_s" and isolation is not None and isolation.init_s:
+                faster_replica = replace(isolation, init_s=isolation.init_s * factor)
+                changed = replace(changed, isolation=faster_replica)
+            text = f"{label} {seconds:.3g} s -> {seconds * factor:.3g} s"
+            yield f"{field.removesuffix('_s')}-{suffix}", text, changed
     if case.interval_s is not None:
         best = replace(case, interval_s=None)
-        at = "none" if math.isinf(best.interval()) else f"{best.interval():.4g} s"
-        text = f"checkpoint interval {case.interval_s:.4g} s -> {at}, the best"
-        add("interval-best", text, best)
-    if case.isolation is not None:
-        stall = case.isolation.stall_s
-        for ending, factor in _TIME_REDUCTIONS if stall else ():
-            shorter = replace(case.isolation, stall_s=stall * factor)
-            text = f"stall {stall:.3g} s -> {stall * factor:.3g} s"
-            add(f"stall-{ending}", text, replace(case, isolation=shorter))
-        text = f"no isolation: a failure stops all {case.isolation.replicas} replicas"
-        add("no-isolation", text, replace(case, isolation=None))
-    elif n >= inputs.replicas and math.isfinite(job.mtbf_s):
-        isolated = case_of(spec, inputs, n, plan, inputs.replicas)
+        best_s = best.chosen_interval_s()
+        best_text = "none" if math.isinf(best_s) else f"{best_s:.4g} s"
+        text = f"checkpoint interval {case.interval_s:.4g} s -> {best_text}, the best"
+        yield "interval-best", text, best
+    if isolation is not None and isolation.stall_s:
+        for suffix, factor in _TIME_REDUCTIONS:
+            shorter = replace(isolation, stall_s=isolation.stall_s * factor)
+            text = f"stall {isolation.stall_s:.3g} s -> {shorter.stall_s:.3g} s"
+            yield f"stall-{suffix}", text, replace(case, isolation=shorter)
+    if isolation is not None:
+        text = f"no isolation: a failure stops all {isolation.replicas} replicas"
+        yield "no-isolation", text, replace(case, isolation=None)
+    elif case.n >= inputs.replicas and math.isfinite(job.mtbf_s):
         text = (
             f"isolation to one replica of {inputs.replicas} (stall {inputs.stall_s:.3g} s, "
             f"{inputs.confined_share:.3g} of failures confined)"
         )
-        add("isolation", text, isolated)
-    return sorted(changes, key=lambda each: -each.gpu_hours_saved)
+        yield "isolation", text, build_case(inputs, case.n, case.plan, inputs.replicas)
 
 
-def _warnings(
-    spec: EttSpec, inputs: Inputs, profile: Profile | None, points: list[EttPoint]
-) -> list[RunWarning]:
+def _collect_warnings(inputs: Inputs, points: list[EttPoint]) -> list[RunWarning]:
     """Return the warnings about the inputs and about the results' precision."""
-    warnings = list(inputs.warnings)
-    if inputs.isolation is not None and any(
-        (entry.name, entry.origin) == ("isolation.stall", "default") for entry in inputs.listed
-    ):
-        warnings.append(_no_stall_warning(spec, inputs, points[0]))
+    spec, warnings = inputs.spec, list(inputs.warnings)
+    defaulted = {entry.name for entry in inputs.listed if entry.origin == "default"}
+    if inputs.isolation is not None and "isolation.stall" in defaulted:
+        warnings.append(_no_stall_warning(inputs, points[0]))
     if inputs.per_1000_node_days == 0:
         text = (
             "no failures: neither --failures-per-1000-node-days nor a profile gives a rate, so "
             "that nothing is lost but writes"
         )
         warnings.append(RunWarning(code="no-failures", text=text))
-    far = [
-        point.n for point in points if _share_lost_to_failure(point, inputs) > MAX_FIRST_ORDER_LOSS
-    ]
-    if far:
+    if sizes := [point.n for point in points if _is_first_order_off(point, inputs)]:
         text = (
-            f"at {_sizes_text(far)} GPUs a failure costs more than {MAX_FIRST_ORDER_LOSS:.0%} of "
-            "the time to the next one: first_order is off by more than 5 % there, ett is exact"
+            f"at {_format_sizes(sizes)} GPUs a failure costs more than {MAX_FIRST_ORDER_LOSS:.0%} "
+            "of the time to the next one: first_order is off by more than 5 % there, ett is exact"
         )
         warnings.append(RunWarning(code="first-order", text=text))
-    known = None if profile is None else profile.values.get("n")
-    others = [point.n for point in points if known is not None and point.n != known.value]
-    if others and known is not None:
+    profile_size = inputs.profile_values.get("n")
+    if profile_size and (sizes := [point.n for point in points if point.n != profile_size.value]):
         text = (
-            f"at {_sizes_text(others)} GPUs: the profile is for {known.value:.0f}; the "
+            f"at {_format_sizes(sizes)} GPUs: the profile is for {profile_size.value:.0f}; the "
             "same failures per node and the same times are assumed"
         )
         if not spec.plan and spec.init_s is None:
@@ -456,25 +430,24 @@ def _warnings(
         warnings.append(RunWarning(code="other-size", text=text))
     if spec.plan and spec.cluster is not None:
         warnings += _projection_warnings(spec, spec.cluster, [point.n for point in points])
-    off = [point.n for point in points if _is_monte_carlo_off(point)]
-    if off:
+    if sizes := [point.n for point in points if _is_monte_carlo_off(point)]:
         text = (
-            f"at {_sizes_text(off)} GPUs the Monte Carlo run is more than 1 % off the closed "
+            f"at {_format_sizes(sizes)} GPUs the Monte Carlo run is more than 1 % off the closed "
             "form; simulate more failures (--monte-carlo), and report it if that does not help"
         )
         warnings.append(RunWarning(code="monte-carlo", text=text))
     return warnings
 
 
-def _no_stall_warning(spec: EttSpec, inputs: Inputs, point: EttPoint) -> RunWarning:
+def _no_stall_warning(inputs: Inputs, point: EttPoint) -> RunWarning:
     """Return the warning that isolation was calculated without a stall, since nothing gives one."""
     text = (
         "neither --stall nor a profile says how long the other replicas wait after a failure, so a "
         "stall of zero is assumed"
     )
     if inputs.detection_s:
-        waiting = replace(inputs, stall_s=inputs.detection_s)
-        ett = case_of(spec, waiting, point.n, point.plan, inputs.isolation).ett()
+        with_stall = replace(inputs, stall_s=inputs.detection_s)
+        ett = build_case(with_stall, point.n, point.plan, inputs.isolation).ett()
         text += (
             f". They usually wait at least until the failure is detected: with --stall "
             f"{inputs.detection_s:g}s, ett at {point.n} GPUs is {ett:.4f} and not {point.ett:.4f}"
@@ -492,33 +465,33 @@ def _projection_warnings(spec: EttSpec, cluster: str, sizes: list[int]) -> list[
     return warnings_of(project_spec)
 
 
-def _share_lost_to_failure(point: EttPoint, inputs: Inputs) -> float:
-    """Return the share of the mean time between failures that a failure costs if it stops the whole
-    job.
+def _is_first_order_off(point: EttPoint, inputs: Inputs) -> bool:
+    """Return whether a failure that stops the whole job costs too large a share of the mean time
+    between failures for the first-order approximation to hold.
     """
     if point.mtbf_s is None:
-        return 0.0
-    interval = point.checkpoint_interval_s or 0.0
-    if point.without_isolation is not None:
-        interval = point.without_isolation.checkpoint_interval_s or 0.0
-    down = inputs.detection_s + inputs.restart_s + point.init_s
-    return (down + interval / 2) / point.mtbf_s
+        return False
+    interval_s = (point.without_isolation or point).checkpoint_interval_s or 0.0
+    downtime_s = inputs.detection_s + inputs.restart_s + point.init_s
+    # On average, a failure also undoes half an interval of work.
+    return (downtime_s + interval_s / 2) / point.mtbf_s > MAX_FIRST_ORDER_LOSS
 
 
 def _is_monte_carlo_off(point: EttPoint) -> bool:
     """Return whether the Monte Carlo run differs from the closed formula by more than 1 % and four
-    standard errors. Fewer than 10,000 failures are too few to tell.
+    standard errors.
     """
-    played = point.monte_carlo
-    if played is None or played.failures < 10_000 or point.ett < _NEGLIGIBLE_ETT:
+    run = point.monte_carlo
+    if run is None or run.failures < _MIN_FAILURES_TO_COMPARE or point.ett < _NEGLIGIBLE_ETT:
         return False
-    return abs(played.ett - point.ett) > 0.01 * point.ett + 4 * played.error
+    return abs(run.ett - point.ett) > 0.01 * point.ett + 4 * run.error
 
 
-def _sizes_text(sizes: list[int]) -> str:
-    """Return the first five sizes as text, and the number of further ones."""
-    shown = ", ".join(map(str, sizes[:5]))
-    return shown if len(sizes) <= 5 else f"{shown} and {len(sizes) - 5} more"
+def _format_sizes(sizes: list[int]) -> str:
+    """Return the first few sizes as text, and the number of further ones."""
+    named = ", ".join(map(str, sizes[:_MAX_SIZES_NAMED]))
+    remaining = len(sizes) - _MAX_SIZES_NAMED
+    return f"{named} and {remaining} more" if remaining > 0 else named
 
 
 def _finite_or_none(value: float) -> float | None:

@@ -54,7 +54,7 @@ def test_llama_3_has_the_published_counts() -> None:
     inputs = make_inputs(EttSpec(profile="llama3-16k"), load_profile("llama3-16k"))
     assert inputs.sizes == (16384,)
     assert round(inputs.per_1000_node_days, 2) == 3.79
-    assert inputs.counted == 419
+    assert inputs.observed_failures == 419
     assert inputs.write_s == pytest.approx(2.43)
     assert inputs.restart_s + inputs.init_s == 600
 
