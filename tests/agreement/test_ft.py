@@ -28,7 +28,7 @@ def seen(history: History) -> dict[str, Any]:
     assert history.failure is None
     assert not history.wrong
     assert history.ranks is not None and history.coordinator is not None
-    last = {each.replica: each.incarnation for each in history.tried}
+    last = {each.replica: each.incarnation for each in history.attempts}
     verdicts = {
         (each.replica, each.incarnation, each.attempt.step, each.attempt.epoch): (
             each.attempt.committed,
@@ -36,7 +36,7 @@ def seen(history: History) -> dict[str, Any]:
             each.attempt.contributors,
             each.attempt.digest,
         )
-        for each in history.tried
+        for each in history.attempts
         if each.replica in history.digests and each.incarnation == last[each.replica]
     }  # what a killed process told last may be lost with it
     works = [history.ranks, history.coordinator]

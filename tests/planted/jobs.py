@@ -14,7 +14,8 @@ from emucoll.faulttolerance.manager import Manager
 from emucoll.faulttolerance.peers import Peers
 from emucoll.faulttolerance.trainer import Trainer
 from emucoll.faulttolerance.views import Limits, Member, Situation, View
-from emucoll.harness.resilience.ft.time_accounting import Stall, _Ledger
+from emucoll.harness.resilience.ft.schema import StallParts
+from emucoll.harness.resilience.ft.time_accounting import _StallAccounting
 from emucoll.wire.replicas import Issued, Plan
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -129,12 +130,12 @@ def _a_healer_takes_it_from_anybody(patch: pytest.MonkeyPatch) -> None:
 
 def _waiting_counts_as_work(patch: pytest.MonkeyPatch) -> None:
     """A replica that has just returned knows of no stall, and speaks for the whole job."""
-    own = _Ledger.stall_before
+    own = _StallAccounting.stall_before
 
-    def stall_before(self: _Ledger, commit: Attempt, *more: Any) -> Stall:
-        return Stall() if commit.heals else own(self, commit, *more)
+    def stall_before(self: _StallAccounting, commit: Attempt, *more: Any) -> StallParts:
+        return StallParts() if commit.heals else own(self, commit, *more)
 
-    patch.setattr(_Ledger, "stall_before", stall_before)
+    patch.setattr(_StallAccounting, "stall_before", stall_before)
 
 
 PLANTS: dict[str, Plant] = {

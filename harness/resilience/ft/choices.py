@@ -26,24 +26,20 @@ def specs_of(options: dict[str, Any]) -> list[FtSpec]:
     Raises UsageError if a job is invalid, if there are more than MAX_CHOICES of them, or if
     several are to run over real sockets.
     """
-    values = [_as_tuple(options[name]) for name in LISTABLE_OPTIONS]
-    count = prod(map(len, values))
+    values = [options[name] for name in LISTABLE_OPTIONS]
+    choices = [value if isinstance(value, tuple) else (value,) for value in values]
+    count = prod(map(len, choices))
     if count > MAX_CHOICES:
         raise UsageError(f"these lists are {count} jobs: expected at most {MAX_CHOICES}")
     specs = [
         FtSpec(**{**options, **dict(zip(LISTABLE_OPTIONS, chosen, strict=True))})
-        for chosen in product(*values)
+        for chosen in product(*choices)
     ]
-    if len(specs) > 1 and specs[0].world != "virtual":
+    if count > 1 and specs[0].world != "virtual":
         raise UsageError(
-            f"these lists are {len(specs)} jobs: --world virtual simulates them one after another, "
+            f"these lists are {count} jobs: --world virtual simulates them one after another, "
             "but over real sockets one command runs only one job"
         )
     for spec in specs:
         check(spec)
     return specs
-
-
-def _as_tuple(value: Any) -> tuple[Any, ...]:
-    """Return `value` as a tuple, which it already is where the user gave a list."""
-    return value if isinstance(value, tuple) else (value,)

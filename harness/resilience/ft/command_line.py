@@ -18,9 +18,11 @@ def command_of(spec: FtSpec) -> str:
         value = getattr(spec, field.name)
         if value == field.default or field.name == "out":
             continue
+        # Flags are named after the fields, without the `_s` that marks seconds.
         flag = "--" + field.name.removesuffix("_s").replace("_", "-")
         if field.name == "inject":
-            words += [word for fault in value for word in (flag, format_fault(fault))]
+            for fault in value:
+                words += [flag, format_fault(fault)]
         elif field.name == "start_skew":
             words += [flag, format_skew(value)]
         else:

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 
+from emucoll.harness.resilience.ft.invariants import format_groups
 from emucoll.harness.resilience.ft.schema import Divergence, Evictions, ReplicaFailure
 from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, heal_s, quorum_timeout_s
 from emucoll.harness.resilience.ft.tracker import History
@@ -18,31 +19,31 @@ _QUORUM_REMEDY = (
 )
 
 
-def explain_failure(spec: FtSpec, history: History, what: str) -> RunError:
+def explain_failure(spec: FtSpec, history: History, failure: str) -> RunError:
     """Return the error of a job that did not complete, with the cause where the history has one."""
     if _healing_failed(spec, history):
-        return RunError(what=what, cause=_slow_healing(spec), next=_SLOW_HEALING_REMEDY)
+        return RunError(what=failure, cause=_describe_slow_healing(spec), next=_SLOW_HEALING_REMEDY)
     if history.quorum_timeouts:
-        return RunError(what=what, cause=_quorum_timeouts(spec, history), next=_QUORUM_REMEDY)
-    return RunError(what=what)
+        return RunError(what=failure, cause=_describe_no_view(spec, history), next=_QUORUM_REMEDY)
+    return RunError(what=failure)
 
 
 def explain_divergence(divergence: Divergence) -> RunError:
     """Explain how replicas came to train together from different states, and how to prevent it."""
-    groups = " and ".join(", ".join(map(str, group)) for group in divergence.replicas)
-    what = (
+    groups = format_groups(divergence.replicas)
+    summary = (
         f"replicas {groups} trained together from different states: view {divergence.epoch}, after "
         f"{divergence.step} steps, and nobody was told"
     )
     if divergence.disjoint_epoch is None:
         return RunError(
-            what=what,
+            what=summary,
             cause="a replica committed a step that the others had to repeat without it. After that "
             "all had committed equally many, and so no replica took the state of another",
             next="use --policy strict: replicas that were not in the last view then take its state",
         )
     return RunError(
-        what=what,
+        what=summary,
         evidence=f"view {divergence.disjoint_epoch} shares no member with the one before",
         cause="replicas that were only late were left out, and trained on by themselves",
         next="a --join-timeout longer than a step, more --min-replicas than half of them, or "
@@ -50,27 +51,28 @@ def explain_divergence(divergence: Divergence) -> RunError:
     )
 
 
-def advance_warning(spec: FtSpec) -> str | None:
-    """Return a warning that can be given before the job starts, or None."""
-    if heal_s(spec) > spec.collective_timeout_s and any(f.back_s is not None for f in spec.inject):
-        return f"{_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
+def warning_before_start(spec: FtSpec) -> str | None:
+    """Return a warning if a replica is to return and healing it is bound to time out, or None."""
+    has_returns = any(fault.back_s is not None for fault in spec.inject)
+    if has_returns and heal_s(spec) > spec.collective_timeout_s:
+        return f"{_describe_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
     return None
 
 
-def warnings_of(
+def collect_warnings(
     spec: FtSpec, history: History, failures: Sequence[ReplicaFailure], evictions: Evictions | None
 ) -> list[RunWarning]:
     """Return the warnings about a job. The cause of a failed job is in its error instead."""
     is_complete = history.failure is None and not history.interrupted
-    texts = {"fault-missed": _missed_faults(spec, history)}
+    texts = {"fault-missed": _describe_missed_faults(spec, history)}
     if evictions is not None and evictions.lasting_from_step is not None:
-        texts["replicas-dropped"] = _lasting_evictions(spec, evictions)
+        texts["replicas-dropped"] = _describe_lasting_evictions(spec, evictions)
     if is_complete:
-        texts["not-recovered"] = _unfinished_recoveries(spec, failures)
+        texts["not-recovered"] = _describe_unfinished_recoveries(spec, failures)
         if history.quorum_timeouts:
-            texts["quorum-timeout"] = f"{_quorum_timeouts(spec, history)}; use {_QUORUM_REMEDY}"
+            texts["quorum-timeout"] = f"{_describe_no_view(spec, history)}; use {_QUORUM_REMEDY}"
         if _healing_failed(spec, history):
-            texts["slow-healing"] = f"{_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
+            texts["slow-healing"] = f"{_describe_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
     return [RunWarning(code=code, text=text) for code, text in texts.items() if text]
 
 
@@ -78,14 +80,15 @@ def _healing_failed(spec: FtSpec, history: History) -> bool:
     """Return whether a step has failed because the others did not wait for a replica to heal."""
     if not heal_s(spec) or heal_s(spec) + spec.step_time_s <= spec.collective_timeout_s:
         return False
-    failed = [report.attempt for report in history.tried if not report.attempt.committed]
-    timed_out = {a.epoch for a in failed if a.reduce_s >= 0.99 * spec.collective_timeout_s}
+    failed = [report.attempt for report in history.attempts if not report.attempt.committed]
+    almost_timeout_s = 0.99 * spec.collective_timeout_s
+    timed_out_epochs = {attempt.epoch for attempt in failed if attempt.reduce_s >= almost_timeout_s}
     if heal_s(spec) > spec.collective_timeout_s:  # the job may have ended before the healer's vote
-        return bool(timed_out) or any(attempt.heals for attempt in failed)
-    return any(attempt.heals and attempt.epoch in timed_out for attempt in failed)
+        return bool(timed_out_epochs) or any(attempt.heals for attempt in failed)
+    return any(attempt.heals and attempt.epoch in timed_out_epochs for attempt in failed)
 
 
-def _slow_healing(spec: FtSpec) -> str:
+def _describe_slow_healing(spec: FtSpec) -> str:
     takes = f"healing takes {heal_s(spec):g} s (--state-size / --heal-bandwidth)"
     timeout = f"--collective-timeout ({spec.collective_timeout_s:g} s)"
     if heal_s(spec) > spec.collective_timeout_s:
@@ -96,18 +99,19 @@ def _slow_healing(spec: FtSpec) -> str:
     return f"{takes}, and with the step before it longer than {timeout}, so steps were given up"
 
 
-def _quorum_timeouts(spec: FtSpec, history: History) -> str:
-    replicas = _name_replicas([loss.replica for loss in history.quorum_timeouts])
+def _describe_no_view(spec: FtSpec, history: History) -> str:
+    replicas = _format_replicas([loss.replica for loss in history.quorum_timeouts])
     return (
         f"{replicas} got no view within --quorum-timeout ({quorum_timeout_s(spec):g} s) and ended, "
         "as torchft's manager raises then"
     )
 
 
-def _missed_faults(spec: FtSpec, history: History) -> str:
+def _describe_missed_faults(spec: FtSpec, history: History) -> str:
+    """Return the warning about injected faults that never happened; empty if all did."""
     lost = Counter(event.replica for event in history.disturbances if event.is_loss)
-    asked = Counter(fault.replica for fault in spec.inject)
-    missed = [str(replica) for replica, count in sorted(asked.items()) if lost[replica] < count]
+    injected = Counter(fault.replica for fault in spec.inject)
+    missed = [str(replica) for replica, count in sorted(injected.items()) if lost[replica] < count]
     if not missed:
         return ""
     return (
@@ -116,7 +120,7 @@ def _missed_faults(spec: FtSpec, history: History) -> str:
     )
 
 
-def _lasting_evictions(spec: FtSpec, evictions: Evictions) -> str:
+def _describe_lasting_evictions(spec: FtSpec, evictions: Evictions) -> str:
     text = (
         f"the job drops {evictions.lasting_replicas} of {len(all_replicas(spec))} replicas in "
         f"every step from step {evictions.lasting_from_step} on, though they are healthy, and does "
@@ -131,22 +135,25 @@ def _lasting_evictions(spec: FtSpec, evictions: Evictions) -> str:
     return text
 
 
-def _unfinished_recoveries(spec: FtSpec, failures: Sequence[ReplicaFailure]) -> str:
+def _describe_unfinished_recoveries(spec: FtSpec, failures: Sequence[ReplicaFailure]) -> str:
+    """Return the warning about replicas that were to return, and had not contributed again when the
+    job ended; empty if there are none.
+    """
     returning = {fault.replica for fault in spec.inject if fault.back_s is not None}
-    late = [
+    unrecovered = [
         failure.replica
         for failure in failures
         if failure.out_s is None and failure.replica in returning
     ]
-    if not late:
+    if not unrecovered:
         return ""
     return (
-        f"the job ended before {_name_replicas(late)} worked again, so only a part of the "
+        f"the job ended before {_format_replicas(unrecovered)} worked again, so only a part of the "
         "failure's cost is counted; use more --steps"
     )
 
 
-def _name_replicas(replicas: Sequence[int]) -> str:
+def _format_replicas(replicas: Sequence[int]) -> str:
     """Return `replica 1` or `replicas 1, 2`, with a count in place of very many numbers."""
     numbers = sorted(set(replicas))
     named = ", ".join(map(str, numbers[:_MAX_REPLICAS_NAMED]))

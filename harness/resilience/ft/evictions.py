@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise, takewhile
 from statistics import median_low
 
-from emucoll.harness.resilience.ft.exchanges import Process, absences, was_absent
+from emucoll.harness.resilience.ft.exchanges import Process, find_absences, was_absent
 from emucoll.harness.resilience.ft.schema import Evictions
 from emucoll.harness.resilience.ft.time_accounting import Interval
 from emucoll.harness.resilience.ft.tracker import History
@@ -17,38 +17,40 @@ MIN_LASTING_STEPS = 2
 
 def count_evictions(history: History) -> int:
     """Count how often a healthy replica was a member of one view and missing from the next."""
-    absent = absences(history.disturbances)
+    absences = find_absences(history.disturbances)
     return sum(
-        not was_absent(absent, replica, before.at_s, view.at_s)
+        not was_absent(absences, replica, before.at_s, view.at_s)
         for before, view in pairwise(history.views)
         for replica in set(before.replicas) - set(view.replicas)
     )
 
 
-def evictions_of(intervals: Sequence[Interval], history: History) -> Evictions | None:
+def summarize_evictions(intervals: Sequence[Interval], history: History) -> Evictions | None:
     """Return how many committed steps left out healthy replicas, or None if no step did.
 
     A replica counts as healthy from a step that it took part in until its next loss, so one that
     returns and waits to be taken in is not counted.
     """
-    absent = absences(history.disturbances)
+    absences = find_absences(history.disturbances)
     member_since_s: dict[Process, float] = {}
-    left_out = []
+    left_out = []  # for each committed step, the number of healthy replicas that it left out
     for interval in intervals:
         if interval.step is None:
             break
         member_since_s.update(dict.fromkeys(interval.members, interval.begin_s))
         missing = member_since_s.keys() - set(interval.members)
         for process in missing:
-            if was_absent(absent, process[0], member_since_s[process], interval.end_s):
-                del member_since_s[process]
+            replica, _ = process
+            if was_absent(absences, replica, member_since_s[process], interval.end_s):
+                del member_since_s[process]  # it is missing because of a fault
         left_out.append(len(missing & member_since_s.keys()))
     if not any(left_out):
         return None
-    lasting = list(takewhile(bool, reversed(left_out)))
+    # The unbroken run of such steps at the end of the job.
+    lasting = list(takewhile(lambda count: count > 0, reversed(left_out)))
     is_lasting = len(lasting) >= MIN_LASTING_STEPS
     return Evictions(
-        steps=sum(map(bool, left_out)),
+        steps=sum(count > 0 for count in left_out),
         most=max(left_out),
         lasting_from_step=len(left_out) - len(lasting) if is_lasting else None,
         lasting_replicas=median_low(lasting) if is_lasting else None,

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from emucoll.faulttolerance.attempt import Attempt
 
 Process: TypeAlias = tuple[int, int]
-"""A replica's number and incarnation."""
+"""A replica's number and its incarnation, which is the number of its earlier starts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,35 +53,35 @@ class Absence:
         collective. If the attempt was committed, they can only have waited if the replica returned
         before the vote.
         """
-        is_over = self.until_s <= attempt.voted_s or not attempt.committed
-        return is_over and self.replica in attempt.replicas
+        returned_before_vote = self.until_s <= attempt.voted_s
+        return self.replica in attempt.replicas and (returned_before_vote or not attempt.committed)
 
 
-def absences(disturbances: Sequence[Disturbance]) -> list[Absence]:
+def find_absences(disturbances: Sequence[Disturbance]) -> list[Absence]:
     """Pair each loss of a replica with its return. The result is in the order of the losses."""
-    lost_s: dict[int, float] = {}
-    found = []
+    lost_at_s: dict[int, float] = {}
+    absences = []
     for event in disturbances:
         if event.is_loss:
-            lost_s.setdefault(event.replica, event.at_s)
-        elif event.replica in lost_s:
-            found.append(Absence(event.replica, lost_s.pop(event.replica), event.at_s))
-    found += [Absence(replica, from_s, inf) for replica, from_s in lost_s.items()]
-    return sorted(found, key=lambda absence: absence.from_s)
+            lost_at_s.setdefault(event.replica, event.at_s)  # overlapping faults are one absence
+        elif event.replica in lost_at_s:
+            absences.append(Absence(event.replica, lost_at_s.pop(event.replica), event.at_s))
+    absences += [Absence(replica, from_s, inf) for replica, from_s in lost_at_s.items()]
+    return sorted(absences, key=lambda absence: absence.from_s)
 
 
-def last_absence(in_order: Sequence[Absence], until_s: float) -> Absence | None:
-    """Return the last absence that began at `until_s` or before, or None. `in_order` is sorted by
+def last_absence(absences: Sequence[Absence], until_s: float) -> Absence | None:
+    """Return the last absence that began at `until_s` or before, or None. `absences` is sorted by
     `from_s`.
     """
-    begun = bisect_right(in_order, until_s, key=lambda absence: absence.from_s)
-    return in_order[begun - 1] if begun else None
+    count = bisect_right(absences, until_s, key=lambda absence: absence.from_s)
+    return absences[count - 1] if count else None
 
 
-def was_absent(absent: Iterable[Absence], replica: int, from_s: float, until_s: float) -> bool:
+def was_absent(absences: Iterable[Absence], replica: int, from_s: float, until_s: float) -> bool:
     """Return whether a replica was absent at any moment between these times."""
     return any(
-        absence.replica == replica and absence.overlaps(from_s, until_s) for absence in absent
+        absence.replica == replica and absence.overlaps(from_s, until_s) for absence in absences
     )
 
 
@@ -93,10 +93,11 @@ class Computation:
     asks for another view, and its ranks do not compute again.
     """
 
-    process: Process
+    replica: int
+    incarnation: int
     attempts: list[Attempt]
-    follows: tuple[int, int] | None
-    """The step and epoch of this process's computation before. None: this is its first."""
+    previous_view: tuple[int, int] | None
+    """The step and epoch of the process's previous computation. None: this is its first."""
 
     @property
     def first(self) -> Attempt:
@@ -114,17 +115,20 @@ class Computation:
         return self.last.step, self.last.epoch
 
 
-def computations_by_process(tried: Iterable[StepAttempt]) -> dict[Process, list[Computation]]:
+def computations_by_process(attempts: Iterable[StepAttempt]) -> dict[Process, list[Computation]]:
     """Return the computations of each process, in order of time."""
-    found: dict[Process, list[Computation]] = defaultdict(list)
-    for report in sorted(tried, key=lambda report: report.attempt.voted_s):
-        process, attempt = (report.replica, report.incarnation), report.attempt
-        before = found[process][-1] if found[process] else None
-        if before and not before.last.contributors:  # that view failed before ranks had a plan
-            before.attempts.append(attempt)
+    by_process: dict[Process, list[Computation]] = {}
+    for report in sorted(attempts, key=lambda report: report.attempt.voted_s):
+        process = report.replica, report.incarnation
+        computations = by_process.setdefault(process, [])
+        previous = computations[-1] if computations else None
+        if previous and not previous.last.contributors:
+            # That view failed before the ranks used their gradients, so they did not compute again.
+            previous.attempts.append(report.attempt)
         else:
-            found[process].append(Computation(process, [attempt], before.view if before else None))
-    return dict(found)
+            previous_view = previous.view if previous else None
+            computations.append(Computation(*process, [report.attempt], previous_view))
+    return by_process
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,38 +159,42 @@ class Exchange:
 
 def exchanges_by_view(
     computations: Mapping[Process, Sequence[Computation]],
-    absent: Sequence[Absence],
+    absences: Sequence[Absence],
     step_time_s: float,
 ) -> dict[tuple[int, int], Exchange]:
-    """Return the exchange of each step and epoch."""
+    """Group the computations of all processes into exchanges, keyed by (step, epoch)."""
     members: dict[tuple[int, int], dict[Process, Computation]] = defaultdict(dict)
-    for process, own in computations.items():
-        for computation in own:
-            members[computation.view][process] = computation
+    for process, process_computations in computations.items():
+        for computation in process_computations:
+            members[computation.view][process] = computation  # a retry replaces the earlier one
     exchanges = {
-        view: _exchange(list(by_process.values()), absent, step_time_s)
+        view: _build_exchange(list(by_process.values()), absences, step_time_s)
         for view, by_process in members.items()
     }
+    # A disturbed exchange includes the wait for an absent member. Only as much of it as an
+    # AllReduce usually takes counts as the AllReduce.
     undisturbed_s = [
         max(0.0, exchange.commit_s - exchange.reduce_from_s)
         for exchange in exchanges.values()
         if exchange.commit_s is not None and not exchange.is_disturbed
     ]
-    usual_s = median(undisturbed_s) if undisturbed_s else 0.0
+    usual_reduce_s = median(undisturbed_s) if undisturbed_s else 0.0
     for view, exchange in exchanges.items():
         if exchange.commit_s is not None and exchange.is_disturbed:
-            from_s = max(exchange.reduce_from_s, exchange.commit_s - usual_s)
+            from_s = max(exchange.reduce_from_s, exchange.commit_s - usual_reduce_s)
             exchanges[view] = replace(exchange, reduce_from_s=from_s)
     return exchanges
 
 
-def _exchange(
-    members: Sequence[Computation], absent: Sequence[Absence], step_time_s: float
+def _build_exchange(
+    members: Sequence[Computation], absences: Sequence[Absence], step_time_s: float
 ) -> Exchange:
+    """Combine the computations that the members of one view reported for one step."""
     viewed_s = min(member.last.viewed_s for member in members)
     # A member that reported nothing was still in the exchange when it was lost or the job ended.
     voted_s = dict.fromkeys(members[0].last.replicas, inf)
-    voted_s.update((member.process[0], member.last.voted_s) for member in members)
+    voted_s.update((member.replica, member.last.voted_s) for member in members)
+    commits_s = [member.last.voted_s for member in members if member.last.committed]
     return Exchange(
         computations=members,
         reconfigure_s=min(member.last.reconfigure_s for member in members),
@@ -198,9 +206,9 @@ def _exchange(
             + member.last.heal_s
             for member in members
         ),
-        commit_s=min((m.last.voted_s for m in members if m.last.committed), default=None),
+        commit_s=min(commits_s, default=None),
         is_disturbed=any(
             absence.replica in voted_s and absence.overlaps(viewed_s, voted_s[absence.replica])
-            for absence in absent
+            for absence in absences
         ),
     )

@@ -8,15 +8,17 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from emucoll.harness.resilience.ft.result import intervals_of, violations_of
-from emucoll.harness.resilience.ft.simulator import simulate_whole
-from emucoll.harness.resilience.ft.spec import Fault, FtSpec, ReplicaFault
+from emucoll.harness.resilience.ft.result import all_violations, job_intervals
+from emucoll.harness.resilience.ft.simulator import simulate_to_end
+from emucoll.harness.resilience.ft.spec import FaultKind, FtSpec, ReplicaFault
 from emucoll.harness.spec.profiles.clusters import find_cluster
 
 MAX_FAULTS = 3
 """The largest number of faults in one job."""
-_KINDS: tuple[Fault, ...] = ("kill", "kill", "kill", "pause", "deaf", "mute")
+_KINDS: tuple[FaultKind, ...] = ("kill", "kill", "kill", "pause", "deaf", "mute")
 """The kinds of faults to choose from. Half of all faults are kills."""
+_PERMANENT_KILL_SHARE = 0.2
+"""The share of kills after which the replica does not return."""
 _EXCHANGE_S = 0.002
 """Approximate seconds per step in which ranks exchange messages."""
 
@@ -25,23 +27,24 @@ def with_random_faults(job: FtSpec, seed: int) -> FtSpec:
     """Return `job` with one to MAX_FAULTS random faults.
 
     Half of the faults happen while ranks exchange something: a view, a state, gradients or votes.
-    Times drawn evenly would nearly always fall into the computation.
+    Times sampled uniformly would nearly always fall into the computation.
     """
-    draws = random.Random(f"fuzz {seed}")
+    rng = random.Random(f"fuzz {seed}")
     length_s = job.steps * job.step_time_s
     faults = []
-    for _ in range(draws.randint(1, MAX_FAULTS)):
-        at_s = draws.uniform(0.0, length_s)
-        if draws.random() < 0.5:
-            at_s = at_s // job.step_time_s * job.step_time_s + draws.uniform(0.0, _EXCHANGE_S)
-        what = draws.choice(_KINDS)
-        stays = what == "kill" and draws.random() < 0.2
+    for _ in range(rng.randint(1, MAX_FAULTS)):
+        at_s = rng.uniform(0.0, length_s)
+        if rng.random() < 0.5:
+            step_start_s = at_s // job.step_time_s * job.step_time_s
+            at_s = step_start_s + rng.uniform(0.0, _EXCHANGE_S)
+        kind = rng.choice(_KINDS)
+        is_permanent = kind == "kill" and rng.random() < _PERMANENT_KILL_SHARE
         faults.append(
             ReplicaFault(
-                replica=draws.randrange(job.replicas),
-                what=what,
+                replica=rng.randrange(job.replicas),
+                what=kind,
                 at_s=round(at_s, 6),
-                back_s=None if stays else round(draws.uniform(0.0, length_s / 2), 6),
+                back_s=None if is_permanent else round(rng.uniform(0.0, length_s / 2), 6),
             )
         )
     faults.sort(key=lambda fault: fault.at_s or 0.0)
@@ -76,9 +79,9 @@ class Finding(NamedTuple):
 def first_finding(spec: FtSpec) -> Finding | None:
     """Simulate the job and return the first invariant that it violates, or None."""
     ranks = spec.replicas * spec.ranks_per_replica
-    history = simulate_whole(spec, find_cluster(spec.cluster, ranks))
-    found = violations_of(spec, history, intervals_of(spec, history))
-    return Finding(found[0], history.policy_hung) if found else None
+    history = simulate_to_end(spec, find_cluster(spec.cluster, ranks))
+    violations = all_violations(spec, history, job_intervals(spec, history))
+    return Finding(violations[0], history.policy_hung) if violations else None
 
 
 def first_violation(spec: FtSpec) -> str | None:
@@ -91,18 +94,15 @@ def shrink(spec: FtSpec, fails: Callable[[FtSpec], bool]) -> FtSpec:
     """Return the job with the fewest faults, and with times rounded as far as possible, for which
     `fails` still returns True.
     """
-    smaller = True
-    while smaller:
-        smaller = False
-        for index in range(len(spec.inject)):
-            fewer = replace(spec, inject=spec.inject[:index] + spec.inject[index + 1 :])
-            if fails(fewer):
-                spec, smaller = fewer, True
-                break
+    for index in range(len(spec.inject)):
+        fewer = replace(spec, inject=spec.inject[:index] + spec.inject[index + 1 :])
+        if fails(fewer):
+            return shrink(fewer, fails)
+    # No fault can be left out. Round the times of each, as coarsely as still fails.
     for digits in (1, 2, 3):
         for index, fault in enumerate(spec.inject):
-            times = (None if s is None else round(s, digits) for s in (fault.at_s, fault.back_s))
-            at_s, back_s = times
+            at_s = None if fault.at_s is None else round(fault.at_s, digits)
+            back_s = None if fault.back_s is None else round(fault.back_s, digits)
             rounded = replace(fault, at_s=at_s, back_s=back_s)
             faults = (*spec.inject[:index], rounded, *spec.inject[index + 1 :])
             candidate = replace(spec, inject=faults)

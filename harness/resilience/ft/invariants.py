@@ -4,15 +4,23 @@ history. Pure.
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from itertools import pairwise
 
-from emucoll.harness.resilience.ft.exchanges import StepAttempt
+from emucoll.faulttolerance.attempt import Attempt
+from emucoll.harness.resilience.ft.exchanges import Process, StepAttempt
+from emucoll.harness.resilience.ft.schema import Divergence
 from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas
 from emucoll.harness.resilience.ft.time_accounting import Interval
 from emucoll.harness.resilience.ft.tracker import History, IssuedView
 from emucoll.sim.cost import Costs
 from emucoll.wire.address import ADDRESS_BYTES
+
+_JITTER_BOUND = 200
+"""The longest jitter that is allowed for, as a multiple of the mean. The slowest of many rings
+decides how long a step takes, and only one delay in 10^8 is longer than this.
+"""
+_ELEMENT_BYTES = 8
+"""The size of one gradient element."""
 
 
 def find_violations(history: History, required: int, has_checkpoints: bool = False) -> list[str]:
@@ -21,14 +29,19 @@ def find_violations(history: History, required: int, has_checkpoints: bool = Fal
     `required` is the fewest members that a view may have. With checkpoints a job may continue after
     every replica that had its state is gone.
     """
-    return [
-        *_check_views(history.views, required, has_checkpoints),
-        *_check_sums(history),
-        *_check_steps(history.tried),
-        *_check_healers(history.tried),
-        *_check_states(history),
-        *_check_completion(history),
-    ]
+    violations = list(_check_views(history.views, required, has_checkpoints))
+    for wrong in history.wrong:
+        violations.append(f"a sum of step {wrong.step} was wrong at replica {wrong.replica}")
+    violations += _check_steps(history.attempts)
+    violations += _check_healers(history.attempts)
+    if divergence := find_divergence(history):
+        violations.append(
+            f"in view {divergence.epoch} replicas {format_groups(divergence.replicas)} had "
+            f"different states after {divergence.step} steps"
+        )
+    if history.failure is not None and not history.has_lost_too_many:
+        violations.append(f"the job did not come to its end: {history.failure}")
+    return violations
 
 
 def _check_views(
@@ -37,83 +50,55 @@ def _check_views(
     """Check that views are large enough, that epochs are unique and ascend, and that each view has
     a member of the one before, which carries on the state.
     """
-    members: dict[int, tuple[tuple[int, int], ...]] = {}
+    members_by_epoch: dict[int, tuple[Process, ...]] = {}
     for view in views:
         if len(view.members) < max(1, required):
             yield f"view {view.epoch} has {len(view.members)} members, and {required} are required"
-        if members.setdefault(view.epoch, view.members) != view.members:
+        if members_by_epoch.setdefault(view.epoch, view.members) != view.members:
             yield f"epoch {view.epoch} was given to two views"
     for before, view in pairwise(views):
         if view.epoch < before.epoch:
             yield f"epoch {view.epoch} came after {before.epoch}"
-        if not shares_member(before, view) and not (
-            has_checkpoints and _are_all_members_gone(before, views)
-        ):
+        if view.shares_member(before):
+            continue
+        # Going back to a checkpoint is allowed only if none of the former members ever shows up.
+        later_views = (later for later in views if later.epoch > before.epoch)
+        if not has_checkpoints or any(later.shares_member(before) for later in later_views):
             yield f"view {view.epoch} shares no member with the one before"
 
 
-def _are_all_members_gone(view: IssuedView, views: Sequence[IssuedView]) -> bool:
-    """Return whether no member of this view, in the same incarnation, is in any later view."""
-    later = (each for each in views if each.epoch > view.epoch)
-    return all(not shares_member(view, each) for each in later)
-
-
-def shares_member(before: IssuedView, view: IssuedView) -> bool:
-    """Return whether a member of `before` is also in `view`, and can carry on the job's state. A
-    replica that was restarted in between has lost the state and does not count.
-    """
-    return bool(set(before.members) & set(view.members))
-
-
-def _check_sums(history: History) -> Iterator[str]:
-    """Check that all reductions yielded the sum of the gradients."""
-    for wrong in history.wrong:
-        yield f"a sum of step {wrong.step} was wrong at replica {wrong.replica}"
-
-
-def _check_steps(tried: Sequence[StepAttempt]) -> Iterator[str]:
+def _check_steps(reports: Sequence[StepAttempt]) -> Iterator[str]:
     """Check that each replica continues after the last step that it committed: it repeats none, and
     leaves none out.
     """
-    last: dict[tuple[int, int], StepAttempt] = {}
-    for each in tried:
-        before = last.get((each.replica, each.incarnation))
-        if before is not None:
-            done = before.attempt.step + 1 if before.attempt.committed else before.attempt.from_step
-            if each.attempt.from_step < done:
-                yield f"replica {each.replica} did step {each.attempt.from_step} twice"
-            elif each.attempt.from_step > done and before.attempt.committed:
-                yield f"replica {each.replica} left out step {done}"
-        last[each.replica, each.incarnation] = each
+    last_attempts: dict[Process, Attempt] = {}
+    for report in reports:
+        process, attempt = (report.replica, report.incarnation), report.attempt
+        if (previous := last_attempts.get(process)) is not None:
+            steps_done = previous.step + 1 if previous.committed else previous.from_step
+            if attempt.from_step < steps_done:
+                yield f"replica {report.replica} did step {attempt.from_step} twice"
+            elif attempt.from_step > steps_done and previous.committed:
+                yield f"replica {report.replica} left out step {steps_done}"
+        last_attempts[process] = attempt
 
 
-def _check_healers(tried: Sequence[StepAttempt]) -> Iterator[str]:
+def _check_healers(reports: Sequence[StepAttempt]) -> Iterator[str]:
     """Check that replicas contribute no gradients to a step in which they receive the state from
     another.
     """
-    together: dict[tuple[int, int], list[StepAttempt]] = defaultdict(list)
-    for each in tried:
-        if each.attempt.committed:
-            together[each.attempt.step, each.attempt.epoch].append(each)
-    for (step, _), group in together.items():
-        behind = {each.replica for each in group if each.attempt.heals}
-        most = len(group[0].attempt.replicas) - len(behind)
-        if any(each.attempt.contributors > most for each in group):
-            yield f"in step {step} replicas {sorted(behind)} contributed while they healed"
+    commits_by_view: dict[tuple[int, int], list[StepAttempt]] = defaultdict(list)
+    for report in reports:
+        if report.attempt.committed:
+            commits_by_view[report.attempt.step, report.attempt.epoch].append(report)
+    for (step, _epoch), commits in commits_by_view.items():
+        healing = {commit.replica for commit in commits if commit.attempt.heals}
+        max_contributors = len(commits[0].attempt.replicas) - len(healing)
+        if any(commit.attempt.contributors > max_contributors for commit in commits):
+            yield f"in step {step} replicas {sorted(healing)} contributed while they healed"
 
 
-@dataclass(frozen=True, slots=True)
-class StateMismatch:
-    """Replicas that summed their gradients although their states differed."""
-
-    epoch: int
-    step: int
-    """The number of steps after which their states differed."""
-    groups: tuple[tuple[int, ...], ...]
-    """The replicas, grouped by equal state."""
-
-
-def first_state_mismatch(history: History) -> StateMismatch | None:
+def find_divergence(history: History) -> Divergence | None:
     """Return the first case in which replicas with different states trained together, or None.
 
     Replicas whose gradients are summed must have the same state before the step, and therefore have
@@ -121,36 +106,36 @@ def first_state_mismatch(history: History) -> StateMismatch | None:
     heal before it takes part again. After the last step, all members of its view must have the same
     state.
     """
+    # For each step and epoch: the replicas, grouped by the digest of their state before the step.
     states: dict[tuple[int, int], dict[bytes, set[int]]] = defaultdict(lambda: defaultdict(set))
-    kept = [each for each in history.tried if each.attempt.committed]
-    last_step = max((each.attempt.step for each in kept), default=0)
-    for each in kept:
-        attempt = each.attempt
+    commits = [report for report in history.attempts if report.attempt.committed]
+    last_step = max((commit.attempt.step for commit in commits), default=0)
+    for commit in commits:
+        replica, attempt = commit.replica, commit.attempt
         if not attempt.heals:
-            states[attempt.step, attempt.epoch][attempt.digest].add(each.replica)
-        if attempt.step == last_step and each.replica in history.digests:
-            digest = history.digests[each.replica]
-            states[last_step + 1, attempt.epoch][digest].add(each.replica)
+            states[attempt.step, attempt.epoch][attempt.digest].add(replica)
+        if attempt.step == last_step and replica in history.digests:
+            states[last_step + 1, attempt.epoch][history.digests[replica]].add(replica)
     for (step, epoch), groups in sorted(states.items()):
         if len(groups) > 1:
-            return StateMismatch(
-                epoch, step, tuple(sorted(tuple(sorted(g)) for g in groups.values()))
+            return Divergence(
+                epoch=epoch,
+                step=step,
+                replicas=sorted(sorted(group) for group in groups.values()),
+                disjoint_epoch=next((view.epoch for _, view in disjoint_views(history)), None),
             )
     return None
 
 
-def _check_states(history: History) -> Iterator[str]:
-    """Check that replicas which trained together had equal states."""
-    if mixture := first_state_mismatch(history):
-        groups = " and ".join(", ".join(map(str, group)) for group in mixture.groups)
-        after = f"after {mixture.step} steps"
-        yield f"in view {mixture.epoch} replicas {groups} had different states {after}"
+def disjoint_views(history: History) -> list[tuple[IssuedView, IssuedView]]:
+    """Return the pairs of consecutive views that have no member in common."""
+    pairs = pairwise(history.views)
+    return [(before, view) for before, view in pairs if not view.shares_member(before)]
 
 
-def _check_completion(history: History) -> Iterator[str]:
-    """Check that the job completed, unless too many replicas were lost."""
-    if history.failure is not None and not history.has_lost_too_many:
-        yield f"the job did not come to its end: {history.failure}"
+def format_groups(groups: Sequence[Sequence[int]]) -> str:
+    """Format groups of replica numbers, as in `0, 1 and 4`."""
+    return " and ".join(", ".join(map(str, group)) for group in groups)
 
 
 def communication_limit_s(spec: FtSpec, costs: Costs, mean_jitter_s: float) -> float:
@@ -164,12 +149,13 @@ def communication_limit_s(spec: FtSpec, costs: Costs, mean_jitter_s: float) -> f
         *(costs.intra_rack_latency_s, costs.handshake_latency_s),
     )
     cpu_s = costs.send_s + costs.recv_s + 2 * costs.contention_s
-    # The slowest of many rings decides, and one delay in 10^8 is above 200 times the mean.
-    hop_s = max(latency_s or 0.0 for latency_s in latencies_s) + cpu_s + 200 * mean_jitter_s
-    ring_bytes = 2 * 8 * (spec.gradient_elements + replicas)
+    max_latency_s = max(latency_s or 0.0 for latency_s in latencies_s)
+    hop_s = max_latency_s + cpu_s + _JITTER_BOUND * mean_jitter_s
+    # A ring AllReduce sends the gradients round twice: to reduce them, and to gather the sums.
+    ring_bytes = 2 * _ELEMENT_BYTES * (spec.gradient_elements + replicas)
     ring_turns = 2 * replicas + 2 * ring_bytes // costs.window_bytes
     allreduce_s = ring_turns * hop_s + ring_bytes * costs.byte_s
-    # The manager and each rank exchange a plan, a vote, a verdict and the word that it is ready.
+    # The manager and each rank exchange a plan, a vote, a verdict and a ready message.
     plan_bytes = 200 + 8 * replicas
     manager_s = 4 * hop_s + ranks * (4 * cpu_s + plan_bytes * costs.byte_s)
     # In a new view a manager may ask every other one where its ranks listen.
@@ -186,6 +172,7 @@ def check_work_time(
     """
     steps = sum(interval.step is not None for interval in intervals)
     work_s = sum(interval.work_s for interval in intervals)
+    # The rounding error of the times grows with the value of the clock.
     rounding_s = 1e-9 * max((interval.end_s for interval in intervals), default=0.0)
     if abs(work_s - steps * step_time_s) <= steps * communication_s + rounding_s:
         return []

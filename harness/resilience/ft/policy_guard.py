@@ -37,87 +37,100 @@ class _Overdue(BaseException):
 
 
 class _GuardedPolicy:
+    """Wraps a user's policy, and turns its mistakes into PolicyError."""
+
     def __init__(self, policy: Policy, name: str) -> None:
         self._policy = policy
         self._name = name
         self._calls = 0
-        self._running: int | None = None
+        self._running_call: int | None = None
         """The number of the call that is under way."""
-        self._overdue: int | None = None
+        self._overdue_call: int | None = None
+        """The number of the call that the watchdog has found to take too long."""
 
     def __call__(self, situation: Situation, limits: Limits) -> View | str:
+        """Call the policy, and check its decision. Raises PolicyError."""
         self._calls += 1
         try:
             with redirect_stdout(sys.stderr):  # stdout is for results
-                self._running = self._calls
+                self._running_call = self._calls
                 try:
                     decision = self._policy(situation, limits)
                 finally:
-                    self._running = None
+                    self._running_call = None
         except _Overdue as error:
             raise PolicyHung(
                 f"policy {self._name} did not return within {DECISION_LIMIT_S:g} s: it was"
-                f"{self._place_of(error)}"
+                f"{self._error_location(error)}"
             ) from None
         except (Exception, SystemExit) as error:
             raise PolicyError(
-                f"policy {self._name} raised{self._place_of(error)}: {error!r}"
+                f"policy {self._name} raised{self._error_location(error)}: {error!r}"
             ) from error
-        if mistake := _mistake_in(decision):
-            raise PolicyError(f"policy {self._name}{self._definition()} returned {mistake}")
+        if mistake := _describe_invalid_decision(decision):
+            raise PolicyError(
+                f"policy {self._name}{self._definition_location()} returned {mistake}"
+            )
         return decision
 
-    def _place_of(self, error: BaseException) -> str:
+    def _error_location(self, error: BaseException) -> str:
         """Return ` at FILE:LINE`: the innermost line that ran in the policy's own file."""
         frames = traceback.extract_tb(error.__traceback__)[1:]  # without this module's call
-        own = [frame for frame in frames if frame.filename == frames[0].filename]
-        return f" at {own[-1].filename}:{own[-1].lineno}" if own else self._definition()
+        policy_frames = [frame for frame in frames if frame.filename == frames[0].filename]
+        return (
+            f" at {policy_frames[-1].filename}:{policy_frames[-1].lineno}"
+            if policy_frames
+            else self._definition_location()
+        )
 
-    def _definition(self) -> str:
+    def _definition_location(self) -> str:
         """Return ` at FILE:LINE` for the policy's definition; empty if it has no source."""
+        # A policy is a function, or an object with `__call__`.
         functions = self._policy, type(self._policy).__call__
         code = next((call.__code__ for call in functions if hasattr(call, "__code__")), None)
         return "" if code is None else f" at {code.co_filename}:{code.co_firstlineno}"
 
-    def watch(self, is_over: threading.Event, thread: int) -> None:
+    def run_watchdog(self, stop: threading.Event, thread: int) -> None:
         """Signal `thread` while one call lasts too long. Checks are counted instead of seconds, so
         that the time for which the whole process was suspended does not count.
         """
         watched, checks = None, 0
-        while not is_over.wait(_CHECK_EVERY_S):
-            running = self._running
+        while not stop.wait(_CHECK_EVERY_S):
+            running = self._running_call
             checks = checks + 1 if running is not None and running == watched else 0
             watched = running
             if checks * _CHECK_EVERY_S >= DECISION_LIMIT_S:
-                self._overdue = running
+                self._overdue_call = running
                 signal.pthread_kill(thread, _STOP_SIGNAL)
 
     def end_overdue_call(self, _number: int, _frame: FrameType | None) -> None:
-        if self._running is not None and self._running == self._overdue:
+        """Handle the watchdog's signal: abort the overdue call, unless it has returned by now."""
+        if self._running_call is not None and self._running_call == self._overdue_call:
             raise _Overdue
 
 
-def _mistake_in(decision: object) -> str:
+def _describe_invalid_decision(decision: object) -> str:
     """Describe what is wrong with a policy's result; empty if nothing is."""
     if isinstance(decision, str):
         return ""
     if inspect.iscoroutine(decision):
-        decision.close()
+        decision.close()  # or Python warns that it was never awaited
         return "a coroutine: write `def`, not `async def`"
     if not isinstance(decision, View):
         return f"{decision!r:.80}: expected a View, or a text that says why there is none yet"
     if not isinstance(decision.epoch, int) or decision.epoch < 0:
         return f"a view with the epoch {decision.epoch!r:.80}: expected a whole number from 0 on"
     members = decision.members
-    if not isinstance(members, tuple | list) or not all(isinstance(m, Member) for m in members):
+    is_sequence = isinstance(members, tuple | list)
+    if not is_sequence or not all(isinstance(member, Member) for member in members):
         return f"a view with the members {members!r:.80}: expected a tuple of the requests' members"
     return ""
 
 
 @contextmanager
 def guarded_policy(name: str) -> Iterator[Policy]:
-    """Yield the policy of this name. A user's own then raises PolicyError for its mistakes. Only in
-    the main thread can a call be ended that does not return.
+    """Yield the policy of this name. A user's policy is wrapped, so that its mistakes raise
+    PolicyError. A call that hangs is ended by a signal, which works in the main thread only.
     """
     if not is_path(name):
         yield find_policy(name)
@@ -126,15 +139,15 @@ def guarded_policy(name: str) -> Iterator[Policy]:
     if threading.current_thread() is not threading.main_thread():
         yield guard
         return
-    is_over = threading.Event()
+    stop = threading.Event()
     watchdog = threading.Thread(
-        target=guard.watch, args=(is_over, threading.get_ident()), name="watchdog", daemon=True
+        target=guard.run_watchdog, args=(stop, threading.get_ident()), name="watchdog", daemon=True
     )
-    before = signal.signal(_STOP_SIGNAL, guard.end_overdue_call)
+    previous_handler = signal.signal(_STOP_SIGNAL, guard.end_overdue_call)
     watchdog.start()
     try:
         yield guard
     finally:
-        is_over.set()
+        stop.set()
         watchdog.join()
-        signal.signal(_STOP_SIGNAL, before)
+        signal.signal(_STOP_SIGNAL, previous_handler)

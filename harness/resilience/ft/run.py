@@ -1,19 +1,22 @@
 """Run a fault-tolerant job: from its spec to its result."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from emucoll.harness.exit_codes import USAGE
+from emucoll.harness.exit_codes import OK, USAGE
 from emucoll.harness.report.progress import Progress
-from emucoll.harness.resilience.ft.errors import advance_warning
+from emucoll.harness.resilience.ft.errors import warning_before_start
 from emucoll.harness.resilience.ft.result import build_result
 from emucoll.harness.resilience.ft.schema import FtResult
-from emucoll.harness.resilience.ft.spec import FtSpec, check, lighthouse_of, min_view_size
+from emucoll.harness.resilience.ft.spec import FtSpec, check, lighthouse_path, min_view_size
 from emucoll.harness.resilience.ft.tracker import History
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.saving import lock_directory, try_save
+from emucoll.harness.results.schema import Document
 from emucoll.harness.results.storage import RESULT_FILE, prepare_directory, save_file
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.spec.profiles.clusters import find_cluster
@@ -24,27 +27,32 @@ def run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
     Raises UsageError.
     """
     check(spec)
-    with lock_directory(spec.out):
-        return _run_job(spec, progress)
-
-
-def _run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
-    """Run a valid job whose output folder is reserved for it. Return the result and the
-    exit code.
-    """
-    if spec.out is not None:
-        prepare_directory(spec.out)
-    environment = read_environment(LOOP if spec.world == "loopback" else "virtual")
-    spec = with_init_time(spec)
-    if spec.world == "loopback" and (warning := advance_warning(spec)):
-        progress.note(f"warning: {warning}")  # the job would repeat one step until its deadline
-    history = _train(spec, progress)
-    result, exit_code = build_result(spec, history, environment)
-    if spec.out is not None:
-        file, was_ok = f"{spec.out}/{RESULT_FILE}", result.ok
-        if not try_save(result, lambda: save_file(to_json(result), file)) and was_ok:
+    with reserve_folder(spec.out):
+        environment = read_environment(LOOP if spec.world == "loopback" else "virtual")
+        spec = with_init_time(spec)
+        if spec.world == "loopback" and (warning := warning_before_start(spec)):
+            progress.note(f"warning: {warning}")  # the job would repeat one step until its deadline
+        result, exit_code = build_result(spec, _train(spec, progress), environment)
+        if not save_result(result, spec.out) and exit_code == OK:
             exit_code = USAGE
     return result, exit_code
+
+
+@contextmanager
+def reserve_folder(out: str | None) -> Iterator[None]:
+    """Lock the output folder, if there is one, and remove earlier results. Raises UsageError."""
+    with lock_directory(out):
+        if out is not None:
+            prepare_directory(out)
+        yield
+
+
+def save_result(result: Document, out: str | None) -> bool:
+    """Save the result in the output folder, if there is one. Return False if that failed, in which
+    case the result gets a warning.
+    """
+    file = f"{out}/{RESULT_FILE}"
+    return out is None or try_save(result, lambda: save_file(to_json(result), file))
 
 
 def with_init_time(spec: FtSpec) -> FtSpec:
@@ -54,9 +62,8 @@ def with_init_time(spec: FtSpec) -> FtSpec:
     """
     if spec.plan is None:
         return spec
-    from emucoll.harness.scaling.project.projection import (
-        init_s,  # imports scipy and the simulation, which take long
-    )
+    # Imported here since it loads scipy and the simulation, which takes long.
+    from emucoll.harness.scaling.project.projection import init_s
 
     return replace(spec, init_s=init_s(spec.plan, spec.cluster, spec.ranks_per_replica, ()))
 
@@ -73,10 +80,10 @@ def _train(spec: FtSpec, progress: Progress) -> History:
     from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
     from emucoll.harness.runtime.external.torchft import Lighthouse
 
-    path = lighthouse_of(spec)
+    path = lighthouse_path(spec)
     if path is not None:
-        asked = Lighthouse(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
-        with run_torchft_server(path, asked) as lighthouse:
+        settings = Lighthouse(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
+        with run_torchft_server(path, settings) as lighthouse:
             progress.note(f"the coordinator is the lighthouse of {lighthouse.release.name}")
             return asyncio.run(JobController(spec, progress, lighthouse).run())
     return asyncio.run(JobController(spec, progress).run())

@@ -1,19 +1,19 @@
-"""The documents of `emucoll ft`: the result of a job (emucoll.ft/1), of jobs with random faults
-(emucoll.ft-fuzz/1) and of a comparison of choices (emucoll.ft-grid/1).
-
-Times are in seconds. Nothing is measured here.
+"""The JSON schemas of `emucoll ft`: the result of a job (emucoll.ft/1), of jobs with random faults
+(emucoll.ft-fuzz/1) and of a comparison of choices (emucoll.ft-grid/1). Times are in seconds.
 """
 
+import operator
 from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import astuple
 
 from emucoll.harness.resilience.ft.spec import FtSpec
 from emucoll.harness.results.schema import Document
 from emucoll.harness.results.work import Work
 
 
-class StallParts(msgspec.Struct, frozen=True, kw_only=True):
+class StallParts(msgspec.Struct, frozen=True):
     """Seconds in which the job made no progress, by cause."""
 
     detect: float = 0.0
@@ -25,9 +25,20 @@ class StallParts(msgspec.Struct, frozen=True, kw_only=True):
     heal: float = 0.0
     """Waiting for a replica that is behind to be ready and to receive the state."""
     repeat: float = 0.0
-    """Work on steps that had to be done again."""
+    """Work on steps that were not committed, or that were lost with every replica that had the
+    state.
+    """
     restart: float = 0.0
-    """Waiting while no replica was running."""
+    """Waiting while no replica was running that the job could continue with."""
+
+    @property
+    def total(self) -> float:
+        """The seconds of all causes together."""
+        return float(sum(astuple(self)))
+
+    def __add__(self, other: "StallParts") -> "StallParts":
+        """Add two stalls, cause by cause."""
+        return StallParts(*map(operator.add, astuple(self), astuple(other)))
 
 
 class ReplicaFailure(msgspec.Struct, frozen=True, kw_only=True):
@@ -118,7 +129,7 @@ class ActivityPeriod(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReplicaTimeline(msgspec.Struct, frozen=True, kw_only=True):
-    """The activities of one replica over the course of the job."""
+    """The activities of one replica during the job."""
 
     replica: int
     seconds: dict[Activity, float]
@@ -128,7 +139,7 @@ class ReplicaTimeline(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Timeline(msgspec.Struct, frozen=True, kw_only=True):
-    """The activities of all replicas over the course of the job. If there are many replicas, only
+    """The activities of all replicas during the job. If there are many replicas, only
     those are shown that were lost, those that trained least, and the one that trained most.
     """
 
@@ -222,7 +233,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     what: str
     """The violated invariant, in words."""
     seed: int
-    """The seed from which the faults were drawn."""
+    """The seed from which the faults were sampled."""
     faults: int
     """The number of faults left after all that are not needed for the violation were removed."""
     command: str

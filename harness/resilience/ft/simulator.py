@@ -80,7 +80,7 @@ class _PausableClock(VirtualClock):
 
 
 @dataclass(slots=True)
-class _Incarnation:
+class _ReplicaProcesses:
     """The simulated processes of one incarnation of a replica."""
 
     heartbeat_clock: _PausableClock
@@ -108,22 +108,21 @@ class VirtualJob:
         """Prepare the simulation of `spec` on `cluster`."""
         self.spec = spec
         self.loop = VirtualLoop()
-        self._hosts = -(-spec.ranks_per_replica // cluster.gpus_per_host)
-        """The number of hosts per replica."""
+        self._hosts_per_replica = math.ceil(spec.ranks_per_replica / cluster.gpus_per_host)
         self._ranks_per_host = cluster.gpus_per_host
-        draws = random.Random(f"job {spec.seed}")
-        jitter = partial(cluster.jitter.draw, draws) if cluster.jitter else None
-        cuts = [fault for fault in spec.inject if fault.what in ("deaf", "mute")]
-        rules = [rule for fault in cuts for rule in self._links_cut_by(fault)]
+        rng = random.Random(f"job {spec.seed}")
+        jitter = partial(cluster.jitter.draw, rng) if cluster.jitter else None
+        network_faults = [fault for fault in spec.inject if fault.what in ("deaf", "mute")]
+        rules = [rule for fault in network_faults for rule in self._links_cut_by(fault)]
         needs_links = any(fault.what != "kill" for fault in spec.inject)
-        links = Links(rules, draws.random) if needs_links else None
+        links = Links(rules, rng.random) if needs_links else None
         self.world = VirtualWorld(self.loop, cluster.costs(), jitter, links)
-        self._course = JobTracker(spec, self.loop.time, self._carry_out)
-        self._course.history.communication_limit_s = communication_limit_s(
+        self._tracker = JobTracker(spec, self.loop.time, self._carry_out)
+        self._tracker.history.communication_limit_s = communication_limit_s(
             spec, self.world.costs, cluster.jitter.mean_s
         )
-        self._magic = draws.randbytes(8)
-        self._incarnations: dict[int, _Incarnation] = {}
+        self._magic = rng.randbytes(8)
+        self._running: dict[int, _ReplicaProcesses] = {}
         """The running incarnation of each replica."""
         self._done: asyncio.Future[None] | None = None
         """The future that ends the simulation when it is resolved. None: the simulation has not
@@ -133,29 +132,25 @@ class VirtualJob:
         self._checkpoint: Checkpoint | None = None
         """The job's latest checkpoint. None: there is none yet."""
 
-    def _hosts_of(self, replica: int) -> range:
-        return range(replica * self._hosts, (replica + 1) * self._hosts)
+    def _replica_hosts(self, replica: int) -> range:
+        return range(replica * self._hosts_per_replica, (replica + 1) * self._hosts_per_replica)
 
     def _all_hosts(self) -> range:
-        return range(COORDINATOR_HOST, len(all_replicas(self.spec)) * self._hosts)
+        return range(COORDINATOR_HOST, len(all_replicas(self.spec)) * self._hosts_per_replica)
 
     def _links_cut_by(self, fault: ReplicaFault) -> list[Link]:
         """Return the links that deafness or muteness cuts between a replica's hosts and all
         others.
         """
-        assert fault.at_s is not None, "what is no kill begins at a time"
-        own, hosts = self._hosts_of(fault.replica), self._all_hosts()
-        to_s = None if fault.back_s is None else fault.at_s + fault.back_s
-        return [
-            Link(
-                hosts=others if fault.what == "deaf" else own,
-                others=own if fault.what == "deaf" else others,
-                cut_from_s=fault.at_s,
-                cut_to_s=to_s,
-                one_way=True,
-            )
-            for others in (range(hosts.start, own.start), range(own.stop, hosts.stop))
-        ]
+        assert fault.at_s is not None, "only a kill can be given in steps"
+        affected, all_hosts = self._replica_hosts(fault.replica), self._all_hosts()
+        below, above = range(all_hosts.start, affected.start), range(affected.stop, all_hosts.stop)
+        until_s = None if fault.back_s is None else fault.at_s + fault.back_s
+        cut = partial(Link, cut_from_s=fault.at_s, cut_to_s=until_s, one_way=True)
+        # A one-way link drops what `hosts` send to `others`.
+        if fault.what == "deaf":
+            return [cut(hosts=senders, others=affected) for senders in (below, above)]
+        return [cut(hosts=affected, others=receivers) for receivers in (below, above)]
 
     def run(self) -> History:
         """Simulate the job until it completes, fails, times out or is interrupted by Ctrl-C or
@@ -171,15 +166,13 @@ class VirtualJob:
                 runner.run(self._run(policy))
             except KeyboardInterrupt:  # raised within an event that would have taken too long
                 self._interrupt()
-        return self._course.history
+        return self._tracker.history
 
     async def _run(self, policy: Policy) -> None:
-        """Start the coordinator and the replicas, wait until the job ends, and record the work
-        done.
-        """
+        """Start the coordinator and the replicas, wait until the job ends, and count its work."""
         spec = self.spec
         self._done = self.loop.create_future()
-        network = self.world.network(COORDINATOR_HOST)
+        coordinator_network = self.world.network(COORDINATOR_HOST)
         limits = Limits(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
         coordinator = Coordinator(
             self.world.clock,
@@ -187,48 +180,47 @@ class VirtualJob:
             self._magic,
             self._record_view,
             fresh_ids=spec.policy == "torchft",
-            on_state_lost=None if spec.checkpoint_every else self._course.record_state_loss,
+            on_state_lost=None if spec.checkpoint_every else self._tracker.record_state_loss,
         )
-        listener = network.listen()
+        listener = coordinator_network.listen()
         self._coordinator = listener.address
         serving = DirectTask(self._fail_on_error("the coordinator", coordinator.serve(listener)))
         self.loop.end_at(spec.deadline_s, self._on_deadline)
-        self._course.launch()
-        self._course.handle_event(Started())
+        self._tracker.launch()
+        self._tracker.handle_event(Started())
         try:
             await self._done
         finally:
-            history = self._course.history
+            history = self._tracker.history
             history.ended_s = self.loop.time()
-            training = [each for life in self._incarnations.values() for each in life.networks[1:]]
-            history.ranks = _work(training, sum(each.counters.connects for each in training))
-            history.coordinator = _work([network], coordinator.connections)
-            tasks = [
-                serving,
-                *(task for life in self._incarnations.values() for task in life.tasks),
-            ]
-            for life in self._incarnations.values():
-                life.end()
+            replicas = self._running.values()
+            networks = [network for processes in replicas for network in processes.networks[1:]]
+            connects = sum(network.counters.connects for network in networks)
+            history.ranks = _count_work(networks, connects)  # heartbeats do not count
+            history.coordinator = _count_work([coordinator_network], coordinator.connections)
+            tasks = [serving]
+            for processes in replicas:
+                tasks += processes.tasks
+                processes.end()
             serving.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _record_view(self, at_s: float, issued: Issued) -> None:
-        """Record a view that the coordinator issued."""
         members = tuple((member.replica, member.incarnation) for member in issued.members)
-        self._course.history.views.append(IssuedView(at_s, issued.epoch, members))
+        self._tracker.history.views.append(IssuedView(at_s, issued.epoch, members))
 
     def _interrupt(self) -> None:
         """End the job because the user interrupted it."""
-        self._course.history.interrupted = True
-        self._conclude()
+        self._tracker.history.interrupted = True
+        self._end_simulation()
 
     def _on_deadline(self) -> None:
         """Fail the job because it has reached its deadline."""
-        history = self._course.history
+        history = self._tracker.history
         history.failure = f"the job was not through after {self.spec.deadline_s:g} s (--deadline)"
-        self._conclude()
+        self._end_simulation()
 
-    def _conclude(self) -> None:
+    def _end_simulation(self) -> None:
         """End the simulation, unless it has ended already."""
         if self._done is not None and not self._done.done():
             self._done.set_result(None)
@@ -239,27 +231,28 @@ class VirtualJob:
         """Carry out an instruction of the state machine."""
         match instruction:
             case Launch(replica, incarnation):
-                if incarnation:
-                    self._course.record_return(replica)
-                skew = None if incarnation else self.spec.start_skew
+                is_restart = incarnation > 0
+                if is_restart:
+                    self._tracker.record_return(replica)
+                skew = None if is_restart else self.spec.start_skew
                 late_s = skew_s(skew, replica, self.spec.seed)
                 self.loop.call_later(late_s, self._launch, replica, incarnation)
             case Wait(seconds, event):
-                self.loop.call_later(seconds, self._course.handle_event, event)
-            case Signal(replica, what):
-                if what == "kill":
-                    self._kill(replica)
-                elif what == "pause":  # the links know when it ends, and all about other faults
-                    self._pause(self._course.survival.silences[-1])
+                self.loop.call_later(seconds, self._tracker.handle_event, event)
+            case Signal(replica, "kill"):
+                self._kill(replica)
+            case Signal(_, "pause"):
+                # Resuming, deafness and muteness need no action: the links have their times.
+                self._pause(self._tracker.survival.silences[-1])
             case EndJob():
-                self._conclude()
+                self._end_simulation()
 
     def _kill(self, replica: int) -> None:
         """End a replica's processes, and report the loss in the next turn of the event loop."""
-        if replica in self._incarnations:  # else it was killed this moment, or has yet to start
-            self._incarnations.pop(replica).end()
-        incarnation = self._course.survival.incarnations[replica]
-        self.loop.call_soon(self._course.record_loss, replica, incarnation)
+        if replica in self._running:  # else it was killed this moment, or has yet to start
+            self._running.pop(replica).end()
+        incarnation = self._tracker.survival.incarnations[replica]
+        self.loop.call_soon(self._tracker.record_loss, replica, incarnation)
 
     def _pause(self, pause: ReplicaFault) -> None:
         """Stop a replica's processes until they resume or are killed."""
@@ -272,24 +265,24 @@ class VirtualJob:
             and fault.at_s is not None
             and fault.at_s >= now
         ]
+        end_s = min(ends_s, default=None)
         assert self.world.links is not None, "a job with a pause has links"
-        hosts = self._hosts_of(pause.replica)
-        self.world.links.add_pause(hosts, self._all_hosts(), now, min(ends_s, default=None))
-        if (life := self._incarnations.get(pause.replica)) is not None:
-            clock = life.heartbeat_clock
-            clock.paused_until_s = max(clock.paused_until_s, min(ends_s, default=math.inf))
+        hosts = self._replica_hosts(pause.replica)
+        self.world.links.add_pause(hosts, self._all_hosts(), now, end_s)
+        if (processes := self._running.get(pause.replica)) is not None:
+            clock = processes.heartbeat_clock
+            clock.paused_until_s = max(clock.paused_until_s, math.inf if end_s is None else end_s)
 
-    def _kill_at_step(self, replica: int, life: _Incarnation) -> None:
+    def _kill_at_step(self, replica: int, processes: _ReplicaProcesses) -> None:
         """Kill a replica that has committed its last step, unless it was lost in the meantime."""
-        if self._incarnations.get(replica) is life:
+        if self._running.get(replica) is processes:
             self._kill(replica)
 
     def _launch(self, number: int, incarnation: int) -> None:
         """Start all processes of one incarnation of a replica."""
         spec = self.spec
         assert self._coordinator is not None
-        survival = self._course.survival
-        if number not in survival.living or incarnation != survival.incarnations[number]:
+        if not self._tracker.survival.is_running(number, incarnation):
             return  # it was to start late, and was killed before
         replica = Replica(
             number=number,
@@ -302,37 +295,39 @@ class VirtualJob:
             contributors=spec.replicas if spec.spares else None,
             quorum_timeout_s=quorum_timeout_s(spec),
         )
-        life = self._incarnations[number] = _Incarnation(_PausableClock(self.loop))
-        first_host = number * self._hosts
+        processes = self._running[number] = _ReplicaProcesses(_PausableClock(self.loop))
+        first_host = number * self._hosts_per_replica
 
-        def network(host: int) -> VirtualNetwork:
+        def add_network(host: int) -> VirtualNetwork:
             """Return the network access of a new process on the replica's host number `host`."""
-            made = self.world.network(first_host + host)
-            life.networks.append(made)
-            return made
+            network = self.world.network(first_host + host)
+            processes.networks.append(network)
+            return network
 
         def start(coroutine: Coroutine[Any, Any, Any]) -> None:
             """Run a coroutine as a process of this replica."""
-            life.tasks.append(DirectTask(self._fail_on_error(f"replica {number}", coroutine)))
+            processes.tasks.append(DirectTask(self._fail_on_error(f"replica {number}", coroutine)))
 
         clock = self.world.clock
-        start(run_heartbeats(network(0), life.heartbeat_clock, replica, heartbeat_s(spec)))
+        start(run_heartbeats(add_network(0), processes.heartbeat_clock, replica, heartbeat_s(spec)))
         last_step = kill_step(spec, number, incarnation)
 
         trainers: list[Trainer] = []
 
-        def ready(step: int) -> None:
+        def on_ready(step: int) -> None:
             """Kill the replica if a fault is due at this step, or else save a checkpoint if one is
             due.
             """
             if step == last_step:
-                self.loop.call_later(kill_delay_s(spec, step), self._kill_at_step, number, life)
+                self.loop.call_later(
+                    kill_delay_s(spec, step), self._kill_at_step, number, processes
+                )
             elif is_due(spec.checkpoint_every, step) and manager.is_first:
                 states = np.stack([trainer.state for trainer in trainers])
                 self._checkpoint = Checkpoint(step, manager.epoch, states)
 
-        attempted = partial(self._course.record_attempt, number, incarnation)
-        manager = Manager(network(0), clock, replica, attempted, ready)
+        on_attempt = partial(self._tracker.record_attempt, number, incarnation)
+        manager = Manager(add_network(0), clock, replica, on_attempt, on_ready)
         start(manager.serve())
         training = Training(
             magic=self._magic,
@@ -343,13 +338,13 @@ class VirtualJob:
             collective_s=spec.collective_timeout_s,
             heal_s=heal_s(spec),
         )
+        on_wrong_sum = partial(self._record_wrong_sum, number)
         trace = Unmetered(spec.ranks_per_replica, self.loop.time)
-        draws = random.Random(spec.seed)
+        rng = random.Random(spec.seed)
         for position in range(spec.ranks_per_replica):
-            own = network(position // self._ranks_per_host)
-            rank = Rank(position, position, own, clock, trace, draws)
-            wrong = partial(self._record_wrong_sum, number)
-            trainer = Trainer(rank, training, wrong, self._checkpoint)
+            network = add_network(position // self._ranks_per_host)
+            rank = Rank(position, position, network, clock, trace, rng)
+            trainer = Trainer(rank, training, on_wrong_sum, self._checkpoint)
             trainers.append(trainer)
             start(trainer.run(manager.address))
         start(self._run_manager(replica, manager))
@@ -359,29 +354,26 @@ class VirtualJob:
         try:
             digest = await manager.run(self.spec.steps)
         except QuorumTimeout:
-            self.loop.call_soon(self._course.record_quorum_timeout, *replica.key)
+            self.loop.call_soon(self._tracker.record_quorum_timeout, *replica.key)
         else:
-            self._course.record_completion(replica.number, digest)
+            self._tracker.record_completion(replica.number, digest)
 
-    async def _fail_on_error(self, who: str, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Await the coroutine, and fail the job if it raises an exception. `who` names the process
-        in the message.
-        """
+    async def _fail_on_error(self, process_name: str, coroutine: Coroutine[Any, Any, Any]) -> None:
+        """Await the coroutine, and fail the job if it raises an exception."""
         try:
             await coroutine
         except Exception as error:  # bugs included: the job must not wait for this process
-            history = self._course.history
+            history = self._tracker.history
             history.policy_hung |= isinstance(error, PolicyHung)
-            what = str(error) if isinstance(error, EmucollError) else repr(error)
-            history.failure = history.failure or f"{who} could not go on: {what}"
-            self._conclude()
+            reason = str(error) if isinstance(error, EmucollError) else repr(error)
+            history.failure = history.failure or f"{process_name} could not go on: {reason}"
+            self._end_simulation()
 
     def _record_wrong_sum(self, replica: int, position: int, step: int) -> None:
-        """Record that the rank at `position` got a wrong sum."""
-        self._course.history.wrong.append(WrongSum(replica, position, step))
+        self._tracker.history.wrong.append(WrongSum(replica, position, step))
 
 
-def simulate_whole(spec: FtSpec, cluster: Cluster) -> History:
+def simulate_to_end(spec: FtSpec, cluster: Cluster) -> History:
     """Simulate one of a command's many jobs, and return its history. Raises KeyboardInterrupt if
     the user interrupts it, since a part of a job must not be judged as if it were all.
     """
@@ -391,11 +383,10 @@ def simulate_whole(spec: FtSpec, cluster: Cluster) -> History:
     return history
 
 
-def _work(networks: list[VirtualNetwork], connections: int) -> Work:
+def _count_work(networks: list[VirtualNetwork], connections: int) -> Work:
     """Return the work of the processes that used these networks."""
-    counters = [network.counters for network in networks]
     return Work(
-        messages=sum(each.messages for each in counters),
-        bytes=sum(each.bytes_sent for each in counters),
+        messages=sum(network.counters.messages for network in networks),
+        bytes=sum(network.counters.bytes_sent for network in networks),
         connections=connections,
     )

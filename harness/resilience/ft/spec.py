@@ -1,7 +1,8 @@
 """The specification of a job for `emucoll ft run`, and the text format of replica faults."""
 
 import re
-from typing import Literal, TypeAlias, get_args
+from collections.abc import Iterable
+from typing import Literal, TypeAlias, cast, get_args
 
 import msgspec
 
@@ -24,9 +25,9 @@ DEFAULT_CLUSTER = "h100-roce-98k"
 """The modelled cluster of jobs in virtual time, unless `--cluster` names another."""
 
 
-Fault: TypeAlias = Literal["kill", "pause", "deaf", "mute"]
+FaultKind: TypeAlias = Literal["kill", "pause", "deaf", "mute"]
 """The kinds of replica faults, explained at `ReplicaFault.what`."""
-FAULTS: tuple[Fault, ...] = get_args(Fault)
+FAULT_KINDS: tuple[FaultKind, ...] = get_args(FaultKind)
 
 
 class ReplicaFault(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,15 +35,15 @@ class ReplicaFault(msgspec.Struct, frozen=True, kw_only=True):
 
     replica: int
     """The number of the replica."""
-    what: Fault
+    what: FaultKind
     """kill: the replica's processes end. pause: they stand still, and no other process is notified;
     their kernel still acknowledges what is sent to them.
     Two more exist in virtual time: deaf, nothing reaches the replica; mute, nothing that it sends
     arrives.
     """
     at_s: float | None = None
-    """Seconds from the start of the first step until the fault happens. None: `at_step` says when
-    it does.
+    """Seconds from the start of the first step until the fault happens. None: it happens at
+    `at_step`.
     """
     at_step: int | None = None
     """The number of committed steps after which the replica is killed, when all of its ranks are
@@ -55,11 +56,11 @@ class ReplicaFault(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _FAULT = re.compile(
-    r"replica=(?P<replica>\d{1,9}):(?P<what>[a-z]+)@(?P<at>[^,]+)(?:,back=(?P<back>[^,]+))?",
+    r"replica=(?P<replica>\d{1,9}):(?P<kind>[a-z]+)@(?P<at>[^,]+)(?:,back=(?P<back>[^,]+))?",
     re.ASCII,
 )
 """The format of a fault, with its time still unparsed."""
-_STEP = re.compile(r"step(\d{1,9})", re.ASCII)
+_STEP = re.compile(r"step(?P<step>\d{1,9})", re.ASCII)
 """The format of a fault's time that is given in steps."""
 _EXAMPLES = (
     "expected one as in replica=1:kill@5s,back=3s, replica=1:kill@step20 or replica=1:pause@5s "
@@ -70,19 +71,19 @@ _EXAMPLES = (
 
 def parse_fault(text: str) -> ReplicaFault:
     """Parse a fault such as `replica=1:kill@5s,back=3s`. Raises UsageError."""
-    found = _FAULT.fullmatch(text.replace(" ", ""))
-    what = next((each for each in FAULTS if found is not None and each == found["what"]), None)
-    if found is None or what is None:
+    match = _FAULT.fullmatch(text.replace(" ", ""))
+    if match is None or match["kind"] not in FAULT_KINDS:
         raise UsageError(f"--inject {text!r}: {_EXAMPLES}")
-    step = _STEP.fullmatch(found["at"])
-    if step is not None and what != "kill":
-        raise UsageError(f"--inject {text!r}: {what} begins at a time, as in {what}@5s")
+    kind = cast(FaultKind, match["kind"])
+    step = _STEP.fullmatch(match["at"])
+    if step is not None and kind != "kill":
+        raise UsageError(f"--inject {text!r}: {kind} begins at a time, as in {kind}@5s")
     return ReplicaFault(
-        replica=int(found["replica"]),
-        what=what,
-        at_s=None if step else parse_time(found["at"]),
-        at_step=int(step[1]) if step else None,
-        back_s=None if found["back"] is None else parse_time(found["back"]),
+        replica=int(match["replica"]),
+        what=kind,
+        at_s=None if step else parse_time(match["at"]),
+        at_step=int(step["step"]) if step else None,
+        back_s=None if match["back"] is None else parse_time(match["back"]),
     )
 
 
@@ -136,7 +137,7 @@ class FtSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How long a replica that is started again initializes before it asks for a view."""
     plan: str | None = None
     """The plan by which a restarted replica initializes, in virtual time only. It takes as long as
-    `emucoll project` says.
+    `emucoll project` calculates.
     """
     checkpoint_every: int = 0
     """The number of steps between two checkpoints. 0: no checkpoints."""
@@ -173,7 +174,7 @@ def quorum_timeout_s(spec: FtSpec) -> float | None:
     return spec.quorum_timeout_s
 
 
-def lighthouse_of(spec: FtSpec) -> str | None:
+def lighthouse_path(spec: FtSpec) -> str | None:
     """Return the path to the torchft installation whose lighthouse coordinates the job; None if
     emucoll's own coordinator does.
     """
@@ -186,13 +187,23 @@ def min_view_size(spec: FtSpec) -> int:
     return (spec.replicas + 1) // 2 if spec.min_replicas is None else spec.min_replicas
 
 
+def step_fault(
+    faults: Iterable[ReplicaFault], replica: int, incarnation: int
+) -> ReplicaFault | None:
+    """Return the `kill@stepN` fault that ends this incarnation of a replica, or None. A replica's
+    first such fault applies to its first incarnation, the second one to the next, and so on.
+    """
+    kills = [fault for fault in faults if fault.replica == replica and fault.at_s is None]
+    return kills[incarnation] if incarnation < len(kills) else None
+
+
 def kill_step(spec: FtSpec, replica: int, incarnation: int) -> int | None:
     """Return the number of committed steps after which this incarnation of a replica kills itself;
     None if no fault given in steps applies to it. An incarnation is the number of times that the
     replica was started before.
     """
-    steps = [each.at_step for each in spec.inject if each.replica == replica and each.at_s is None]
-    return steps[incarnation] if incarnation < len(steps) else None
+    fault = step_fault(spec.inject, replica, incarnation)
+    return None if fault is None else fault.at_step
 
 
 def kill_delay_s(spec: FtSpec, step: int) -> float:
@@ -215,23 +226,31 @@ def heartbeat_s(spec: FtSpec) -> float:
     return min(0.1, spec.heartbeat_timeout_s / HEARTBEATS_PER_TIMEOUT)
 
 
+def check_range(flag: str, value: int, low: int, high: int) -> None:
+    """Raise UsageError unless the option's value is between `low` and `high`, both included."""
+    if not low <= value <= high:
+        raise UsageError(f"{flag} is {value}: expected {low} to {high}")
+
+
 def check(spec: FtSpec) -> None:
     """Raise UsageError if the job is invalid."""
-    for name, value, low, high in (
-        ("--replicas", spec.replicas, 1, MAX_REPLICAS),
-        ("--ranks-per-replica", spec.ranks_per_replica, 1, MAX_RANKS),
-        ("--steps", spec.steps, 1, MAX_STEPS),
-        ("--min-replicas", min_view_size(spec), 1, MAX_REPLICAS),
-        ("--spares", spec.spares, 0, MAX_REPLICAS),
-        ("--checkpoint-every", spec.checkpoint_every, 0, MAX_STEPS),
-        ("--state-size", spec.state_size, 0, 2**63 - 1),
-        ("--heal-bandwidth", spec.heal_bandwidth, 1, 2**63 - 1),
-        ("--gradient-elements", spec.gradient_elements, 1, MAX_ELEMENTS),
-        ("--seed", spec.seed, 0, 2**63 - 1),
+    check_range("--replicas", spec.replicas, 1, MAX_REPLICAS)
+    check_range("--ranks-per-replica", spec.ranks_per_replica, 1, MAX_RANKS)
+    check_range("--steps", spec.steps, 1, MAX_STEPS)
+    check_range("--min-replicas", min_view_size(spec), 1, MAX_REPLICAS)
+    check_range("--spares", spec.spares, 0, MAX_REPLICAS)
+    check_range("--checkpoint-every", spec.checkpoint_every, 0, MAX_STEPS)
+    check_range("--state-size", spec.state_size, 0, 2**63 - 1)
+    check_range("--heal-bandwidth", spec.heal_bandwidth, 1, 2**63 - 1)
+    check_range("--gradient-elements", spec.gradient_elements, 1, MAX_ELEMENTS)
+    check_range("--seed", spec.seed, 0, 2**63 - 1)
+    for name, seconds in (
+        ("--join-timeout", spec.join_timeout_s),
+        ("--heartbeat-timeout", spec.heartbeat_timeout_s),
+        ("--collective-timeout", spec.collective_timeout_s),
+        ("--quorum-timeout", spec.quorum_timeout_s),
+        ("--deadline", spec.deadline_s),
     ):
-        if not low <= value <= high:
-            raise UsageError(f"{name} is {value}: expected {low} to {high}")
-    for name, seconds in _duration_options(spec).items():
         if seconds is not None and not 0 < seconds <= MAX_TIME_S:
             raise UsageError(f"{name} is {seconds:g} s: expected more than 0 s, at most 1e6 s")
     for name, seconds in (("--step-time", spec.step_time_s), ("--init", spec.init_s)):
@@ -285,24 +304,14 @@ def _check_coordinator(spec: FtSpec) -> None:
     """Raise UsageError if the coordinator is invalid, or does not go with the world or the
     policy.
     """
-    kind, _, path = spec.coordinator.partition(":")
-    if spec.coordinator != "builtin" and (kind != "torchft" or not path):
+    if spec.coordinator == "builtin":
+        return
+    if not lighthouse_path(spec):
         raise UsageError(f"--coordinator {spec.coordinator}: expected builtin or torchft:PATH")
-    if lighthouse_of(spec) is not None and spec.world == "virtual":
+    if spec.world == "virtual":
         raise UsageError(
             f"--coordinator {spec.coordinator} is a real process: leave it out, or --world "
             "virtual; --policy torchft has its rules"
         )
-    if lighthouse_of(spec) is not None and spec.policy != "torchft":
+    if spec.policy != "torchft":
         raise UsageError(f"--policy {spec.policy}: torchft's own coordinator has its own rules")
-
-
-def _duration_options(spec: FtSpec) -> dict[str, float | None]:
-    """Return the options that must be longer than 0 s, with their values in seconds."""
-    return {
-        "--join-timeout": spec.join_timeout_s,
-        "--heartbeat-timeout": spec.heartbeat_timeout_s,
-        "--collective-timeout": spec.collective_timeout_s,
-        "--quorum-timeout": spec.quorum_timeout_s,
-        "--deadline": spec.deadline_s,
-    }

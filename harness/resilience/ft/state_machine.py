@@ -8,7 +8,7 @@ that each was started before). It knows no socket, no clock and no process handl
 from dataclasses import dataclass, field
 from typing import TypeAlias, assert_never
 
-from emucoll.harness.resilience.ft.spec import ReplicaFault
+from emucoll.harness.resilience.ft.spec import ReplicaFault, step_fault
 
 # -- events
 
@@ -84,7 +84,7 @@ class Signal:
     """Apply a fault to a replica's processes, or let them resume."""
 
     replica: int
-    what: str
+    action: str
     """`kill`, `pause`, `resume`, or in virtual time `deaf` or `mute`."""
 
 
@@ -118,26 +118,28 @@ class JobStateMachine:
     """The number of times that each replica was started again."""
     living: set[int] = field(init=False)
     """The replicas whose processes run."""
-    returning: set[int] = field(init=False)
+    returning: set[int] = field(default_factory=set, init=False)
     """The lost replicas that will be started again."""
-    silences: list[ReplicaFault] = field(init=False)
+    silences: list[ReplicaFault] = field(default_factory=list, init=False)
     """The faults other than kills that are in effect, in the order in which they began. A pause
     ends with the process; deafness and muteness are faults of the network, and outlast it.
     """
-    trained: set[int] = field(init=False)
+    trained: set[int] = field(default_factory=set, init=False)
     """The replicas that have completed training."""
-    _last_members: set[int] = field(init=False)
+    _last_members: set[int] = field(default_factory=set, init=False)
     """The living members of the view in which the last step was committed. The job ends when all of
     them have completed training.
     """
     is_over: bool = False
-    """True once the job has been told to end. Later events change nothing."""
+    """True once the job has been ended. Later events change nothing."""
 
     def __post_init__(self) -> None:
         self.incarnations = [0] * self.replicas
         self.living = set(range(self.replicas))
-        self.returning, self.trained, self._last_members = set(), set(), set()
-        self.silences = []
+
+    def is_running(self, replica: int, incarnation: int) -> bool:
+        """Return whether this is the replica's current incarnation, and it has not been lost."""
+        return replica in self.living and incarnation == self.incarnations[replica]
 
     def is_present(self, replica: int) -> bool:
         """Return whether a replica runs, and no fault is in effect for it."""
@@ -165,10 +167,10 @@ class JobStateMachine:
             case Lost(replica, incarnation):
                 return self._on_lost(replica, incarnation)
             case LastStep():
-                return self._note_last_step(event)
+                return self._on_last_step(event)
             case TrainingDone(replica):
                 self.trained.add(replica)
-                return self._conclude_if_done()
+                return self._end_job_if_done()
             case _:
                 assert_never(event)
 
@@ -178,15 +180,11 @@ class JobStateMachine:
         """
         if fault.replica not in self.living and fault.what in ("kill", "pause"):
             return []
-        if fault.what != "kill":
-            self.silences.append(fault)
-        back: list[Instruction] = []
-        if fault.back_s is not None:
-            back = [Wait(fault.back_s, ReturnDue(fault))]
-            if fault.what == "kill":
-                back = [Wait(fault.back_s + self.init_s, ReturnDue(fault))]
-                self.returning.add(fault.replica)
-        return [Signal(fault.replica, fault.what), *back]
+        signal = Signal(fault.replica, fault.what)
+        if fault.what == "kill":
+            return [signal, *self._schedule_restart(fault)]
+        self.silences.append(fault)
+        return [signal] if fault.back_s is None else [signal, Wait(fault.back_s, ReturnDue(fault))]
 
     def _on_return_due(self, fault: ReplicaFault) -> list[Instruction]:
         """Start a killed replica again, or let a paused one resume."""
@@ -206,37 +204,36 @@ class JobStateMachine:
         """Record the loss of a replica's process, and fail the job if too few replicas are left.
         Reports about earlier incarnations are ignored.
         """
-        if incarnation != self.incarnations[replica] or replica not in self.living:
+        if not self.is_running(replica, incarnation):
             return []
         self.living.discard(replica)
         self._last_members.discard(replica)
+        # A pause ends with the process. Faults of the network remain.
         self.silences = [
             fault for fault in self.silences if (fault.replica, fault.what) != (replica, "pause")
         ]
-        back = self._schedule_restart(replica, incarnation)
-        if not self.living and not (self.has_checkpoints and self.returning):
-            what = "all replicas are lost, and there is no checkpoint to go back to"
-            if self.has_checkpoints:
-                what = "all replicas are lost, and none comes back"
-            return self._conclude(what)
+        # A replica with a `kill@stepN` fault kills itself, so no restart is scheduled for it yet.
+        self_kill = step_fault(self.faults, replica, incarnation)
+        restart = [] if self_kill is None else self._schedule_restart(self_kill)
+        if not self.living and not self.has_checkpoints:
+            return self._end_job("all replicas are lost, and there is no checkpoint to go back to")
+        if not self.living and not self.returning:
+            return self._end_job("all replicas are lost, and none comes back")
         if len(self.living | self.returning) < self.required:
-            left = len(self.living)
-            what = f"{left} of {self.required} required replicas are left, and none comes back"
-            return self._conclude(what)
-        return [*back, *self._conclude_if_done()]
+            left = f"{len(self.living)} of {self.required}"
+            return self._end_job(f"{left} required replicas are left, and none comes back")
+        return [*restart, *self._end_job_if_done()]
 
-    def _schedule_restart(self, replica: int, incarnation: int) -> list[Instruction]:
-        """Return the instruction that later restarts a replica which has killed itself after a
-        given number of steps. Empty if it does not return.
+    def _schedule_restart(self, kill: ReplicaFault) -> list[Instruction]:
+        """Return the instruction that restarts a killed replica after its downtime and its
+        initialization. The list is empty if the replica does not return.
         """
-        faults = [each for each in self.faults if each.replica == replica and each.at_s is None]
-        if incarnation >= len(faults) or faults[incarnation].back_s is None:
+        if kill.back_s is None:
             return []
-        fault = faults[incarnation]
-        self.returning.add(replica)
-        return [Wait((fault.back_s or 0.0) + self.init_s, ReturnDue(fault))]
+        self.returning.add(kill.replica)
+        return [Wait(kill.back_s + self.init_s, ReturnDue(kill))]
 
-    def _note_last_step(self, event: LastStep) -> list[Instruction]:
+    def _on_last_step(self, event: LastStep) -> list[Instruction]:
         """Record which replicas committed the last step. One that did not commit it cannot complete
         training, since no replica is left to train with.
         """
@@ -244,17 +241,17 @@ class JobStateMachine:
             self._last_members = set(event.members) & self.living
         elif not event.committed:
             self._last_members.discard(event.replica)
-        return self._conclude_if_done()
+        return self._end_job_if_done()
 
-    def _conclude_if_done(self) -> list[Instruction]:
+    def _end_job_if_done(self) -> list[Instruction]:
         """End the job if every replica that committed the last step has completed training. A
         replica that returned too late for that step is not waited for.
         """
         if self.trained and self._last_members <= self.trained:
-            return self._conclude()
+            return self._end_job()
         return []
 
-    def _conclude(self, failure: str | None = None) -> list[Instruction]:
+    def _end_job(self, failure: str | None = None) -> list[Instruction]:
         """End the job. `failure` is the reason if it failed."""
         self.is_over = True
         return [EndJob(failure)]

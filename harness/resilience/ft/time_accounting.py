@@ -12,6 +12,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import astuple
+
 from emucoll.faulttolerance.attempt import Attempt
 from emucoll.harness.resilience.ft.exchanges import (
     Computation,
@@ -19,45 +21,12 @@ from emucoll.harness.resilience.ft.exchanges import (
     Exchange,
     Process,
     StepAttempt,
-    absences,
     computations_by_process,
     exchanges_by_view,
+    find_absences,
     was_absent,
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Stall:
-    """Seconds in which the job made no progress, by cause."""
-
-    detect: float = 0.0
-    """Waiting until a lost replica counted as dead, or answered again."""
-    view: float = 0.0
-    """Waiting for the next view after that, and for its members to be ready."""
-    reconfigure: float = 0.0
-    """Connecting the rings of a new view."""
-    heal: float = 0.0
-    """Waiting for a replica that is behind to be ready and to receive the state."""
-    repeat: float = 0.0
-    """Work on steps that were not committed, or that were lost with every replica that had the
-    state.
-    """
-    restart: float = 0.0
-    """Waiting while no replica was running that the job could continue with."""
-
-    @property
-    def parts(self) -> tuple[float, ...]:
-        """The seconds of each cause, in the order of the fields."""
-        return self.detect, self.view, self.reconfigure, self.heal, self.repeat, self.restart
-
-    @property
-    def total(self) -> float:
-        """The sum of all causes."""
-        return sum(self.parts)
-
-    def __add__(self, other: "Stall") -> "Stall":
-        """Return the sum of two stalls, cause by cause."""
-        return Stall(*map(sum, zip(self.parts, other.parts, strict=True)))
+from emucoll.harness.resilience.ft.schema import StallParts
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +41,7 @@ class Interval:
     """The time at which the first replica committed the step, or the job ended."""
     contributors: int
     """The number of replicas whose gradients counted."""
-    stall: Stall
+    stall: StallParts
     """The part of the interval in which the job made no progress."""
     cause: int | None
     """The index of the disturbance to which the stall is attributed. None: there was no disturbance
@@ -87,16 +56,16 @@ class Interval:
         return self.end_s - self.begin_s - self.stall.total
 
 
-def first_begin_s(tried: Sequence[StepAttempt], disturbances: Sequence[Disturbance]) -> float:
+def first_begin_s(attempts: Sequence[StepAttempt], disturbances: Sequence[Disturbance]) -> float:
     """Return when the first replica began to compute, or the first one was lost if that was
     earlier. At least one of the two must have happened.
     """
     losses_s = [event.at_s for event in disturbances if event.is_loss]
-    return min([*(report.attempt.began_s for report in tried), *losses_s])
+    return min([*(report.attempt.began_s for report in attempts), *losses_s])
 
 
 def commit_intervals(
-    tried: Sequence[StepAttempt],
+    attempts: Sequence[StepAttempt],
     disturbances: Sequence[Disturbance],
     heartbeat_timeout_s: float,
     step_time_s: float,
@@ -105,136 +74,140 @@ def commit_intervals(
 ) -> list[Interval]:
     """Return one interval for each committed step, in the order of the steps.
 
-    `tried` has the attempts of all replicas. `disturbances` are in the order of time. If the job
+    `attempts` has the attempts of all replicas. `disturbances` are in the order of time. If the job
     ended at `failed_at_s` with steps left to do, a last interval without work reaches until then;
     `last_view_s`, the time of its last view, shows whether it was still waiting for one.
     """
     commits: dict[int, Attempt] = {}
-    for report in sorted(tried, key=lambda report: report.attempt.voted_s):
+    for report in sorted(attempts, key=lambda report: report.attempt.voted_s):
         if report.attempt.committed:
-            commits.setdefault(report.attempt.step, report.attempt)
+            commits.setdefault(report.attempt.step, report.attempt)  # the first to commit counts
     if not commits:
         return []
-    ledger = _Ledger(tried, disturbances, heartbeat_timeout_s, step_time_s)
+    accounting = _StallAccounting(attempts, disturbances, heartbeat_timeout_s, step_time_s)
 
-    def cause_at(time_s: float) -> int | None:
-        earlier = bisect_left(disturbances, time_s, key=lambda event: event.at_s)
-        return earlier - 1 if earlier else None
+    def last_disturbance_before(time_s: float) -> int | None:
+        """Return the index of the last disturbance before this time, or None."""
+        count = bisect_left(disturbances, time_s, key=lambda event: event.at_s)
+        return count - 1 if count else None
 
     intervals = []
-    begin_s, previous = first_begin_s(tried, disturbances), None
+    begin_s, previous = first_begin_s(attempts, disturbances), None
     for step, commit in sorted(commits.items()):
-        stall, end_s = ledger.stall_before(commit, begin_s, previous), commit.voted_s
-        cause = cause_at(end_s)
+        stall, end_s = accounting.stall_before(commit, begin_s, previous), commit.voted_s
+        cause = last_disturbance_before(end_s)
         intervals.append(
             Interval(step, begin_s, end_s, commit.contributors, stall, cause, commit.members)
         )
         begin_s, previous = end_s, commit
     if failed_at_s is not None and failed_at_s > begin_s:
-        stall = ledger.stall_until_failure(begin_s, failed_at_s, last_view_s)
-        intervals.append(Interval(None, begin_s, failed_at_s, 0, stall, cause_at(failed_at_s)))
+        stall = accounting.stall_until_failure(begin_s, failed_at_s, last_view_s)
+        cause = last_disturbance_before(failed_at_s)
+        intervals.append(Interval(None, begin_s, failed_at_s, 0, stall, cause))
     return intervals
 
 
-class _Ledger:
-    """A job's computations, exchanges and absences, indexed for the accounting."""
+class _StallAccounting:
+    """Finds how long a job stalled in an interval, and why."""
 
     def __init__(
         self,
-        tried: Sequence[StepAttempt],
+        attempts: Sequence[StepAttempt],
         disturbances: Sequence[Disturbance],
         heartbeat_timeout_s: float,
         step_time_s: float,
     ) -> None:
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._step_time_s = step_time_s
-        self._absences = absences(disturbances)
-        self._computations = computations_by_process(tried)
+        self._absences = find_absences(disturbances)
+        self._computations = computations_by_process(attempts)
         self._exchanges = exchanges_by_view(self._computations, self._absences, step_time_s)
 
-    def stall_before(self, commit: Attempt, begin_s: float, previous: Attempt | None) -> Stall:
+    def stall_before(self, commit: Attempt, begin_s: float, previous: Attempt | None) -> StallParts:
         """Return the stall between `begin_s` and this commit. `previous` is the commit before."""
-        exchange, end_s = self._exchange_of(commit), commit.voted_s
+        exchange, end_s = self._exchange(commit), commit.voted_s
         reduce_s = max(0.0, end_s - exchange.reduce_from_s)
         handover_s = self._handover_s(previous, exchange)
         stall_s = max(0.0, end_s - begin_s - handover_s - self._step_time_s - reduce_s)
 
+        # The causes are taken from one member: preferably one that had the current state and was
+        # present throughout, since only such a member has seen the whole stall.
         witness = min(
             exchange.computations,
             key=lambda member: (
                 member.last.heals,
-                self._was_absent(member.process, begin_s, end_s),
+                was_absent(self._absences, member.replica, begin_s, end_s),
                 member.first.began_s,
             ),
         )
-        known = self._wasted(witness.process, begin_s + handover_s, witness.first.began_s)
-        known += self._view_wait(witness.first.began_s + self._step_time_s, witness.last.viewed_s)
-        known += Stall(reconfigure=exchange.reconfigure_s, heal=exchange.heal_s)
-        # Several ranks measured these parts, which may therefore overlap.
-        rest_s = stall_s - known.total
-        if rest_s < 0:
-            return Stall(*(part * stall_s / known.total for part in known.parts))
+        process = witness.replica, witness.incarnation
+        explained = self._wasted_time(process, begin_s + handover_s, witness.first.began_s)
+        explained += self._view_wait(
+            witness.first.began_s + self._step_time_s, witness.last.viewed_s
+        )
+        explained += StallParts(reconfigure=exchange.reconfigure_s, heal=exchange.heal_s)
+        unexplained_s = stall_s - explained.total
+        if unexplained_s < 0:
+            # Different ranks measured the parts, so they may overlap. Scale them down to fit.
+            return StallParts(*(part * stall_s / explained.total for part in astuple(explained)))
         # The rest is the wait for a member that had its view, and was not ready for the AllReduce.
         if exchange.is_disturbed:
-            return known + Stall(detect=rest_s)
+            return explained + StallParts(detect=unexplained_s)
         if any(member.last.heals for member in exchange.computations):
-            return known + Stall(heal=rest_s)
-        return known + Stall(view=rest_s)
+            return explained + StallParts(heal=unexplained_s)
+        return explained + StallParts(view=unexplained_s)
 
-    def stall_until_failure(self, begin_s: float, end_s: float, last_view_s: float) -> Stall:
+    def stall_until_failure(self, begin_s: float, end_s: float, last_view_s: float) -> StallParts:
         """Return the stall between the last commit and the end of a job that did not complete."""
+        # Follow the process that voted last, preferably one that was not healing.
+        last_attempts = {process: done[-1].last for process, done in self._computations.items()}
         _, last_vote_s, process = max(
-            (
-                own[-1].last.voted_s > begin_s and not own[-1].last.heals,
-                own[-1].last.voted_s,
-                process,
-            )
-            for process, own in self._computations.items()
+            (attempt.voted_s > begin_s and not attempt.heals, attempt.voted_s, process)
+            for process, attempt in last_attempts.items()
         )
         # Nobody reports the attempt that was under way at the end.
         since_s = max(begin_s, last_vote_s)
         viewed_s = min(end_s, last_view_s) if last_view_s > since_s else end_s
-        known = self._wasted(process, begin_s, end_s)
-        known += self._view_wait(since_s + self._step_time_s, viewed_s)
-        return known + Stall(repeat=max(0.0, end_s - begin_s - known.total))
+        explained = self._wasted_time(process, begin_s, end_s)
+        explained += self._view_wait(since_s + self._step_time_s, viewed_s)
+        return explained + StallParts(repeat=max(0.0, end_s - begin_s - explained.total))
 
-    def _exchange_of(self, attempt: Attempt) -> Exchange:
+    def _exchange(self, attempt: Attempt) -> Exchange:
         return self._exchanges[attempt.step, attempt.epoch]
 
     def _handover_s(self, previous: Attempt | None, exchange: Exchange) -> float:
-        """Return how long after the first commit of the step before the last rank had its verdict
-        and began to compute. That is ordinary communication, unless a member was absent.
+        """Return the seconds from the first commit of the previous step until the last member of
+        `exchange` began to compute. That is ordinary communication, unless a member was absent.
         """
-        if previous is None or self._exchange_of(previous).is_disturbed:
+        if previous is None or self._exchange(previous).is_disturbed:
             return 0.0
         delays_s = (
             member.first.asked_s - previous.voted_s
             for member in exchange.computations
-            if member.follows == (previous.step, previous.epoch)
-            and not self._was_absent(member.process, previous.voted_s, member.first.asked_s)
+            if member.previous_view == (previous.step, previous.epoch)
+            and not was_absent(
+                self._absences, member.replica, previous.voted_s, member.first.asked_s
+            )
         )
         return max([0.0, *delays_s])
 
-    def _was_absent(self, process: Process, from_s: float, until_s: float) -> bool:
-        replica, _ = process
-        return was_absent(self._absences, replica, from_s, until_s)
-
-    def _wasted(self, process: Process, from_s: float, until_s: float) -> Stall:
+    def _wasted_time(self, process: Process, from_s: float, until_s: float) -> StallParts:
         """Return the time that a process spent starting, and on computations that ended between
         these times and so brought no new step.
         """
-        own = self._computations[process]
+        computations = self._computations[process]
         _, incarnation = process
-        stall = Stall(restart=max(0.0, own[0].first.began_s - from_s) if incarnation else 0.0)
+        restart_s = computations[0].first.began_s - from_s if incarnation > 0 else 0.0
+        stall = StallParts(restart=max(0.0, restart_s))
         first, end = (
-            bisect_right(own, time_s, key=lambda computation: computation.last.voted_s)
+            bisect_right(computations, time_s, key=lambda computation: computation.last.voted_s)
             for time_s in (from_s, until_s)
         )
-        for computation in own[first:end]:
+        for computation in computations[first:end]:
             stall += self._wasted_computation(computation, max(from_s, computation.first.began_s))
         return stall
 
-    def _wasted_computation(self, computation: Computation, from_s: float) -> Stall:
+    def _wasted_computation(self, computation: Computation, from_s: float) -> StallParts:
         """Return the time from `from_s` to the vote on a computation that brought no new step. From
         the loss of a member on, it counts as detecting that loss.
         """
@@ -249,23 +222,26 @@ class _Ledger:
         computed_s = max(from_s, computation.first.began_s + self._step_time_s)
         waits = self._view_wait(computed_s, min(attempt.viewed_s, loss_s))
         exchanged_s = max(0.0, loss_s - max(computed_s, attempt.viewed_s))
-        waits += Stall(heal=min(self._exchange_of(attempt).heal_s, exchanged_s))
-        return waits + Stall(
+        waits += StallParts(heal=min(self._exchange(attempt).heal_s, exchanged_s))
+        return waits + StallParts(
             detect=attempt.voted_s - loss_s, repeat=max(0.0, loss_s - from_s - waits.total)
         )
 
-    def _view_wait(self, from_s: float, until_s: float) -> Stall:
-        """Split a wait for a view: while a lost replica still counts as alive, it is detection."""
+    def _view_wait(self, from_s: float, until_s: float) -> StallParts:
+        """Split a wait for a view into `detect`, which lasts while the heartbeat of a lost replica
+        has not timed out, and `view`, which is the rest.
+        """
         if until_s <= from_s:
-            return Stall()
-        detect_s, counted_s = 0.0, from_s
+            return StallParts()
+        detect_s = 0.0
+        counted_until_s = from_s  # so that overlapping timeouts are counted once
         for absence in self._absences:
             expires_s = min(until_s, absence.from_s + self._heartbeat_timeout_s)
-            detect_s += max(0.0, expires_s - max(counted_s, absence.from_s))
-            counted_s = max(counted_s, expires_s)
-        return Stall(detect=detect_s, view=max(0.0, until_s - from_s - detect_s))
+            detect_s += max(0.0, expires_s - max(counted_until_s, absence.from_s))
+            counted_until_s = max(counted_until_s, expires_s)
+        return StallParts(detect=detect_s, view=max(0.0, until_s - from_s - detect_s))
 
 
-def sum_stalls(stalls: Iterable[Stall]) -> Stall:
+def sum_stalls(stalls: Iterable[StallParts]) -> StallParts:
     """Return the sum of several stalls."""
-    return sum(stalls, Stall())
+    return sum(stalls, StallParts())

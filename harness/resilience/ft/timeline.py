@@ -8,13 +8,14 @@ reduced.
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from emucoll.harness.resilience.ft.exchanges import (
+    Absence,
     Computation,
-    absences,
     computations_by_process,
     exchanges_by_view,
+    find_absences,
     last_absence,
 )
 from emucoll.harness.resilience.ft.schema import Activity, ActivityPeriod, ReplicaTimeline, Timeline
@@ -41,7 +42,7 @@ class Period:
     last_step: int | None
 
     @property
-    def what(self) -> Activity:
+    def activity(self) -> Activity:
         """The longest activity in the period."""
         return max(self.seconds, key=self.seconds.__getitem__)
 
@@ -53,8 +54,8 @@ class Period:
     def absorb(self, later: "Period") -> None:
         """Add the period that follows to this one."""
         self.until_s = later.until_s
-        for what, seconds in later.seconds.items():
-            self.seconds[what] = self.seconds.get(what, 0.0) + seconds
+        for activity, seconds in later.seconds.items():
+            self.seconds[activity] = self.seconds.get(activity, 0.0) + seconds
         if later.last_step is not None:
             self.last_step = later.last_step
             if self.first_step is None:
@@ -67,30 +68,28 @@ class Lane:
 
     now_s: float
     """The time up to which activities are recorded."""
-    losses: list[tuple[float, float]]
-    """Start and end of each remaining absence of the replica, in order of time."""
-    pieces: list[Period] = field(default_factory=list)
+    absences: list[Absence]
+    """The absences of the replica that are not recorded yet, in order of time."""
+    periods: list[Period] = field(default_factory=list)
     """The periods recorded so far."""
 
-    def record(self, what: Activity, until_s: float, step: int | None = None) -> None:
-        """Record that the replica did `what` until `until_s`, except for the time in which it was
-        lost.
-        """
-        while self.losses and self.losses[0][0] < until_s:
-            lost_s, back_s = self.losses.pop(0)
-            self._add(what, lost_s, step)
-            self._add("lost", back_s, None)
-        self._add(what, until_s, step)
+    def record(self, activity: Activity, until_s: float, step: int | None = None) -> None:
+        """Extend the lane to `until_s` with this activity, or with `lost` during an absence."""
+        while self.absences and self.absences[0].from_s < until_s:
+            absence = self.absences.pop(0)
+            self._add(activity, absence.from_s, step)
+            self._add("lost", absence.until_s, None)
+        self._add(activity, until_s, step)
 
-    def _add(self, what: Activity, until_s: float, step: int | None) -> None:
+    def _add(self, activity: Activity, until_s: float, step: int | None) -> None:
         """Record one activity until `until_s`, if that is later than the time already recorded."""
         if until_s <= self.now_s:
             return
-        piece = Period(until_s, {what: until_s - self.now_s}, step, step)
-        if self.pieces and what in self.pieces[-1].seconds:
-            self.pieces[-1].absorb(piece)
+        period = Period(until_s, {activity: until_s - self.now_s}, step, step)
+        if self.periods and activity in self.periods[-1].seconds:
+            self.periods[-1].absorb(period)
         else:
-            self.pieces.append(piece)
+            self.periods.append(period)
         self.now_s = until_s
 
 
@@ -98,24 +97,24 @@ def job_begin_s(history: History) -> float | None:
     """Return when the job's first step began. If no attempt was reported, return when the first
     view was issued or the first replica lost; None if neither happened.
     """
-    if history.tried:
-        return first_begin_s(history.tried, history.disturbances)
+    if history.attempts:
+        return first_begin_s(history.attempts, history.disturbances)
     return min(_event_times_s(history), default=None)
 
 
-def timeline_of(spec: FtSpec, history: History) -> Timeline | None:
+def build_timeline(spec: FtSpec, history: History) -> Timeline | None:
     """Return what each replica did over time; None for a job that ended before anything happened in
     it.
     """
-    began_s, end_s = job_begin_s(history), _end_s(history)
+    began_s, end_s = job_begin_s(history), _job_end_s(history)
     if began_s is None or end_s <= began_s:
         return None
     builder = _LaneBuilder(spec, history, end_s)
-    lanes = {replica: builder.lane(replica, began_s) for replica in builder.replicas}
-    seconds = {replica: _seconds_by_activity(lane.pieces) for replica, lane in lanes.items()}
+    lanes = {replica: builder.build_lane(replica, began_s) for replica in builder.replicas}
+    seconds = {replica: _seconds_by_activity(lane.periods) for replica, lane in lanes.items()}
     shown = _replicas_to_show(seconds)
-    most = MAX_PERIODS // len(shown)
-    merged_below_s = max(_coarsen_periods(lanes[replica].pieces, most) for replica in shown)
+    max_periods = MAX_PERIODS // len(shown)
+    merged_below_s = max(_coarsen_periods(lanes[replica].periods, max_periods) for replica in shown)
     return Timeline(
         until_s=round(end_s - began_s, _DECIMALS),
         merged_below_s=round(merged_below_s, _DECIMALS),
@@ -125,25 +124,24 @@ def timeline_of(spec: FtSpec, history: History) -> Timeline | None:
             ReplicaTimeline(
                 replica=replica,
                 seconds=_rounded(seconds[replica]),
-                stretches=list(_to_activity_periods(lanes[replica].pieces, began_s)),
+                stretches=list(_to_activity_periods(lanes[replica].periods, began_s)),
             )
             for replica in shown
         ],
     )
 
 
-def _end_s(history: History) -> float:
+def _job_end_s(history: History) -> float:
     """Return when the job ended. Anything reported later is ignored."""
     if history.ended_s is not None:
         return history.ended_s
-    voted_s = [each.attempt.voted_s for each in history.tried]
-    return max([*voted_s, *_event_times_s(history)], default=0.0)
+    votes_s = [report.attempt.voted_s for report in history.attempts]
+    return max([*votes_s, *_event_times_s(history)], default=0.0)
 
 
 def _event_times_s(history: History) -> list[float]:
     """Return the times at which views were issued, and replicas were lost or returned."""
-    views_s = [each.at_s for each in history.views]
-    return views_s + [each.at_s for each in history.disturbances]
+    return [view.at_s for view in history.views] + [event.at_s for event in history.disturbances]
 
 
 class _LaneBuilder:
@@ -154,52 +152,62 @@ class _LaneBuilder:
         self._spec = spec
         self._end_s = end_s
         self._views: Sequence[IssuedView] = history.views
-        self._absences = absences(history.disturbances)
-        computations = computations_by_process(history.tried)
+        self._absences = find_absences(history.disturbances)
+        computations = computations_by_process(history.attempts)
         self._exchanges = exchanges_by_view(computations, self._absences, spec.step_time_s)
         self._incarnations: dict[int, list[list[Computation]]] = defaultdict(list)
         """The computations of each incarnation, by replica."""
-        for (replica, _), own in sorted(computations.items()):
-            self._incarnations[replica].append(own)
+        for (replica, _), process_computations in sorted(computations.items()):
+            self._incarnations[replica].append(process_computations)
         self.replicas = sorted({*range(spec.replicas), *self._incarnations})
 
-    def lane(self, replica: int, began_s: float) -> Lane:
+    def build_lane(self, replica: int, began_s: float) -> Lane:
         """Return what one replica did from `began_s` until the job ended, or until the replica
         completed training.
         """
-        lost = [each for each in self._absences if each.replica == replica]
-        lane = Lane(began_s, [(each.from_s, min(each.until_s, self._end_s)) for each in lost])
-        is_through = False
+        absences = [
+            replace(absence, until_s=min(absence.until_s, self._end_s))
+            for absence in self._absences
+            if absence.replica == replica
+        ]
+        lane = Lane(began_s, absences)
+        has_completed = False
         for computations in self._incarnations[replica]:
             lane.record("start", computations[0].first.began_s)
             for computation in computations:
                 self._record_step(lane, computation)
             last = computations[-1].last
-            is_through = last.committed and last.step == self._spec.steps - 1
+            has_completed = last.committed and last.step == self._spec.steps - 1
             # The lane is longer than the last attempt if the replica was lost during that attempt.
-            if not is_through and lane.now_s <= last.voted_s:
-                self._record_unfinished_step(lane, computations[-1].process)
-        if not is_through:
+            if not has_completed and lane.now_s <= last.voted_s:
+                self._record_unfinished_step(lane, (replica, computations[-1].incarnation))
+        if not has_completed:
             lane.record("start", self._end_s)
         return lane
 
     def _record_step(self, lane: Lane, computation: Computation) -> None:
-        """Record one computation and all attempts to reduce and commit its gradients."""
+        """Record one computation and all attempts to reduce and commit its gradients.
+
+        Each `lane.record` extends the lane up to the given time, and does nothing if the lane has
+        reached that time already. So the activities below are listed in the order of a step, and
+        those that did not occur drop out.
+        """
         last, exchange = computation.last, self._exchanges[computation.view]
         work: Activity = "train" if last.committed and not last.heals else "repeat"
         computed_s = min(computation.first.began_s + self._spec.step_time_s, last.voted_s)
         lane.record(work, computed_s, last.step)
-        for in_vain in computation.attempts[:-1]:
-            self._record_view_wait(lane, in_vain.voted_s)
+        for failed_attempt in computation.attempts[:-1]:
+            self._record_view_wait(lane, failed_attempt.voted_s)
         self._record_view_wait(lane, last.viewed_s)
         ready_s = lane.now_s
         lane.record("reconfigure", min(ready_s + exchange.reconfigure_s, last.voted_s))
+        # What this replica took longer than the fastest member is a wait for the others.
         lane.record("wait", min(ready_s + last.reconfigure_s, last.voted_s))
         if last.heals:
             lane.record("heal", min(lane.now_s + last.heal_s, last.voted_s), last.step)
         if last.committed:
-            waits: Activity = "detect" if exchange.is_disturbed else "wait"
-            lane.record(waits, min(exchange.reduce_from_s, last.voted_s))
+            waiting: Activity = "detect" if exchange.is_disturbed else "wait"
+            lane.record(waiting, min(exchange.reduce_from_s, last.voted_s))
         absence = last_absence(self._absences, last.voted_s)
         if absence is not None and absence.delays_attempt(last):
             lane.record(work, absence.from_s, last.step)
@@ -216,22 +224,23 @@ class _LaneBuilder:
             lane.record("detect", min(absence.from_s + self._spec.heartbeat_timeout_s, until_s))
         lane.record("view", until_s)
 
-    def _record_unfinished_step(self, lane: Lane, member: tuple[int, int]) -> None:
+    def _record_unfinished_step(self, lane: Lane, process: tuple[int, int]) -> None:
         """Record the step in which a replica was lost or the job ended, of which there is no
         report.
 
         The replica's ranks computed. After that the replica waited for a view or, if it had got
         one, perhaps for a member.
         """
-        since_s, end_s = lane.now_s, lane.losses[0][0] if lane.losses else self._end_s
+        since_s = lane.now_s
+        end_s = lane.absences[0].from_s if lane.absences else self._end_s
         lane.record("repeat", min(since_s + self._spec.step_time_s, end_s))
-        first = bisect_right(self._views, since_s, key=lambda view: view.at_s)
-        own = [each for each in self._views[first:] if each.at_s < end_s and member in each.members]
-        if not own:
+        later_views = self._views[bisect_right(self._views, since_s, key=lambda view: view.at_s) :]
+        joined = [view for view in later_views if view.at_s < end_s and process in view.members]
+        if not joined:
             self._record_view_wait(lane, end_s)
             return
         absence = last_absence(self._absences, end_s)
-        if absence is not None and absence.replica in own[-1].replicas:
+        if absence is not None and absence.replica in joined[-1].replicas:
             lane.record("repeat", absence.from_s)
             lane.record("detect", min(absence.until_s, end_s))
         lane.record("repeat", end_s)
@@ -240,47 +249,47 @@ class _LaneBuilder:
 # -- merging periods
 
 
-def _coarsen_periods(pieces: list[Period], most: int) -> float:
+def _coarsen_periods(periods: list[Period], max_periods: int) -> float:
     """Merge periods in place that are too short to be seen, and then longer ones until at most
-    `most` are left. Return the length below which periods were merged.
+    `max_periods` are left. Return the length below which periods were merged.
     """
-    short_s = sum(each.length_s for each in pieces) / _WIDTH_PIXELS
-    pieces[:] = _merge_short_periods(pieces, short_s)
-    while len(pieces) > most:
+    short_s = sum(period.length_s for period in periods) / _WIDTH_PIXELS
+    periods[:] = _merge_short_periods(periods, short_s)
+    while len(periods) > max_periods:
         short_s *= 2
-        pieces[:] = _merge_short_periods(pieces, short_s)
+        periods[:] = _merge_short_periods(periods, short_s)
     return short_s
 
 
-def _merge_short_periods(pieces: Iterable[Period], short_s: float) -> list[Period]:
+def _merge_short_periods(periods: Iterable[Period], short_s: float) -> list[Period]:
     """Merge each period shorter than `short_s` with the next one, and then neighbours with the same
     activity.
     """
-    long = _merge_while(pieces, lambda before, _: before.length_s < short_s)
-    return _merge_while(long, lambda before, each: before.what == each.what)
+    long_periods = _merge_while(periods, lambda before, _: before.length_s < short_s)
+    return _merge_while(long_periods, lambda before, after: before.activity == after.activity)
 
 
 def _merge_while(
-    pieces: Iterable[Period], belong_together: Callable[[Period, Period], bool]
+    periods: Iterable[Period], belong_together: Callable[[Period, Period], bool]
 ) -> list[Period]:
     """Merge each period with the next one as long as `belong_together` returns True for the two."""
-    kept: list[Period] = []
-    for each in pieces:
-        if kept and belong_together(kept[-1], each):
-            kept[-1].absorb(each)
+    merged: list[Period] = []
+    for period in periods:
+        if merged and belong_together(merged[-1], period):
+            merged[-1].absorb(period)
         else:
-            kept.append(each)
-    return kept
+            merged.append(period)
+    return merged
 
 
 # -- the form of the result
 
 
-def _seconds_by_activity(pieces: Iterable[Period]) -> Counter[Activity]:
+def _seconds_by_activity(periods: Iterable[Period]) -> Counter[Activity]:
     """Return the total time of each activity."""
     seconds: Counter[Activity] = Counter()
-    for piece in pieces:
-        seconds.update(piece.seconds)
+    for period in periods:
+        seconds.update(period.seconds)
     return seconds
 
 
@@ -288,26 +297,27 @@ def _replicas_to_show(seconds: Mapping[int, Counter[Activity]]) -> list[int]:
     """Choose the replicas to show: those that were lost, then those that trained least, and for
     comparison the one that trained most.
     """
-    by_worth = sorted(seconds, key=lambda each: (not seconds[each]["lost"], seconds[each]["train"]))
-    return sorted({*by_worth[: MAX_REPLICAS_SHOWN - 1], by_worth[-1]})
+    by_interest = sorted(
+        seconds, key=lambda replica: (seconds[replica]["lost"] == 0, seconds[replica]["train"])
+    )
+    return sorted({*by_interest[: MAX_REPLICAS_SHOWN - 1], by_interest[-1]})
 
 
-def _rounded(seconds: Mapping[Activity, float]) -> dict[Activity, float]:
+def _rounded(seconds: Counter[Activity]) -> dict[Activity, float]:
     """Return the times rounded to microseconds, the longest first."""
-    longest = sorted(seconds, key=lambda what: -seconds[what])
-    return {what: round(seconds[what], _DECIMALS) for what in longest}
+    return {activity: round(total_s, _DECIMALS) for activity, total_s in seconds.most_common()}
 
 
-def _to_activity_periods(pieces: Iterable[Period], began_s: float) -> Iterator[ActivityPeriod]:
+def _to_activity_periods(periods: Iterable[Period], began_s: float) -> Iterator[ActivityPeriod]:
     """Convert periods to the form of the result, with times from the start of the first step."""
     from_s = 0.0
-    for piece in pieces:
-        until_s = round(piece.until_s - began_s, _DECIMALS)
+    for period in periods:
+        until_s = round(period.until_s - began_s, _DECIMALS)
         yield ActivityPeriod(
-            what=piece.what,
+            what=period.activity,
             from_s=from_s,
             until_s=until_s,
-            first_step=piece.first_step,
-            last_step=piece.last_step,
+            first_step=period.first_step,
+            last_step=period.last_step,
         )
         from_s = until_s

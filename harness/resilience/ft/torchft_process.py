@@ -36,36 +36,36 @@ def run_torchft_server(
 ) -> Iterator[TorchftProcess]:
     """Start a server of the torchft at `path` (see `Torchft`), and end it with the block.
 
-    The server's log is that of its process. It holds warnings, unless RUST_LOG or `log_level` say
-    otherwise; `info` has every decision and call.
+    The server's log is that of its process. It holds warnings, unless RUST_LOG or `log_level` set
+    another level; `info` has every decision and call.
 
     Raises UsageError if `path` has no torchft that emucoll knows, HarnessError if the server does
     not start.
     """
     with Helper(__name__) as process:
         process.send([path, log_level, type(server).__name__, server])
-        told = process.receive(_START_TIMEOUT_S)
-        if "unusable" in told:
-            raise UsageError(told["unusable"])
-        if "failed" in told:
-            raise HarnessError(told["failed"])
-        yield TorchftProcess(Address(*told["address"]), Release(*told["release"]), process)
+        reply = process.receive(_START_TIMEOUT_S)
+        if "unusable" in reply:
+            raise UsageError(reply["unusable"])
+        if "failed" in reply:
+            raise HarnessError(reply["failed"])
+        yield TorchftProcess(Address(*reply["address"]), Release(*reply["release"]), process)
 
 
 def _main() -> None:
-    """Run the process until its stdin is closed."""
+    """Start the server that the first line of stdin describes, and run it until stdin closes."""
     init_helper()
-    path, log_level, kind, settings = json.loads(sys.stdin.readline())
+    path, log_level, server_type, settings = json.loads(sys.stdin.readline())
     if log_level is None:
         os.environ.setdefault("RUST_LOG", "warn")
     else:
         os.environ["RUST_LOG"] = log_level
     server: Lighthouse | Manager
-    if kind == Lighthouse.__name__:
+    if server_type == Lighthouse.__name__:
         server = Lighthouse(*settings)
     else:
         server = Manager(*settings)
-        server = server._replace(lighthouse=Address(*server.lighthouse))
+        server = server._replace(lighthouse=Address(*server.lighthouse))  # JSON made it a list
     try:
         torchft = Torchft(path)
         running = torchft.start(server)

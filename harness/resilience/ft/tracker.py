@@ -1,17 +1,18 @@
 """The progress of one fault-tolerant job, in real or in virtual time.
 
-A `JobTracker` records the job's history and passes events to the state machine in `survival`. The
-world in which the job trains carries out the instructions that come back.
+A `JobTracker` records the job's history, keeps the live page current, and passes events to its
+`JobStateMachine`. The controller or the simulator carries out the instructions that come back.
 """
 
+import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from emucoll.faulttolerance.attempt import Attempt
-from emucoll.harness.report.live.board import current_board
+from emucoll.harness.report.live.board import Bar, Board, current_board
 from emucoll.harness.resilience.ft.exchanges import Disturbance, StepAttempt
-from emucoll.harness.resilience.ft.live import JobWatch
-from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, lighthouse_of, min_view_size
+from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, lighthouse_path, min_view_size
 from emucoll.harness.resilience.ft.state_machine import (
     EndJob,
     Event,
@@ -22,6 +23,7 @@ from emucoll.harness.resilience.ft.state_machine import (
     Signal,
     TrainingDone,
 )
+from emucoll.harness.results.vitals import VITALS_INTERVAL_S, Slow, Vitals
 from emucoll.harness.results.work import Work
 
 
@@ -39,6 +41,12 @@ class IssuedView:
     def replicas(self) -> tuple[int, ...]:
         """The replica numbers of the members."""
         return tuple(replica for replica, _ in self.members)
+
+    def shares_member(self, other: "IssuedView") -> bool:
+        """Return whether a process is in both views, and so can carry on the job's state. A replica
+        that was restarted in between has lost the state and does not count.
+        """
+        return not set(self.members).isdisjoint(other.members)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +75,7 @@ class History:
     """True if the user interrupted the job."""
     ended_s: float | None = None
     """The time at which the job ended. None: it still runs."""
-    tried: list[StepAttempt] = field(default_factory=list)
+    attempts: list[StepAttempt] = field(default_factory=list)
     """Every attempt at a step, in the order in which replicas reported them."""
     views: list[IssuedView] = field(default_factory=list)
     """The views that the coordinator issued, in order."""
@@ -89,6 +97,61 @@ class History:
     """
 
 
+class LivePagePublisher:
+    """Keeps the last reported activity of each replica, and posts it to the live page."""
+
+    def __init__(self, board: Board, spec: FtSpec) -> None:
+        """Begin the job on `board`."""
+        self._board, self._spec = board, spec
+        self._activities = dict.fromkeys(all_replicas(spec), "starting")
+        self._last_report_s: dict[int, float] = {}
+        self._newest_attempt: Attempt | None = None
+        self._posted_at_s = 0.0
+        title = f"{spec.replicas:,} × {spec.ranks_per_replica:,} ranks, {spec.steps:,} steps"
+        board.begin_run(title, spec.world == "virtual")
+
+    def set_activity(
+        self, replica: int, activity: str, now_s: float, attempt: Attempt | None = None
+    ) -> None:
+        """Record a replica's activity from `now_s` on, and the attempt that it has just made."""
+        has_changed = self._activities[replica] != activity
+        if has_changed:
+            self._post_phases()  # the old counts once more, so that the chart shows a step
+        self._activities[replica], self._last_report_s[replica] = activity, now_s
+        if attempt is not None and (
+            self._newest_attempt is None or attempt.step >= self._newest_attempt.step
+        ):
+            self._newest_attempt = attempt
+        if has_changed:
+            self._post_phases()
+        self.post(now_s)
+
+    def _post_phases(self) -> None:
+        """Post how many ranks are in each activity."""
+        counts = Counter(self._activities.values())
+        ranks = {name: count * self._spec.ranks_per_replica for name, count in counts.items()}
+        self._board.post_phases(None, ranks)
+
+    def post(self, now_s: float) -> None:
+        """Post the job's progress and current view, at most once per VITALS_INTERVAL_S."""
+        newest = self._newest_attempt
+        if newest is None or time.monotonic() - self._posted_at_s < VITALS_INTERVAL_S:
+            return
+        self._posted_at_s = time.monotonic()
+        self._post_phases()
+        steps = newest.step + 1 if newest.committed else newest.step
+        self._board.whole = Bar(f"{steps:,} steps done", steps / self._spec.steps)
+        slowest = [
+            Slow(f"replica {replica}", self._activities[replica], now_s - reported_s)
+            for replica, reported_s in self._last_report_s.items()
+        ]
+        self._board.post_vitals(
+            "workers", Vitals(at_s=now_s, totals={"steps": steps}, slowest=slowest)
+        )
+        view: dict[str, float] = {"epoch": newest.epoch, "replicas in view": len(newest.members)}
+        self._board.post_vitals("coordinator", Vitals(at_s=now_s, levels=view))
+
+
 class JobTracker:
     """The history and the state machine of one job."""
 
@@ -96,7 +159,7 @@ class JobTracker:
         self, spec: FtSpec, now: Callable[[], float], carry_out: Callable[[Instruction], None]
     ) -> None:
         """Prepare the job. `now` returns the world's time in seconds, and `carry_out` does in that
-        world what an instruction says.
+        world what an instruction asks for.
         """
         self.history = History()
         self.survival = JobStateMachine(
@@ -106,11 +169,11 @@ class JobTracker:
             spec.init_s,
             has_checkpoints=spec.checkpoint_every > 0,
         )
-        self._derives_views = lighthouse_of(spec) is not None
+        self._derives_views = lighthouse_path(spec) is not None
         self._steps = spec.steps
         self._now = now
         board = current_board()
-        self.watch = None if board is None else JobWatch(board, spec)
+        self.watch = None if board is None else LivePagePublisher(board, spec)
         self._carry_out = carry_out
 
     def handle_event(self, event: Event) -> None:
@@ -125,7 +188,8 @@ class JobTracker:
         """Carry out instructions, and record the faults and failures among them."""
         for instruction in instructions:
             if isinstance(instruction, Signal):
-                self._record_disturbance(instruction.replica, is_loss=instruction.what != "resume")
+                is_loss = instruction.action != "resume"
+                self._record_disturbance(instruction.replica, is_loss)
             elif isinstance(instruction, EndJob) and instruction.failure is not None:
                 self._set_failure(instruction.failure)
             self._carry_out(instruction)
@@ -137,16 +201,14 @@ class JobTracker:
 
     def record_quorum_timeout(self, replica: int, incarnation: int) -> None:
         """End a replica whose manager has given up waiting for a view."""
-        survival = self.survival
-        is_current = replica in survival.living and incarnation == survival.incarnations[replica]
-        if is_current and not survival.is_over:
+        if self.survival.is_running(replica, incarnation) and not self.survival.is_over:
             self.history.quorum_timeouts.append(Disturbance(replica, self._now(), is_loss=True))
             self._carry_out(Signal(replica, "kill"))
 
     def record_loss(self, replica: int, incarnation: int) -> None:
         """Record that a replica's process has ended, whether a fault killed it or not."""
-        own = [each for each in self.history.disturbances if each.replica == replica]
-        if not own or not own[-1].is_loss:
+        events = [event for event in self.history.disturbances if event.replica == replica]
+        if not events or not events[-1].is_loss:  # else it was recorded when the fault was applied
             self._record_disturbance(replica, is_loss=True)
         self.handle_event(Lost(replica, incarnation))
 
@@ -154,40 +216,42 @@ class JobTracker:
         """Record the loss or the return of a replica."""
         self.history.disturbances.append(Disturbance(replica, self._now(), is_loss))
         if self.watch is not None:
-            self.watch.note(replica, "out" if is_loss else "returning", self._now())
+            self.watch.set_activity(replica, "out" if is_loss else "returning", self._now())
 
     def record_attempt(self, replica: int, incarnation: int, attempt: Attempt) -> None:
         """Record a replica's attempt at a step."""
-        self.history.tried.append(StepAttempt(replica, incarnation, attempt))
+        self.history.attempts.append(StepAttempt(replica, incarnation, attempt))
         if self.watch is not None:
-            doing = "in a step" if attempt.committed else "repeating a step"
-            self.watch.note(replica, doing, self._now(), attempt)
+            activity = "in a step" if attempt.committed else "repeating a step"
+            self.watch.set_activity(replica, activity, self._now(), attempt)
         if self._derives_views:
-            self._record_view(attempt)
+            self._derive_view(attempt)
         if attempt.step == self._steps - 1:
             self.handle_event(LastStep(replica, attempt.committed, attempt.replicas))
 
-    def _record_view(self, attempt: Attempt) -> None:
+    def _derive_view(self, attempt: Attempt) -> None:
         """Derive a view from an attempt made in it: torchft's coordinator does not report the views
         that it issues.
         """
         views = self.history.views
-        if all(view.epoch != attempt.epoch for view in views[-2 * len(attempt.members) :]):
+        recent_views = views[-2 * len(attempt.members) :]
+        if all(view.epoch != attempt.epoch for view in recent_views):
             views.append(IssuedView(attempt.viewed_s, attempt.epoch, attempt.members))
             views.sort(key=lambda view: view.epoch)
 
-    def record_state_loss(self, why: str) -> None:
+    def record_state_loss(self, reason: str) -> None:
         """Fail the job: the coordinator found that no remaining replica has its state."""
-        self._set_failure(f"{why}, and there is no checkpoint")
+        self._set_failure(f"{reason}, and there is no checkpoint")
         self._carry_out(EndJob(self.history.failure))
 
-    def _set_failure(self, why: str) -> None:
+    def _set_failure(self, reason: str) -> None:
         """Set the reason why the job has lost too many replicas, unless it has failed already."""
         if self.history.failure is None:
-            if self.history.quorum_timeouts:  # `why` counts some that are about to end as well
-                why = "too few replicas are left to train"
-            self.history.failure = why
-            # Replicas that gave up waiting are the coordinator's doing, not the faults'.
+            if self.history.quorum_timeouts:
+                # The number of survivors in `reason` includes replicas that are about to time out.
+                reason = "too few replicas are left to train"
+            self.history.failure = reason
+            # Replicas that gave up waiting were lost by the coordinator, and not by the faults.
             self.history.has_lost_too_many = not self.history.quorum_timeouts
 
     def record_completion(self, replica: int, digest: bytes) -> None:

@@ -82,15 +82,18 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
 class EmulatedClients:
     """The ranks or managers that one process emulates, with their connections."""
 
-    def __init__(self, share: Assignment, clients: Sequence[GrpcClient]) -> None:
+    def __init__(self, assignment: Assignment, clients: Sequence[GrpcClient]) -> None:
         """`clients` are the connections, one for each rank or manager."""
-        self._share = share
+        self._assignment = assignment
         self._clients = clients
-        managers = range(share.first, share.first + share.count if share.role == "managers" else 0)
-        self._members = [fake_member(each, share.ranks, 0, share.has_handles) for each in managers]
+        self._members = [
+            fake_member(replica, assignment.ranks, 0, assignment.has_handles)
+            for replica in range(assignment.first, assignment.first + assignment.count)
+            if assignment.role == "managers"
+        ]
         self._step = 0
         self._slowest_s = 0.0
-        self._asked_s: float | None = None
+        self._sent_at_s: float | None = None
         """The time at which the unanswered heartbeat was sent; None if there is none."""
 
     async def run_round(self) -> None:
@@ -99,102 +102,105 @@ class EmulatedClients:
         """
         self._step += 1
         self._slowest_s = 0.0
-        if self._share.role == "heartbeats":
+        if self._assignment.role == "heartbeats":
             await self._send_heartbeats(self._clients[0])
             return
-        ask = self._run_rank if self._share.role == "ranks" else self._run_manager
+        run_client = self._run_rank if self._assignment.role == "ranks" else self._run_manager
         try:
             async with asyncio.TaskGroup() as group:
                 for index, client in enumerate(self._clients):
-                    group.create_task(ask(client, index))
-        except* EmucollError as failed:
-            raise failed.exceptions[0] from None
+                    group.create_task(run_client(client, index))
+        except* EmucollError as errors:
+            raise errors.exceptions[0] from None
 
     async def _run_rank(self, client: GrpcClient, rank: int) -> None:
         """Ask the manager for the next view as one rank, then vote for the step."""
-        share = self._share
-        handle = fake_handle(share.first, rank, share.ranks) if share.has_handles else ""
-        asked = RankQuorum(rank, self._step, init_sync=True, reconfigure_handle=handle)
-        await client.call(MANAGER_QUORUM, asked, share.deadline_s)
+        assignment = self._assignment
+        handle = ""
+        if assignment.has_handles:
+            handle = fake_handle(assignment.first, rank, assignment.ranks)
+        request = RankQuorum(rank, self._step, init_sync=True, reconfigure_handle=handle)
+        await client.call(MANAGER_QUORUM, request, assignment.deadline_s)
         vote = Vote(True, rank, self._step)
-        await client.call(MANAGER_SHOULD_COMMIT, vote, share.deadline_s)
+        await client.call(MANAGER_SHOULD_COMMIT, vote, assignment.deadline_s)
 
     async def _run_manager(self, client: GrpcClient, index: int) -> None:
         """Ask the lighthouse for the next view as one manager, as if all ranks of its replica had
         asked.
         """
         member = self._members[index]._replace(step=self._step)
-        await client.call(LIGHTHOUSE_QUORUM, member, self._share.deadline_s)
+        await client.call(LIGHTHOUSE_QUORUM, member, self._assignment.deadline_s)
 
     async def _send_heartbeats(self, client: GrpcClient) -> None:
         """Send heartbeats as a manager does, until cancelled. Each heartbeat waits for the answer
         to the one before.
         """
-        name = fake_replica_id(self._share.first)
+        name = fake_replica_id(self._assignment.first)
         while True:
-            self._asked_s = time.monotonic()
-            await client.call(LIGHTHOUSE_HEARTBEAT, Heartbeat(name), self._share.deadline_s)
+            self._sent_at_s = time.monotonic()
+            await client.call(LIGHTHOUSE_HEARTBEAT, Heartbeat(name), self._assignment.deadline_s)
             self._slowest_s = self.slowest_heartbeat_s()
-            self._asked_s = None
+            self._sent_at_s = None
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
     def slowest_heartbeat_s(self) -> float:
         """Return the seconds of this round's slowest answer to a heartbeat so far."""
-        waited_s = 0.0 if self._asked_s is None else time.monotonic() - self._asked_s
+        waited_s = 0.0 if self._sent_at_s is None else time.monotonic() - self._sent_at_s
         return max(self._slowest_s, waited_s)
 
 
-async def _connect(network: TcpNetwork, share: Assignment) -> list[GrpcClient]:
+async def _connect(network: TcpNetwork, assignment: Assignment) -> list[GrpcClient]:
     """Open all connections, `_MAX_PARALLEL_CONNECTS` at a time."""
-    free = asyncio.Semaphore(_MAX_PARALLEL_CONNECTS)
+    slots = asyncio.Semaphore(_MAX_PARALLEL_CONNECTS)
 
-    async def one() -> GrpcClient:
-        async with free:
-            channel = await network.connect(share.server, share.deadline_s)
-            return GrpcClient(channel, share.server, LARGEST_REPLY_BYTES)
+    async def connect_one() -> GrpcClient:
+        async with slots:
+            channel = await network.connect(assignment.server, assignment.deadline_s)
+            return GrpcClient(channel, assignment.server, LARGEST_REPLY_BYTES)
 
-    return await asyncio.gather(*(one() for _ in range(share.count)))
+    return await asyncio.gather(*(connect_one() for _ in range(assignment.count)))
 
 
 async def _main(_loop_name: str) -> None:
-    """Run the process until its stdin is closed."""
+    """Connect as the first line of stdin describes, then run rounds until stdin is closed."""
     os.nice(WORKER_NICENESS)  # the real server goes first: in a cluster it has its own cores
-    share = msgspec.json.decode(sys.stdin.readline(), type=Assignment)
-    network = TcpNetwork(share.source)
+    assignment = msgspec.json.decode(sys.stdin.readline(), type=Assignment)
+    network = TcpNetwork(assignment.source)
     try:
-        askers = EmulatedClients(share, await _connect(network, share))
+        clients = EmulatedClients(assignment, await _connect(network, assignment))
     except EmucollError as error:
         send_to_parent(str(error))
         return
-    send_to_parent(None)
-    reading = _next_line()
-    while await reading:
-        reading = _next_line()
-        played = await _measure_round(askers, reading)
-        if reading.done() and reading.result():  # it only ended the round: the next line begins one
-            reading = _next_line()
-        send_to_parent(msgspec.to_builtins(played))
+    send_to_parent(None)  # connected, without an error
+    next_line = _read_line()
+    while await next_line:
+        next_line = _read_line()
+        result = await _measure_round(clients, next_line)
+        if next_line.done() and next_line.result():
+            # That line only ended the round. The one after it begins the next round.
+            next_line = _read_line()
+        send_to_parent(msgspec.to_builtins(result))
     network.close()
 
 
-def _next_line() -> asyncio.Task[str]:
+def _read_line() -> asyncio.Task[str]:
     """Start to read a line from stdin. The line is empty at the end of stdin."""
     return asyncio.create_task(asyncio.to_thread(sys.stdin.readline))
 
 
-async def _measure_round(askers: EmulatedClients, reading: asyncio.Task[str]) -> RoundResult:
+async def _measure_round(clients: EmulatedClients, next_line: asyncio.Task[str]) -> RoundResult:
     """Run a round until it is over or the next line has come, and return its result."""
     began_s = time.monotonic()
-    round_ = asyncio.create_task(askers.run_round())
-    await asyncio.wait({round_, reading}, return_when=asyncio.FIRST_COMPLETED)
+    task = asyncio.create_task(clients.run_round())
+    await asyncio.wait({task, next_line}, return_when=asyncio.FIRST_COMPLETED)
     ended_s = time.monotonic()
-    slowest_s = askers.slowest_heartbeat_s()
+    slowest_s = clients.slowest_heartbeat_s()
     error = None
-    if not round_.done():
-        round_.cancel()
-        await asyncio.wait([round_])
-    elif failed := round_.exception():
-        error = str(failed)
+    if not task.done():
+        task.cancel()
+        await asyncio.wait([task])
+    elif exception := task.exception():
+        error = str(exception)
     return RoundResult(began_s=began_s, ended_s=ended_s, slowest_s=slowest_s, error=error)
 
 

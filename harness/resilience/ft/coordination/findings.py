@@ -2,18 +2,15 @@
 first. Pure.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from math import log
 from typing import Literal, TypeAlias
 
+from msgspec.structs import asdict
+
 from emucoll.harness.formatting import format_size
 from emucoll.harness.resilience.ft.coordination.members import LARGEST_REPLY_BYTES, view_bytes
-from emucoll.harness.resilience.ft.coordination.schema import (
-    BreakingPoint,
-    MetricGrowth,
-    Point,
-    Round,
-)
+from emucoll.harness.resilience.ft.coordination.schema import BreakingPoint, MetricGrowth, Point
 from emucoll.harness.scaling.sweep.growth import law_of
 from emucoll.harness.scaling.sweep.schema import Law
 
@@ -21,71 +18,61 @@ DEAD_AFTER_S = 5.0
 """Seconds without a heartbeat after which torchft counts a manager as dead, by default. A manager
 sends the next heartbeat when the last one was answered.
 """
-ScalingAxis: TypeAlias = Literal["replicas", "ranks"]
-"""The number that varies in a series of sizes: the replicas, or the ranks of each replica."""
-_METRICS: dict[str, Callable[[Round], float | None]] = {
-    "lighthouse_cpu_s": lambda each: each.lighthouse_cpu_s,
-    "manager_cpu_s": lambda each: each.manager_cpu_s,
-    "round_s": lambda each: each.round_s,
-}
-"""How to read each metric from a round."""
+Axis: TypeAlias = Literal["replicas", "ranks"]
+_FIXED_AXES: dict[Axis, Axis] = {"replicas": "ranks", "ranks": "replicas"}
+"""For each number that varies in a series of sizes, the one that stays the same."""
+_METRICS = "lighthouse_cpu_s", "manager_cpu_s", "round_s"
+"""The fields of a `Round` whose growth is fitted."""
 
 
-def laws_of(points: Iterable[Point]) -> list[MetricGrowth]:
-    """Find the laws of growth in each series of sizes that differ only in their replicas, or only
-    in the ranks of each replica.
+def fit_all_series(points: Iterable[Point]) -> list[MetricGrowth]:
+    """Fit the growth of each metric in each series of sizes that differ only in their replicas, or
+    only in the ranks of each replica.
     """
     measured = [point for point in points if point.ok]
-    laws = []
-    for by in ("replicas", "ranks"):
-        other: ScalingAxis = "ranks" if by == "replicas" else "replicas"
-        for fixed in sorted({getattr(point, other) for point in measured}):
-            series = [point for point in measured if getattr(point, other) == fixed]
-            of = f"{fixed} {other if fixed > 1 else other[:-1]}"
-            laws += _laws(by, of, series)
-    return laws
+    growths: list[MetricGrowth] = []
+    for varying, fixed in _FIXED_AXES.items():
+        for count in sorted({getattr(point, fixed) for point in measured}):
+            series = [point for point in measured if getattr(point, fixed) == count]
+            name = f"{count} {fixed if count > 1 else fixed.removesuffix('s')}"
+            growths += _fit_series(name, series, varying)
+    return growths
 
 
-def _laws(by: ScalingAxis, of: str, series: Sequence[Point]) -> list[MetricGrowth]:
-    """Return the law of each metric in one series. `of` says in words what is the same for all its
-    sizes.
-    """
-    laws = []
-    for metric, read in _METRICS.items():
-        by_size = {}
+def _fit_series(name: str, series: Sequence[Point], varying: Axis) -> Iterator[MetricGrowth]:
+    """Fit how each metric grows with `varying`, the field of `Point` that differs in the series."""
+    for metric in _METRICS:
+        samples_by_size = {}
         for point in series:
-            values = [value for each in point.rounds if (value := read(each)) is not None]
-            if values:
-                by_size[getattr(point, by)] = values
-        if len(by_size) > 1:
-            law = law_of(of, metric, "s", by_size)
-            fields = {name: getattr(law, name) for name in law.__struct_fields__}
-            laws.append(MetricGrowth(**fields, by=by, last_exponent=_last_exponent(law)))
-    return laws
+            values = (getattr(measurement, metric) for measurement in point.rounds)
+            if samples := [value for value in values if value is not None]:
+                samples_by_size[getattr(point, varying)] = samples
+        if len(samples_by_size) > 1:
+            growth = law_of(name, metric, "s", samples_by_size)
+            yield MetricGrowth(**asdict(growth), by=varying, last_exponent=_last_exponent(growth))
 
 
-def _last_exponent(law: Law) -> float | None:
+def _last_exponent(growth: Law) -> float | None:
     """Return the exponent of growth between the two largest sizes; None if one of the two values is
     0.
     """
-    (size, value), (larger, more) = list(zip(law.sizes, law.values, strict=True))[-2:]
-    return log(more / value) / log(larger / size) if value and more else None
+    size, next_size = growth.sizes[-2:]
+    value, next_value = growth.values[-2:]
+    return log(next_value / value) / log(next_size / size) if value and next_value else None
 
 
 def find_breaking_point(points: Sequence[Point], has_handles: bool) -> BreakingPoint | None:
     """Return the smallest size at which a limit was observed. If there is none, calculate one from
     the last point where torchft's release allows that; otherwise return None.
     """
-    seen = [found for point in points if (found := _observed_limit(point)) is not None]
-    if seen:
-        return min(seen, key=lambda each: each.replicas * each.ranks)
+    if limited := [point for point in points if point.limit is not None]:
+        return _observed_limit(min(limited, key=lambda point: point.replicas * point.ranks))
     return _calculated_limit(points[-1]) if has_handles and points else None
 
 
-def _observed_limit(point: Point) -> BreakingPoint | None:
-    """Return the limit that this size reached, or None."""
-    if point.limit is None:
-        return None
+def _observed_limit(point: Point) -> BreakingPoint:
+    """Describe the limit that this size reached. Only late heartbeats come without an error."""
+    assert point.limit is not None
     text = point.error or (
         f"a heartbeat was answered after {point.heartbeat_s:.1f} s, and a manager that sends none "
         f"for {DEAD_AFTER_S:g} s counts as dead"
@@ -99,13 +86,13 @@ def _calculated_limit(point: Point) -> BreakingPoint | None:
     larger than managers accept.
     """
     replicas = point.replicas
-    bare = view_bytes(replicas, 0, has_handles=True)
-    handle = (point.view_bytes - bare) / (replicas * point.ranks)
-    ranks = int((LARGEST_REPLY_BYTES - bare) / (replicas * handle)) + 1
+    bytes_without_handles = view_bytes(replicas, 0, has_handles=True)
+    bytes_per_rank = (point.view_bytes - bytes_without_handles) / (replicas * point.ranks)
+    ranks = int((LARGEST_REPLY_BYTES - bytes_without_handles) / (replicas * bytes_per_rank)) + 1
     if ranks < 1:
         return None
     text = (
-        f"a view has {handle:.0f} bytes for each rank, and managers take "
+        f"a view has {bytes_per_rank:.0f} bytes for each rank, and managers take "
         f"{format_size(LARGEST_REPLY_BYTES)}: about {ranks * replicas} ranks are too many"
     )
     return BreakingPoint(what="view", replicas=replicas, ranks=ranks, seen=False, text=text)

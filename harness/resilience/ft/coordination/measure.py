@@ -8,8 +8,10 @@ these runs in a process of its own.
 import random
 import re
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
@@ -33,22 +35,22 @@ _LOG_WAIT_S = 3.0
 _REPLY_TIMEOUT_S = 10.0
 """Seconds that a helper process has to send a result that it already has."""
 _QUORUM_FAILED = re.compile(
-    rb'lighthouse quorum (?:failed|timeout)\. error: [^\n]*?message: "(?P<why>[^"\n]*)'
+    rb'lighthouse quorum (?:failed|timeout)\. error: [^\n]*?message: "(?P<reason>[^"\n]*)'
 )
-"""The log message of a manager that has no view. It does not tell its ranks, which keep waiting."""
+"""The log message of a manager that has no view. Its ranks get no error, and keep waiting."""
 
-_VIEW_TOO_LARGE = re.compile(r"found (\d+) bytes, the limit is: (\d+)")
+_VIEW_TOO_LARGE = re.compile(r"found (?P<found>\d+) bytes, the limit is: (?P<limit>\d+)")
 """The reason in that message where a view is larger than the manager accepts."""
 
 ProgressCallback = Callable[[str], None]
-"""A callback that is told, in words, what is being done."""
+"""A callback that receives a description of what is being done."""
 
 
-class Refusal(NamedTuple):
+class QuorumError(NamedTuple):
     """The reason why a manager has no view for its ranks, from its log."""
 
-    why: str
-    """The manager's own words."""
+    reason: str
+    """The message in the manager's log."""
     found_bytes: int | None = None
     """The size of a view that was too large. None: the reason is another one."""
     limit_bytes: int | None = None
@@ -58,47 +60,46 @@ class Refusal(NamedTuple):
 class NoView(Exception):
     """Raised when a round fails."""
 
-    def __init__(self, why: str, refused: Refusal | None = None) -> None:
-        """`refused` is what a manager's log says of the failure. None: it says nothing."""
-        super().__init__(why)
-        self.refused = refused
+    def __init__(self, reason: str, quorum_error: QuorumError | None = None) -> None:
+        """`quorum_error` is the failure as a manager logged it. None: no manager logged one."""
+        super().__init__(reason)
+        self.quorum_error = quorum_error
 
 
 class OutOfTime(NoView):
     """Raised when there was no view before the deadline."""
 
 
-def parse_refusal(log: bytes) -> Refusal | None:
+def parse_quorum_error(log: bytes) -> QuorumError | None:
     """Return the reason in a manager's log why it got no view; None if the log has none."""
-    found = _QUORUM_FAILED.search(log)
-    if found is None:
+    match = _QUORUM_FAILED.search(log)
+    if match is None:
         return None
-    why = found["why"].decode(errors="replace")
-    sizes = _VIEW_TOO_LARGE.search(why)
-    return Refusal(why) if sizes is None else Refusal(why, int(sizes[1]), int(sizes[2]))
+    reason = match["reason"].decode(errors="replace")
+    sizes = _VIEW_TOO_LARGE.search(reason)
+    if sizes is None:
+        return QuorumError(reason)
+    return QuorumError(reason, int(sizes["found"]), int(sizes["limit"]))
 
 
-def measure(spec: CoordinationSpec, size: Size, report: ProgressCallback) -> list[Round]:
+def measure_size(spec: CoordinationSpec, size: Size, report: ProgressCallback) -> list[Round]:
     """Measure as many rounds as fit into the deadline. The first one is a warm-up and is dropped if
     there are more.
 
-    `report` is told what is being done. Raises NoView if not even one round completed, and
+    `report` receives the progress. Raises NoView if not even one round completed, and
     HarnessError if a process was lost.
     """
     deadline_s = time.monotonic() + spec.deadline_s
     with _start_processes(spec, size, deadline_s, report) as processes:
         rounds: list[Round] = []
         longest_s = 0.0
-        while not rounds or (
-            len(rounds) <= spec.rounds and time.monotonic() + longest_s < deadline_s
-        ):
+        for index in range(1 + spec.rounds):
             began_s = time.monotonic()
+            if rounds and began_s + longest_s >= deadline_s:
+                break
+            report_round = partial(report, f"round {index} of {spec.rounds}")
             try:
-                rounds.append(
-                    processes.measure_round(
-                        partial(report, f"round {len(rounds)} of {spec.rounds}")
-                    )
-                )
+                rounds.append(processes.measure_round(report_round))
             except OutOfTime:
                 if not rounds:
                     raise
@@ -107,85 +108,76 @@ def measure(spec: CoordinationSpec, size: Size, report: ProgressCallback) -> lis
     return rounds[1:] or rounds
 
 
+@dataclass
 class _Processes:
     """The connected processes of one size."""
 
-    def __init__(
-        self,
-        lighthouse: TorchftProcess,
-        managers: Sequence[TorchftProcess],
-        askers: Sequence[Helper],
-        beats: Helper,
-        deadline_s: float,
-    ) -> None:
-        """`askers` emulate ranks and managers, and `beats` sends heartbeats. `deadline_s` is a time
-        of the monotonic clock.
-        """
-        self._lighthouse = lighthouse.process
-        self._managers = [each.process for each in managers]
-        self._askers = askers
-        self._beats = beats
-        self._deadline_s = deadline_s
-        self._read = [0] * len(managers)
-        """The number of bytes of each manager's log that have been searched."""
+    lighthouse: Helper
+    managers: Sequence[Helper]
+    clients: Sequence[Helper]
+    """The processes that emulate ranks and managers."""
+    heartbeat_sender: Helper
+    deadline_s: float
+    """A time of the monotonic clock."""
+    _log_offsets: Counter[int] = field(default_factory=Counter)
+    """How many bytes of each manager's log have been searched, by the manager's index."""
 
     def measure_round(self, report: Callable[[], None]) -> Round:
         """Measure one round. `report` is called repeatedly meanwhile. Raises NoView,
         HarnessError.
         """
-        servers = [self._lighthouse, *self._managers]
-        before_s = [cpu_s_of(each.pid) for each in servers]
-        for each in (self._beats, *self._askers):
-            each.send("round")
-        played = [self._await_result(asker, report) for asker in self._askers]
-        lighthouse_s, *managers_s = (
-            cpu_s_of(each.pid) - before for each, before in zip(servers, before_s, strict=True)
-        )
-        self._beats.send("enough")
-        heartbeats = msgspec.convert(self._beats.receive(_REPLY_TIMEOUT_S), RoundResult)
+        servers = [self.lighthouse, *self.managers]
+        cpu_before_s = {server.pid: cpu_s_of(server.pid) for server in servers}
+        for helper in (self.heartbeat_sender, *self.clients):
+            helper.send("round")
+        results = [self._await_result(client, report) for client in self.clients]
+        lighthouse_s, *managers_s = (cpu_s_of(pid) - cpu_s for pid, cpu_s in cpu_before_s.items())
+        self.heartbeat_sender.send("enough")  # heartbeats go on until any line ends their round
+        heartbeats = msgspec.convert(self.heartbeat_sender.receive(_REPLY_TIMEOUT_S), RoundResult)
         if heartbeats.error is not None:
             raise NoView(heartbeats.error)
+        began_s = min(result.began_s for result in results)
         return Round(
-            round_s=max(each.ended_s for each in played) - min(each.began_s for each in played),
+            round_s=max(result.ended_s for result in results) - began_s,
             lighthouse_cpu_s=lighthouse_s,
             manager_cpu_s=sum(managers_s) / len(managers_s) if managers_s else None,
             heartbeat_s=heartbeats.slowest_s,
         )
 
-    def _await_result(self, asker: Helper, report: Callable[[], None]) -> RoundResult:
+    def _await_result(self, client: Helper, report: Callable[[], None]) -> RoundResult:
         """Wait for a helper's result of the round. Raises NoView if a manager gave up or the
         deadline has passed.
         """
         report()
-        while not asker.has_output_within(_POLL_S):
+        while not client.has_output_within(_POLL_S):
             report()
-            if refused := self._find_refusal():
-                raise NoView(refused.why, refused)
-            if time.monotonic() > self._deadline_s:
+            if quorum_error := self._find_quorum_error():
+                raise NoView(quorum_error.reason, quorum_error)
+            if time.monotonic() > self.deadline_s:
                 raise OutOfTime("there was no view in time")
-        played = msgspec.convert(asker.receive(_REPLY_TIMEOUT_S), RoundResult)
-        if played.error is not None:
-            raise NoView(played.error, self._await_refusal())
-        return played
+        result = msgspec.convert(client.receive(_REPLY_TIMEOUT_S), RoundResult)
+        if result.error is not None:
+            raise NoView(result.error, self._await_quorum_error())
+        return result
 
-    def _await_refusal(self) -> Refusal | None:
+    def _await_quorum_error(self) -> QuorumError | None:
         """Wait briefly for a manager's log to explain a failure: an emulated manager may have
         reported it before the real ones did.
         """
         until_s = time.monotonic() + _LOG_WAIT_S
-        while self._managers and time.monotonic() < until_s:
-            if refused := self._find_refusal():
-                return refused
+        while self.managers and time.monotonic() < until_s:
+            if quorum_error := self._find_quorum_error():
+                return quorum_error
             time.sleep(_POLL_S)
         return None
 
-    def _find_refusal(self) -> Refusal | None:
+    def _find_quorum_error(self) -> QuorumError | None:
         """Return why a manager has given up since the last check, or None."""
-        for index, manager in enumerate(self._managers):
-            log = manager.log(self._read[index])
-            if refused := parse_refusal(log):
-                return refused
-            self._read[index] += log.rfind(b"\n") + 1  # the last line may be incomplete
+        for index, manager in enumerate(self.managers):
+            log = manager.log(self._log_offsets[index])
+            if quorum_error := parse_quorum_error(log):
+                return quorum_error
+            self._log_offsets[index] += log.rfind(b"\n") + 1  # the last line may be incomplete
         return None
 
 
@@ -201,32 +193,29 @@ def _start_processes(
         # All helpers start at the same time, since Python takes longer to start than torchft's
         # servers do.
         module = "emucoll.harness.resilience.ft.coordination.clients"
+        lighthouse_clients = 2 if emulated else 1  # the heartbeats, and the emulated managers
         helpers = [
-            stack.enter_context(Helper(module)) for _ in range(1 + (emulated > 0) + size.managers)
+            stack.enter_context(Helper(module)) for _ in range(lighthouse_clients + size.managers)
         ]
         # With so few cores, heartbeats may be later than in a cluster. The longer timeout keeps
-        # replicas from counting as dead for that. The result tells the slowest heartbeat.
-        asked = Lighthouse(size.replicas, heartbeat_timeout_s=2 * spec.deadline_s)
-        lighthouse = stack.enter_context(run_torchft_server(spec.torchft, asked))
+        # replicas from counting as dead for that. The result reports the slowest heartbeat.
+        settings = Lighthouse(size.replicas, heartbeat_timeout_s=2 * spec.deadline_s)
+        lighthouse = stack.enter_context(run_torchft_server(spec.torchft, settings))
         managers = []
         for replica in range(size.managers):
             report(f"{replica} of {size.managers} managers")
-            manager = Manager(
-                fake_replica_id(replica),
-                lighthouse.address,
-                fake_store_address(replica),
-                size.ranks,
-            )
-            managers.append(
-                stack.enter_context(run_torchft_server(spec.torchft, manager, log_level="info"))
-            )
+            replica_id, store = fake_replica_id(replica), fake_store_address(replica)
+            manager = Manager(replica_id, lighthouse.address, store, size.ranks)
+            running = run_torchft_server(spec.torchft, manager, log_level="info")
+            managers.append(stack.enter_context(running))
+        # For each helper: its role, its server, its first replica and its number of connections.
         roles: list[tuple[Role, TorchftProcess, int, int]] = [("heartbeats", lighthouse, 0, 1)]
         if emulated:
             roles.append(("managers", lighthouse, size.managers, emulated))
-        roles += [("ranks", each, index, size.ranks) for index, each in enumerate(managers)]
+        roles += [("ranks", server, index, size.ranks) for index, server in enumerate(managers)]
         report("connecting")
         for helper, (role, server, first, count) in zip(helpers, roles, strict=True):
-            share = Assignment(
+            assignment = Assignment(
                 role=role,
                 source=sources.take("4"),
                 server=server.address,
@@ -236,7 +225,7 @@ def _start_processes(
                 has_handles=lighthouse.release.has_handles,
                 deadline_s=max(deadline_s - time.monotonic(), _POLL_S),
             )
-            helper.send(msgspec.to_builtins(share))
+            helper.send(msgspec.to_builtins(assignment))
         for helper in helpers:
             while not helper.has_output_within(_POLL_S):
                 report("connecting")
@@ -244,5 +233,8 @@ def _start_processes(
                     raise OutOfTime("not all were connected in time")
             if error := helper.receive(_REPLY_TIMEOUT_S):
                 raise HarnessError(error)
-        beats, *askers = helpers
-        yield _Processes(lighthouse, managers, askers, beats, deadline_s)
+        heartbeat_sender, *clients = helpers
+        manager_processes = [manager.process for manager in managers]
+        yield _Processes(
+            lighthouse.process, manager_processes, clients, heartbeat_sender, deadline_s
+        )

@@ -1,5 +1,5 @@
-"""Make up what emulated replicas tell torchft's lighthouse about themselves, in the same size as
-real replicas do, and calculate the size of its answers. All functions are pure.
+"""Generates the ids, addresses and handles that emulated replicas send to torchft's lighthouse, in
+the sizes of real ones, and calculates the size of its replies. All functions are pure.
 """
 
 import json
@@ -11,6 +11,8 @@ LARGEST_REPLY_BYTES = 4 << 20
 """The largest answer that a real manager accepts from its lighthouse: the default of gRPC, which
 torchft doesn't change.
 """
+_EPHEMERAL_PORTS = range(32768, 61000)
+"""Linux's default range of ephemeral ports."""
 
 
 def fake_replica_id(replica: int) -> str:
@@ -30,12 +32,12 @@ def fake_handle(replica: int, group_rank: int, ranks: int) -> str:
     PyTorch's nightly.
     """
     rank = replica * ranks + group_rank
-    host = f"node{replica:05}:{32768 + group_rank % 28232}"
+    host = f"node{replica:05}:{_EPHEMERAL_PORTS[group_rank % len(_EPHEMERAL_PORTS)]}"
     return json.dumps({"id": UUID(int=rank).hex, "store": host, "global_rank": rank})
 
 
 def fake_member(replica: int, ranks: int, step: int, has_handles: bool) -> QuorumMember:
-    """Return what a replica's manager tells the lighthouse about it."""
+    """Return the description of a replica that its manager sends to the lighthouse."""
     handles = (fake_handle(replica, rank, ranks) for rank in range(ranks if has_handles else 0))
     return QuorumMember(
         replica_id=fake_replica_id(replica),
@@ -50,4 +52,5 @@ def fake_member(replica: int, ranks: int, step: int, has_handles: bool) -> Quoru
 def view_bytes(replicas: int, ranks: int, has_handles: bool) -> int:
     """Return the size of the lighthouse's answer, which every manager receives."""
     members = tuple(fake_member(replica, ranks, 1, has_handles) for replica in range(replicas))
+    # Numbers are varints, so the timestamp needs as many digits as a real one.
     return len(LIGHTHOUSE_QUORUM.reply.pack(Quorum(1, members, Timestamp(2**31, 10**9 - 1))))

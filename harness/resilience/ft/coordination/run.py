@@ -1,37 +1,35 @@
 """Measure torchft's coordination at each size, and find how its costs grow and what limits them."""
 
 from collections.abc import Sequence
+from functools import partial
 from statistics import median
+
+from msgspec.structs import replace
 
 from emucoll.errors import HarnessError
 from emucoll.harness.exit_codes import OK, WRONG
-from emucoll.harness.formatting import pluralize
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ft.coordination.findings import (
     DEAD_AFTER_S,
     find_breaking_point,
-    laws_of,
+    fit_all_series,
 )
 from emucoll.harness.resilience.ft.coordination.measure import (
     NoView,
     OutOfTime,
     ProgressCallback,
-    measure,
+    measure_size,
 )
 from emucoll.harness.resilience.ft.coordination.members import LARGEST_REPLY_BYTES, view_bytes
-from emucoll.harness.resilience.ft.coordination.schema import (
-    CoordinationResult,
-    Limit,
-    Point,
-    Round,
-)
+from emucoll.harness.resilience.ft.coordination.schema import CoordinationResult, Point, Round
 from emucoll.harness.resilience.ft.coordination.spec import (
     CoordinationSpec,
     MachineResources,
     Size,
+    all_sizes,
     check,
     check_resources,
-    sizes_of,
+    describe_size,
 )
 from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
 from emucoll.harness.results.environment import read_environment
@@ -53,21 +51,17 @@ def measure_coordination(
 ) -> tuple[CoordinationResult, int]:
     """Measure all sizes. Return the result and the exit code. Raises UsageError, HarnessError."""
     check(spec)
-    with run_torchft_server(spec.torchft, Lighthouse(1)) as lighthouse:
+    with run_torchft_server(spec.torchft, Lighthouse(1)) as lighthouse:  # to learn the release
         release = lighthouse.release
     machine = read_machine()
-    room = MachineResources(machine.nofile_hard, machine.memory_available_bytes)
-    check_resources(spec, room, release.has_handles)
+    resources = MachineResources(machine.nofile_hard, machine.memory_available_bytes)
+    check_resources(spec, resources, release.has_handles)
     environment = read_environment(LOOP)
-    others = BackgroundLoad()
-    sizes = sizes_of(spec)
+    background_load = BackgroundLoad()
+    sizes = all_sizes(spec)
     points: list[Point] = []
     for index, size in enumerate(sizes):
-        here = f"{size.replicas} x {size.ranks} ranks"
-
-        def report(what: str, done: float = index / len(sizes), here: str = here) -> None:
-            progress.step("asking torchft", done, f"{here}: {what}", None)
-
+        report = partial(_report_progress, progress, size, index / len(sizes))
         points.append(_measure_point(spec, size, release.has_handles, points, report))
     failed = [point for point in points if not point.ok]
     result = CoordinationResult(
@@ -75,112 +69,113 @@ def measure_coordination(
         spec=spec,
         environment=environment,
         ok=not failed,
-        error=_error(failed, len(points)),
-        warnings=_warnings(others.share()),
+        error=_summarize_failures(failed, len(points)) if failed else None,
+        warnings=_load_warnings(background_load.share()),
         release=release.name,
         points=points,
-        laws=laws_of(points),
+        laws=fit_all_series(points),
         breaks=find_breaking_point(points, release.has_handles),
     )
     return result, WRONG if failed else OK
+
+
+def _report_progress(progress: Progress, size: Size, share_done: float, activity: str) -> None:
+    detail = f"{size.replicas} x {size.ranks} ranks: {activity}"
+    progress.step("asking torchft", share_done, detail, None)
 
 
 def _measure_point(
     spec: CoordinationSpec,
     size: Size,
     has_handles: bool,
-    before: Sequence[Point],
+    earlier_points: Sequence[Point],
     report: ProgressCallback,
 ) -> Point:
-    """Measure one size. Where that fails, the returned point says why.
-
-    `before` are the points measured so far: a size is not tried if a smaller one already ran out of
-    time.
+    """Measure one size. Where that fails, the returned point has the reason. A size is not tried if
+    a smaller one among `earlier_points` ran out of time.
     """
-    view = view_bytes(size.replicas, size.ranks, has_handles)
-
-    def failed(limit: Limit, error: str, cause: str | None = None) -> Point:
-        """Return a point without measurements."""
-        return Point(
-            **size._asdict(),
-            ok=False,
-            view_bytes=view,
-            bytes=view * size.replicas,
-            limit=limit,
-            error=error,
-            cause=cause,
-        )
-
-    for point in before:
+    reply_bytes = view_bytes(size.replicas, size.ranks, has_handles)
+    empty = Point(
+        **size._asdict(), ok=False, view_bytes=reply_bytes, bytes=reply_bytes * size.replicas
+    )
+    for point in earlier_points:
         if point.limit == "time" and point.replicas <= size.replicas and point.ranks <= size.ranks:
-            smaller = f"{pluralize(point.replicas, 'replica')} of {pluralize(point.ranks, 'rank')}"
-            return failed("time", f"not tried: {smaller} had no view in time already")
+            smaller = describe_size(point.replicas, point.ranks)
+            message = f"not tried: {smaller} had no view in time already"
+            return replace(empty, limit="time", error=message)
     try:
-        return _summarize_rounds(size, view, measure(spec, size, report))
+        return _with_measurements(empty, measure_size(spec, size, report))
     except OutOfTime:
-        return failed(
-            "time",
-            f"no view within {format_time(spec.deadline_s)}",
-            "the managers' logs report no error: this machine may be too slow for so many; "
+        return replace(
+            empty,
+            limit="time",
+            error=f"no view within {format_time(spec.deadline_s)}",
+            cause="the managers' logs report no error: this machine may be too slow for so many; "
             "a longer --deadline gives them more time",
         )
     except NoView as error:
-        found, takes, said = view, LARGEST_REPLY_BYTES, ""
-        if error.refused is not None and error.refused.found_bytes is not None:
-            found, takes = error.refused.found_bytes, error.refused.limit_bytes or takes
-            said = f": {error.refused.why!r}"
-        if found <= takes:
-            return failed("process", f"no view: {error}")
-        return failed(
-            "view",
-            f"no view: the lighthouse answers with {found} bytes, and managers take {takes}",
-            f"the answer tells every manager of all {size.replicas * size.ranks} ranks; one that "
-            f"refuses it says so in its log alone{said}. Its ranks wait until they time out",
-        )
+        return _with_failure(empty, error)
     except HarnessError as error:
-        return failed("process", f"no view: {error}")
+        return replace(empty, limit="process", error=f"no view: {error}")
 
 
-def _summarize_rounds(size: Size, view: int, rounds: list[Round]) -> Point:
-    """Summarize the rounds of one size. `view` is the calculated size of a view in bytes."""
-    managers_s = [each.manager_cpu_s for each in rounds if each.manager_cpu_s is not None]
-    heartbeat_s = max(each.heartbeat_s for each in rounds)
-    return Point(
-        **size._asdict(),
+def _with_failure(point: Point, error: NoView) -> Point:
+    """Return the point with the reason for a failed round: a view that is too large, or else the
+    failure of a process. Sizes in a manager's log take precedence over calculated ones.
+    """
+    reply_bytes, limit_bytes, quote = point.view_bytes, LARGEST_REPLY_BYTES, ""
+    if (logged := error.quorum_error) is not None and logged.found_bytes is not None:
+        reply_bytes, limit_bytes = logged.found_bytes, logged.limit_bytes or limit_bytes
+        quote = f": {logged.reason!r}"
+    if reply_bytes <= limit_bytes:
+        return replace(point, limit="process", error=f"no view: {error}")
+    return replace(
+        point,
+        limit="view",
+        error=f"no view: the lighthouse answers with {reply_bytes} bytes, and managers take "
+        f"{limit_bytes}",
+        cause=f"the answer tells every manager of all {point.replicas * point.ranks} ranks; one "
+        f"that refuses it says so in its log alone{quote}. Its ranks wait until they time out",
+    )
+
+
+def _with_measurements(point: Point, rounds: list[Round]) -> Point:
+    """Return the point with the medians of these rounds, and their slowest heartbeat."""
+    managers_s = [sample.manager_cpu_s for sample in rounds if sample.manager_cpu_s is not None]
+    heartbeat_s = max(sample.heartbeat_s for sample in rounds)
+    return replace(
+        point,
         ok=True,
-        round_s=median(each.round_s for each in rounds),
+        round_s=median(sample.round_s for sample in rounds),
         cpu_s=median(
-            each.lighthouse_cpu_s + size.managers * (each.manager_cpu_s or 0.0) for each in rounds
+            sample.lighthouse_cpu_s + point.managers * (sample.manager_cpu_s or 0.0)
+            for sample in rounds
         ),
-        lighthouse_cpu_s=median(each.lighthouse_cpu_s for each in rounds),
+        lighthouse_cpu_s=median(sample.lighthouse_cpu_s for sample in rounds),
         manager_cpu_s=median(managers_s) if managers_s else None,
         heartbeat_s=heartbeat_s,
-        view_bytes=view,
-        bytes=view * size.replicas,
         rounds=rounds,
         limit="heartbeat" if heartbeat_s > DEAD_AFTER_S else None,
     )
 
 
-def _error(failed: Sequence[Point], of: int) -> RunError | None:
-    """Summarize the failed sizes. `of` is the number of all sizes. Return None if none failed."""
-    if not failed:
-        return None
+def _summarize_failures(failed: Sequence[Point], size_count: int) -> RunError:
+    """Return the error that counts the failed sizes, and explains the first of them."""
     first = failed[0]
     return RunError(
-        what=f"{len(failed)} of {of} sizes had no view; the first: {first.replicas} replicas of "
-        f"{first.ranks} ranks",
+        what=f"{len(failed)} of {size_count} sizes had no view; the first: {first.replicas} "
+        f"replicas of {first.ranks} ranks",
         evidence=first.error,
         cause=first.cause,
     )
 
 
-def _warnings(others: float) -> list[RunWarning]:
+def _load_warnings(load_of_others: float) -> list[RunWarning]:
     """Warn if other processes took more than MAX_LOAD_OF_OTHERS, a share, of the cores' time."""
-    if others <= MAX_LOAD_OF_OTHERS:
+    if load_of_others <= MAX_LOAD_OF_OTHERS:
         return []
     text = (
-        f"other processes took {others:.0%} of the cores' time: this made rounds and heartbeats "
-        "slower, and CPU times somewhat higher"
+        f"other processes took {load_of_others:.0%} of the cores' time: this made rounds and "
+        "heartbeats slower, and CPU times somewhat higher"
     )
     return [RunWarning(code="busy", text=text)]

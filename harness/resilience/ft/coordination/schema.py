@@ -1,7 +1,5 @@
-"""The document emucoll.ft-coordinator/1: the cost of torchft's lighthouse and managers by size, and
-the limit that is reached first.
-
-Times are in seconds. Nothing is measured here.
+"""The JSON schema emucoll.ft-coordinator/1: the cost of torchft's lighthouse and managers by size,
+and the limit that is reached first. Times are in seconds.
 """
 
 from typing import ClassVar, Literal, TypeAlias
@@ -71,14 +69,14 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MetricGrowth(Law, frozen=True, kw_only=True):
-    """The law by which one metric grows with the replicas, or with the ranks of each replica, while
+    """How one metric grows with the replicas, or with the ranks of each replica, while
     the other number stays the same.
     """
 
     by: Literal["replicas", "ranks"]
     """The number that varies."""
     last_exponent: float | None = None
-    """The exponent of growth between the two largest sizes alone. It is known even where no law
+    """The exponent of growth between the two largest sizes alone. It is known even where no curve
     fits, or where there are too few sizes for one. None: one of the two values was 0.
     """
 

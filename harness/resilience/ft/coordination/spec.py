@@ -2,7 +2,8 @@
 Nothing is started here.
 """
 
-from collections.abc import Callable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
@@ -10,6 +11,7 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.formatting import format_size, pluralize
 from emucoll.harness.resilience.ft.coordination.members import LARGEST_REPLY_BYTES, view_bytes
+from emucoll.harness.resilience.ft.spec import check_range
 
 MAX_REPLICAS, MAX_RANKS, MAX_ROUNDS = 20_000, 2**20, 1000
 """The largest accepted numbers of replicas, ranks and rounds."""
@@ -79,7 +81,7 @@ def parse_managers(text: str) -> int | None:
     return int(text)
 
 
-def sizes_of(spec: CoordinationSpec) -> list[Size]:
+def all_sizes(spec: CoordinationSpec) -> list[Size]:
     """Return every combination of replicas and ranks. A size comes before all that are larger in
     both.
     """
@@ -92,77 +94,82 @@ def sizes_of(spec: CoordinationSpec) -> list[Size]:
 
 def check(spec: CoordinationSpec) -> None:
     """Raise UsageError for sizes that no machine could measure."""
-    for name, values, most in (
-        ("--replicas", spec.replicas, MAX_REPLICAS),
-        ("--ranks-per-replica", spec.ranks_per_replica, MAX_RANKS),
-        ("--rounds", (spec.rounds,), MAX_ROUNDS),
-    ):
-        for value in values:
-            if not 1 <= value <= most:
-                raise UsageError(f"{name} is {value}: expected 1 to {most}")
+    for replicas in spec.replicas:
+        check_range("--replicas", replicas, 1, MAX_REPLICAS)
+    for ranks in spec.ranks_per_replica:
+        check_range("--ranks-per-replica", ranks, 1, MAX_RANKS)
+    check_range("--rounds", spec.rounds, 1, MAX_ROUNDS)
     if not 0 < spec.deadline_s <= MAX_DEADLINE_S:
         raise UsageError(f"--deadline is {spec.deadline_s:g} s: expected more than 0 s, at most 1d")
     if (ranks := max(spec.replicas) * max(spec.ranks_per_replica)) > MAX_RANKS:
         raise UsageError(f"these are {ranks} ranks: expected {MAX_RANKS} at most")
 
 
-def check_resources(spec: CoordinationSpec, room: MachineResources, has_handles: bool) -> None:
+def check_resources(spec: CoordinationSpec, resources: MachineResources, has_handles: bool) -> None:
     """Raise UsageError for the first size that does not fit this machine."""
-    for size in sizes_of(spec):
-        for refusal in _explain_shortages(size, room, has_handles):
-            raise UsageError(refusal)
+    for size in all_sizes(spec):
+        if resources.descriptors is not None:
+            _check_descriptors(size, resources.descriptors)
+        if resources.memory_bytes is not None:
+            _check_memory(size, resources.memory_bytes, has_handles)
 
 
-def _explain_shortages(size: Size, room: MachineResources, has_handles: bool) -> Iterator[str]:
-    """Yield for each resource that does not suffice an explanation with what would fit."""
-    here = f"{pluralize(size.replicas, 'replica')} of {pluralize(size.ranks, 'rank')}"
-    if room.descriptors is not None:
-        most = room.descriptors - RESERVED_DESCRIPTORS
-        if size.managers and size.ranks > most:
-            yield (
-                f"{here}: a manager holds a connection for each of its ranks, and a process may "
-                f"open {room.descriptors} files here: --ranks-per-replica can be {max(most, 0)} at "
-                "most, or more with --managers none"
-            )
-        if size.replicas > most:
-            yield (
-                f"{here}: the lighthouse holds a connection for each replica, and a process may "
-                f"open {room.descriptors} files here: --replicas can be {max(most, 0)} at most"
-            )
-    if room.memory_bytes is not None:
-        have = room.memory_bytes
+def _check_descriptors(size: Size, limit: int) -> None:
+    """Raise UsageError if a server would need more than `limit` open files."""
+    max_connections = max(0, limit - RESERVED_DESCRIPTORS)
+    if size.managers and size.ranks > max_connections:
+        raise UsageError(
+            f"{describe_size(size.replicas, size.ranks)}: a manager holds a connection for each of "
+            f"its ranks, and a process may open {limit} files here: --ranks-per-replica can be "
+            f"{max_connections} at most, or more with --managers none"
+        )
+    if size.replicas > max_connections:
+        raise UsageError(
+            f"{describe_size(size.replicas, size.ranks)}: the lighthouse holds a connection for "
+            f"each replica, and a process may open {limit} files here: --replicas can be "
+            f"{max_connections} at most"
+        )
 
-        def fits(replicas: int, managers: int) -> bool:
-            return memory_bytes(Size(replicas, size.ranks, managers), has_handles) <= have
 
-        if not fits(size.replicas, size.managers):
-            need = format_size(memory_bytes(size, has_handles))
-            if managers := largest_fitting(lambda each: fits(size.replicas, each), size.managers):
-                would = f"--managers {managers}"
-            else:
-                replicas = largest_fitting(lambda each: fits(each, 0), size.replicas)
-                would = f"--managers none --replicas {replicas}"
-            yield (
-                f"{here}, {size.managers} of them with real managers, take about {need} of memory, "
-                f"and {format_size(have)} are free: {would} would fit"
-            )
+def _check_memory(size: Size, free_bytes: int, has_handles: bool) -> None:
+    """Raise UsageError if this size needs more than the free memory, and suggest one that fits."""
+
+    def fits(replicas: int, managers: int) -> bool:
+        return memory_bytes(Size(replicas, size.ranks, managers), has_handles) <= free_bytes
+
+    if fits(size.replicas, size.managers):
+        return
+    if managers := largest_fitting(lambda count: fits(size.replicas, count), size.managers):
+        suggestion = f"--managers {managers}"
+    else:
+        replicas = largest_fitting(lambda count: fits(count, 0), size.replicas)
+        suggestion = f"--managers none --replicas {replicas}"
+    raise UsageError(
+        f"{describe_size(size.replicas, size.ranks)}, {size.managers} of them with real managers, "
+        f"take about {format_size(memory_bytes(size, has_handles))} of memory, and "
+        f"{format_size(free_bytes)} are free: {suggestion} would fit"
+    )
+
+
+def describe_size(replicas: int, ranks: int) -> str:
+    """Return a size in words, such as `12 replicas of 256 ranks`."""
+    return f"{pluralize(replicas, 'replica')} of {pluralize(ranks, 'rank')}"
 
 
 def memory_bytes(size: Size, has_handles: bool) -> int:
     """Return the approximate peak memory of all processes of one size, in bytes."""
-    real = size.managers * (2 * PROCESS_BYTES + size.ranks * CONNECTION_BYTES)
-    member = view_bytes(1, size.ranks, has_handles)
-    view = min(size.replicas * member, LARGEST_REPLY_BYTES)
-    emulated = (size.replicas - size.managers) * (CONNECTION_BYTES + member + _VIEW_COPIES * view)
-    return real + emulated + 3 * PROCESS_BYTES
+    # A real manager is a process, and its emulated ranks are another one.
+    per_real = 2 * PROCESS_BYTES + size.ranks * CONNECTION_BYTES
+    member_bytes = view_bytes(1, size.ranks, has_handles)
+    reply_bytes = min(size.replicas * member_bytes, LARGEST_REPLY_BYTES)
+    per_emulated = CONNECTION_BYTES + member_bytes + _VIEW_COPIES * reply_bytes
+    shared = 3 * PROCESS_BYTES  # the lighthouse, the heartbeats and the emulated managers
+    return size.managers * per_real + (size.replicas - size.managers) * per_emulated + shared
 
 
 def largest_fitting(fits: Callable[[int], bool], failing: int) -> int:
     """Return the largest number below `failing` for which `fits` returns True, assuming that it
     does for all smaller ones; 0 if there is none.
     """
-    low, high = 0, failing
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (middle, high) if fits(middle) else (low, middle)
-    return low
+    # The index of the first number that does not fit is the number before it.
+    return bisect_left(range(1, failing), True, key=lambda number: not fits(number))

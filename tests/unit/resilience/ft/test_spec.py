@@ -37,7 +37,7 @@ def test_faults_are_read_and_written_alike(text: str, fault: ReplicaFault) -> No
     ["", "replica=1", "replica=1:kill", "replica=x:kill@5s", "replica=1:maim@5s", "rank=1:kill@5s",
      "replica=1:kill@soon", "replica=1:kill@5s,back=", "replica=1:pause@step3"],
 )  # fmt: skip
-def test_other_texts_are_refused(text: str) -> None:
+def test_malformed_faults_are_usage_errors(text: str) -> None:
     with pytest.raises(UsageError, match=r"expected|pause|is not a time"):
         parse_fault(text)
 
@@ -60,14 +60,14 @@ def test_other_texts_are_refused(text: str) -> None:
         ({"policy": "nowhere:decide"}, "there is no module 'nowhere'"),
     ],
 )
-def test_a_job_that_cannot_be_is_refused(change: dict[str, object], says: str) -> None:
+def test_invalid_jobs_are_usage_errors(change: dict[str, object], says: str) -> None:
     check(JOB)
     with pytest.raises(UsageError, match=says.replace("?", r"\?")):
         check(replace(JOB, **change))
 
 
 @pytest.mark.parametrize(("replicas", "least"), [(1, 1), (2, 1), (3, 2), (4, 2), (12, 6)])
-def test_half_of_all_replicas_are_required_unless_told(replicas: int, least: int) -> None:
+def test_half_of_all_replicas_are_required_by_default(replicas: int, least: int) -> None:
     assert min_view_size(replace(JOB, replicas=replicas)) == least
     assert min_view_size(replace(JOB, replicas=replicas, min_replicas=1)) == 1
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from emucoll.harness.resilience.ft.coordination.findings import find_breaking_point, laws_of
+from emucoll.harness.resilience.ft.coordination.findings import find_breaking_point, fit_all_series
 from emucoll.harness.resilience.ft.coordination.members import LARGEST_REPLY_BYTES, view_bytes
 from emucoll.harness.resilience.ft.coordination.schema import Point, Round
 
@@ -26,9 +26,9 @@ def point(replicas: int, ranks: int) -> Point:
     )  # fmt: skip
 
 
-def test_laws_are_of_sizes_that_differ_in_one_thing() -> None:
+def test_growth_is_fitted_along_one_axis_at_a_time() -> None:
     points = [point(replicas, 8) for replicas in (2, 4, 8, 16, 32)] + [point(2, 16)]
-    laws = {(law.by, law.of, law.metric): law for law in laws_of(points)}
+    laws = {(law.by, law.of, law.metric): law for law in fit_all_series(points)}
     assert len(laws) == 6
     squared = laws["replicas", "8 ranks", "lighthouse_cpu_s"]
     assert (squared.law, squared.sizes) == ("n²", [2, 4, 8, 16, 32])
@@ -37,8 +37,8 @@ def test_laws_are_of_sizes_that_differ_in_one_thing() -> None:
     assert (squared.last_exponent, few.last_exponent) == pytest.approx((2.0, 1.0))
 
 
-def test_what_failed_tells_of_no_growth() -> None:
-    assert laws_of([point(2, 8), replace(point(4, 8), ok=False)]) == []
+def test_failed_sizes_are_not_fitted() -> None:
+    assert fit_all_series([point(2, 8), replace(point(4, 8), ok=False)]) == []
 
 
 def test_the_smallest_size_that_breaks_is_the_first() -> None:

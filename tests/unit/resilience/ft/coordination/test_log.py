@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.resilience.ft.coordination.measure import Refusal, parse_refusal
+from emucoll.harness.resilience.ft.coordination.measure import QuorumError, parse_quorum_error
 
 HEAD = b"2026-12-24T20:24:39.685 [INFO] [torchft::manager] - [Replica r0] "
 TOO_LARGE = (
@@ -11,22 +11,22 @@ TOO_LARGE = (
 
 
 @pytest.mark.parametrize(
-    ("line", "refused"),
+    ("line", "expected"),
     [
         (b"All workers joined - starting quorum", None),
         (
             b'lighthouse quorum failed. error: status: OutOfRange, message: "'
             + TOO_LARGE.encode()
             + b'", details: [], metadata: MetadataMap { headers: {} }',
-            Refusal(TOO_LARGE, 6006111, 4194304),
+            QuorumError(TOO_LARGE, 6006111, 4194304),
         ),
         (
             b'lighthouse quorum failed. error: status: Unavailable, message: "transport error"',
-            Refusal("transport error"),
+            QuorumError("transport error"),
         ),
     ],
 )
-def test_a_line(line: bytes, refused: Refusal | None) -> None:
+def test_a_line(line: bytes, expected: QuorumError | None) -> None:
     before = HEAD + b"Start quorum for group_rank 995\n"
-    assert parse_refusal(before + HEAD + line + b"\n" + before) == refused
-    assert parse_refusal(b"") is None
+    assert parse_quorum_error(before + HEAD + line + b"\n" + before) == expected
+    assert parse_quorum_error(b"") is None

@@ -10,25 +10,25 @@ from emucoll.harness.resilience.ft.coordination.spec import (
     CoordinationSpec,
     MachineResources,
     Size,
+    all_sizes,
     check,
     check_resources,
     largest_fitting,
     memory_bytes,
     parse_managers,
-    sizes_of,
 )
 
 SPEC = CoordinationSpec(torchft="here", replicas=(12, 2), ranks_per_replica=(4096, 256))
 
 
 def test_every_combination_is_a_size() -> None:
-    of = {count: sizes_of(replace(SPEC, managers=count)) for count in (0, 3, None)}
+    of = {count: all_sizes(replace(SPEC, managers=count)) for count in (0, 3, None)}
     assert of[3] == [Size(2, 256, 2), Size(2, 4096, 2), Size(12, 256, 3), Size(12, 4096, 3)]
     assert [size.managers for size in of[0]] == [0] * 4
     assert [size.managers for size in of[None]] == [2, 2, 12, 12]
 
 
-def test_managers_are_told_in_words_or_numbers() -> None:
+def test_managers_are_parsed_from_words_or_numbers() -> None:
     assert [parse_managers(text) for text in ("none", "all", "0", "12")] == [0, None, 0, 12]
     for text in ("", "-1", "some", "1.5", "²", "9" * 9):
         with pytest.raises(UsageError, match="expected none, all"):
@@ -45,7 +45,7 @@ def test_managers_are_told_in_words_or_numbers() -> None:
         ({"replicas": (20_000,)}, "81920000 ranks: expected 1048576 at most"),
     ],
 )
-def test_what_cannot_be_is_refused(changed: dict[str, object], says: str) -> None:
+def test_invalid_sizes_are_usage_errors(changed: dict[str, object], says: str) -> None:
     check(SPEC)
     with pytest.raises(UsageError, match=says):
         check(replace(SPEC, **changed))
@@ -61,7 +61,7 @@ def test_descriptors_are_those_of_a_process() -> None:
         check_resources(emulated, MachineResources(111, None), has_handles=True)
 
 
-def test_what_would_fit_does() -> None:
+def test_the_suggested_size_fits_into_memory() -> None:
     spec = replace(SPEC, managers=None)
     whole = memory_bytes(Size(12, 4096, 12), has_handles=False)
     check_resources(spec, MachineResources(None, whole), has_handles=False)
@@ -76,5 +76,5 @@ def test_what_would_fit_does() -> None:
 
 
 @pytest.mark.parametrize("most", [0, 1, 6, 9])
-def test_the_most_that_fits(most: int) -> None:
-    assert largest_fitting(lambda each: each <= most, 10) == most
+def test_largest_fitting(most: int) -> None:
+    assert largest_fitting(lambda number: number <= most, 10) == most
