@@ -8,10 +8,10 @@ parent, and connects to the rank after it.
 """
 
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from emucoll.formation.base import accept_bootstrap, connect_bootstrap
-from emucoll.net.base import Address
-from emucoll.p2p import PointToPoint
+from emucoll.net.base import Address, Channel
 from emucoll.rank import Job, Rank, Ring
 from emucoll.wire.address import ADDRESS_BYTES, pack_address, unpack_address
 from emucoll.wire.nccl import CONNECT_INFO_BYTES, LENGTH_BYTES, frame, unpack_length
@@ -20,6 +20,18 @@ SPLIT_TAG = 1 << 29
 """The tag of a split's messages (NCCL's BOOTSTRAP_TAG_COMMSPLIT)."""
 SPLIT_INFO_BYTES = 8
 """The length of a rank's color and key, an i32 each."""
+
+
+class ParentConnections(Protocol):
+    """A rank's point-to-point connections in the parent communicator. `emucoll.p2p.PointToPoint`
+    provides them; it is built on this package, and so is not imported here.
+    """
+
+    async def connect(self, address: Address, tag: int) -> Channel:
+        """Open a connection to the rank that listens at `address`, for a message with this tag."""
+
+    async def accept(self, sender: int, tag: int) -> Channel:
+        """Return the connection that rank `sender` opened with this tag."""
 
 
 def split_magic(parent: int, child: int) -> int:
@@ -33,7 +45,7 @@ async def form_split(
     rank: Rank,
     job: Job,
     members: Sequence[int],
-    parent: PointToPoint,
+    parent: ParentConnections,
     addresses: Callable[[int], Address],
 ) -> Ring:
     """Connect `rank` to its neighbours in the ring of `members` and return its connections.

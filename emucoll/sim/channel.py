@@ -9,16 +9,13 @@ import math
 import types
 from collections import deque
 from collections.abc import Awaitable, Generator
-from typing import TYPE_CHECKING
 
 from emucoll.errors import ConnectionClosed
 from emucoll.net.base import Buffer
 from emucoll.net.waits import READY, Pollable, begin_read_wait, wait_writable
 from emucoll.sim.naps import until
 from emucoll.sim.path import Piece, What
-
-if TYPE_CHECKING:
-    from emucoll.sim.network import VirtualNetwork
+from emucoll.sim.process import SimulatedProcess
 
 SEND_BOUND_BYTES = 256 * 1024
 """Bytes queued beyond the connection's window above which `send` suspends its caller."""
@@ -46,7 +43,7 @@ class VirtualChannel(Pollable):
         "unread",
     )
 
-    def __init__(self, network: "VirtualNetwork", latency_s: float) -> None:
+    def __init__(self, network: SimulatedProcess, latency_s: float) -> None:
         """Make one end for the process of `network`. Whoever makes both ends sets `peer` on
         each.
         """

@@ -24,6 +24,7 @@ from emucoll.sim.faults import Links
 from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.naps import until
 from emucoll.sim.path import Path, Piece, What
+from emucoll.sim.process import Serial as Serial
 
 FIRST_PORT, LAST_PORT = 1024, 65_535
 """The ports that the listeners of one address get, in ascending order."""
@@ -40,35 +41,6 @@ class VirtualClock:
     async def sleep(self, s: float) -> None:
         """Suspend for `s` virtual seconds."""
         await until(self._loop, self._loop.time() + s)
-
-
-class Serial:
-    """A device that does one thing at a time: a CPU or a network interface."""
-
-    __slots__ = ("busy_s", "free_at", "slow")
-
-    def __init__(self, slow: float = 1.0) -> None:
-        """Make a device that is free from the beginning. Everything takes it `slow` times as
-        long.
-        """
-        self.free_at = self.busy_s = 0.0
-        self.slow = slow
-
-    def spend(self, now: float, s: float) -> float:
-        """Keep the device busy for `s` seconds as soon as it is free, and return when that is
-        done.
-        """
-        s *= self.slow
-        start = self.free_at
-        if start < now:
-            start = now
-        self.free_at = start + s
-        self.busy_s += s
-        return self.free_at
-
-    def done_s(self, now: float) -> float:
-        """Return how many seconds the device has been busy until `now`."""
-        return self.busy_s - max(0.0, self.free_at - now)
 
 
 class VirtualWorld:
