@@ -1,9 +1,20 @@
 """emucoll's commands as Python functions that return their results.
 
-    from emucoll.api import run, spec
+Options are those of the command line, with underscores for dashes. Example:
 
-    result = run(spec(np=1024, formation="tcpstore", allgather="ring", steps=8))
+    from emucoll.api import law, run, spec, specs
+
+    options = {"formation": "tcpstore", "steps": 1, "world": "virtual", "cluster": "ethernet-64"}
+    result = run(spec(np=64, **options))
+    assert result.ok, result.error
     print(result.formation.seconds, result.work.store.requests)
+
+    runs = [run(run_spec) for run_spec in specs(np=[4, 8, 16, 32, 64], **options)]
+    growth = law("store.requests", runs)
+    assert growth.law == "n"
+
+Without `world` and `cluster` the ranks use real sockets. Invalid options raise `UsageError`. A run
+that fails returns a result whose `ok` is False and whose `error` explains it.
 
 `docs/python.md` lists the functions; they are defined in `emucoll.harness.api`.
 """

@@ -19,7 +19,32 @@ from emucoll.wire.nccl import CheckInLayout, UniqueId
 
 @dataclass(frozen=True)
 class Job:
-    """The parameters that all ranks of one communicator share before they start."""
+    """The parameters that all ranks of one communicator share before they start.
+
+    emucoll creates the job, and passes it to `Formation.form`.
+
+    Example, in which all ranks meet in a barrier on the job's store before they form the ring:
+
+        from emucoll.formation.store_client import StoreClient
+        from emucoll.formation.tcpstore import TcpStoreRing
+        from emucoll.rank import Job, Rank, Ring
+
+        class Barrier(TcpStoreRing):
+            windowable = False  # all ranks must be running at once
+
+            async def form(self, rank: Rank, job: Job) -> Ring:
+                # A store keeps the keys of earlier communicators, so keys include `job.comm`.
+                count_key, done_key = f"{job.comm}-count".encode(), f"{job.comm}-done".encode()
+                store = await StoreClient.open(rank, job)
+                if await store.add(count_key, 1) == job.nranks:
+                    await store.set(done_key, b"1")
+                await store.wait((done_key,))
+                store.close()
+                return await super().form(rank, job)
+
+    Saved as `mine.py`, it runs with
+    `emucoll run -np 8 --world virtual --cluster ethernet-64 --formation mine:Barrier`.
+    """
 
     nranks: int
     """The number of ranks in the communicator."""
@@ -94,7 +119,25 @@ class Ring(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Rank:
-    """One emulated rank."""
+    """One emulated rank. emucoll creates it, and passes it to `Formation.form`.
+
+    Code that takes its connections from `network`, its time from `clock` and its random numbers
+    from `random` runs unchanged over TCP and in virtual time. `span` times a phase for the result.
+
+    Example, in which each rank waits for up to 10 ms before it forms the ring:
+
+        from emucoll.formation.tcpstore import TcpStoreRing
+        from emucoll.rank import Job, Rank, Ring
+
+        class Jittered(TcpStoreRing):
+            async def form(self, rank: Rank, job: Job) -> Ring:
+                with rank.span("bootstrap.jitter"):
+                    await rank.clock.sleep(rank.random.uniform(0.0, 0.01))
+                return await super().form(rank, job)
+
+    Saved as `mine.py`, it runs with
+    `emucoll run -np 8 --world virtual --cluster ethernet-64 --formation mine:Jittered`.
+    """
 
     rank: int
     """The rank's number in its communicator, 0 ... nranks - 1."""

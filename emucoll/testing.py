@@ -1,8 +1,22 @@
 """The pytest plugin: it provides the fixture `emucoll` and the marker `scale` (see
 `docs/python.md`).
 
-pytest loads it wherever emucoll is installed, so it imports almost nothing until the fixture is
-used.
+`emucoll.run` and `emucoll.runs` take the options of `emucoll.api.specs`. A run that fails makes the
+test fail, with the reason. Example:
+
+    import pytest
+
+    @pytest.mark.scale
+    def test_the_store_scales_linearly(emucoll):
+        virtual = {"world": "virtual", "cluster": "ethernet-64"}
+        runs = emucoll.runs(np=[4, 8, 16, 32, 64], formation="tcpstore", steps=1, **virtual)
+        assert all(run.work.store.connections == run.nranks for run in runs)
+        assert emucoll.law("store.requests", runs).law == "n"
+
+Saved as `mine.py`, it runs with `pytest mine.py`.
+
+pytest loads the plugin wherever emucoll is installed, so it imports almost nothing until the
+fixture is used.
 """
 
 from emucoll.harness.plugin import Emucoll, emucoll, pytest_configure

@@ -82,7 +82,39 @@ class Traffic(NamedTuple):
 
 
 class Schedule(Protocol):
-    """An AllGather to which each rank contributes one block."""
+    """An AllGather to which each rank contributes one block.
+
+    A schedule only describes the transfers; emucoll runs them, and verifies every block. Any object
+    with these attributes and methods is a schedule.
+
+    Example, a ring in which blocks travel backward, without their sizes:
+
+        from emucoll.collectives.schedule import PREV, Exchange, Line, Traffic, Transfer
+
+        class Backward:
+            name, text = "backward", "a ring in which each rank sends to rank - 1"
+            frames, flow, lanes = "bare", "lockstep", 1
+
+            def rounds(self, n: int) -> int:
+                return n - 1
+
+            def peers(self, n: int) -> tuple[Line, ...]:
+                return ()
+
+            def reach(self, n: int, rounds: int) -> tuple[int, int]:
+                return 0, rounds
+
+            def exchanges(self, n: int, step: int) -> tuple[Exchange, ...]:
+                # Pass on the block of rank + step, and receive that of the rank after it.
+                exchange = (Transfer(to=PREV, sends=step, receives=step + 1),)
+                return (exchange,)
+
+            def traffic(self, n: int, rounds: int, block_bytes: int) -> Traffic:
+                return Traffic(messages=rounds, sent_bytes=rounds * block_bytes, blocks=rounds)
+
+    Saved as `mine.py`, it runs with
+    `emucoll run -np 8 --world virtual --cluster ethernet-64 --allgather mine:Backward`.
+    """
 
     @property
     def name(self) -> str:

@@ -5,6 +5,27 @@ A view (a "quorum" in torchft) is the list of replicas that take the next step t
 is its epoch. Two policies decide: `torchft` follows the rules of torchft's lighthouse, their faults
 included, and `strict` follows rules that guarantee what those break. This module must not know
 clocks, sockets or random numbers: the time is part of the situation.
+
+A policy of your own is a function from `Situation` and `Limits` to the next `View`, or to a text
+that explains why there is none yet. A view needs a new epoch if its members have changed or a step
+has failed, since only then do ranks form new rings.
+
+Example, which never leaves out a living replica, and otherwise decides like `strict`:
+
+    from emucoll.faulttolerance.views import Limits, Situation, View, strict
+
+    def wait_for_all(situation: Situation, limits: Limits) -> View | str:
+        living = {
+            replica
+            for replica, heard_s in situation.heard_s.items()
+            if situation.now_s - heard_s < limits.heartbeat_timeout_s
+        }
+        if late := living - situation.asks.keys():
+            return f"waiting for {', '.join(sorted(late))}"
+        return strict(situation, limits)
+
+Saved as `mine.py`, it runs with `emucoll ft run --world virtual --replicas 3 --ranks-per-replica 2
+--steps 10 --inject replica=1:kill@1s,back=1s --policy mine:wait_for_all`.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
@@ -94,7 +115,9 @@ class Situation:
 
 
 Policy: TypeAlias = Callable[[Situation, Limits], View | str]
-"""A function that returns the next view, or why there is none yet, in words for a user."""
+"""A function that returns the next view, or why there is none yet, in words for a user. This
+module's docstring has an example.
+"""
 
 
 def torchft(situation: Situation, limits: Limits) -> View | str:

@@ -23,7 +23,31 @@ from emucoll.wire.nccl import (
 
 class Formation(Protocol):
     """A way in which ranks find each other. An instance has no state: it serves every rank. A
-    subclass inherits the values below, and must say which `server` it needs.
+    subclass inherits the values below, and must set `server` and implement `form`.
+
+    Example, in which each rank publishes its address in the store and connects to its successor:
+
+        from emucoll.formation.base import Formation, accept_bootstrap, connect_bootstrap
+        from emucoll.formation.store_client import StoreClient
+        from emucoll.rank import Job, Rank, Ring
+        from emucoll.wire.address import ADDRESS_BYTES, pack_address, unpack_address
+
+        class StoreRing(Formation):
+            server = "store"
+
+            async def form(self, rank: Rank, job: Job) -> Ring:
+                successor = (rank.rank + 1) % job.nranks
+                listener = rank.network.listen()
+                store = await StoreClient.open(rank, job)
+                await store.set(f"{job.comm}-{rank.rank}".encode(), pack_address(listener.address))
+                address = await store.get(f"{job.comm}-{successor}".encode(), ADDRESS_BYTES)
+                store.close()
+                to_next = await connect_bootstrap(rank, unpack_address(address), job)
+                from_prev = await accept_bootstrap(rank, listener, job)
+                return Ring(next=to_next, prev=from_prev, listener=listener)
+
+    Saved as `mine.py`, it runs with
+    `emucoll run -np 8 --world virtual --cluster ethernet-64 --formation mine:StoreRing`.
     """
 
     name: str = ""

@@ -150,7 +150,29 @@ class Front(Protocol):
 
 @dataclass(frozen=True)
 class Plan:
-    """A whole initialization."""
+    """A whole initialization of a communicator: a formation, then steps in order.
+
+    Example, with two AllGathers and a barrier:
+
+        from emucoll.collectives import ALLGATHERS
+        from emucoll.formation import FORMATIONS
+        from emucoll.plans.steps import RING, Barrier, Gather, Plan, Published
+
+        PLAN = Plan(
+            name="mine",
+            text="addresses round the ring, records of 300 bytes by Bruck's algorithm, a barrier",
+            formation=FORMATIONS["tcpstore"],
+            steps=(
+                # Bruck's algorithm and the barrier need the addresses that this step gathers.
+                Gather("bootstrap.ring", ALLGATHERS["ring-bidir"], 28, (Published(RING, at=0),)),
+                Gather("allgathers.all", ALLGATHERS["bruck"], 300),
+                Barrier("rest.barrier"),
+            ),
+        )
+
+    Saved as `mine.py`, it runs with
+    `emucoll run -np 16 --world virtual --cluster ethernet-64 --plan mine:PLAN`.
+    """
 
     name: str
     text: str
