@@ -82,7 +82,10 @@ def parse_network_fault(text: str) -> NetworkFault | None:
         return None
     hosts, others = _parse_side(text, match["hosts"]), _parse_side(text, match["others"])
     if match["delay"] is not None:
-        return LinkFault(hosts=hosts, others=others, delay_s=parse_time(match["delay"]))
+        delay_s = parse_time(match["delay"])
+        if not delay_s:
+            raise UsageError(f"--inject {text!r}: expected a delay above 0, as in delay=1ms")
+        return LinkFault(hosts=hosts, others=others, delay_s=delay_s)
     if match["loss"] is not None:
         loss = parse_share(match["loss"])
         if not 0 < loss < 1:

@@ -41,6 +41,7 @@ def test_a_time_may_have_any_unit() -> None:
         ("host=3:slow=0.5", "expected a factor above 1"),
         ("host=3:dead@soon", "'soon' is not a time"),
         ("link=3-0/4:delay=1ms", "3-0 is no range of hosts"),
+        ("link=0/1:delay=0s", "expected a delay above 0"),
         ("link=0/1:loss=1.5", "expected a share between 0 and 1"),
         ("link=0/1:loss=0.1.1", "'0.1.1' is no number"),
         ("link=0/1:cut@3s-2s", "the cut ends before it begins"),
