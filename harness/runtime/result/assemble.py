@@ -2,12 +2,14 @@
 measured here.
 """
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from emucoll.harness.exit_codes import OK, WRONG
 from emucoll.harness.results import schema
@@ -17,7 +19,6 @@ from emucoll.harness.results.schema import (
     AllGather,
     Descriptors,
     Formation,
-    Kind,
     Memory,
     Phase,
     RunResult,
@@ -31,11 +32,11 @@ from emucoll.harness.runtime.external.endpoints import external_servers
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP
-from emucoll.harness.runtime.result.warnings import warnings_of, warnings_of_regime
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.result.warnings import regime_warnings
+from emucoll.harness.runtime.rpc.messages import Finished, Gathered, GroupsUp, ServerReport, Spans
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
-from emucoll.plans.steps import REST, Gather, Plan
+from emucoll.plans.steps import REST, Plan
 from emucoll.spans import PEER_STORE
 from emucoll.trace import IDLE
 
@@ -66,145 +67,107 @@ class EngineMeasurements:
     """The seconds of local work that each rank was charged, by phase."""
 
 
-def times_per_rank(spec: Spec, outcome: Outcome, placement: Placement) -> Times:
-    """Return by phase the wall times, in seconds, of the ranks that ran here, in the order of the
-    ranks; "total" has their total times. The result is empty if a worker did not finish.
+def _times_per_rank(spec: Spec, outcome: Outcome, placement: Placement) -> Times:
+    """Return by phase the wall times, in seconds, of the ranks that are not external, in the order
+    of the ranks; "total" has their total times. All workers must have finished.
     """
-    workers = [outcome.finished.get(f"worker {index}") for index in range(len(placement.shares))]
-    finished = [worker for worker in workers if worker is not None]
-    if len(finished) < len(workers):
-        return {}
-    names = dict.fromkeys(name for worker in finished for name in worker.phases)
-    zeros = [np.zeros(len(share)) for share in placement.shares]
-    times = {
-        name: np.concatenate(
-            [
-                np.frombuffer(worker.phases[name]) if name in worker.phases else zero
-                for worker, zero in zip(finished, zeros, strict=True)
-            ]
-        )
-        for name in names
-    }
-    times["total"] = np.concatenate([np.frombuffer(worker.totals) for worker in finished])
-    here = np.ones(len(times["total"]), dtype=bool)
-    here[list(spec.external_ranks)] = False
-    return {name: each[here] for name, each in times.items()}
+    workers = [outcome.finished[f"worker {index}"] for index in range(len(placement.shares))]
+    times = {}
+    for name in dict.fromkeys(name for worker in workers for name in worker.phases):
+        # A worker does not report a phase that none of its ranks has entered.
+        packed = (worker.phases.get(name, bytes(len(worker.totals))) for worker in workers)
+        times[name] = np.frombuffer(b"".join(packed))
+    times["total"] = np.frombuffer(b"".join(worker.totals for worker in workers))
+    return {name: np.delete(column, list(spec.external_ranks)) for name, column in times.items()}
 
 
 def build_recording(placement: Placement, outcome: Outcome) -> Recording | None:
-    """Return every span of every rank, and what processes did over time; None if a worker recorded
-    no spans.
+    """Return every span of every rank and server, and what processes did over time; None if a
+    worker recorded no spans.
     """
+    workers = outcome.finished.values()
+    began = min((worker.spans.began for worker in workers if worker.spans), default=0.0)
     names: dict[str, int] = {}
-    parts: list[tuple[npt.NDArray[Any], ...]] = []
-    began = min((each.spans.began for each in outcome.finished.values() if each.spans), default=0.0)
+    rank_parts, server_parts = [], []
     for index, share in enumerate(placement.shares):
         worker = outcome.finished.get(f"worker {index}")
         if worker is None or worker.spans is None:
             return None
-        spans = worker.spans
-        known = np.array([names.setdefault(each, len(names)) for each in spans.names], np.uint16)
-        parts.append(
-            (
-                np.frombuffer(spans.slots, np.int32) + np.int32(share.start),
-                known[np.frombuffer(spans.phases, np.uint16)],
-                np.frombuffer(spans.peers, np.int32),
-                np.frombuffer(spans.begins, np.float64) - began,
-                np.frombuffer(spans.ends, np.float64) - began,
-            )
-        )
-    rank, phase, peer, begin, end = (np.concatenate(each) for each in zip(*parts, strict=True))
-    served = _server_spans(outcome, names, began)
-    reports: dict[str, m.Finished | m.ServerReport] = {**outcome.servers, **outcome.finished}
-    zero = min(worker.started_at for worker in outcome.finished.values())
+        ranks = np.frombuffer(worker.spans.slots, np.int32) + np.int32(share.start)
+        rank_parts.append((ranks, *_unpack_spans(worker.spans, names, began)))
+    for process, server in sorted(outcome.servers.items()):
+        if server.spans is not None:
+            roots = np.frombuffer(server.spans.slots, np.int32)
+            owners = roots if process == "root" else np.full_like(roots, PEER_STORE)
+            server_parts.append((owners, *_unpack_spans(server.spans, names, began)))
+    rank, phase, peer, begin, end = map(np.concatenate, zip(*rank_parts, strict=True))
+    server_columns = map(np.concatenate, zip(*server_parts, strict=True))
+    server_spans = ServerSpans(*server_columns) if server_parts else None
+    reports: dict[str, Finished | ServerReport] = {**outcome.servers, **outcome.finished}
+    started_at = min(worker.started_at for worker in workers)
     series = {}
     for process, report in reports.items():
         if report.series:
-            of_process = {name: np.array(each) for name, each in report.series.items()}
-            of_process["t"] = of_process["t"] - zero
-            series[process] = of_process
-    return Recording(list(names), rank, phase, peer, begin, end, series, served)
+            series[process] = {name: np.array(samples) for name, samples in report.series.items()}
+            series[process]["t"] = series[process]["t"] - started_at
+    return Recording(list(names), rank, phase, peer, begin, end, series, server_spans)
 
 
-def _server_spans(outcome: Outcome, names: dict[str, int], began: float) -> ServerSpans | None:
-    """Return what the servers did, in seconds since `began`, the time of the ranks' first span. New
-    phases are added to `names`, which maps each to its number.
+def _unpack_spans(
+    spans: Spans, names: dict[str, int], began: float
+) -> tuple[npt.NDArray[Any], ...]:
+    """Return the phases, peers, begins and ends of one process's spans, with times relative to
+    `began`. Each process numbers its phases itself: they are renumbered by `names`, which is
+    extended with new ones.
     """
-    parts: list[tuple[npt.NDArray[Any], ...]] = []
-    for process, report in sorted(outcome.servers.items()):
-        spans = report.spans
-        if spans is None:
-            continue
-        known = np.array([names.setdefault(each, len(names)) for each in spans.names], np.uint16)
-        number = np.frombuffer(spans.slots, np.int32)
-        parts.append(
-            (
-                number if process == "root" else np.full_like(number, PEER_STORE),
-                known[np.frombuffer(spans.phases, np.uint16)],
-                np.frombuffer(spans.peers, np.int32),
-                np.frombuffer(spans.begins, np.float64) - began,
-                np.frombuffer(spans.ends, np.float64) - began,
-            )
-        )
-    return ServerSpans(*map(np.concatenate, zip(*parts, strict=True))) if parts else None
+    numbers = np.array([names.setdefault(name, len(names)) for name in spans.names], np.uint16)
+    return (
+        numbers[np.frombuffer(spans.phases, np.uint16)],
+        np.frombuffer(spans.peers, np.int32),
+        np.frombuffer(spans.begins, np.float64) - began,
+        np.frombuffer(spans.ends, np.float64) - began,
+    )
 
 
-def build_result(
-    resolved: Resolved, placement: Placement, outcome: Outcome, measured: EngineMeasurements
+def add_measurements(
+    result: RunResult,
+    resolved: Resolved,
+    placement: Placement,
+    outcome: Outcome,
+    measured: EngineMeasurements,
 ) -> tuple[RunResult, Times]:
-    """Return the result of a run that was completed, and the times of every rank by phase."""
+    """Return `result` with the figures of a completed run, and the times of every rank by phase."""
     spec = resolved.spec
     finished = list(outcome.finished.values())
-    times = times_per_rank(spec, outcome, placement)
-    total_s = max(worker.total_s for worker in finished)
-    gathers = _allgathers(resolved, finished)
-    phases = _phases(resolved.plan, times, finished, measured.charges)
+    times = _times_per_rank(spec, outcome, placement)
+    gathers = [_allgather(resolved, index, finished) for index in range(len(resolved.plan.gathers))]
+    # Times are those of the last bring-up, but wrong blocks and load count in all of them.
     bring_ups = [*outcome.earlier, BringUp(outcome.formation_s, finished)]
-    everybody = [worker for each in bring_ups for worker in each.finished]
+    all_reports = [worker for bring_up in bring_ups for worker in bring_up.finished]
     disputed = _contradictory_records(resolved.plan, finished)
-    wrong = len(disputed)
-    wrong += sum(each.wrong for worker in everybody for each in _verified_reports(worker))
-    reports: list[m.Finished | m.ServerReport] = [*everybody, *outcome.servers.values()]
-    everything = total(report.work for report in reports)
-    all_total_s = sum(max(each.total_s for each in up.finished) for up in bring_ups)
-    cores_s = all_total_s * measured.environment.cores
-    all_cpu_s = everything.cpu_s or 0.0
-    # A worker that waits for a core is held up by CPU too, whichever program uses it.
-    wanted_s = all_cpu_s + sum(worker.core_wait_s for worker in everybody)
-    busy = min(1.0, wanted_s / cores_s) if cores_s else 0.0
-    saturated = _is_saturated(spec, bring_ups, outcome, measured, all_cpu_s, all_total_s)
-    run = RunResult(
-        kind="measured",
-        spec=spec,
-        environment=measured.environment,
-        seed=spec.seed,
+    wrong = len(disputed) + _count_wrong(all_reports)
+    saturated, busy_share = _cpu_load(spec, bring_ups, outcome, measured.environment.cores)
+    result = replace(
+        result,
         ok=wrong == 0,
-        warnings=[
-            *measured.warnings,
-            *warnings_of(resolved, placement, outcome),
-            *warnings_of_regime(resolved, saturated, busy),
-        ],
+        warnings=[*result.warnings, *regime_warnings(resolved, saturated, busy_share)],
         exit_code=OK if wrong == 0 else WRONG,
-        nranks=spec.nranks,
-        workers=len(placement.shares),
-        servers=servers_of(resolved, outcome),
-        start_window=placement.window,
-        total_s=total_s,
+        total_s=max(worker.total_s for worker in finished),
         mean_total_s=float(times["total"].mean()),
         formation=_formation(resolved, outcome),
         allgathers=gathers,
         wrong=wrong if gathers else None,
-        wrong_blocks=[*_wrong_blocks(resolved, everybody), *disputed][:MAX_WRONG_BLOCKS_SHOWN],
-        restarts=[_bring_up(each) for each in bring_ups] if outcome.earlier else [],
-        phases=phases,
+        wrong_blocks=[*_wrong_blocks(resolved, all_reports), *disputed][:MAX_WRONG_BLOCKS_SHOWN],
+        restarts=[_bring_up(bring_up) for bring_up in bring_ups] if outcome.earlier else [],
+        phases=_phases(resolved.plan, times, finished, measured.charges),
         charged_s=sum(measured.charges.values()) if measured.charges else None,
-        work=_work_by_role(outcome, measured, finished),
+        work=_work_by_role(outcome, measured),
         hot_keys=[
             schema.HotKey(key=key.decode(errors="backslashreplace"), requests=requests)
             for report in outcome.servers.values()
             for key, requests in report.hot_keys
         ],
-        memory=_memory(spec, outcome, measured, finished),
+        memory=_memory(spec, outcome, measured),
         groups=_groups(spec, finished),
         descriptors=Descriptors(
             held_per_rank=sum(worker.held_descriptors for worker in finished) / spec.ranks_here,
@@ -212,18 +175,18 @@ def build_result(
         ),
         saturated=saturated,
     )
-    return run, _indexed_by_rank(spec, times)
+    return result, _indexed_by_rank(spec, times)
 
 
 def _indexed_by_rank(spec: Spec, times: Times) -> Times:
     """Add NaN for each external rank, so that a rank's number is its index in the arrays."""
     if not spec.external_ranks:
         return times
-    here = np.setdiff1d(np.arange(spec.nranks), spec.external_ranks)
-    whole = {name: np.full(spec.nranks, np.nan) for name in times}
-    for name, each in times.items():
-        whole[name][here] = each
-    return whole
+    local_ranks = np.setdiff1d(np.arange(spec.nranks), spec.external_ranks)
+    padded = {name: np.full(spec.nranks, np.nan) for name in times}
+    for name, column in times.items():
+        padded[name][local_ranks] = column
+    return padded
 
 
 def _bring_up(bring_up: BringUp) -> schema.BringUp:
@@ -237,20 +200,24 @@ def _bring_up(bring_up: BringUp) -> schema.BringUp:
         mean_total_s=float(totals.mean()),
         connections=work.connections,
         retries=work.retries,
-        wrong=sum(each.wrong for worker in finished for each in _verified_reports(worker)),
+        wrong=_count_wrong(finished),
     )
 
 
-def _contradictory_records(plan: Plan, finished: list[m.Finished]) -> list[WrongBlock]:
+def _count_wrong(finished: list[Finished]) -> int:
+    return sum(report.wrong for worker in finished for report in _verified_reports(worker))
+
+
+def _contradictory_records(plan: Plan, finished: list[Finished]) -> list[WrongBlock]:
     """Return a wrong block for each external rank whose record did not reach all workers with the
     same content.
     """
     disputed = []
     for index, gather in enumerate(plan.gathers):
-        learned: dict[int, bytes] = {}
+        first_seen: dict[int, bytes] = {}
         for worker in finished:
             for block, data in worker.gathers[index].learned.items():
-                if learned.setdefault(block, data) != data:
+                if first_seen.setdefault(block, data) != data:
                     what = f"external rank {block}'s record is not the same everywhere"
                     disputed.append(
                         WrongBlock(rank=block, block=block, what=what, phase=gather.phase)
@@ -258,63 +225,65 @@ def _contradictory_records(plan: Plan, finished: list[m.Finished]) -> list[Wrong
     return disputed
 
 
-def _verified_reports(worker: m.Finished) -> list[m.Gathered | m.GroupsUp]:
+def _verified_reports(worker: Finished) -> list[Gathered | GroupsUp]:
     """Return what a worker has verified: the AllGathers in the plan's order, then each kind of
     process group.
     """
     return [*worker.gathers, *worker.groups]
 
 
-def _wrong_blocks(resolved: Resolved, finished: list[m.Finished]) -> list[WrongBlock]:
+def _wrong_blocks(resolved: Resolved, finished: list[Finished]) -> list[WrongBlock]:
     """Return the first wrong blocks. Those that were passed on the fewest times come first: they
     are nearest to where the error arose.
     """
     gathers, groups = resolved.plan.gathers, resolved.spec.groups
     named = [
-        (index, wrong)
+        (index, wrong.step, wrong.rank, wrong)
         for worker in finished
         for index, gathered in enumerate(_verified_reports(worker))
         for wrong in gathered.wrong_blocks
     ]
-    named.sort(key=lambda each: (each[0], each[1].step, each[1].rank))
-    phases = [*(gather.phase for gather in gathers), *(f"groups.{k.name}" for k in groups)]
+    named.sort(key=lambda entry: entry[:3])  # by AllGather, step and rank
+    phases = [*(gather.phase for gather in gathers), *(f"groups.{kind.name}" for kind in groups)]
     return [
         WrongBlock(**wrong._asdict(), phase=phases[index])
-        for index, wrong in named[:MAX_WRONG_BLOCKS_SHOWN]
+        for index, _, _, wrong in named[:MAX_WRONG_BLOCKS_SHOWN]
     ]
 
 
-def _groups(spec: Spec, finished: list[m.Finished]) -> list[schema.Group]:
+def _groups(spec: Spec, finished: list[Finished]) -> list[schema.Group]:
     """Return the figures of each kind of process group over all workers."""
     groups = []
     for index, kind in enumerate(spec.groups):
-        here = [worker.groups[index] for worker in finished]
-        stages = np.array([each.stages_s for each in here if each.stages_s])
+        reports = [worker.groups[index] for worker in finished]
+        # The axes are worker, stage (the calls, the first use), and (begin, end).
+        stages = np.array([report.stages_s for report in reports if report.stages_s])
         began, ended = stages[..., 0].min(axis=0), stages[..., 1].max(axis=0)
-        wrong = sum(each.wrong for each in here)
+        wrong = sum(report.wrong for report in reports)
+        is_verified = not any(report.is_played for report in reports)  # else no block was sent
         groups.append(
             schema.Group(
                 kind=kind.name,
                 count=kind.count,
                 size=kind.size,
                 seconds=float((ended - began).sum()),
-                connections=sum(each.connections for each in here),
-                requests=sum(each.requests for each in here),
-                wrong=None if not wrong and any(each.is_played for each in here) else wrong,
-                descriptors=sum(each.descriptors for each in here),
+                connections=sum(report.connections for report in reports),
+                requests=sum(report.requests for report in reports),
+                wrong=wrong if wrong or is_verified else None,
+                descriptors=sum(report.descriptors for report in reports),
             )
         )
     return groups
 
 
-def servers_of(resolved: Resolved, outcome: Outcome) -> dict[str, str]:
+def describe_servers(resolved: Resolved, outcome: Outcome) -> dict[str, str]:
     """Return by role which server was used: a built-in one, a real program with its version, or one
     at an address.
     """
-    elsewhere = external_servers(resolved.spec)
+    external = external_servers(resolved.spec)
     return {
         server: f"at {getattr(resolved.spec, server)}"
-        if server in elsewhere
+        if server in external
         else outcome.server_versions.get(server, "built-in")
         for server in resolved.servers
     }
@@ -333,34 +302,30 @@ def _formation(resolved: Resolved, outcome: Outcome) -> Formation:
     )
 
 
-def _allgathers(resolved: Resolved, finished: list[m.Finished]) -> list[AllGather]:
-    """Return the results of the plan's AllGathers, in their order."""
-    return [
-        _allgather(resolved, gather, [worker.gathers[index] for worker in finished], finished)
-        for index, gather in enumerate(resolved.plan.gathers)
-    ]
-
-
-def _allgather(
-    resolved: Resolved, gather: Gather, gathered: list[m.Gathered], finished: list[m.Finished]
-) -> AllGather:
-    """Return the result of one AllGather. `gathered` has what each worker reports of it."""
-    spec, schedule = resolved.spec, gather.schedule
-    n = spec.nranks
-    began = [each.began_s for each in gathered if each.began_s is not None]
-    seconds = max(each.ended_s for each in gathered) - min(began, default=0.0)
-    transfers = sum(each.blocks for each in gathered)
+def _allgather(resolved: Resolved, index: int, finished: list[Finished]) -> AllGather:
+    """Return the result of the plan's AllGather with this index, from all workers' reports."""
+    spec, gather = resolved.spec, resolved.plan.gathers[index]
+    n, schedule = spec.nranks, gather.schedule
+    gathered = [worker.gathers[index] for worker in finished]
+    began = [report.began_s for report in gathered if report.began_s is not None]
+    seconds = max(report.ended_s for report in gathered) - min(began, default=0.0)
+    transfers = sum(report.blocks for report in gathered)
     # Reads and writes are counted for everything after the formation together.
-    alone = len(resolved.plan.steps) == 1 and not spec.groups
-    reads = sum(worker.reads for worker in finished) if alone else None
+    is_only_step = len(resolved.plan.steps) == 1 and not spec.groups
+    reads = sum(worker.reads for worker in finished) if is_only_step else None
     algbw, busbw = bandwidth(spec.ranks_here, gather.record_bytes, transfers, seconds)
     cut_through = (
         "cut-through: it coalesces blocks and does not exercise a cost per step; not what NCCL does"
     )
-    compiled = sum(each.compiled_ranks for each in gathered) if spec.world != "virtual" else None
+    compiled = sum(report.compiled_ranks for report in gathered)  # ranks that never needed Python
+    drivers: dict[int, Literal["compiled", "python", "both"]] = {
+        0: "python",
+        spec.ranks_here: "compiled",
+    }
+    is_real = spec.world != "virtual"
     return AllGather(
-        driver=_driver_of(compiled, spec.ranks_here),
-        compiled_ranks=compiled,
+        driver=drivers.get(compiled, "both") if is_real else None,
+        compiled_ranks=compiled if is_real else None,
         name=schedule.name,
         phase=gather.phase,
         record_bytes=gather.record_bytes,
@@ -371,89 +336,82 @@ def _allgather(
         transfers_per_s=transfers / seconds if seconds else None,
         algbw=algbw,
         busbw=busbw,
-        wrong=sum(each.wrong for each in gathered),
+        wrong=sum(report.wrong for report in gathered),
         flow=schedule.flow,
         frames=schedule.frames,
         reads=reads,
-        writes=sum(worker.writes for worker in finished) if alone else None,
+        writes=sum(worker.writes for worker in finished) if is_only_step else None,
         blocks_per_read=transfers / reads if reads else None,
         note=cut_through if schedule.flow == "cut-through" else None,
     )
 
 
-def _driver_of(compiled: int | None, ranks: int) -> Literal["compiled", "python", "both"] | None:
-    """Return what has run an AllGather, if `compiled` of its `ranks` ranks never needed Python."""
-    if compiled is None:
-        return None
-    return "compiled" if compiled == ranks else "both" if compiled else "python"
-
-
 def _phases(
-    plan: Plan, times: Times, finished: list[m.Finished], charges: dict[str, float]
+    plan: Plan, times: Times, finished: list[Finished], charges: dict[str, float]
 ) -> list[Phase]:
-    """Return the statistics of each phase over all ranks. A phase that contains charged time counts
-    as charged as a whole.
+    """Return the statistics of each phase over all ranks. They end with the time outside all phases
+    (`rest`), and the CPU time of the workers' event loops (`loop`).
     """
     within = _containing_phases(plan, times)
-    cpu: dict[str, float] = {}
+    cpu: defaultdict[str, float] = defaultdict(float)
     for worker in finished:
         for name, seconds in worker.cpu_s.items():
-            cpu[name] = cpu.get(name, 0.0) + seconds
-    for name in charges:
-        cpu[name] = cpu.get(name, 0.0) + float(times[name].sum())
-    phases = []
-    top = np.zeros_like(times["total"])
-    for name, each in times.items():
-        if name == "total":
-            continue
-        if within[name] is None:
-            top = top + each
-        cpu_s = _cpu_of(name, cpu, within)
-        phases.append(_phase_statistics(name, each, cpu_s, within[name], _kind(name, charges)))
-    rest_cpu_s = cpu.get(IDLE, 0.0) + _cpu_of(REST, cpu, within)
-    phases.append(
-        _phase_statistics(REST, times["total"] - top, rest_cpu_s, None, _kind(REST, charges))
+            cpu[name] += seconds
+    for name in charges:  # charged time stands for CPU work
+        cpu[name] += float(times[name].sum())
+    names = [name for name in times if name != "total"]
+    phases = [
+        _phase_statistics(
+            name, times[name], _nested_cpu_s(name, cpu, within), within[name], charges
+        )
+        for name in names
+    ]
+    rest_s = times["total"] - sum(times[name] for name in names if within[name] is None)
+    rest = _phase_statistics(
+        REST, rest_s, cpu[IDLE] + _nested_cpu_s(REST, cpu, within), None, charges
     )
-    loop = Phase(name="loop", cpu_s=cpu.get("loop", 0.0), within=OUTSIDE)
-    return [*phases, loop]
+    return [*phases, rest, Phase(name="loop", cpu_s=cpu["loop"], within=OUTSIDE)]
 
 
 def _containing_phases(plan: Plan, times: Times) -> dict[str, str | None]:
-    """Return for each phase the phase that contains it, or None for an outermost one. The names
-    tell: `a.b` is within `a`. Phases that a formation names otherwise are within the bootstrap.
+    """Return for each phase the phase that contains it, or None for an outermost one. By its
+    name, `a.b` is within `a`. Phases that a formation names otherwise are within the bootstrap.
     """
     timers = {BOOTSTRAP, "groups", *(step.phase.partition(".")[0] for step in plan.steps)}
     if plan.front is not None:
         timers.add(plan.front.name)
-    found: dict[str, str | None] = {}
+    containers: dict[str, str | None] = {}
     for name in times:
         outer = name.rpartition(".")[0]
         if name in PHASES_BEFORE_START:
-            found[name] = OUTSIDE
+            containers[name] = OUTSIDE
         elif name in timers:
-            found[name] = None
+            containers[name] = None
         else:
-            found[name] = outer if outer in times or outer in timers else BOOTSTRAP
-    return found
+            containers[name] = outer if outer in times or outer in timers else BOOTSTRAP
+    return containers
 
 
-def _cpu_of(name: str, cpu: Mapping[str, float], within: Mapping[str, str | None]) -> float:
-    """Return the CPU seconds of a phase and of all phases within it."""
-    inner = (each for each, outer in within.items() if outer == name and each != name)
-    return cpu.get(name, 0.0) + sum(_cpu_of(each, cpu, within) for each in inner)
-
-
-def _kind(name: str, charges: dict[str, float]) -> Kind:
-    """Return whether a phase, or one within it, was charged or measured."""
-    charged = any(each == name or each.startswith(f"{name}.") for each in charges)
-    return "charged" if charged else "measured"
+def _nested_cpu_s(name: str, cpu: Mapping[str, float], within: Mapping[str, str | None]) -> float:
+    """Return the CPU seconds of a phase and of all phases within it. `cpu` has the seconds of
+    each phase alone, and `within` the phase that contains each.
+    """
+    inner = (phase for phase, outer in within.items() if outer == name and phase != name)
+    return cpu.get(name, 0.0) + sum(_nested_cpu_s(phase, cpu, within) for phase in inner)
 
 
 def _phase_statistics(
-    name: str, times: npt.NDArray[np.float64], cpu_s: float, within: str | None, kind: Kind
+    name: str,
+    times: npt.NDArray[np.float64],
+    cpu_s: float,
+    within: str | None,
+    charged: Iterable[str],
 ) -> Phase:
+    """Return the statistics of a phase from the seconds that each rank spent in it. It counts as
+    charged, not measured, if it is or contains one of the `charged` phases.
+    """
+    is_charged = any(phase == name or phase.startswith(f"{name}.") for phase in charged)
     # Not np.quantile: it imports numpy's masked arrays, a tenth of the start of a short run.
-    """Return the statistics of a phase from the seconds that each rank spent in it."""
     p50, p99 = np.interp((0.5, 0.99), np.linspace(0.0, 1.0, len(times)), np.sort(times))
     return Phase(
         name=name,
@@ -462,63 +420,57 @@ def _phase_statistics(
         p99_s=float(p99),
         max_s=float(times.max()),
         cpu_s=cpu_s,
-        kind=kind,
+        kind="charged" if is_charged else "measured",
         within=within,
     )
 
 
-def _work_by_role(
-    outcome: Outcome, measured: EngineMeasurements, finished: list[m.Finished]
-) -> WorkByRole:
+def _work_by_role(outcome: Outcome, measured: EngineMeasurements) -> WorkByRole:
     """Return the work of the ranks, the servers and the controller."""
-    ranks = total(worker.work for worker in finished)
-    controller = Work(
-        cpu_s=measured.controller_cpu_s,
-        peak_rss_bytes=peak_rss_bytes(),
-    )
     servers = {name: report.work for name, report in outcome.servers.items()}
     return WorkByRole(
-        ranks=ranks, root=servers.get("root"), store=servers.get("store"), controller=controller
+        ranks=total(worker.work for worker in outcome.finished.values()),
+        root=servers.get("root"),
+        store=servers.get("store"),
+        controller=Work(cpu_s=measured.controller_cpu_s, peak_rss_bytes=peak_rss_bytes()),
     )
 
 
-def _memory(
-    spec: Spec, outcome: Outcome, measured: EngineMeasurements, finished: list[m.Finished]
-) -> Memory:
-    """Return the memory that the workers, the servers, the controller and the kernel's sockets
-    took.
-    """
-    workers = total(worker.work for worker in finished).peak_rss_bytes or 0
+def _memory(spec: Spec, outcome: Outcome, measured: EngineMeasurements) -> Memory:
+    """Return the memory of the workers, the servers, this process and the kernel's sockets."""
+    workers = total(worker.work for worker in outcome.finished.values()).peak_rss_bytes or 0
     servers = total(server.work for server in outcome.servers.values()).peak_rss_bytes or 0
-    own = peak_rss_bytes()
     return Memory(
         rss_bytes_per_rank=workers / spec.ranks_here,
-        peak_rss_bytes=workers + servers + own,
+        peak_rss_bytes=workers + servers + peak_rss_bytes(),
         kernel_socket_bytes=measured.kernel_socket_bytes,
     )
 
 
-def _is_saturated(
-    spec: Spec,
-    bring_ups: list[BringUp],
-    outcome: Outcome,
-    measured: EngineMeasurements,
-    cpu_s: float,
-    total_s: float,
-) -> bool:
-    """Return whether the run was saturated: the cores were busy nearly all the time, or a built-in
-    server was, which is slower than the real one.
+def _cpu_load(
+    spec: Spec, bring_ups: list[BringUp], outcome: Outcome, cores: int
+) -> tuple[bool, float]:
+    """Return whether the run was saturated, and the share of the cores' time that it used or waited
+    for. It was saturated if the cores were busy nearly all the time, or a built-in server was,
+    which is slower than the real one.
     """
+    total_s = sum(max(worker.total_s for worker in bring_up.finished) for bring_up in bring_ups)
     if not total_s:
-        return False
-    if cpu_s / total_s > SATURATED_SHARE * measured.environment.cores:
-        return True
-    ours = (
-        report for name, report in outcome.servers.items() if name not in outcome.server_versions
+        return False, 0.0
+    workers = [worker for bring_up in bring_ups for worker in bring_up.finished]
+    reports: list[Finished | ServerReport] = [*workers, *outcome.servers.values()]
+    cpu_s = total(report.work for report in reports).cpu_s or 0.0
+    # A worker that waits for a core is held up by CPU too, whichever program uses it.
+    wanted_s = cpu_s + sum(worker.core_wait_s for worker in workers)
+    # Only real servers have a version. Servers work while the ring and the groups form.
+    built_in = (
+        server for name, server in outcome.servers.items() if name not in outcome.server_versions
     )
-    busiest_s = max((report.work.cpu_s or 0.0 for report in ours), default=0.0)
-    served_s = sum(each.formation_s or 0.0 for each in bring_ups)
-    served_s += sum(
-        group.seconds or 0.0 for up in bring_ups for group in _groups(spec, up.finished)
-    )
-    return served_s > 0 and busiest_s > SATURATED_SHARE * served_s
+    server_cpu_s = max((server.work.cpu_s or 0.0 for server in built_in), default=0.0)
+    serving_s = 0.0
+    for bring_up in bring_ups:
+        serving_s += bring_up.formation_s or 0.0
+        serving_s += sum(group.seconds or 0.0 for group in _groups(spec, bring_up.finished))
+    is_server_saturated = serving_s > 0 and server_cpu_s > SATURATED_SHARE * serving_s
+    is_saturated = cpu_s / total_s > SATURATED_SHARE * cores or is_server_saturated
+    return is_saturated, min(1.0, wanted_s / (total_s * cores))
