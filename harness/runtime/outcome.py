@@ -54,6 +54,7 @@ class Outcome:
     pids: dict[str, int] = field(default_factory=dict)
     loop: str | None = None
     strangers: int = 0
+    """The number of messages to the controller from unexpected clients."""
     turned_away: int = 0
     """The number of connections to the controller without the run's keys."""
     earlier: list[BringUp] = field(default_factory=list)

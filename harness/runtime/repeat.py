@@ -7,7 +7,7 @@ from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.saving import try_save
 from emucoll.harness.results.schema import Repeat, RunResult
 from emucoll.harness.results.storage import RESULT_FILE, save_file
-from emucoll.harness.runtime import run as worlds
+from emucoll.harness.runtime.run import run
 from emucoll.harness.spec.launch import refuse_attach
 from emucoll.harness.spec.run import Spec, is_endpoint
 
@@ -20,31 +20,33 @@ def check_repeats(spec: Spec, repeat: int, warmup: int) -> None:
     for flag, count, least in (("--repeat", repeat, 1), ("--warmup", warmup, 0)):
         if not least <= count <= MAX_REPEATS:
             raise UsageError(f"{flag} is {count}: expected {least} to {MAX_REPEATS}")
-    if repeat + warmup > 1 and (spec.external_ranks or is_endpoint(spec.root)):
+    if repeat + warmup == 1:
+        return
+    if spec.external_ranks or is_endpoint(spec.root):
         raise UsageError(
             "--repeat and --warmup: external ranks, and a root that runs already, take part only "
             "once; leave one or the other out"
         )
-    if repeat + warmup > 1:
-        refuse_attach(spec.launch, "--repeat and --warmup")
+    refuse_attach(spec.launch, "--repeat and --warmup")
 
 
 def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> RunResult:
-    """Run the spec `warmup` times for nothing and then `repeat` times. Return the last result with
+    """Run the spec `warmup` times unmeasured, and then `repeat` times. Return the last result with
     the times of all repeats, or the first that fails.
     """
     if repeat + warmup == 1:
-        return worlds.run(spec, progress)
+        return run(spec, progress)
     repeats = []
     progress.expects_more_runs = True
     for number in range(1 - warmup, repeat + 1):
         progress.note(f"run {number} of {repeat}" if number > 0 else "warming up")
-        result = worlds.run(spec, progress)
+        result = run(spec, progress)
         if not result.ok:
             return result
         assert result.total_s is not None and result.formation is not None
         repeats.append(Repeat(total_s=result.total_s, formation_s=result.formation.seconds))
     result.repeats = repeats[warmup:]
+    # The last run has saved its result already, but without the repeats.
     file = f"{spec.out}/{RESULT_FILE}"
     if spec.out is not None and not try_save(result, lambda: save_file(to_json(result), file)):
         result.exit_code = USAGE

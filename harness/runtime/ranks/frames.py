@@ -47,6 +47,7 @@ def waiting_frames(task: object, depth: int = 0) -> list[FrameType]:
     if not isinstance(task, asyncio.Task | DirectTask):
         return _frames_of_any(getattr(task, "_children", ()), depth)  # what asyncio.gather returns
     frames = list(_follow_awaits(task.get_coro()))
+    # The future that the task is suspended on, in asyncio's Task and in emucoll's DirectTask.
     awaited: list[object] = [getattr(task, "_fut_waiter", None), getattr(task, "_waits_for", None)]
     if frames and frames[-1].f_code.co_filename.startswith(_ASYNCIO):
         # wait_for, wait and TaskGroup await a future of their own, and hold the tasks beside it.
@@ -60,9 +61,9 @@ def _frames_of_any(candidates: Iterable[object], depth: int) -> list[FrameType]:
     """Return the frames of one of the unfinished tasks among `candidates`: of that which waits in
     the earliest line, so that ranks in the same state give the same answer.
     """
-    pending = (each for each in candidates if asyncio.isfuture(each) and not each.done())
-    found = filter(None, (waiting_frames(each, depth + 1) for each in pending))
-    return min(found, key=lambda frames: frames[0].f_lineno, default=[])
+    pending = (task for task in candidates if asyncio.isfuture(task) and not task.done())
+    stacks = filter(None, (waiting_frames(task, depth + 1) for task in pending))
+    return min(stacks, key=lambda frames: frames[0].f_lineno, default=[])
 
 
 def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
@@ -79,10 +80,9 @@ def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
         if frame is None:
             return
         if frame.f_code in _STEPPING:
-            names = frame.f_locals
-            chains = (
-                list(_follow_awaits(c)) for c in names.get("coroutines") or [names["coroutine"]]
-            )
+            # These hold their coroutines in a local variable. Follow the first that is unfinished.
+            stepped = frame.f_locals.get("coroutines") or [frame.f_locals["coroutine"]]
+            chains = (list(_follow_awaits(inner)) for inner in stepped)
             yield from next(filter(None, chains), ())
             return
         if not frame.f_code.co_name.endswith("comp>"):  # Python 3.11 gives comprehensions a frame
@@ -90,22 +90,20 @@ def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
 
 
 def index_of_place(frames: Sequence[FrameType]) -> int:
-    """Return which frame says best where a rank is: the innermost one of the user's, else the
-    innermost one of an algorithm.
+    """Return the index of the frame to show for a rank: the innermost one in the user's code, else
+    the innermost one outside asyncio and the network. `frames` has the outermost first.
     """
-    inward_out = range(len(frames) - 1, -1, -1)
-    for index in inward_out:
-        if is_users(frames[index]):
-            return index
-    return next(
-        (i for i in inward_out if not frames[i].f_code.co_filename.startswith(_PLUMBING)), 0
-    )
+    users = [index for index, frame in enumerate(frames) if is_users(frame)]
+    algorithms = [
+        index
+        for index, frame in enumerate(frames)
+        if not frame.f_code.co_filename.startswith(_PLUMBING)
+    ]
+    return max(users or algorithms, default=0)
 
 
 def short_file_name(frame: FrameType) -> str:
-    """Return the frame's file from emucoll's package or from the working folder on, if it lies
-    there.
-    """
+    """Return the frame's file, relative to emucoll's package or the working folder if possible."""
     file = frame.f_code.co_filename
     if file.startswith(_PACKAGE + os.sep):
         return f"emucoll{file.removeprefix(_PACKAGE)}"
@@ -118,6 +116,6 @@ def short_file_name(frame: FrameType) -> str:
 def call_name(frame: FrameType) -> str:
     """Return the frame's function as algorithms know it: `Channel.recv` in either world."""
     name = frame.f_code.co_qualname
-    for world in ("Tcp", "Virtual", "Late"):
-        name = name.removeprefix(world)
+    for prefix in ("Tcp", "Virtual", "Late"):
+        name = name.removeprefix(prefix)
     return name

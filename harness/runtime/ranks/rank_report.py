@@ -41,6 +41,7 @@ def report_ranks(
     """
     groups = initialization.group_results()
     skip = _NO_PHASES if skewed else _NO_PHASES | {START_SKEW}
+    spans = trace.spans
     return Finished(
         total_s=ended - began,
         core_wait_s=core_wait_s,
@@ -55,8 +56,8 @@ def report_ranks(
         cpu_s=dict(cpu_s),
         work=msgspec.structs.replace(
             work,
-            retries=trace.retries + sum(each.retries for each in groups),
-            requests=trace.requests + sum(each.requests for each in groups),
+            retries=trace.retries + sum(kind.retries for kind in groups),
+            requests=trace.requests + sum(kind.requests for kind in groups),
         ),
         reads=reads,
         writes=writes,
@@ -64,9 +65,7 @@ def report_ranks(
         held_descriptors=held_descriptors,
         dropped=list(trace.dropped),
         dropped_count=trace.dropped.in_all,
-        spans=None
-        if trace.spans is None
-        else Spans(names=trace.names, began=began, **trace.spans.packed()),
+        spans=None if spans is None else Spans(names=trace.names, began=began, **spans.packed()),
         series=series or {},
         started_at=started_at,
         began=began,

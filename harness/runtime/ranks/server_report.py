@@ -15,7 +15,7 @@ from emucoll.trace import Strangers
 
 
 def report_servers(
-    served: Sequence[RootServer | StoreServer],
+    servers: Sequence[RootServer | StoreServer],
     work: Work,
     spans: SpanLog | None = None,
     series: dict[str, list[float]] | None = None,
@@ -23,22 +23,22 @@ def report_servers(
     """Return the report of the roots or the store of one process.
 
     `work` comes without what these count themselves (connections, retries, requests). For a foreign
-    program `served` is empty, and these counts stay unknown.
+    program `servers` is empty, and these counts stay unknown.
     """
-    roots = [each for each in served if isinstance(each, RootServer)]
-    stores = [each for each in served if isinstance(each, StoreServer)]
+    roots = [server for server in servers if isinstance(server, RootServer)]
+    stores = [server for server in servers if isinstance(server, StoreServer)]
     return ServerReport(
         work=msgspec.structs.replace(
             work,
-            connections=sum(each.connections for each in served) if served else None,
+            connections=sum(server.connections for server in servers) if servers else None,
             retries=sum(root.retries for root in roots) if roots else work.retries,
             requests=sum(store.state.requests for store in stores) if stores else None,
         ),
-        dropped=[reason for each in served for reason in each.dropped][: Strangers.KEPT],
-        dropped_count=sum(each.dropped.in_all for each in served),
+        dropped=[reason for server in servers for reason in server.dropped][: Strangers.KEPT],
+        dropped_count=sum(server.dropped.in_all for server in servers),
         series=series or {},
         spans=None
-        if spans is None or not served
+        if spans is None or not servers
         else Spans(names=list(SERVED), began=0.0, **spans.packed()),
         hot_keys=[key for store in stores for key in store.state.hottest()],
     )

@@ -29,8 +29,9 @@ signal handler.
 ANSWER_TIMEOUT_S = 60.0
 """The seconds that `ask` waits."""
 SEND_TIMEOUT_S = 2.0
-"""The seconds that a run waits for the asker to read."""
+"""The seconds that a run waits for the client to read."""
 _NAME = "emucoll-stacks"
+_UCRED = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
 _collectors: list[Collector] = []
 """The collector of the run that is under way, if there is one."""
@@ -38,7 +39,7 @@ _collectors: list[Collector] = []
 
 @contextmanager
 def offer_stacks(collect: Collector) -> Iterator[None]:
-    """Answer inquiries with `collect` within the block."""
+    """Within the block, let `collect` serve the requests for a stack dump."""
     _collectors.append(collect)
     try:
         yield
@@ -52,7 +53,8 @@ def accept_inquiries(show: Answer) -> Iterator[None]:
     with ExitStack() as stack:
 
         def handle(number: signal.Signals, act: Callable[[], None]) -> None:
-            stack.callback(signal.signal, number, signal.signal(number, lambda *_: act()))
+            previous = signal.signal(number, lambda *_: act())
+            stack.callback(signal.signal, number, previous)
 
         handle(signal.SIGQUIT, partial(_collect, show))
         with suppress(OSError):  # the name is taken, from another pid namespace; SIGQUIT remains
@@ -73,34 +75,35 @@ def _collect(answer: Answer) -> None:
 
 
 def _accept_all(listener: socket.socket) -> None:
-    """Answer everybody who has connected and may ask."""
-    with suppress(OSError):  # nobody else waits
+    """Send the stacks to every client of the same user that waits at `listener`."""
+    with suppress(OSError):  # the listener does not block: no more clients wait
         while True:
-            asker, _ = listener.accept()
-            if _credentials(asker)[1] == os.getuid():
-                _collect(partial(_send, asker))
+            client, _ = listener.accept()
+            _, uid = _credentials(client)
+            if uid == os.getuid():
+                _collect(partial(_send, client))
             else:
-                asker.close()
+                client.close()
 
 
-def _send(asker: socket.socket, stacks: Stacks) -> None:
-    """Send the stacks, unless the asker has gone."""
-    with asker, suppress(OSError):
-        asker.settimeout(SEND_TIMEOUT_S)
-        asker.sendall(msgspec.json.encode(stacks))
+def _send(client: socket.socket, stacks: Stacks) -> None:
+    """Send the stacks, unless the client has gone."""
+    with client, suppress(OSError):
+        client.settimeout(SEND_TIMEOUT_S)
+        client.sendall(msgspec.json.encode(stacks))
 
 
 def _credentials(connection: socket.socket) -> tuple[int, int]:
     """Return the process id and user id of the other end, as the kernel knows them."""
-    pid, uid, _ = struct.unpack(
-        "iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    pid, uid, _ = _UCRED.unpack(
+        connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
     )
     return pid, uid
 
 
 def running_commands() -> list[int]:
     """Return the process ids of this user's commands that can be asked."""
-    sockets = Path("/proc/net/unix").read_text(errors="replace")
+    sockets = Path("/proc/net/unix").read_text(errors="replace")  # abstract names begin with @
     return sorted(set(map(int, re.findall(rf"@{_NAME}/{os.getuid()}/(\d+)$", sockets, re.M))))
 
 
@@ -118,7 +121,7 @@ def ask(pid: int) -> Stacks:
         if not is_that_process:
             raise UsageError(f"process {pid} is no emucoll run, sweep or profile of yours")
         try:
-            os.kill(pid, signal.SIGURG)
+            os.kill(pid, signal.SIGURG)  # makes it accept: a simulation watches no socket
             with connection.makefile("rb") as answer:
                 return msgspec.json.decode(answer.read(), type=Stacks)
         except TimeoutError:

@@ -42,28 +42,30 @@ def report_stacks(
     job: Job,
     running: FrameType | None = None,
 ) -> RankStacks:
-    """Return the places of the ranks whose `totals` are still 0. `first` is the number of the
+    """Return the stacks of unfinished ranks, whose `totals` are 0. `first` is the number of the
     first rank, and `tasks` has the task of each started rank by its slot. `running` is the frame
     that a signal has interrupted, if the event loop is blocked.
     """
     report = RankStacks()
     places: dict[object, Place] = {}
-    called = _callers(running)
+    running_frames = _callers(running)
     for rank in ranks:
         if totals[rank.slot]:
             continue
         number, frames = first + rank.slot, waiting_frames(tasks.get(rank.slot))
-        blocks = bool(frames) and frames[-1] in called
-        if blocks:
-            frames += called[called.index(frames[-1]) + 1 :]
-            if blocks := any(map(is_users, frames)):
-                del frames[index_of_place(frames) + 1 :]  # the signal's handler is among the rest
-            else:  # emucoll's own code does not block: the signal happened to come during it
-                frames = []
+        blocks = False
+        if (
+            frames and frames[-1] in running_frames
+        ):  # the rank is running: add the functions it is in
+            frames += running_frames[running_frames.index(frames[-1]) + 1 :]
+            blocks = any(map(is_users, frames))
+            # Drop the signal's handler. In emucoll's own code a rank is only caught by chance.
+            frames = frames[: index_of_place(frames) + 1] if blocks else []
+        # Ranks that are at the same instructions share a place.
         key = (rank.phase, blocks, *((id(frame.f_code), frame.f_lasti) for frame in frames))
         place = places.get(key)
         if place is None:
-            place = places[key] = _describe(frames, rank.trace.names[rank.phase], blocks)
+            place = places[key] = _describe_place(frames, rank.trace.names[rank.phase], blocks)
         place.ranks.append(number)
         if place.is_users:
             _note_peer(report, number, rank, frames, job)
@@ -80,8 +82,10 @@ def _callers(frame: FrameType | None) -> list[FrameType]:
     return frames[::-1]
 
 
-def _describe(frames: list[FrameType], phase: str, blocks: bool) -> Place:
-    """Return the place, as yet without ranks, of a rank with these frames."""
+def _describe_place(frames: list[FrameType], phase: str, blocks: bool) -> Place:
+    """Return the source location of a rank with these frames; the caller adds the ranks. `blocks`
+    is True if the rank is running there and so blocks its worker's event loop.
+    """
     if not frames:
         return Place(phase=phase)
     index = index_of_place(frames)
@@ -94,9 +98,9 @@ def _describe(frames: list[FrameType], phase: str, blocks: bool) -> Place:
         code=linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip() or None,
         call=call_name(frames[index + 1]) if index + 1 < len(frames) else None,
         callers=tuple(
-            f"{short_file_name(each)}:{each.f_lineno} in {each.f_code.co_qualname}"
-            for each in reversed(frames[:index])
-            if is_users(each)
+            f"{short_file_name(caller)}:{caller.f_lineno} in {caller.f_code.co_qualname}"
+            for caller in reversed(frames[:index])
+            if is_users(caller)
         ),
         variables=_numbers_in(frame) if is_users(frame) else {},
         is_users=is_users(frame),
@@ -109,7 +113,9 @@ def _numbers_in(frame: FrameType) -> dict[str, str]:
 
     def is_shown(value: object) -> bool:
         items = value if isinstance(value, list | tuple) else [value]
-        return len(items) <= MAX_VARIABLES and all(type(x) is int and abs(x) < 2**31 for x in items)
+        return len(items) <= MAX_VARIABLES and all(
+            type(item) is int and abs(item) < 2**31 for item in items
+        )
 
     shown = ((name, repr(value)) for name, value in frame.f_locals.items() if is_shown(value))
     return dict(islice(shown, MAX_VARIABLES))
@@ -120,16 +126,16 @@ def _note_peer(
 ) -> None:
     """Add to `report` which sockets rank `number` holds, and whom or what it waits for."""
     for frame in filter(is_users, frames):
-        for held in _sockets_in(frame.f_locals, MAX_SEARCH_DEPTH):
+        for endpoint in _sockets_in(frame.f_locals, MAX_SEARCH_DEPTH):
             with suppress(OSError):  # it is closed
-                name = _name_of(held)
-                # What several ranks can reach, through an object that they share, tells nothing.
+                name = _socket_name(endpoint)
+                # What several ranks can reach, through an object that they share, has no owner.
                 is_shared = report.owners.get(name, number) != number
                 report.owners[name] = None if is_shared else number
     place = index_of_place(frames)
     if job.nranks <= MAX_RANKS_WITH_VARIABLES:
         report.variables[number] = _numbers_in(frames[place])
-    for frame in frames[place + 1 :]:
+    for frame in frames[place + 1 :]:  # what the user's code has called, from the outside in
         waited_on = frame.f_locals.get("self")
         if isinstance(rank.peer, int) and frame.f_code.co_name == "accept":
             report.accepting[number] = rank.peer
@@ -143,7 +149,7 @@ def _note_peer(
                 report.peers_by_key[number] = peer
             return
         if isinstance(waited_on, VirtualChannel):
-            if (process := waited_on.peer.network.number) < job.nranks:
+            if (process := waited_on.peer.network.number) < job.nranks:  # servers come after ranks
                 report.connected[number] = process
             return
         if isinstance(waited_on, TcpChannel):
@@ -160,11 +166,11 @@ def rank_in_key(key: bytes, job: Job) -> int | None:
     return int(numbers[-1]) if numbers and int(numbers[-1]) < job.nranks else None
 
 
-def _name_of(held: TcpChannel | TcpListener) -> str:
+def _socket_name(endpoint: TcpChannel | TcpListener) -> str:
     """Return the name of a socket in `RankStacks.owners`. Raises OSError if it is closed."""
-    if isinstance(held, TcpListener):
-        return str(held.address)
-    return f"{held.own_address()} {held.peer_address()}"
+    if isinstance(endpoint, TcpListener):
+        return str(endpoint.address)
+    return f"{endpoint.own_address()} {endpoint.peer_address()}"
 
 
 def _sockets_in(value: object, depth: int) -> Iterator[TcpChannel | TcpListener]:

@@ -48,9 +48,15 @@ BEFORE_CHECK_IN = (
     NEVER_STARTED,
     EXTERNAL,
 )
-"""The phases of ranks that have not contacted a server of the formation yet. The phases of a plan's
-front are such phases too.
+"""The phases of ranks that have not contacted a server of the formation yet. The phases of a
+framework's start-up are such phases too.
 """
+_FAILURE_KINDS = (
+    (ConnectionClosed, "closed"),  # before its base class, RemoteProtocolError
+    (NetworkError, "network"),
+    (DeadlineExceeded, "silent"),
+    (RemoteProtocolError, "protocol"),
+)
 
 
 def count_phases(
@@ -58,7 +64,8 @@ def count_phases(
 ) -> Counter[str]:
     """Return the number of ranks in each phase. `totals` has 0 for ranks that have not finished."""
     # Without a loop in Python: a worker counts thousands of ranks up to 20 times a second.
-    numbers = Counter(map(attrgetter("phase"), compress(ranks, map(not_, totals))))
+    unfinished = compress(ranks, map(not_, totals))
+    numbers = Counter(map(attrgetter("phase"), unfinished))
     counts = Counter({names[phase]: count for phase, count in numbers.items()})
     return counts + Counter({DONE: len(ranks) - counts.total()})
 
@@ -73,7 +80,7 @@ def count_checked_in(phases: Mapping[str, int], front: Front | None) -> int:
 
 
 def slowest_ranks(ranks: Sequence[Rank], first: int, trace: Trace) -> list[Slow]:
-    """Return the ranks that have been in their present span for longest, but for those that have
+    """Return the ranks that have been in their present span for longest, except those that have
     formed and wait for the others. `first` is the number of the first of `ranks`.
     """
     begun = (
@@ -91,7 +98,7 @@ def waiting_ranks(ranks: Sequence[Rank], trace: Trace, totals: Sequence[float]) 
     """Return each rank's phase and the peer that it waits for. `totals` has 0 for ranks that have
     not finished.
     """
-    done = len(trace.names)
+    done = len(trace.names)  # the index of DONE, which is appended to the names
     phases = (done if total else rank.phase for rank, total in zip(ranks, totals, strict=True))
     return WaitingRanks(
         first=ranks[0].rank,
@@ -103,22 +110,12 @@ def waiting_ranks(ranks: Sequence[Rank], trace: Trace, totals: Sequence[float]) 
 
 def rank_failure_report(rank: Rank, error: BaseException) -> RankFailed:
     """Return how a rank failed, in which phase, and which peer it was waiting for."""
-    kind = (
-        "closed"
-        if isinstance(error, ConnectionClosed)
-        else "network"
-        if isinstance(error, NetworkError)
-        else "silent"
-        if isinstance(error, DeadlineExceeded)
-        else "protocol"
-        if isinstance(error, RemoteProtocolError)
-        else "raised"
-    )
+    kinds = (kind for error_type, kind in _FAILURE_KINDS if isinstance(error, error_type))
     return RankFailed(
         rank=rank.rank,
         phase=rank.trace.names[rank.phase],
         peer=peer_number(rank.peer),
-        kind=kind,
+        kind=next(kinds, "raised"),
         what=str(error) if isinstance(error, EmucollError) else _describe_exception(error),
     )
 
@@ -128,7 +125,9 @@ def _describe_exception(error: BaseException) -> str:
     the line of the user's code that led to it, if that is another one.
     """
     frames = traceback.extract_tb(error.__traceback__)
-    last = f" at {frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""
-    theirs = told(error).partition(": ")[0].removeprefix(" at ")
-    by = f", called at {theirs}" if theirs and theirs not in last else ""
-    return f"{type(error).__name__}: {error}{last}{by}"
+    raised_at = (
+        f" at {frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""
+    )
+    users_line = told(error).partition(": ")[0].removeprefix(" at ")  # "FILE:LINE", or empty
+    called_at = f", called at {users_line}" if users_line and users_line not in raised_at else ""
+    return f"{type(error).__name__}: {error}{raised_at}{called_at}"

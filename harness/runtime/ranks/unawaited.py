@@ -15,8 +15,8 @@ _WARNING_TEXT = "was never awaited"
 
 
 @contextmanager
-def report_missing_awaits(tell: Callable[[UsageError], None]) -> Iterator[None]:
-    """Call `tell` with a UsageError, which names file and line, for each coroutine that was never
+def report_missing_awaits(report: Callable[[UsageError], None]) -> Iterator[None]:
+    """Call `report` with a UsageError, which names file and line, for each coroutine that was never
     awaited.
 
     Python warns of such a coroutine as soon as nothing refers to it. Other warnings are shown as
@@ -32,13 +32,17 @@ def report_missing_awaits(tell: Callable[[UsageError], None]) -> Iterator[None]:
         line: str | None = None,
     ) -> None:
         if issubclass(category, RuntimeWarning) and _WARNING_TEXT in str(message):
-            what = str(message).partition("\n")[0]
-            tell(UsageError(f"{what}: put await in front of it, at {filename}:{lineno} or before"))
+            first_line = str(message).partition("\n")[0]
+            report(
+                UsageError(
+                    f"{first_line}: put await in front of it, at {filename}:{lineno} or before"
+                )
+            )
         else:
-            before(message, category, filename, lineno, file, line)
+            original_show(message, category, filename, lineno, file, line)
 
     with warnings.catch_warnings():
         warnings.filterwarnings("always", message=f".*{_WARNING_TEXT}", category=RuntimeWarning)
-        before = warnings.showwarning
+        original_show = warnings.showwarning
         warnings.showwarning = show
         yield

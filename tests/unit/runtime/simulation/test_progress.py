@@ -21,7 +21,7 @@ def case() -> tuple[Resolved, Setting]:
     return resolve(spec), find_cluster("h100-roce-16k", N).setting(sequential_hosts(N, 8))
 
 
-def test_formation_and_rounds_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_formation_and_rounds_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """By clocks on which a second passes between two looks, and six between two lines."""
     monkeypatch.setattr("emucoll.harness.runtime.simulation.progress.FIRST_UPDATE_EVENTS", 1000)
     seconds, lines_s, stream = count(), count(0, 6), io.StringIO()
@@ -36,7 +36,7 @@ def test_formation_and_rounds_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "] gathering 100%" in lines[-1]
 
 
-def test_an_allgather_that_ranks_send_is_told_by_its_bytes() -> None:
+def test_an_allgather_by_events_is_reported_by_its_bytes() -> None:
     shares = []
 
     class Shown(Progress):
@@ -55,7 +55,7 @@ def test_an_allgather_that_ranks_send_is_told_by_its_bytes() -> None:
     assert gathered == sorted(gathered)
 
 
-def test_looking_is_rare_and_changes_nothing() -> None:
+def test_updates_are_rare_and_change_no_result() -> None:
     """One look in half a second by the clock, however many events there are; the same result."""
     looks = []
 
