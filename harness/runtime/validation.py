@@ -1,5 +1,5 @@
-"""Refuses runs that are impossible on any machine: options that contradict each other, and things
-that a plan, a formation or a server cannot do. Each refusal is a UsageError that says what to
+"""Rejects runs that are impossible on any machine: options that contradict each other, and things
+that a plan, a formation or a server cannot do. Each check raises a UsageError that says what to
 change.
 """
 
@@ -16,8 +16,9 @@ from emucoll.harness.runtime.external.endpoints import (
 from emucoll.harness.runtime.external.libnccl import find_library
 from emucoll.harness.runtime.external.torch_store import refuse_missing_torch
 from emucoll.harness.runtime.ranks.fault_injection import RankFaults
+from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
-from emucoll.harness.spec.run import ServerKill, Spec, WorkerKill
+from emucoll.harness.spec.run import Spec
 from emucoll.loading import told
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.new_group import BARRIER_REQUESTS
@@ -31,7 +32,7 @@ def refuse_impossible(resolved: Resolved) -> None:
     contradict each other, there is nothing to corrupt, or libnccl is missing.
     """
     _check_user_algorithms(resolved)
-    RankFaults(resolved.spec, resolved.plan)
+    RankFaults(resolved.spec, resolved.plan)  # raises for a fault that could never happen
     _check_root_count(resolved)
     check_group_options(resolved)
     _check_store_barriers(resolved.spec)
@@ -47,16 +48,16 @@ def _check_user_algorithms(resolved: Resolved) -> None:
     plan, extent = resolved.plan, resolved.extent
     for gather in plan.gathers:
         schedule = gather.schedule
-        if schedule in ALLGATHERS.values():
+        if schedule in ALLGATHERS.values():  # built in
             continue
         try:
-            wrong = next(mistakes(schedule, extent.nranks, gather.record_bytes), None)
+            mistake = next(mistakes(schedule, extent.nranks, gather.record_bytes), None)
         except Exception as error:
             raise UsageError(
                 f"AllGather {schedule.name}: its formulas failed{told(error)}"
             ) from error
-        if wrong is not None:
-            raise UsageError(f"AllGather {schedule.name}: {wrong}")
+        if mistake is not None:
+            raise UsageError(f"AllGather {schedule.name}: {mistake}")
     for local in plan.locals:
         try:
             iterations = local.work.iterations(extent) * local.work.calls(extent)
@@ -74,10 +75,10 @@ def _check_user_algorithms(resolved: Resolved) -> None:
 def _check_server_options(resolved: Resolved) -> None:
     """Raise UsageError if an option is about a server that the run does not have or cannot use."""
     spec, servers = resolved.spec, resolved.servers
-    server_of_all = resolved.plan.formation.server
+    formation_server = resolved.plan.formation.server
     formation = f"formation {resolved.formation_name}"
     if spec.root != "builtin" and "root" not in servers:
-        raise UsageError(f"--root {spec.root}: {formation} has no root, but a {server_of_all}")
+        raise UsageError(f"--root {spec.root}: {formation} has no root, but a {formation_server}")
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if (server == "torch" or server.startswith("libnccl")) and spec.ip == "6":
             raise UsageError(
@@ -89,15 +90,15 @@ def _check_server_options(resolved: Resolved) -> None:
         refuse_missing_torch()
     if spec.root.startswith("libnccl"):
         find_library(spec.root.partition(":")[2] or None)
-    for fault in spec.inject:
-        if isinstance(fault, ServerKill) and fault.server not in servers:
-            raise UsageError(f"--inject {fault.server}:kill: {formation} has no {fault.server}")
+    for fault in spec.faults(ServerKill):
+        if fault.server not in servers:
+            raise UsageError(f"--inject {fault}: {formation} has no {fault.server}")
 
 
 def _check_external_servers(resolved: Resolved) -> None:
     """Raise UsageError if a server at a given address cannot serve the run."""
     spec = resolved.spec
-    external_store(spec)
+    external_store(spec)  # raises for an invalid address
     if external_root(spec) is not None:
         nroots = resolved.nroots + len(resolved.groups.roots)
         if nroots > 1 or spec.restarts:
@@ -105,11 +106,9 @@ def _check_external_servers(resolved: Resolved) -> None:
                 f"--root {spec.root}: it is one root for one formation, and this run needs "
                 f"{nroots * (spec.restarts + 1)}"
             )
-    for fault in spec.inject:
-        if isinstance(fault, ServerKill) and fault.server in external_servers(spec):
-            raise UsageError(
-                f"--inject {fault.server}:kill: the {fault.server} was not started here"
-            )
+    for fault in spec.faults(ServerKill):
+        if fault.server in external_servers(spec):
+            raise UsageError(f"--inject {fault}: the {fault.server} was not started here")
     check_servers_listen(spec)
 
 
@@ -132,7 +131,7 @@ def _check_external_ranks(resolved: Resolved) -> None:
 
 
 def _check_store_barriers(spec: Spec) -> None:
-    """Raise UsageError if the barriers of all ranks are too many to go through one by one."""
+    """Raise UsageError if the store barriers of `new_group` would take too many requests."""
     if spec.group_barrier == "off" or spec.group_callers == "members":
         return
     groups = sum(kind.count for kind in spec.groups)
@@ -149,9 +148,10 @@ def check_group_options(resolved: Resolved) -> None:
     spec, plan = resolved.spec, resolved.plan
     if not spec.groups:
         return
-    with_peers = [gather for gather in plan.gathers if gather.schedule.peers(spec.nranks)]
-    if with_peers or not plan.gathers:
-        name = with_peers[0].schedule.name if with_peers else "nothing"
+    # A schedule with peers sends to ranks other than its two ring neighbours.
+    non_rings = [gather for gather in plan.gathers if gather.schedule.peers(spec.nranks)]
+    if non_rings or not plan.gathers:
+        name = non_rings[0].schedule.name if non_rings else "nothing"
         raise UsageError(
             f"--groups: every group runs the AllGathers of all ranks, and {name} is "
             f"no ring: {'choose another --allgather' if spec.plan is None else 'take another plan'}"
@@ -160,12 +160,12 @@ def check_group_options(resolved: Resolved) -> None:
         book = plan.address_book(plan.p2p)
         if book is None:
             raise UsageError(
-                f"--group-init {spec.group_init}: ranks find each other by the addresses that "
-                "an AllGather has "
-                f"brought, and records of {spec.record_bytes} bytes hold none: use --record-bytes "
-                "28, or a --plan"
+                f"--group-init {spec.group_init}: ranks find each other by the addresses that an "
+                f"AllGather has brought, and records of {spec.record_bytes} bytes hold none: use "
+                "--record-bytes 28, or a --plan"
             )
-        gather = plan.gathers[book[0]]
+        gather_index, _ = book
+        gather = plan.gathers[gather_index]
         if gather.rounds(spec.nranks, spec.steps) < gather.schedule.rounds(spec.nranks):
             raise UsageError(
                 f"--group-init {spec.group_init}: after {spec.steps} steps ranks do not know "
@@ -178,17 +178,21 @@ def _check_root_count(resolved: Resolved) -> None:
     spec, formation = resolved.spec, resolved.plan.formation
     if spec.roots is None or formation.ranks_per_root:
         return
-    has = "one root" if formation.server == "root" else f"no root, but a {formation.server}"
-    several = [each.name for each in FORMATIONS.values() if each.ranks_per_root]
-    use = f"--formation {' or '.join(several)}" if spec.plan is None else f"a plan with {MULTIROOT}"
+    its_server = "one root" if formation.server == "root" else f"no root, but a {formation.server}"
+    multiroot_names = [other.name for other in FORMATIONS.values() if other.ranks_per_root]
+    alternative = (
+        f"--formation {' or '.join(multiroot_names)}"
+        if spec.plan is None
+        else f"a plan with {MULTIROOT}"
+    )
     raise UsageError(
-        f"--roots {spec.roots}: formation {resolved.formation_name} has {has}; leave --roots "
-        f"out, or use {use}"
+        f"--roots {spec.roots}: formation {resolved.formation_name} has {its_server}; leave "
+        f"--roots out, or use {alternative}"
     )
 
 
 def refuse_missing_worker(spec: Spec, workers: int) -> None:
     """Raise UsageError if a fault is injected into a worker that the run will not have."""
-    for fault in spec.inject:
-        if isinstance(fault, WorkerKill) and fault.worker >= workers:
-            raise UsageError(f"--inject worker={fault.worker}:kill: expected 0 to {workers - 1}")
+    for fault in spec.faults(WorkerKill):
+        if fault.worker >= workers:
+            raise UsageError(f"--inject {fault}: expected 0 to {workers - 1}")

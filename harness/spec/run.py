@@ -2,19 +2,23 @@
 result repeats.
 
 It has all that is needed to repeat a run, and nothing about the machine. Formations and AllGathers
-are names here, which the registries resolve. Workers decode specs, so this module imports only
-msgspec and emucoll's errors.
+are names here, which the registries resolve. Workers decode specs, so this module imports no
+third-party package but msgspec.
 """
 
-import difflib
 import ipaddress
 import math
 import re
-from typing import Literal, TypeAlias
+from typing import Literal, TypeVar
 
 import msgspec
 
 from emucoll.errors import UsageError
+from emucoll.harness.spec.faults import Fault, Injection, as_kind
+from emucoll.harness.spec.faults import RankFault as RankFault
+from emucoll.harness.spec.faults import ServerKill as ServerKill
+from emucoll.harness.spec.faults import WorkerKill as WorkerKill
+from emucoll.harness.spec.faults import parse_injection as parse_injection
 from emucoll.harness.spec.groups import (
     CALLED_INITS,
     Callers,
@@ -24,19 +28,8 @@ from emucoll.harness.spec.groups import (
     check_groups,
 )
 from emucoll.harness.spec.launch import Launch
-from emucoll.harness.spec.network_faults import (
-    EXAMPLES,
-    EXPECTED_FORMS,
-    HostFault,
-    LinkFault,
-    check_network_fault,
-    format_network_fault,
-    parse_network_fault,
-)
-from emucoll.harness.spec.numbers import parse_number, strip_thousands_commas
 from emucoll.harness.spec.skew import LateRanks, StartSkew
 from emucoll.harness.spec.suggestions import suggest_name
-from emucoll.harness.spec.units import parse_time
 from emucoll.harness.spec.user_text import quoted
 from emucoll.hosts import HostMap, RanksPerHost, host_sizes
 
@@ -64,48 +57,24 @@ _MIN_STAGGER_RATE = 1e-3
 MAX_HOP_DELAY_S = 10.0
 """The longest delay of a message, in seconds. A longer one can't be a network's latency."""
 
-_MAX_SLOW_FACTOR = 1_000_000.0
-"""The largest factor by which a rank can be slowed down."""
-_MAX_COMPARED_CHARACTERS = 200
-"""The number of characters of a faulty text that are compared with valid ones, to limit the time
-that this takes.
-"""
 
+AnyFault = TypeVar("AnyFault", bound=Fault)
 
-class RankFault(msgspec.Struct, frozen=True, kw_only=True, tag_field="target", tag="rank"):
-    """A fault of one rank.
-
-    `factor` belongs to "slow": the rank's work takes that many times as long. `where` belongs to
-    "corrupt". `at_s` belongs to "crash": in virtual time, the rank's process ends then.
-    """
-
-    rank: int
-    what: Literal["never-start", "raise", "slow", "corrupt", "crash"]
-    factor: float | None = None
-    at_s: float | None = None
-    where: Literal["header", "first", "last", "forwarded"] | None = None
-
-
-class ServerKill(msgspec.Struct, frozen=True, kw_only=True, tag_field="target", tag="server"):
-    """SIGKILL to the root or the store, sent when half of the ranks have checked in."""
-
-    server: Literal["root", "store"]
-
-
-class WorkerKill(msgspec.Struct, frozen=True, kw_only=True, tag_field="target", tag="worker"):
-    """SIGKILL to the worker with this index, sent when its first block arrives."""
-
-    worker: int
-
-
-Injection: TypeAlias = RankFault | ServerKill | WorkerKill | HostFault | LinkFault
-"""A fault that `--inject` can ask for."""
+format_injection = str
 
 
 class Spec(msgspec.Struct, frozen=True, kw_only=True):
-    """The description of a run.
+    """Everything that is needed to repeat a run, and nothing about the machine.
 
-    If `workers` or `start_window` is None, the harness chooses. If `steps` is None, all steps run.
+    The fields follow the options of `emucoll run`, with times in seconds and sizes in bytes. If
+    `workers` or `start_window` is None, the harness chooses. If `steps` is None, all steps run. A
+    spec is immutable and hashable. `emucoll.api.spec` makes one from options, and validates it:
+
+        from emucoll import api
+
+        spec = api.spec(np=64, formation="nccl-root", allgather="ring")
+        result = api.run(spec)
+        assert result.ok and result.spec == spec
     """
 
     nranks: int
@@ -172,8 +141,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     launch: Launch | None = None
     """The hosts over which the ranks are spread; None for this machine alone."""
     driver: Literal["compiled", "python"] = "compiled"
-    """What steps ring AllGathers and the store over TCP. Python does whatever the compiled engine
-    cannot.
+    """The driver of ring AllGathers and store requests over TCP. Python does whatever the compiled
+    engine cannot.
     """
     serve: Literal["message-a-visit", "in-ring-order"] = "message-a-visit"
     """Whether a rank in lockstep takes one message when its worker visits it, or all that have
@@ -188,7 +157,15 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     group_layout: str | None = None
     """The layout from which `groups` follow for this number of ranks, if there is one."""
     leave: str | None = None
-    """The folder for what a real job would leave behind."""
+    """The folder for the logs and dumps that a real job would leave behind."""
+
+    def __post_init__(self) -> None:
+        # msgspec decodes a fault into the class of its target, which is all that the tag names.
+        msgspec.structs.force_setattr(self, "inject", tuple(map(as_kind, self.inject)))
+
+    def faults(self, kind: type[AnyFault]) -> list[AnyFault]:
+        """Return the injected faults of one class."""
+        return [fault for fault in self.inject if isinstance(fault, kind)]
 
     @property
     def host_map(self) -> HostMap:
@@ -226,51 +203,30 @@ def check(spec: Spec) -> None:
     are checked by their registries.
     """
     _check_counts(spec)
-    if not (math.isfinite(spec.deadline_s) and spec.deadline_s > 0):
-        raise UsageError(f"--deadline is {spec.deadline_s:g} s: expected more than 0")
+    _check_positive("--deadline", spec.deadline_s)
     _check_bind(spec.bind)
-    if not (math.isfinite(spec.handshake_s) and spec.handshake_s > 0):
-        raise UsageError(f"--handshake-timeout is {spec.handshake_s:g} s: expected more than 0")
-    for delay_s in (spec.hop_delay_s, spec.intra_host_delay_s or 0.0):
-        if not 0 <= delay_s <= MAX_HOP_DELAY_S:
-            raise UsageError(f"--hop-delay is {delay_s:g} s: expected 0 to {MAX_HOP_DELAY_S:g} s")
-    if (spec.intra_host_delay_s or 0.0) > spec.hop_delay_s:
-        raise UsageError(
-            f"--hop-delay: {spec.intra_host_delay_s:g} s within a host is more than "
-            f"{spec.hop_delay_s:g} s between hosts: expected the longer one first"
-        )
-    if isinstance(spec.start_skew, LateRanks) and max(spec.start_skew.late_s) >= spec.nranks:
-        raise UsageError(
-            f"--start-skew: rank {max(spec.start_skew.late_s)} is none of 0 to {spec.nranks - 1}"
-        )
-    rate = spec.uid_stagger_rate
-    if not (math.isfinite(rate) and (rate == 0 or rate >= _MIN_STAGGER_RATE)):
-        raise UsageError(
-            f"--uid-stagger-rate is {rate:g}: expected ranks/s, at least "
-            f"{_MIN_STAGGER_RATE:g}, or 0 "
-            "for no stagger"
-        )
-    if spec.root not in ("builtin", "libnccl") and not (
-        re.fullmatch(r"libnccl:.+", spec.root, re.DOTALL) or is_endpoint(spec.root)
-    ):
+    _check_positive("--handshake-timeout", spec.handshake_s)
+    _check_delays(spec)
+    is_libnccl = re.fullmatch(r"libnccl(:.+)?", spec.root, re.DOTALL)
+    if not (spec.root == "builtin" or is_libnccl or is_endpoint(spec.root)):
         raise UsageError(
             f"--root {spec.root!r}: expected builtin, libnccl, libnccl:PATH or HOST:PORT"
         )
     if spec.unique_id is not None and not is_endpoint(spec.root):
         raise UsageError("--unique-id belongs to a root that already runs; give --root HOST:PORT")
-    paths = (
-        ("--root", spec.root),
-        ("--out", spec.out),
-        ("--leave", spec.leave),
-        ("--unique-id", spec.unique_id),
-    )
-    for flag, path in ((flag, path or "") for flag, path in paths):
-        if "\0" in path or not is_utf8(path):
+    paths = {
+        "--root": spec.root,
+        "--out": spec.out,
+        "--leave": spec.leave,
+        "--unique-id": spec.unique_id,
+    }
+    for flag, path in paths.items():
+        if path and ("\0" in path or not is_utf8(path)):
             raise UsageError(f"{flag} {path!r}: expected a path in UTF-8, the encoding of results")
     if spec.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
     check_groups(spec.groups, spec.nranks)
-    _check_external(spec)
+    _check_external_ranks(spec)
     _check_launch(spec)
     if bool(spec.groups) != (spec.group_init is not None):
         raise UsageError(
@@ -284,9 +240,35 @@ def check(spec: Spec) -> None:
         raise UsageError("--channels applies to plans only; give --plan too, or leave it out")
     if spec.store not in ("builtin", "torch") and not is_endpoint(spec.store):
         raise UsageError(f"--store {spec.store!r}: expected builtin, torch or HOST:PORT")
-    for injection in spec.inject:
-        _check_injection(injection, spec)
-    _check_faults_agree(spec)
+    _check_faults(spec)
+
+
+def _check_positive(flag: str, seconds: float) -> None:
+    if not 0 < seconds < math.inf:
+        raise UsageError(f"{flag} is {seconds:g} s: expected more than 0")
+
+
+def _check_delays(spec: Spec) -> None:
+    """Raise UsageError for an invalid --hop-delay, --start-skew or --uid-stagger-rate."""
+    intra_host_s = spec.intra_host_delay_s or 0.0
+    for delay_s in (spec.hop_delay_s, intra_host_s):
+        if not 0 <= delay_s <= MAX_HOP_DELAY_S:
+            raise UsageError(f"--hop-delay is {delay_s:g} s: expected 0 to {MAX_HOP_DELAY_S:g} s")
+    if intra_host_s > spec.hop_delay_s:
+        raise UsageError(
+            f"--hop-delay: {intra_host_s:g} s within a host is more than "
+            f"{spec.hop_delay_s:g} s between hosts: expected the longer one first"
+        )
+    if isinstance(spec.start_skew, LateRanks) and max(spec.start_skew.late_s) >= spec.nranks:
+        raise UsageError(
+            f"--start-skew: rank {max(spec.start_skew.late_s)} is none of 0 to {spec.nranks - 1}"
+        )
+    rate = spec.uid_stagger_rate
+    if not (rate == 0 or _MIN_STAGGER_RATE <= rate < math.inf):
+        raise UsageError(
+            f"--uid-stagger-rate is {rate:g}: expected ranks/s, at least {_MIN_STAGGER_RATE:g}, "
+            "or 0 for no stagger"
+        )
 
 
 def _check_group_calls(spec: Spec) -> None:
@@ -306,7 +288,7 @@ def _check_group_calls(spec: Spec) -> None:
             )
 
 
-def _check_external(spec: Spec) -> None:
+def _check_external_ranks(spec: Spec) -> None:
     """Raise UsageError if the external ranks do not exist, are all ranks, or exclude another
     option.
     """
@@ -326,17 +308,16 @@ def _check_external(spec: Spec) -> None:
                 "communicator of all ranks; leave one of the two out"
             )
     external = set(ranks)
-    for fault in spec.inject:
-        if isinstance(fault, RankFault) and fault.rank in external:
+    for fault in spec.faults(RankFault):
+        if fault.rank in external:
             raise UsageError(
-                f"--inject {format_injection(fault)}: rank {fault.rank} is external: expected a "
-                "rank that runs here"
+                f"--inject {fault}: rank {fault.rank} is external: expected a rank that runs here"
             )
 
 
 def on_hosts(spec: Spec, launch: Launch | None) -> Spec:
-    """Return a file's spec spread over the hosts that the command line names, unless it is one of
-    virtual time. Raises UsageError.
+    """Return the spec with `launch`, the hosts that the command line names. A spec for virtual time
+    is returned unchanged. Raises UsageError if the spec cannot run on several hosts.
     """
     if launch is not None and spec.world != "virtual":
         spec = msgspec.structs.replace(spec, launch=launch)
@@ -370,23 +351,25 @@ def _check_bind(bind: str) -> None:
         raise UsageError(f"--bind {bind}: expected one address of this machine")
 
 
-def _check_faults_agree(spec: Spec) -> None:
-    """Raise UsageError for faults that exclude each other: a rank has at most one fault of each
-    kind, and one that never starts or raises has no other.
+def _check_faults(spec: Spec) -> None:
+    """Raise UsageError for an injected fault that the run cannot have, and for two faults of one
+    rank that exclude each other.
     """
-    before: dict[int, list[RankFault]] = {}
-    for fault in spec.inject:
-        if not isinstance(fault, RankFault):
-            continue
-        others = before.setdefault(fault.rank, [])
-        for other in others:  # there is at most one of each kind
-            ends = {"never-start", "raise"} & {fault.what, other.what}
-            if ends or (fault.what == other.what and fault.where == other.where):
+    if not spec.inject:
+        return
+    workers = spec.workers or spec.nranks  # the harness chooses at most one worker per rank
+    counts = {"rank": spec.nranks, "host": spec.host_map.count, "worker": workers}
+    for injection in spec.inject:
+        injection.check(spec.world, counts)
+    faults_by_rank: dict[int, list[RankFault]] = {}
+    for fault in spec.faults(RankFault):
+        earlier_faults = faults_by_rank.setdefault(fault.rank, [])
+        for earlier in earlier_faults:
+            if fault.conflicts_with(earlier):
                 raise UsageError(
-                    f"--inject {format_injection(other)} and {format_injection(fault)}: "
-                    f"rank {fault.rank} cannot do both"
+                    f"--inject {earlier} and {fault}: rank {fault.rank} cannot do both"
                 )
-        others.append(fault)
+        earlier_faults.append(fault)
 
 
 def _check_counts(spec: Spec) -> None:
@@ -417,122 +400,3 @@ def is_utf8(path: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
-
-
-def _check_injection(injection: Injection, spec: Spec) -> None:
-    """Raise UsageError for a fault whose target does not exist in this run."""
-    text = format_injection(injection)
-    if isinstance(injection, RankFault) and not 0 <= injection.rank < spec.nranks:
-        raise UsageError(
-            f"--inject {text}: there is no rank {injection.rank}, expected 0 to {spec.nranks - 1}"
-        )
-    if isinstance(injection, HostFault | LinkFault):
-        check_network_fault(injection, spec.host_map.count)
-    is_virtual_only = isinstance(injection, HostFault | LinkFault) or (
-        isinstance(injection, RankFault) and injection.what == "crash"
-    )
-    if is_virtual_only and spec.world != "virtual":
-        raise UsageError(
-            f"--inject {text}: this fault needs --world virtual, which has hosts and links"
-        )
-    if isinstance(injection, WorkerKill):
-        workers = spec.nranks if spec.workers is None else spec.workers
-        if not 0 <= injection.worker < workers:
-            expected = f"expected 0 to {workers - 1}"
-            raise UsageError(f"--inject {text}: there is no worker {injection.worker}, {expected}")
-
-
-_RANK_FAULT = re.compile(
-    r"rank=(?P<rank>\d{1,9}):(?:(?P<plain>never-start|raise)|slow=(?P<factor>[^:=]+)"
-    r"|corrupt=(?P<where>header|first|last|forwarded))",
-    re.ASCII,
-)
-_RANK_CRASH = re.compile(r"rank=(?P<rank>\d{1,9}):crash@(?P<at>.+)", re.ASCII)
-_WORKER_KILL = re.compile(r"worker=(?P<worker>\d{1,9}):kill", re.ASCII)
-_SERVER_KILL = re.compile(r"(?P<server>root|store):kill")
-_EXAMPLES = (
-    "rank={n}:never-start",
-    "rank={n}:raise",
-    "rank={n}:slow=10",
-    "rank={n}:corrupt=header",
-    "rank={n}:corrupt=first",
-    "rank={n}:corrupt=last",
-    "rank={n}:corrupt=forwarded",
-    "root:kill",
-    "store:kill",
-    "worker={n}:kill",
-    "rank={n}:crash@5s",
-    *EXAMPLES,
-)
-
-
-def parse_injection(text: str) -> Injection:
-    """Return the fault that one `--inject` describes. Raises UsageError, which shows the most
-    similar valid text.
-    """
-    typed = text
-    text = re.sub(r"\s*([:=@/])\s*", r"\1", strip_thousands_commas(typed)).strip().lower()
-    if match := _RANK_FAULT.fullmatch(text):
-        rank = int(match["rank"])
-        if match["factor"] is not None:
-            return RankFault(rank=rank, what="slow", factor=_slow_factor(text, match["factor"]))
-        if match["where"] is not None:
-            return msgspec.convert(
-                {"target": "rank", "rank": rank, "what": "corrupt", "where": match["where"]},
-                RankFault,
-            )
-        return msgspec.convert({"target": "rank", "rank": rank, "what": match["plain"]}, RankFault)
-    if match := _RANK_CRASH.fullmatch(text):
-        return RankFault(rank=int(match["rank"]), what="crash", at_s=parse_time(match["at"]))
-    if (fault := parse_network_fault(text)) is not None:
-        return fault
-    if match := _SERVER_KILL.fullmatch(text):
-        return msgspec.convert({"target": "server", "server": match["server"]}, ServerKill)
-    if match := _WORKER_KILL.fullmatch(text):
-        return WorkerKill(worker=int(match["worker"]))
-    raise _bad_injection_error(typed)
-
-
-def format_injection(injection: Injection) -> str:
-    """Return the text that `parse_injection` reads as `injection`."""
-    match injection:
-        case ServerKill(server=server):
-            return f"{server}:kill"
-        case WorkerKill(worker=worker):
-            return f"worker={worker}:kill"
-        case RankFault(what="slow"):
-            return f"rank={injection.rank}:slow={repr(injection.factor).removesuffix('.0')}"
-        case HostFault() | LinkFault():
-            return format_network_fault(injection)
-        case RankFault(what="crash"):
-            return f"rank={injection.rank}:crash@{injection.at_s:g}s"
-        case RankFault(what="corrupt"):
-            return f"rank={injection.rank}:corrupt={injection.where}"
-        case RankFault():
-            return f"rank={injection.rank}:{injection.what}"
-
-
-def _slow_factor(text: str, digits: str) -> float:
-    factor = parse_number(digits)
-    if not 1 < factor <= _MAX_SLOW_FACTOR:
-        expected = f"a factor above 1 and up to {_MAX_SLOW_FACTOR:.0f}, as in slow=10"
-        raise UsageError(f"--inject {quoted(text)}: expected {expected}")
-    return factor
-
-
-def _bad_injection_error(text: str) -> UsageError:
-    """Return the error for a text that describes no fault. It shows the most similar valid text."""
-    text = text[:_MAX_COMPARED_CHARACTERS]
-    number = re.search(r"\d{1,9}", text, re.ASCII)
-    forms = [form.format(n=number[0] if number else 7) for form in _EXAMPLES]
-    targets = sorted({re.split("[=:]", form)[0] for form in forms})
-    # With a cutoff of 0 there is always a match, so the error shows something valid whatever was
-    # typed.
-    [target] = difflib.get_close_matches(re.split("[=:]", text)[0], targets, n=1, cutoff=0.0)
-    candidates = [form for form in forms if form.startswith(target)]
-    [near] = difflib.get_close_matches(text, candidates, n=1, cutoff=0.0)
-    return UsageError(
-        f"--inject {quoted(text)}: did you mean {near!r}? expected rank=R:never-start, "
-        "rank=R:raise, rank=R:slow=FACTOR, rank=R:corrupt=header|first|last|forwarded, root:kill, "
-        f"store:kill, worker=W:kill; in virtual time rank=R:crash@T, {EXPECTED_FORMS}"
-    )

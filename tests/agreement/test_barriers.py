@@ -16,7 +16,7 @@ from emucoll.harness.runtime.result.assemble import OUTSIDE
 from emucoll.harness.runtime.simulation import plan as played
 from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.simulation.vectorized_barriers import PlayedBarriers
+from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
 from emucoll.harness.scaling.project.projection import setting_of, spec_of
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
@@ -66,14 +66,14 @@ def test_each_phase_takes_as_long(
     hosts = sequential_hosts(n, cluster.gpus_per_host)
     if order == "random":
         np.random.default_rng(1).shuffle(hosts)
-    cases: list[PlayedBarriers] = []
+    cases: list[VectorizedBarriers] = []
 
-    class Kept(PlayedBarriers):
+    class Kept(VectorizedBarriers):
         def __init__(self, *args: object) -> None:
             super().__init__(*args)  # type: ignore[arg-type]
             cases.append(self)
 
-    monkeypatch.setattr(played, "PlayedBarriers", Kept)
+    monkeypatch.setattr(played, "VectorizedBarriers", Kept)
     at_once = run(plan, n, cluster, CLUSTER, hosts)
     assert len(cases) == 1
     if order == "host" and n > 100:
@@ -85,7 +85,7 @@ def test_each_phase_takes_as_long(
         return {p.name: [p.mean_s, p.max_s] for p in phases}
 
     for what in "run", "_barrier":  # Initialization's own is left
-        monkeypatch.delattr(played.PlayedInitialization, what)
+        monkeypatch.delattr(played.VectorizedInitialization, what)
         one_by_one = run(plan, n, cluster, CLUSTER, hosts)
         assert one_by_one.simulation.events > at_once.simulation.events
         assert list(seconds(one_by_one)) == list(seconds(at_once))
@@ -122,7 +122,7 @@ def test_each_rank_has_the_same_spans(
         return list(zip(ranks[order], names, peers[order], strict=True)), times
 
     told, times = spans()
-    monkeypatch.delattr(played.PlayedInitialization, "run")
+    monkeypatch.delattr(played.VectorizedInitialization, "run")
     expected, their_times = spans()
     assert told == expected
     np.testing.assert_allclose(times, their_times, rtol=1e-9, atol=1e-12)

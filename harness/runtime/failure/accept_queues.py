@@ -5,7 +5,7 @@ A client that finds the queue full gets no answer and asks again after a second 
 that is too short looks like a slow server.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 import msgspec
 
@@ -25,10 +25,13 @@ def fullest_queues(queues: Iterable[FullQueue]) -> list[FullQueue]:
 
 
 def add_full_queues(result: RunResult, queues: list[FullQueue]) -> None:
-    """Add the full queues to the result of their run, with a warning if there are any."""
+    """Add the full queues to their run's result, with a warning about the first (the worst)."""
     result.full_queues = queues
     if queues:
-        result.warnings = [*result.warnings, _warning_of(queues, result.nranks or 0)]
+        cause, remedy = _explain_queue(queues[0], result.nranks or 0)
+        others = f"; {len(queues) - 1} other queues were full, too" if len(queues) > 1 else ""
+        warning = RunWarning(code=QUEUE_WARNING, text=f"{cause}{others}; {remedy}")
+        result.warnings = [*result.warnings, warning]
 
 
 def blame_full_queue(result: RunResult) -> None:
@@ -42,24 +45,17 @@ def blame_full_queue(result: RunResult) -> None:
         return
     for queue in result.full_queues:
         if error.peer in queue.who.split():
-            what, remedy = _explain_queue(queue, result.nranks or 0)
-            result.error = msgspec.structs.replace(error, cause=what, next=remedy)
+            cause, remedy = _explain_queue(queue, result.nranks or 0)
+            result.error = msgspec.structs.replace(error, cause=cause, next=remedy)
             return
 
 
-def _warning_of(queues: Sequence[FullQueue], nranks: int) -> RunWarning:
-    """Return a warning that names the fullest queue, what limits its length, and what helps."""
-    what, remedy = _explain_queue(queues[0], nranks)
-    others = f"; {len(queues) - 1} other queues were full, too" if len(queues) > 1 else ""
-    return RunWarning(code=QUEUE_WARNING, text=f"{what}{others}; {remedy}")
-
-
-def _explain_queue(worst: FullQueue, nranks: int) -> tuple[str, str]:
+def _explain_queue(queue: FullQueue, nranks: int) -> tuple[str, str]:
     """Return what happened at a queue, and what helps in a run of `nranks` ranks."""
-    whose = worst.who if worst.who[-1].isdigit() else f"the {worst.who}"
-    if worst.backlog < LISTEN_BACKLOG:
+    owner = queue.who if queue.who[-1].isdigit() else f"the {queue.who}"  # "root 0", "the store"
+    if queue.backlog < LISTEN_BACKLOG:  # the kernel granted less than listen() asked for
         bound = "net.core.somaxconn"
-        enough = max(worst.backlog + 1, min(nranks, LISTEN_BACKLOG))
+        enough = max(queue.backlog + 1, min(nranks, LISTEN_BACKLOG))
         remedy = f"on its host: sysctl -w net.core.somaxconn={enough}"
     else:
         bound = "as many as NCCL and PyTorch ask for"
@@ -67,27 +63,27 @@ def _explain_queue(worst: FullQueue, nranks: int) -> tuple[str, str]:
             "a larger net.core.somaxconn does not help: let fewer ranks start at once, or use "
             "several roots"
         )
-    what = (
-        f"the accept queue of {whose} is {worst.backlog:,} long ({bound}) and was "
-        f"full: {worst.dropped_syns:,} SYNs were dropped, and sent again a second or more later"
+    cause = (
+        f"the accept queue of {owner} is {queue.backlog:,} long ({bound}) and was "
+        f"full: {queue.dropped_syns:,} SYNs were dropped, and sent again a second or more later"
     )
-    return what, remedy
+    return cause, remedy
 
 
 def find_full_queue(
     exceeded: Iterable[Limit], before: int | None, after: int | None
 ) -> list[FullQueue]:
-    """Return which server's queue was full in a run that has `exceeded` these limits. `before` and
-    `after` are the kernel's counts before and after the run.
+    """Return which server's accept queue was full in a real run. `exceeded` are the limits that
+    preflight found too low; `before` and `after` are the kernel's counts of dropped SYNs.
 
     The kernel does not say whose queue it was. It is taken for that of the server whose queue is
     too short for the ranks that may connect at once; if there is no such server, the queue was
     another program's.
     """
     dropped = 0 if before is None or after is None else after - before
-    short = [limit for limit in exceeded if limit.name in ("backlog_root", "backlog_store")]
-    if dropped <= 0 or not short:
+    too_short = [limit for limit in exceeded if limit.name in ("backlog_root", "backlog_store")]
+    if dropped <= 0 or not too_short:
         return []
-    have = min(LISTEN_BACKLOG if limit.have is None else limit.have for limit in short)
-    names = " or ".join(limit.name.removeprefix("backlog_") for limit in short)
-    return [FullQueue(who=names, backlog=min(int(have), LISTEN_BACKLOG), dropped_syns=dropped)]
+    backlog = min(LISTEN_BACKLOG if limit.have is None else limit.have for limit in too_short)
+    names = " or ".join(limit.name.removeprefix("backlog_") for limit in too_short)
+    return [FullQueue(who=names, backlog=min(int(backlog), LISTEN_BACKLOG), dropped_syns=dropped)]

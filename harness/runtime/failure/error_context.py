@@ -1,14 +1,13 @@
-"""Texts that the errors of all failed runs share: what the run was doing, how far it had come, and
-which faults were injected. This module is pure.
+"""Texts that the errors of all failed runs share: what the run was doing, and how far it had come.
+This module is pure.
 """
 
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.state_machine import Stage
-from emucoll.harness.spec.network_faults import HostFault, LinkFault
-from emucoll.harness.spec.run import RankFault, Spec, format_injection
+from emucoll.harness.spec.run import Spec
 from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE
 
-PEERS: dict[int, int | str | None] = {
+PEER_NAMES: dict[int, int | str | None] = {
     NO_PEER: None,
     PEER_ROOT: "root",
     PEER_STORE: "store",
@@ -16,6 +15,11 @@ PEERS: dict[int, int | str | None] = {
 }
 """The names that errors use for a peer that is not a single rank."""
 _ALL_FORMED = (Stage.RECORDS, Stage.GATHERING, Stage.CLOSING)
+
+
+def worker_index(name: str) -> int:
+    """Return 3 for the process name `worker 3`."""
+    return int(name.removeprefix("worker "))
 
 
 def describe_activity(outcome: Outcome) -> str:
@@ -32,21 +36,8 @@ def describe_activity(outcome: Outcome) -> str:
 
 def describe_progress(spec: Spec, outcome: Outcome) -> str:
     """Return how many ranks had formed and how many had finished, as text."""
-    formed = sum(each.formed for each in outcome.progress.values())
+    formed = sum(progress.formed for progress in outcome.progress.values())
     if outcome.stage in _ALL_FORMED:  # the workers' last reports may be older
         formed = spec.nranks
-    gathered = sum(each.gathered for each in outcome.progress.values())
+    gathered = sum(progress.gathered for progress in outcome.progress.values())
     return f"{formed} of {spec.nranks} ranks had formed, {gathered} were done"
-
-
-def describe_injected_faults(spec: Spec) -> str | None:
-    """Return a text that lists the injected faults of hosts and links and the injected crashes, or
-    None without any. The ranks that suffer from such faults are not named in them.
-    """
-    faults = [
-        format_injection(fault)
-        for fault in spec.inject
-        if isinstance(fault, HostFault | LinkFault)
-        or (isinstance(fault, RankFault) and fault.what == "crash")
-    ]
-    return f"injected: --inject {' --inject '.join(faults)}" if faults else None

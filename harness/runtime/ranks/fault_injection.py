@@ -7,11 +7,13 @@ Neither the ranks nor the collectives' driver know of it.
 import os
 import signal
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import NEXT, Part, Schedule
 from emucoll.errors import UsageError
-from emucoll.harness.spec.run import RankFault, Spec, WorkerKill
+from emucoll.harness.spec.faults import RankCorrupt, RankNeverStart, RankRaise, RankSlow, WorkerKill
+from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Buffer, Channel
 from emucoll.plans.steps import Gather, Plan
 
@@ -30,39 +32,29 @@ class RankFaults:
 
         Raises UsageError for a fault that could never happen.
         """
-        self._faults = [fault for fault in spec.inject if isinstance(fault, RankFault)]
-        self._kinds = {(fault.rank, fault.what) for fault in self._faults}
+        self._never_starting = {fault.rank for fault in spec.faults(RankNeverStart)}
+        self._raising = {fault.rank for fault in spec.faults(RankRaise)}
+        self._factors = {fault.rank: fault.factor for fault in spec.faults(RankSlow)}
         self._flips: dict[int, set[int]] = {}
-        for fault in self._faults:
-            if fault.what == "corrupt" and fault.where is not None:
-                if not plan.gathers:
-                    raise UsageError(f"--inject corrupt={fault.where}: the run has no AllGather")
-                position = flip_position(spec, plan.gathers[-1], fault.where)
-                self._flips.setdefault(fault.rank, set()).add(position)
-        for kill in spec.inject:
-            if isinstance(kill, WorkerKill):
-                _check_kill(kill, spec, plan)
+        for fault in spec.faults(RankCorrupt):
+            if not plan.gathers:
+                raise UsageError(f"--inject corrupt={fault.where}: the run has no AllGather")
+            position = flip_position(spec, plan.gathers[-1], fault.where)
+            self._flips.setdefault(fault.rank, set()).add(position)
+        for kill in spec.faults(WorkerKill):
+            _check_kill(kill, spec, plan)
 
     def never_starts(self, rank: int) -> bool:
         """Return whether this rank never starts."""
-        return (rank, "never-start") in self._kinds
+        return rank in self._never_starting
 
     def raises(self, rank: int) -> bool:
         """Return whether this rank raises when it starts."""
-        return (rank, "raise") in self._kinds
+        return rank in self._raising
 
     def slowdown_factor(self, rank: int) -> float:
-        """Return the factor by which this rank's own work takes longer than usual; 1.0 for most
-        ranks.
-        """
-        return next(
-            (
-                fault.factor or 1.0
-                for fault in self._faults
-                if fault.rank == rank and fault.what == "slow"
-            ),
-            1.0,
-        )
+        """Return the factor by which this rank's own work takes longer than usual."""
+        return self._factors.get(rank, 1.0)
 
     def corrupting_wrapper(self, rank: int) -> Callable[[Channel], Channel] | None:
         """Return a function that wraps a channel so that the rank's bytes are flipped on it; None
@@ -73,16 +65,7 @@ class RankFaults:
         positions = self._flips.get(rank)
         if not positions:
             return None
-        sent = _SentCount()
-
-        def around(channel: Channel) -> Channel:
-            return _CorruptingChannel(channel, positions, sent)
-
-        return around
-
-    def kill_on_receive(self, channel: Channel) -> Channel:
-        """Return a channel that ends this process with SIGKILL when the first bytes arrive."""
-        return _KillingChannel(channel)
+        return partial(_CorruptingChannel, positions=positions, sent=_SentCount())
 
 
 def flip_position(spec: Spec, gather: Gather, where: str) -> int:
@@ -91,29 +74,27 @@ def flip_position(spec: Spec, gather: Gather, where: str) -> int:
     Raises UsageError if there is no such byte.
     """
     schedule = gather.schedule
-    sized = schedule.frames == "sized"
     rounds = gather.rounds(spec.nranks, spec.steps)
     if rounds == 0:
         raise UsageError(f"--inject corrupt={where}: {spec.nranks} rank sends no block")
     if where == "header":
-        if not sized:
+        if schedule.frames != "sized":
             raise UsageError(
                 f"--inject corrupt=header: {schedule.name} sends its blocks bare, without a header"
             )
         return 0
     if gather.record_bytes == 0:
         raise UsageError(f"--inject corrupt={where}: records of 0 bytes have no byte to flip")
-    ends = list(_ends_of_blocks(schedule, spec.nranks, rounds, gather.record_bytes))
-    if where == "forwarded":
-        ends = [(block, end) for block, end in ends if block]
-        if not ends:
-            raise UsageError(
-                f"--inject corrupt=forwarded: no block is forwarded in {rounds} step(s)"
-            )
-    return ends[-1 if where == "last" else 0][1] - 1
+    blocks = _block_ends(schedule, spec.nranks, rounds, gather.record_bytes)
+    # A block that the sender does not own (an offset other than 0) is one that it forwards.
+    ends = [end for owner_offset, end in blocks if owner_offset or where != "forwarded"]
+    if not ends:
+        raise UsageError(f"--inject corrupt={where}: no block is forwarded in {rounds} step(s)")
+    block_end = ends[-1] if where == "last" else ends[0]
+    return block_end - 1
 
 
-def _ends_of_blocks(
+def _block_ends(
     schedule: Schedule, n: int, rounds: int, record_bytes: int
 ) -> Iterator[tuple[int, int]]:
     """Yield every block that a rank sends: the owner of the block, as an offset from the sender (0:
@@ -121,7 +102,7 @@ def _ends_of_blocks(
 
     Only what goes to rank + 1 counts, or what goes to the schedule's peers if it has any.
     """
-    at = 0
+    sent_bytes = 0
     peers = schedule.peers(n)
     for step in range(rounds):
         for exchange in schedule.exchanges(n, step):
@@ -129,11 +110,11 @@ def _ends_of_blocks(
                 if transfer.to != NEXT and not peers:
                     continue
                 if transfer.part is Part.HEADER:
-                    at += HEADER_BYTES
+                    sent_bytes += HEADER_BYTES
                     continue
                 for block in reversed(range(transfer.blocks)):  # the highest goes first
-                    at += record_bytes
-                    yield (transfer.sends + block) % n, at
+                    sent_bytes += record_bytes
+                    yield (transfer.sends + block) % n, sent_bytes
 
 
 def _check_kill(kill: WorkerKill, spec: Spec, plan: Plan) -> None:
@@ -146,10 +127,8 @@ def _check_kill(kill: WorkerKill, spec: Spec, plan: Plan) -> None:
         for gather in plan.gathers
     ):
         return
-    what = plan.name or f"{spec.allgather} with records of {spec.record_bytes} bytes"
-    raise UsageError(
-        f"--inject worker={kill.worker}:kill: no block arrives in {what} of {spec.nranks} ranks"
-    )
+    name = plan.name or f"{spec.allgather} with records of {spec.record_bytes} bytes"
+    raise UsageError(f"--inject {kill}: no block arrives in {name} of {spec.nranks} ranks")
 
 
 class _ForwardingChannel:
@@ -210,24 +189,24 @@ class _CorruptingChannel(_ForwardingChannel):
     def send(self, data: Buffer, messages: int = 1) -> Awaitable[None]:
         start = self._sent.bytes
         self._sent.bytes += len(data)
-        here = [each - start for each in self._positions if start <= each < self._sent.bytes]
-        if here:
-            flipped = bytearray(data)
-            for at in here:
-                flipped[at] ^= 0xFF
-            data = flipped
+        for position in self._positions:
+            if start <= position < self._sent.bytes:
+                data = bytearray(data)
+                data[position - start] ^= 0xFF
         return self._channel.send(data, messages)
 
 
-class _KillingChannel(_ForwardingChannel):
-    """A channel that ends the process when something has arrived."""
+class KillingChannel(_ForwardingChannel):
+    """A channel that ends this process with SIGKILL when the first bytes arrive."""
 
     async def recv(self, n: int) -> bytes:
+        """Wait for `n` bytes, then die."""
         await self._channel.recv(n)
         os.kill(os.getpid(), signal.SIGKILL)
         raise AssertionError("unreachable")
 
     async def recv_some(self, limit: int) -> Buffer:
+        """Wait for any bytes, then die."""
         await self._channel.recv_some(limit)
         os.kill(os.getpid(), signal.SIGKILL)
         raise AssertionError("unreachable")

@@ -44,9 +44,9 @@ _FIRST_BARRIER_TAG = 1 << 28
 """The tag of the first kind's barriers: above those of all ranks, below that of a split."""
 _COLORS = "colors"
 
-PlayGather = Callable[[Rank, Gather, Sequence[int]], Awaitable[None] | None]
-"""Lets a rank take part in an AllGather of these members that sends no block. It returns None if
-the AllGather is to be run.
+VectorizeGather = Callable[[Rank, Gather, Sequence[int]], Awaitable[None] | None]
+"""Lets a rank take part in a vectorized AllGather of these members, which sends no block. It
+returns None if the AllGather is to be run message by message.
 """
 
 
@@ -78,7 +78,7 @@ class _KindState:
     kind: GroupKind
     number: int
     trace: Trace
-    places: dict[int, Membership]
+    memberships: dict[int, Membership]
     calls: Calls
     first_ids: list[int]
     """The index of each group's first unique id among those of all kinds, and of the next."""
@@ -90,16 +90,16 @@ class _KindState:
     )
     """The AllGathers and their members, by the group's number and the phase."""
     kept: list[Channel | Listener] = field(default_factory=list)
-    is_played: bool = False
+    is_vectorized: bool = False
     stages_s: dict[str, tuple[float, float]] = field(default_factory=dict)
     """When the first rank began and the last one ended the calls, and the first use."""
 
     def report(self) -> GroupsUp:
         """Return the results of this kind for the worker's ranks."""
-        named = [
-            Wrong(members[each.rank], members[each.block], each.what, members[each.peer], each.step)
+        named = [  # with the ranks' numbers in the whole job, not in their group
+            Wrong(members[rank], members[block], difference, members[peer], step)
             for collective, members in self.collectives.values()
-            for each in collective.wrong.named
+            for rank, block, difference, peer, step in collective.wrong.named
         ]
         return GroupsUp(
             stages_s=list(self.stages_s.values()),
@@ -109,7 +109,7 @@ class _KindState:
             descriptors=len(self.kept),
             wrong=sum(collective.wrong.count for collective, _ in self.collectives.values()),
             wrong_blocks=named[:_MAX_NAMED_BLOCKS],
-            is_played=self.is_played,
+            is_played=self.is_vectorized,
         )
 
 
@@ -127,22 +127,24 @@ class Groups:
         attempt: int,
     ) -> None:
         """`work` runs a rank's local work. In virtual time `charges` has the time of a call."""
-        self.play: PlayGather | None = None
+        self.vectorize: VectorizeGather | None = None
         self._spec, self._plan, self._groups = resolved.spec, resolved.plan, resolved.groups
         self._hosts = resolved.extent.host_map
-        self._knows_host = self._plan.has_addresses(resolved.extent, self._spec.steps)
+        self._has_barrier = self._plan.has_addresses(resolved.extent, self._spec.steps)
         self._loops = {local.phase: local for local in resolved.local_work}
         self._since_start_s = since_start_s
         self._work, self._engine = work, engine
         self._ids: tuple[UniqueId, ...] = ()
         self._kinds: list[_KindState] = []
-        here, first_ids = range(ranks[0].rank, ranks[-1].rank + 1), [0]
+        local_ranks, first_ids = range(ranks[0].rank, ranks[-1].rank + 1), [0]
         for number, kind in enumerate(self._spec.groups):
             nroots = (self._groups.nroots(kind, size) for size in kind.sizes)
             first_ids = list(accumulate(nroots, initial=first_ids[-1]))
             calls = self._groups.calls(kind, charges.get(phase_of(kind, "calls"), 0.0), attempt)
             trace = ranks[0].trace.within(phase_of(kind, ""))
-            self._kinds.append(_KindState(kind, number, trace, kind.places(here), calls, first_ids))
+            self._kinds.append(
+                _KindState(kind, number, trace, kind.places(local_ranks), calls, first_ids)
+            )
 
     def start(self, ids: tuple[UniqueId, ...]) -> None:
         """Take the unique ids of all groups' roots, kind by kind."""
@@ -150,26 +152,29 @@ class Groups:
 
     async def bring_up(self, rank: Rank, parent: Parent) -> None:
         """Bring up all groups of one rank."""
-        store = await self._store_of(rank, parent.job) if self._groups.is_called else None
-        in_call = self._spec.group_init == "new_group"
-        if store is not None:
+        store = await self._connect_store(rank, parent.job) if self._groups.is_called else None
+        # A communicator is made either within the call of new_group(), or after all calls.
+        is_eager = self._spec.group_init == "new_group"
+        if store is not None:  # the rank makes the calls of new_group()
             for state in self._kinds:
-                own = None
-                if (place := state.places.get(rank.rank)) is not None:
+                own_group = None
+                if (membership := state.memberships.get(rank.rank)) is not None:
                     initialize = partial(self._initialize, rank, parent, state, store)
-                    own = OwnGroup(place.group, len(place.members), initialize if in_call else None)
+                    own_group = OwnGroup(
+                        membership.group, len(membership.members), initialize if is_eager else None
+                    )
                 with self._counted_for(rank, state, "calls"):
-                    await state.calls.make(rank, store, own)
-        if not in_call:
+                    await state.calls.make(rank, store, own_group)
+        if not is_eager:
             for state in self._kinds:
                 with self._counted_for(rank, state, "use"):
                     await self._initialize(rank, parent, state, store)
 
-    async def _store_of(self, rank: Rank, job: Job) -> StoreClient:
-        """Return the rank's connection to the store. A plan without PyTorch has none so far."""
-        for each in rank.kept:
-            if isinstance(each, StoreClient):
-                return each
+    async def _connect_store(self, rank: Rank, job: Job) -> StoreClient:
+        """Return the rank's connection to the store; open one unless PyTorch's start-up has."""
+        for connection in rank.kept:
+            if isinstance(connection, StoreClient):
+                return connection
         with rank.span("groups._store", peer="store"):  # no kind can have this name
             store = await StoreClient.open(rank, job, pytorch_pauses)
         rank.kept = (*rank.kept, store)
@@ -177,7 +182,9 @@ class Groups:
 
     @contextmanager
     def _counted_for(self, rank: Rank, state: _KindState, stage: str) -> Iterator[None]:
-        """Count what the rank does in the block for this kind."""
+        """Attribute the rank's spans and traffic within the block to this kind of group, and extend
+        the time of its `stage`, "calls" or "use".
+        """
         began_s, _ = state.stages_s.setdefault(stage, (self._since_start_s(), 0.0))
         network = Counting(rank.network, state.counters)
         with (
@@ -195,71 +202,78 @@ class Groups:
         """
         kind, formation = state.kind, self._groups.formation
         if (sort := self._loops.get(phase_of(kind, "sort"))) is not None:
+            # ncclCommSplit: all ranks of the parent gather their colors and keys, and sort them.
             colors = Gather(
                 _COLORS, self._plan.gathers[0].schedule, SPLIT_INFO_BYTES, limited=False
             )
-            of_all = Membership(0, rank.rank, range(self._spec.nranks))
-            await self._gather(rank, parent.ring, state, of_all, colors)
+            in_parent = Membership(0, rank.rank, range(self._spec.nranks))
+            await self._gather(rank, parent.ring, state, in_parent, colors)
             await self._work(rank, sort)
-        place = state.places.get(rank.rank)
-        if place is None or not self._groups.has_communicator(kind, len(place.members)):
+        membership = state.memberships.get(rank.rank)
+        if membership is None or not self._groups.has_communicator(kind, len(membership.members)):
             return
-        communicator = self._communicator(state, place, parent.job)
+        communicator = self._communicator(state, membership, parent.job)
         job = communicator.job
-        with rank.member(place.position, place.members, rank.trace, rank.network):
+        with rank.member(membership.position, membership.members, rank.trace, rank.network):
             if store is not None and job.roots:
                 await self._groups.pytorch.learn_ids(rank, store, job, communicator.id_keys)
             if formation is not None:
                 ring = await formation.form(rank, job)
             else:
-                ring = await form_split(rank, job, place.members, parent.p2p, parent.addresses)
+                ring = await form_split(rank, job, membership.members, parent.p2p, parent.addresses)
             with rank.span("listen"):
                 state.kept += (*ring, *(rank.network.listen() for _ in self._plan.listeners))
             for step in communicator.steps:
                 match step:
                     case Gather():
-                        await self._gather(rank, ring, state, place, step)
+                        await self._gather(rank, ring, state, membership, step)
                     case Local():
                         await self._work(rank, self._loops[phase_of(kind, step.phase)])
-                    case Barrier() if self._knows_host:
-                        await self._meet_on_host(rank, parent, state, place, step)
+                    case Barrier() if self._has_barrier:
+                        await self._host_barrier(rank, parent, state, membership, step)
 
     async def _gather(
-        self, rank: Rank, ring: Ring, state: _KindState, place: Membership, gather: Gather
+        self, rank: Rank, ring: Ring, state: _KindState, membership: Membership, gather: Gather
     ) -> None:
         """Run one AllGather on one rank."""
         for channel in (ring.next, ring.prev):
             channel.bound = max(channel.bound, gather.record_bytes)
-        with rank.span(gather.phase, peer=(rank.rank - 1) % len(place.members)):
-            if self.play is not None and (played := self.play(rank, gather, place.members)):
-                state.is_played = True
-                await played
+        with rank.span(gather.phase, peer=(rank.rank - 1) % len(membership.members)):
+            if self.vectorize and (finished := self.vectorize(rank, gather, membership.members)):
+                state.is_vectorized = True
+                await finished
                 return
-            key = place.group, gather.phase
+            key = membership.group, gather.phase
             if key not in state.collectives:
-                state.collectives[key] = self._collective(state, place, gather), place.members
+                state.collectives[key] = (
+                    self._make_collective(state, membership, gather),
+                    membership.members,
+                )
             collective, _ = state.collectives[key]
             await run(rank, {NEXT: ring.next, PREV: ring.prev}, collective, engine=self._engine)
 
-    async def _meet_on_host(
-        self, rank: Rank, parent: Parent, state: _KindState, place: Membership, step: Barrier
+    async def _host_barrier(
+        self, rank: Rank, parent: Parent, state: _KindState, membership: Membership, step: Barrier
     ) -> None:
         """Pass the barrier of the group's ranks on this host. Its connections go to the parent's
         listeners, since the groups' records have no addresses.
         """
-        in_job = place.members[place.position]
-        here = state.communicators[place.group].members_by_host[self._hosts.host_of(in_job)]
+        global_rank = membership.members[membership.position]
+        host = self._hosts.host_of(global_rank)
+        on_host = state.communicators[membership.group].members_by_host[host]
         with (
-            rank.member(in_job, range(self._spec.nranks), rank.trace, rank.network),
+            rank.member(global_rank, range(self._spec.nranks), rank.trace, rank.network),
             rank.span(step.phase),
         ):
             await barrier(
-                rank, parent.p2p, here, parent.addresses, _FIRST_BARRIER_TAG + state.number
+                rank, parent.p2p, on_host, parent.addresses, _FIRST_BARRIER_TAG + state.number
             )
 
-    def _communicator(self, state: _KindState, place: Membership, parent: Job) -> _Communicator:
-        """Return what the members of a group share."""
-        group, members = place.group, place.members
+    def _communicator(
+        self, state: _KindState, membership: Membership, parent: Job
+    ) -> _Communicator:
+        """Return what the members of a group share; the first member to ask creates it."""
+        group, members = membership.group, membership.members
         if group not in state.communicators:
             roots = self._ids[state.first_ids[group] : state.first_ids[group + 1]]
             job = replace(
@@ -277,17 +291,19 @@ class Groups:
             state.communicators[group] = _Communicator(job, keys, steps, by_host)
         return state.communicators[group]
 
-    def _collective(self, state: _KindState, place: Membership, gather: Gather) -> Collective:
+    def _make_collective(
+        self, state: _KindState, membership: Membership, gather: Gather
+    ) -> Collective:
         """Return an AllGather of a split's colors, or of records that are derived from the ranks'
         numbers in the whole job.
         """
-        n = len(place.members)
-        if gather.phase == _COLORS:
+        n = len(membership.members)
+        if gather.phase == _COLORS:  # [::-1]: a table has the highest rank's record first
             rows = split_colors(state.kind, n)[::-1].tobytes()
         else:
             call = _FIRST_CALL_NUMBER + _CALLS_PER_KIND * state.number
             call += self._plan.gathers.index(gather)
-            ranks = np.array(place.members, dtype=np.int64)[::-1]
+            ranks = np.array(membership.members, dtype=np.int64)[::-1]
             rows = derived_records(ranks, self._spec.seed, call, gather.record_bytes).tobytes()
         table = RecordTable(n, gather.record_bytes, bytearray(rows))
         return Collective(gather.schedule, n, gather.rounds(n, self._spec.steps), table)

@@ -1,5 +1,6 @@
-"""Run a plan on the ranks of one worker: front, formation, AllGathers, local work, barrier and
-groups. Each is timed under its own phase, and every record is verified.
+"""Run a plan on the ranks of one worker: the framework's start-up, ring formation (bootstrap),
+AllGathers, local work, barrier and groups. Each is timed under its own phase, and every record is
+verified.
 
 The coroutine `run` is what one rank does. What the worker's ranks share (tables, loops, addresses)
 exists once. This module must not know the controller, nor when ranks are admitted.
@@ -17,23 +18,14 @@ from emucoll.collectives.schedule import NEXT, PREV, Traffic
 from emucoll.collectives.table import RecordTable
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.ranks.allgather_progress import gathered_share
-from emucoll.harness.runtime.ranks.fault_injection import InjectedFault, RankFaults
+from emucoll.harness.runtime.ranks.fault_injection import InjectedFault, KillingChannel, RankFaults
 from emucoll.harness.runtime.ranks.groups import Groups, Parent
 from emucoll.harness.runtime.rpc.messages import Gathered, GroupsUp, Setup
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.net.base import Address, Listener
 from emucoll.net.delay import LateChannel
 from emucoll.p2p import PointToPoint, RingPeers, barrier
-from emucoll.plans.steps import (
-    REST,
-    RING,
-    Barrier,
-    Gather,
-    Local,
-    Step,
-    host_of,
-    under_timers,
-)
+from emucoll.plans.steps import REST, RING, Barrier, Gather, Local, Step, under_timers
 from emucoll.rank import Job, Rank, Ring
 from emucoll.wire.address import ADDRESS_BYTES, pack_address, unpack_address
 from emucoll.wire.nccl import UniqueId
@@ -111,7 +103,7 @@ class Initialization:
         self._faults, self._engine = faults, engine
         self._since_start_s = since_start_s
         self._when_formed = formed
-        self._loops = self._compile()
+        self._loops = self._compile_local_work()
         self._calls: dict[str, GatherCall] = {}
         self._p2p: dict[tuple[int, str], PointToPoint] = {}
         """The point-to-point connections by the rank's slot and the listener's name. There is one
@@ -148,9 +140,9 @@ class Initialization:
 
     # -- what all ranks share
 
-    def _compile(self) -> dict[str, Callable[[int], None]]:
-        """Compile the loops that ranks run themselves. Return them by phase, as functions of the
-        rank.
+    def _compile_local_work(self) -> dict[str, Callable[[int], None]]:
+        """Compile the local work that ranks really run, instead of waiting for a charged time.
+        Return it by phase, as functions of the rank's number.
         """
         extent = self._extent
         return {
@@ -161,9 +153,9 @@ class Initialization:
 
     def published_addresses(self) -> bytes:
         """Return the addresses of all ranks' listeners, 28 bytes each; zeros for external ranks."""
-        nothing = bytes(ADDRESS_BYTES * len(self.plan.published))
+        zeros = bytes(ADDRESS_BYTES * len(self.plan.published))
         return b"".join(
-            b"".join(pack_address(listener.address) for listener in listeners) or nothing
+            b"".join(pack_address(listener.address) for listener in listeners) or zeros
             for listeners in self._listeners
         )
 
@@ -174,16 +166,18 @@ class Initialization:
         holds any. `ranks` is the number of this worker's ranks that take part.
         """
         spec, plan, n = self._spec, self.plan, self._spec.nranks
-        here = range(self._setup.first, self._setup.first + self._setup.count)
+        local_ranks = range(self._setup.first, self._setup.first + self._setup.count)
         for index, gather in enumerate(plan.gathers):
             rounds = gather.rounds(n, spec.steps)
             reach = gather.schedule.reach(n, rounds)
-            table = RecordTable.derived(n, gather.record_bytes, spec.seed, index, here, reach)
-            for listener, at in gather.addresses:
+            table = RecordTable.derived(
+                n, gather.record_bytes, spec.seed, index, local_ranks, reach
+            )
+            for listener, offset in gather.addresses:  # real addresses replace the derived bytes
                 assert addresses is not None, "the controller has everybody's address"
                 columns = np.frombuffer(addresses, dtype=np.uint8)
                 columns = columns.reshape(n, len(plan.published), ADDRESS_BYTES)
-                table.lay_over(columns[:, plan.published.index(listener)], at)
+                table.lay_over(columns[:, plan.published.index(listener)], offset)
             table.unknown.update(spec.external_ranks)
             collective = Collective(gather.schedule, n, rounds, table)
             self._calls[gather.phase] = GatherCall(gather, collective, ranks)
@@ -192,10 +186,8 @@ class Initialization:
         """Return the share of its AllGathers that a rank has done once it has sent `sent_bytes` in
         them.
         """
-        calls = self._calls.values()
-        return gathered_share(
-            sent_bytes, ((each.gather.schedule, each.traffic()) for each in calls)
-        )
+        gathers = ((call.gather.schedule, call.traffic()) for call in self._calls.values())
+        return gathered_share(sent_bytes, gathers)
 
     def gather_results(self, ranks: int) -> list[Gathered]:
         """Return the results of the AllGathers, in the plan's order."""
@@ -204,8 +196,8 @@ class Initialization:
     def first_wrong(self) -> str | None:
         """Return a description of the first wrong block, or None if there was none."""
         for call in self._calls.values():
-            for each in call.collective.wrong.named[:1]:
-                return f"rank {each.rank} got block {each.block} from {each.peer}: {each.what}"
+            for wrong in call.collective.wrong.named:
+                return f"rank {wrong.rank} got block {wrong.block} from {wrong.peer}: {wrong.what}"
         return None
 
     def group_results(self) -> list[GroupsUp]:
@@ -220,12 +212,13 @@ class Initialization:
         Each step is timed under the timer to which NCCL counts it. NCCL's bootstrap timer begins
         with the formation.
         """
-        await self._start_front(rank)
+        await self._start_framework(rank)
         with rank.span(BOOTSTRAP):
             if self._faults.raises(rank.rank):
                 raise InjectedFault(f"injected: rank {rank.rank} raises")
             ring = await self.plan.formation.form(rank, self.job)
             await self._finish_formation(rank, ring)
+            # This loop is repeated below: a shared coroutine would cost every rank another frame.
             for step in self._bootstrap:
                 with self._span(rank, step):
                     await self._start_step(rank, ring, step)
@@ -238,8 +231,8 @@ class Initialization:
                     self._note_step_done(step)
         await self._bring_up_groups(rank, ring)
 
-    async def _start_front(self, rank: Rank) -> None:
-        """Run the plan's front, if it has one."""
+    async def _start_framework(self, rank: Rank) -> None:
+        """Run what the framework, such as PyTorch, does before NCCL's initialization, if any."""
         if self.plan.front is not None:
             with rank.span(self.plan.front.name):
                 await self.plan.front.start(rank, self.job)
@@ -249,8 +242,8 @@ class Initialization:
         if self._spec.groups:
             with rank.span("groups"):
                 p2p = self.plan.p2p
-                ends = self._point_to_point(rank, p2p)
-                parent = Parent(self.job, ring, ends, lambda peer: self._address(p2p, peer))
+                connections = self._point_to_point(rank, p2p)
+                parent = Parent(self.job, ring, connections, lambda peer: self._address(p2p, peer))
                 await self._groups.bring_up(rank, parent)
 
     async def _finish_formation(self, rank: Rank, ring: Ring) -> None:
@@ -264,15 +257,15 @@ class Initialization:
         self._listeners[rank.slot] = (ring.listener,)
         if self.plan.listeners:
             with rank.span("bootstrap.listen"):
-                more = tuple(rank.network.listen() for _ in self.plan.listeners)
-            self._listeners[rank.slot] += more
+                extra_listeners = tuple(rank.network.listen() for _ in self.plan.listeners)
+            self._listeners[rank.slot] += extra_listeners
         self._set_intra_host_delay(rank.rank, ring)
-        if not self._setup.keep_store:
+        if not self._setup.keep_store:  # close what the framework's start-up has left open
             for connection in rank.kept:
                 connection.close()
             rank.kept = ()
         await self._when_formed(rank)
-        for channel in (ring.next, ring.prev):
+        for channel in (ring.next, ring.prev):  # a sender may queue a record without waiting
             channel.bound = max(channel.bound, self._largest_record)
 
     def _set_intra_host_delay(self, rank: int, ring: Ring) -> None:
@@ -281,8 +274,8 @@ class Initialization:
         if spec.intra_host_delay_s is None:
             return
         for channel, peer in ((ring.next, rank + 1), (ring.prev, rank - 1)):
-            same = peer % spec.nranks in host_of(rank, self._extent)
-            if same and isinstance(channel, LateChannel):
+            is_same_host = peer % spec.nranks in self._extent.host_map.beside(rank)
+            if is_same_host and isinstance(channel, LateChannel):
                 channel.delay_s = spec.intra_host_delay_s
 
     def _span(self, rank: Rank, step: Step) -> AbstractContextManager[None]:
@@ -318,9 +311,9 @@ class Initialization:
         """Wait for the other ranks of the same host, if the rank has learned their addresses."""
         if not self._has_barrier:
             return
-        p2p, members = self.plan.p2p, host_of(rank.rank, self._extent)
-        ends = self._point_to_point(rank, p2p)
-        await barrier(rank, ends, members, lambda peer: self._address(p2p, peer))
+        p2p, members = self.plan.p2p, self._extent.host_map.beside(rank.rank)
+        connections = self._point_to_point(rank, p2p)
+        await barrier(rank, connections, members, lambda peer: self._address(p2p, peer))
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Start an AllGather on one rank, with the faults that are injected into it. Return what is
@@ -328,24 +321,24 @@ class Initialization:
         """
         if call.began_s is None:
             call.began_s = self._since_start_s()
-        lines = {NEXT: ring.next, PREV: ring.prev}
+        channels = {NEXT: ring.next, PREV: ring.prev}
         peers: RingPeers | None = None
         is_last = call.gather is self._gathers[-1]
-        flips = self._faults.corrupting_wrapper(rank.rank) if is_last else None
-        if call.gather.schedule.peers(self._spec.nranks):
+        corrupt = self._faults.corrupting_wrapper(rank.rank) if is_last else None
+        if call.gather.schedule.peers(self._spec.nranks):  # it sends beyond the ring's neighbours
             peers = RingPeers(
                 rank.rank,
                 self._spec.nranks,
                 self._point_to_point(rank, RING),
                 lambda peer: self._address(RING, peer),
                 self._gathers.index(call.gather),
-                flips,
+                corrupt,
             )
-        elif flips is not None:
-            lines[NEXT] = flips(ring.next)
+        elif corrupt is not None:
+            channels[NEXT] = corrupt(ring.next)
         if self._setup.kill_at_first_block:
-            lines[PREV] = self._faults.kill_on_receive(ring.prev)
-        return run(rank, lines, call.collective, peers, self._engine)
+            channels[PREV] = KillingChannel(ring.prev)
+        return run(rank, channels, call.collective, peers, self._engine)
 
     async def _run_local_work(self, rank: Rank, local: Local) -> None:
         """Run a rank's own loops, or wait for the time that is charged for them."""
@@ -355,7 +348,7 @@ class Initialization:
                 self._loops[local.phase](rank.rank)
             return
         charged_s *= self._slowdown_factor(rank)
-        wall = rank.trace.wall[rank.trace.phase(local.phase)]
+        wall = rank.trace.wall[rank.trace.phase(local.phase)]  # each rank's seconds in this phase
         before = wall[rank.slot]
         with rank.span(local.phase):
             await rank.clock.sleep(charged_s)
@@ -377,19 +370,19 @@ class Initialization:
         """Return the rank's point-to-point connections on its listener `name`, in the communicator
         of all ranks.
         """
-        ends = self._p2p.get((rank.slot, name))
-        if ends is None:
+        connections = self._p2p.get((rank.slot, name))
+        if connections is None:
             listener = self._listeners[rank.slot][self.plan.published.index(name)]
-            ends = PointToPoint(rank, self.job, listener, self._tagged_apart)
-            self._p2p[rank.slot, name] = ends
-        return ends
+            connections = PointToPoint(rank, self.job, listener, self._tagged_apart)
+            self._p2p[rank.slot, name] = connections
+        return connections
 
     def _address(self, listener: str, rank: int) -> Address:
         """Return the address of a rank's listener, read from the record that an AllGather has
         delivered.
         """
-        book = self.plan.address_book(listener)
+        book = self.plan.address_book(listener)  # which AllGather has it, and where in a record
         assert book is not None, "an AllGather before has brought the addresses"
-        index, at = book
+        index, offset = book
         record = self._calls[self.plan.gathers[index].phase].collective.table.record(rank)
-        return unpack_address(record[at : at + ADDRESS_BYTES])
+        return unpack_address(record[offset : offset + ADDRESS_BYTES])

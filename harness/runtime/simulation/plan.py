@@ -1,22 +1,21 @@
-"""Runs a plan in virtual time. AllGathers of many transfers are *played*: simulated in rounds for
-all ranks at once, instead of event by event.
+"""Runs a plan in virtual time. AllGathers of many transfers are *vectorized*: computed in rounds
+for all ranks at once, instead of event by event.
 
-Ranks that reach a played AllGather park. When the last one has come, the arrival times of all of
-them are passed to the rounds as one vector, and each rank resumes when it would have finished. The
-ranks of a host pass their barrier in the same way, if chance does not make its runs differ (see
+Ranks that reach a vectorized AllGather park. When the last one has come, the arrival times of all
+of them are passed to the rounds as one vector, and each rank resumes when it would have finished.
+The ranks of a host pass their barrier in the same way, unless there is jitter or a fault (see
 `emucoll.harness.runtime.simulation.vectorized_barriers`).
 
-If everything after the formation can be played, ranks park only once, and whole steps are played
-for all of them, one after another. If the user wants nothing but times, the requests that all ranks
-send to a server in front are calculated as well, and so is the formation (see
+If everything after the formation can be vectorized, ranks park only once, and whole steps are
+computed for all of them, one after another. If only times are wanted, the store requests of the
+framework's start-up are computed as well, and so is the formation (see
 `emucoll.harness.runtime.simulation.vectorized_formations`). Everything else is run as a worker runs
 it. This module does not know how a run begins or what is done with its result.
 """
 
 from collections.abc import Awaitable, Coroutine, Sequence
 from itertools import groupby
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -24,14 +23,15 @@ import numpy.typing as npt
 from emucoll.collectives.driver import Collective
 from emucoll.collectives.table import RecordTable
 from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP, GatherCall, Initialization
-from emucoll.harness.runtime.rpc import messages as m
-from emucoll.harness.runtime.simulation.vectorized_barriers import PlayedBarriers
-from emucoll.harness.runtime.simulation.vectorized_formations import play_formation
+from emucoll.harness.runtime.rpc.messages import Setup
+from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
+from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
+from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import LISTEN_BACKLOG, Address
 from emucoll.net.waits import wait_readable
-from emucoll.plans.steps import REST, Barrier, Gather, Local, Step, host_of
+from emucoll.plans.steps import REST, Barrier, Gather, Local, Step
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.naps import Nap, until
@@ -40,32 +40,30 @@ from emucoll.spans import NO_PEER
 from emucoll.trace import Trace
 from emucoll.wire.address import pack_address
 
-if TYPE_CHECKING:
-    from emucoll.harness.runtime.simulation.simulator import VirtualRun
-
 Peers: TypeAlias = npt.NDArray[np.int32]
 """An array of peers: ranks, or constants of `emucoll.spans`."""
 NO_PEERS: Peers = np.array([NO_PEER], dtype=np.int32)
 """The peers of spans in which no rank waits for another one."""
 
 
-class PlayedInitialization(Initialization):
+class VectorizedInitialization(Initialization):
     """The plan of a run in virtual time, with the state that all its ranks share."""
 
-    def __init__(self, run: "VirtualRun", job: Job) -> None:
-        """Prepare the plan, so that ranks can start."""
-        self._run = run
-        self.played_messages = self.played_bytes = 0
+    def __init__(self, cluster: SimulatedCluster, job: Job) -> None:
+        """Decide what is vectorized, and compute what can be known before any rank starts."""
+        spec, setting, world = cluster.spec, cluster.setting, cluster.world
+        self._cluster = cluster
+        self.vectorized_messages = self.vectorized_bytes = 0
         self._parked: dict[str, _ParkedRanks] = {}
         """The ranks that wait at the start of each phase."""
         self._stretches: dict[tuple[int, int, int], list[Stretch]] = {}
-        """What schedules have answered, by the schedule's `id` and the numbers of ranks and rounds.
-        A user's schedule need not be hashable.
+        """A cache of `stretches_of`, by the schedule's `id` and the numbers of ranks and rounds. A
+        user's schedule need not be hashable.
         """
-        setup = m.Setup(
-            spec=run.spec,
+        setup = Setup(
+            spec=spec,
             first=0,
-            count=run.spec.nranks,
+            count=spec.nranks,
             source="",
             window=None,
             magic=job.magic,
@@ -75,43 +73,40 @@ class PlayedInitialization(Initialization):
             folder="",
             keep_store=True,
             attempt=0,
-            charges=run.charges,
+            charges=cluster.charges,
         )
         super().__init__(
-            setup, run.resolved, run.ranks, run.faults, run.loop.time, self._publish_addresses
+            setup,
+            cluster.resolved,
+            cluster.ranks,
+            cluster.faults,
+            cluster.loop.time,
+            self._publish_addresses,
         )
-        self._plays = {
-            gather.phase: is_played(run.spec, run.setting, gather) for gather in self.plan.gathers
+        self._is_vectorized = {
+            gather.phase: is_played(spec, setting, gather) for gather in self._gathers
         }
-        """True for each phase whose AllGather is played."""
-        self.start(job, run.group_ids)
+        self.start(job, cluster.group_ids)
         self._make_tables()
-        if run.resolved.groups.is_whole and not (run.setting.sharing or run.spec.inject):
-            self._groups.play = self._park_in_group
-        self._barriers: PlayedBarriers | None = None
-        world = run.world
-        if any(self._plays.values()) and not (world.jitter or world.links or run.spec.inject):
-            self._barriers = PlayedBarriers(run.loop, world.costs, job, self._tagged_apart)
-        self._at_once = (
-            self._barriers is not None and all(self._plays.values()) and world.path is None
+        if cluster.resolved.groups.is_whole and not (setting.sharing or spec.inject):
+            self._groups.vectorize = self._park_in_group
+        self._barriers: VectorizedBarriers | None = None
+        if any(self._is_vectorized.values()) and not (world.jitter or world.links or spec.inject):
+            self._barriers = VectorizedBarriers(cluster.loop, world.costs, job, self._tagged_apart)
+        self._parks_once = (
+            self._barriers is not None and all(self._is_vectorized.values()) and world.path is None
         )
-        """True if the steps after the formation are played for all ranks at once."""
-        self._first_phase = next(iter(self._plays), "")
-        """The phase that ranks are in while they wait for the last one to form."""
-        in_numbers = (
-            self._at_once
-            and run.setting.times_alone  # the calculations count no messages
-            and run.spec.start_skew is None
-            and run.trace.spans is None
-        )
-        self._front_ends_s = self._play_front(job) if in_numbers else None
-        """The time at which each rank has finished the front, in seconds; None if that is not
-        calculated beforehand.
-        """
-        self.formed_s = self._play_formation(job) if in_numbers else None
-        """The time at which each rank has formed, in seconds; None if that is not calculated
-        beforehand.
-        """
+        """True if all steps after the formation are computed together."""
+        self._bootstrap_begins_s: Times = np.zeros(spec.nranks)
+        self._startup_ends_s: Times | None = None
+        """When each rank has finished the framework's start-up, if that is computed beforehand."""
+        self.formed_s: Times | None = None
+        """When each rank has formed the ring, if that is computed beforehand."""
+        # These computations count no messages, record no spans, and begin at 0 s on every rank.
+        is_plain = setting.times_alone and spec.start_skew is None and cluster.trace.spans is None
+        if self._parks_once and is_plain:
+            self._startup_ends_s = self._compute_startup(job)
+            self.formed_s = self._compute_formation(job)
 
     def _make_tables(self) -> None:
         """Make the tables of records like those of a worker that has all ranks. Addresses are added
@@ -120,8 +115,8 @@ class PlayedInitialization(Initialization):
         spec, n = self._spec, self._spec.nranks
         for index, gather in enumerate(self.plan.gathers):
             rounds, size = gather.rounds(n, spec.steps), gather.record_bytes
-            if self._plays[gather.phase]:
-                table = RecordTable(n, size, bytearray())
+            if self._is_vectorized[gather.phase]:
+                table = RecordTable(n, size, bytearray())  # no block is sent, or verified
             else:
                 table = RecordTable.derived(n, size, spec.seed, index, range(n), (n, n))
             collective = Collective(gather.schedule, n, rounds, table)
@@ -129,111 +124,102 @@ class PlayedInitialization(Initialization):
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
         """Return the coroutine of one rank; see Initialization.run."""
-        return self._run_parking_once(rank) if self._at_once else super().run(rank)
-
-    def play_after(self, formed_s: Times) -> Times:
-        """Play the steps of ranks whose formation was calculated, and return when each has
-        finished. No rank runs.
-        """
-        parked = _ParkedRanks(len(formed_s))
-        parked.starts = formed_s
-        if self._front_ends_s is not None:
-            parked.began = self._front_ends_s
-        return self._play_all(parked)
+        return self._run_parking_once(rank) if self._parks_once else super().run(rank)
 
     async def _run_parking_once(self, rank: Rank) -> None:
         """Run a rank that parks only once, for all steps after its formation."""
-        await self._start_front(rank)
-        phase, now = rank.phase, self._run.loop.time
-        rank.phase, began = rank.trace.phase(BOOTSTRAP), now()
+        await self._start_framework(rank)
+        # The phase is set without a span, because `compute_steps` adds the spans of all ranks.
+        outer_phase, rank.phase = rank.phase, rank.trace.phase(BOOTSTRAP)
+        self._bootstrap_begins_s[rank.slot] = self._cluster.loop.time()
         ring = await self.plan.formation.form(rank, self.job)
         await self._finish_formation(rank, ring)
-        await self._park_after_formation(rank, began)
-        rank.phase, rank.peer = phase, None
+        await self._park_after_formation(rank)
+        rank.phase, rank.peer = outer_phase, None
         await self._bring_up_groups(rank, ring)
 
-    async def _start_front(self, rank: Rank) -> None:
-        """Let the rank go through the front, which is what a framework does before the library's
-        own initialization. If the end of the front was calculated beforehand, the rank only waits
-        until then.
+    async def _start_framework(self, rank: Rank) -> None:
+        """Take the rank through the framework's start-up, which precedes NCCL's initialization. If
+        its end was computed beforehand, the rank only waits until then.
         """
-        if self._front_ends_s is None:
-            await super()._start_front(rank)
+        if self._startup_ends_s is None:
+            await super()._start_framework(rank)
             return
-        through = float(self._front_ends_s[rank.slot])
-        self._run.networks[rank.slot].cpu.free_at = through
-        await until(self._run.loop, through)
+        end_s = float(self._startup_ends_s[rank.slot])
+        self._cluster.networks[rank.slot].cpu.free_at = end_s
+        await until(self._cluster.loop, end_s)
 
-    def _play_front(self, job: Job) -> Times | None:
-        """Calculate when each rank has finished its requests to the server in front, and return
-        these times. Return None if the requests must be simulated one by one.
+    def _compute_startup(self, job: Job) -> Times | None:
+        """Return when each rank has finished the store requests of the framework's start-up, and
+        add their spans to the trace. Return None if they must be simulated event by event.
         """
-        run, front = self._run, self.plan.front
-        if front is None or front.server == self.plan.formation.server:
+        cluster, startup = self._cluster, self.plan.front
+        if startup is None or startup.server == self.plan.formation.server:
             return None
-        requests = front.requests(job)
-        if requests is None:
+        script = startup.requests(job)
+        if script is None:
             return None
-        costs, server = run.world.costs, run.store_network
-        assert server is not None
-        ends = ask_all(
+        requests = script.requests
+        answered_s = ask_all(
             [
                 Ask(request.request_bytes, request.answer_bytes, request.reads)
-                for request in requests.requests
+                for request in requests
             ],
-            requests.told_bytes,
-            requests.awaiting,
-            [rank.slot for rank in run.ranks_in_start_order()],
-            np.array([costs.latency_between(each.host, server.host) for each in run.networks]),
-            costs,
+            script.told_bytes,
+            script.awaiting,
+            [rank.slot for rank in cluster.ranks_in_start_order()],
+            cluster.store_latencies_s(),
+            cluster.world.costs,
             LISTEN_BACKLOG,
         )
-        if ends is None:
+        if answered_s is None:
             return None
-        since = np.zeros(len(run.networks))
-        run.trace.phase(front.name)
-        phases = [request.phase for request in requests.requests]
-        for phase, requests_of_phase in groupby(zip(phases, ends, strict=True), key=itemgetter(0)):
-            *_, (_, until_then) = requests_of_phase
-            _add_spans(run.trace, phase, NO_PEERS, since, until_then)
-            since = until_then
-        _add_spans(run.trace, front.name, NO_PEERS, np.zeros(len(since)), since)
-        return since
+        begins_s = zeros = np.zeros(job.nranks)
+        cluster.trace.phase(startup.name)  # an outer phase is numbered before those within it
+        for phase, indexes in groupby(range(len(requests)), lambda index: requests[index].phase):
+            ends_s = answered_s[max(indexes)]  # a phase ends with the answer to its last request
+            _add_spans(cluster.trace, phase, NO_PEERS, begins_s, ends_s)
+            begins_s = ends_s
+        _add_spans(cluster.trace, startup.name, NO_PEERS, zeros, begins_s)
+        return begins_s
 
-    def _play_formation(self, job: Job) -> Times | None:
-        """Calculate when each rank has formed, and return these times. Return None if the formation
-        must be simulated event by event.
+    def _compute_formation(self, job: Job) -> Times | None:
+        """Return when each rank has formed the ring, and add the formation's spans to the trace.
+        Return None if it must be simulated event by event.
         """
-        since = np.zeros(job.nranks) if self.plan.front is None else self._front_ends_s
-        if since is None or self._spec.groups:  # groups need the ring's connections and listeners
+        times = np.zeros(job.nranks) if self.plan.front is None else self._startup_ends_s
+        if times is None or self._spec.groups:  # groups need the ring's connections and listeners
             return None
-        ends = play_formation(self._run, job, since)
-        if ends is None:
+        phase_ends = compute_formation(self._cluster, job, times)
+        if phase_ends is None:
             return None
-        trace = self._run.trace
-        trace.phase(BOOTSTRAP)
-        for phase, until_then in ends.items():
-            _add_spans(trace, phase, NO_PEERS, since, until_then)
-            since = until_then
+        self._bootstrap_begins_s = times
+        trace = self._cluster.trace
+        trace.phase(BOOTSTRAP)  # an outer phase is numbered before those within it
+        for phase, ends_s in phase_ends.items():
+            _add_spans(trace, phase, NO_PEERS, times, ends_s)
+            times = ends_s
         if self.plan.listeners:
             trace.phase("bootstrap.listen")  # no rank waits for a listener to open
-        return since
+        return times
 
     async def _publish_addresses(self, rank: Rank) -> None:
-        """Publish the addresses of a rank that has formed."""
+        """Write the listeners' addresses of a rank that has formed into the expected records."""
         listeners = self._listeners[rank.slot]
         for gather in self.plan.gathers:
-            if not self._plays[gather.phase]:
+            if not self._is_vectorized[gather.phase]:
                 table = self._calls[gather.phase].collective.table
-                for name, at in gather.addresses:
+                for name, offset in gather.addresses:
                     listener = listeners[self.plan.published.index(name)]
-                    table.put(rank.rank, at, pack_address(listener.address))
-        await self._run.note_formed(rank)
+                    table.put(rank.rank, offset, pack_address(listener.address))
+        self._cluster.note_formed()  # the rank goes on at once, as in NCCL
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Return an awaitable of one AllGather of one rank."""
-        if self._plays[call.gather.phase]:
-            return self._park(rank, call)
+        if self._is_vectorized[call.gather.phase]:
+            if call.began_s is None:
+                call.began_s = self._since_start_s()
+            return self._park_at_gather(call.gather.phase, rank.slot, call.gather)
         return super()._gather(rank, ring, call)
 
     async def _barrier(self, rank: Rank) -> None:
@@ -241,180 +227,178 @@ class PlayedInitialization(Initialization):
         if self._barriers is None or not self._has_barrier:
             await super()._barrier(rank)
             return
-        members = host_of(rank.rank, self._extent)
-        await self._barriers.reach(rank, self._run.networks[rank.slot], members)
+        members = self._extent.host_map.beside(rank.rank)
+        await self._barriers.reach(rank, self._cluster.networks[rank.slot], members)
 
     def _slowdown_factor(self, rank: Rank) -> float:
         """Return the factor by which the rank's CPU is slower than others."""
-        return self._run.networks[rank.slot].cpu.slow
-
-    def _park(self, rank: Rank, call: GatherCall) -> Awaitable[None]:
-        """Park a rank that has reached an AllGather, and play it when the last rank has come."""
-        phase, loop = call.gather.phase, self._run.loop
-        parked = self._parked_at(phase)
-        if call.began_s is None:
-            call.began_s = loop.time()
-        nap = parked.reach(rank.slot, loop.time())
-        if parked.is_complete():
-            del self._parked[phase]
-            self._play(call.gather, parked)
-        return wait_readable(nap)
+        return self._cluster.networks[rank.slot].cpu.slow
 
     def _park_in_group(
         self, rank: Rank, gather: Gather, members: Sequence[int]
     ) -> Awaitable[None] | None:
-        """Park a member at an AllGather of its process group, if that is played (implements
-        `PlayGather`).
+        """Park a member at an AllGather of its process group. Return None if that AllGather is
+        small enough to be simulated event by event.
         """
         rounds = gather.rounds(len(members), self._spec.steps)
-        if self._spec.nranks * rounds <= self._run.setting.played_above:
+        if self._spec.nranks * rounds <= self._cluster.setting.played_above:
             return None
-        key = f"{rank.phase} {members[0]}"
-        parked = self._parked_at(key, members)
-        nap = parked.reach(rank.rank, self._run.loop.time())
+        return self._park_at_gather(f"{rank.phase} {members[0]}", rank.rank, gather, members)
+
+    def _park_at_gather(
+        self, key: str, position: int, gather: Gather, members: Sequence[int] = ()
+    ) -> Awaitable[None]:
+        """Park the rank at `position` among `members` (default: all ranks) at the AllGather that
+        `key` identifies. When the last one has come, the AllGather is computed.
+        """
+        parked = self._parked_at(key, len(members) or self._spec.nranks)
+        nap = parked.add(position, self._cluster.loop.time())
         if parked.is_complete():
             del self._parked[key]
-            self._play(gather, parked, members)
+            self._resume_after_gather(gather, parked, members)
         return wait_readable(nap)
 
-    def _parked_at(self, phase: str, members: Sequence[int] = ()) -> "_ParkedRanks":
-        """Return the ranks that are parked at the start of this phase, of `members` or of all."""
-        parked = self._parked.get(phase)
-        if parked is None:
-            parked = self._parked[phase] = _ParkedRanks(len(members) or self._spec.nranks)
-        return parked
+    def _parked_at(self, key: str, expected: int) -> "_ParkedRanks":
+        """Return the ranks that are parked under `key`, where `expected` ranks will come."""
+        if key not in self._parked:
+            self._parked[key] = _ParkedRanks(expected)
+        return self._parked[key]
 
-    def _play(self, gather: Gather, parked: "_ParkedRanks", members: Sequence[int] = ()) -> None:
-        """Play an AllGather for all parked ranks, and let each go on when it has finished."""
-        run = self._run
-        networks = [run.networks[member] for member in members] or run.networks
-        finish, cpu_s = self._play_rounds(gather, parked.starts, members)
-        now = run.loop.time()
-        path = run.world.path
-        last, last_piece = int(parked.starts.argmax()), None
+    def _resume_after_gather(
+        self, gather: Gather, parked: "_ParkedRanks", members: Sequence[int]
+    ) -> None:
+        """Compute an AllGather of the parked ranks, and schedule each to resume when it has
+        finished. Empty `members` stand for all ranks.
+        """
+        cluster, path = self._cluster, self._cluster.world.path
+        networks = [cluster.networks[member] for member in members] or cluster.networks
+        ends_s, cpu_s = self._compute_rounds(gather, parked.starts, members)
+        # On the critical path, every rank continues from the one that came last.
+        last, last_piece = networks[int(parked.starts.argmax())], None
         if path is not None:
-            network = networks[last]
-            last_piece = path.close(network.number, now, network.cpu.done_s(now))
-        for slot, nap in parked.waiting.items():
-            cpu, ends = networks[slot].cpu, float(finish[slot])
-            cpu.free_at, cpu.busy_s = ends, cpu.busy_s + cpu_s
+            now = cluster.loop.time()
+            last_piece = path.close(last.number, now, last.cpu.done_s(now))
+        for position, nap in parked.waiting.items():
+            network, end_s = networks[position], float(ends_s[position])
+            network.cpu.free_at = end_s
+            network.cpu.busy_s += cpu_s
             if path is not None:
-                did = path.goes_on(last_piece, networks[last].number, ((ends, "steps"),))
-                path.woken(networks[slot].number, did, cpu.busy_s)
-            run.loop.at(ends, Nap.end, nap)
+                piece = path.goes_on(last_piece, last.number, ((end_s, "steps"),))
+                path.woken(network.number, piece, network.cpu.busy_s)
+            cluster.loop.at(end_s, Nap.end, nap)
 
-    def _play_rounds(
+    def _compute_rounds(
         self, gather: Gather, starts: Times, members: Sequence[int] = ()
     ) -> tuple[Times, float]:
         """Return when each rank has finished the AllGather, and how many seconds it keeps each CPU
-        busy. Without `members` it is one of all ranks.
+        busy. `starts` has when each rank begins. Empty `members` stand for all ranks.
         """
-        run, n, costs = self._run, len(starts), self._run.world.costs
-        networks = [run.networks[member] for member in members] or run.networks
+        cluster, n, costs = self._cluster, len(starts), self._cluster.world.costs
+        slowdowns = (cluster.networks[member].cpu.slow for member in members or range(n))
         rounds = gather.rounds(n, self._spec.steps)
         key = id(gather.schedule), n, rounds
         if key not in self._stretches:
             self._stretches[key] = stretches_of(gather.schedule, n, rounds)
-        played = play(
+        result = play(
             gather.schedule,
             rounds,
             gather.record_bytes,
             starts,
             costs,
-            wires(run.setting.hosts[list(members)], costs) if members else run.wiring,
-            run.noise,
-            {slot: each.cpu.slow for slot, each in enumerate(networks) if each.cpu.slow != 1},
-            run.on_rounds,
+            wires(cluster.setting.hosts[list(members)], costs) if members else cluster.wiring,
+            cluster.noise,
+            {slot: factor for slot, factor in enumerate(slowdowns) if factor != 1},
+            cluster.on_rounds,
             self._stretches[key],
         )
-        self.played_messages += played.messages
-        self.played_bytes += played.bytes
+        self.vectorized_messages += result.messages
+        self.vectorized_bytes += result.bytes
         # With few steps a rank may finish before the last one comes: it goes on at that time.
-        finish = np.maximum(played.finish, starts.max())
-        return finish, played.messages / n * (costs.send_s + costs.recv_s)
+        finish = np.maximum(result.finish, starts.max())
+        return finish, result.messages / n * (costs.send_s + costs.recv_s)
 
     # -- all steps at once
 
-    def _park_after_formation(self, rank: Rank, began: float) -> Awaitable[None]:
-        """Park a rank that has formed; it began to do so at `began`. The steps are played when the
-        last rank has come.
-        """
-        rank.phase = rank.trace.phase(self._first_phase)
+    def _park_after_formation(self, rank: Rank) -> Awaitable[None]:
+        """Park a rank that has formed. The steps are computed when the last rank has come."""
+        # If the run hangs now, the rank is reported as it would be in its first AllGather.
+        rank.phase = rank.trace.phase(self._gathers[0].phase)
         rank.peer = (rank.rank - 1) % self._spec.nranks
-        parked, now = self._parked_at(BOOTSTRAP), self._run.loop.time()
-        parked.began[rank.slot] = began
-        nap = parked.reach(rank.slot, now)
+        parked, now = self._parked_at(BOOTSTRAP, self._spec.nranks), self._cluster.loop.time()
+        nap = parked.add(rank.slot, now)
         if parked.is_complete():
             del self._parked[BOOTSTRAP]
             # Not now, while the event loop resumes a rank: a barrier's own world does so, too.
-            self._run.loop.at(now, PlayedInitialization._play_steps, self, parked)
+            self._cluster.loop.at(now, VectorizedInitialization._resume_after_steps, self, parked)
         return wait_readable(nap)
 
-    def _play_steps(self, parked: "_ParkedRanks") -> None:
-        """Play all steps for the parked ranks. An exception ends the run as a failure of the rank
-        that came last.
-        """
-        try:
-            times = self._play_all(parked)
-        except Exception as error:  # the schedule may be the user's own code
-            self._run.rank_failed(self._run.ranks[int(parked.starts.argmax())], error)
-            return
-        for slot, finish in enumerate(times.tolist()):
-            self._run.loop.at(finish, Nap.end, parked.waiting[slot])
+    def _resume_after_steps(self, parked: "_ParkedRanks") -> None:
+        """Compute all steps of the parked ranks, and schedule each to resume when it is done."""
+        if (ends_s := self.compute_steps(parked.starts)) is not None:
+            for slot, end_s in enumerate(ends_s.tolist()):
+                self._cluster.loop.at(end_s, Nap.end, parked.waiting[slot])
 
-    def _play_all(self, parked: "_ParkedRanks") -> Times:
-        """Play everything after the formation, and return when each rank has finished."""
-        trace, times = self._run.trace, self._play_steps_in_order(self._bootstrap, parked.starts)
-        _add_spans(trace, BOOTSTRAP, NO_PEERS, parked.began, times)
-        for timer, steps in self._timers:
-            if timer != REST:
-                trace.phase(timer)  # an outer phase is always numbered before those within it
-            since, times = times, self._play_steps_in_order(steps, times)
-            if timer != REST:
-                _add_spans(trace, timer, NO_PEERS, since, times)
+    def compute_steps(self, formed_s: Times) -> Times | None:
+        """Compute everything after the formation, for ranks that have formed at `formed_s`, and
+        return when each has finished. An exception ends the run as a failure of the rank that came
+        last, and None is returned.
+        """
+        cluster, trace = self._cluster, self._cluster.trace
+        try:
+            times = self._compute_in_order(self._bootstrap, formed_s)
+            _add_spans(trace, BOOTSTRAP, NO_PEERS, self._bootstrap_begins_s, times)
+            for timer, steps in self._timers:
+                if timer != REST:
+                    trace.phase(timer)  # an outer phase is numbered before those within it
+                begins_s, times = times, self._compute_in_order(steps, times)
+                if timer != REST:
+                    _add_spans(trace, timer, NO_PEERS, begins_s, times)
+        except Exception as error:  # the schedule may be the user's own code
+            cluster.rank_failed(cluster.ranks[int(formed_s.argmax())], error)
+            return None
         return times
 
-    def _play_steps_in_order(self, steps: list[Step], times: Times) -> Times:
-        """Play these steps one after another, and return when each rank has finished the last.
+    def _compute_in_order(self, steps: list[Step], times: Times) -> Times:
+        """Compute these steps one after another, and return when each rank has finished the last.
         `times` has when each rank begins.
         """
         for step in steps:
-            since, peers = times, NO_PEERS
+            begins_s, peers = times, NO_PEERS
             match step:
                 case Gather():
-                    times = self._gather_at_once(self._calls[step.phase], since)
-                    peers = np.roll(np.arange(len(since), dtype=np.int32), 1)
+                    times = self._compute_gather(self._calls[step.phase], begins_s)
+                    peers = np.roll(np.arange(len(begins_s), dtype=np.int32), 1)  # rank - 1
                 case Local():
-                    times = since + self._setup.charges[step.phase]
+                    times = begins_s + self._setup.charges[step.phase]
                 case Barrier():
                     if not self._has_barrier:
                         continue
-                    times = self._barrier_at_once(since)
-            _add_spans(self._run.trace, step.phase, peers, since, times)
+                    times = self._compute_barriers(begins_s)
+            _add_spans(self._cluster.trace, step.phase, peers, begins_s, times)
         return times
 
-    def _gather_at_once(self, call: GatherCall, since: Times) -> Times:
-        """Play an AllGather, and return when each rank has finished it. `since` has when each rank
-        begins.
+    def _compute_gather(self, call: GatherCall, begins_s: Times) -> Times:
+        """Compute an AllGather of all ranks, and return when each rank has finished it. `begins_s`
+        has when each rank begins.
         """
-        finish, cpu_s = self._play_rounds(call.gather, since)
-        call.began_s, call.ended_s, call.left = float(since.min()), float(finish.max()), 0
-        for network, free_at in zip(self._run.networks, finish.tolist(), strict=True):
+        finish, cpu_s = self._compute_rounds(call.gather, begins_s)
+        call.began_s, call.ended_s, call.left = float(begins_s.min()), float(finish.max()), 0
+        for network, free_at in zip(self._cluster.networks, finish.tolist(), strict=True):
             network.cpu.free_at = free_at
             network.cpu.busy_s += cpu_s
         return finish
 
-    def _barrier_at_once(self, since: Times) -> Times:
-        """Simulate the barriers of all hosts, and return when each rank has passed its own. `since`
-        has when each rank begins.
+    def _compute_barriers(self, begins_s: Times) -> Times:
+        """Simulate the barriers of all hosts, and return when each rank has passed its own.
+        `begins_s` has when each rank begins.
         """
         assert self._barriers is not None
-        networks, starts = self._run.networks, since.tolist()
+        networks, starts = self._cluster.networks, begins_s.tolist()
         finish: list[float] = []
         while len(finish) < len(starts):
-            members = host_of(len(finish), self._extent)
-            of_host = slice(members.start, members.stop)
-            finish += self._barriers.play(networks[of_host], starts[of_host], starts[of_host])
+            members = self._extent.host_map.beside(len(finish))  # the next host
+            on_host = slice(members.start, members.stop)
+            finish += self._barriers.compute(networks[on_host], starts[on_host], starts[on_host])
         return np.array(finish)
 
     def _address(self, listener: str, rank: int) -> Address:
@@ -423,17 +407,17 @@ class PlayedInitialization(Initialization):
 
 
 class _ParkedRanks:
-    """The ranks that have reached a step which is played for all ranks at once."""
+    """The ranks that have reached a step which is computed for all ranks at once."""
 
     def __init__(self, n: int) -> None:
         """Begin without a rank; `n` is the number of ranks to expect."""
-        self.began, self.starts = np.zeros(n), np.zeros(n)
+        self.starts = np.zeros(n)
         self.waiting: dict[int, Nap] = {}
 
-    def reach(self, slot: int, now: float) -> Nap:
+    def add(self, position: int, now: float) -> Nap:
         """Park a rank, and return the awaitable on which it sleeps."""
-        self.starts[slot] = now
-        nap = self.waiting[slot] = Nap()
+        self.starts[position] = now
+        nap = self.waiting[position] = Nap()
         return nap
 
     def is_complete(self) -> bool:
@@ -451,7 +435,7 @@ def _add_spans(trace: Trace, name: str, peers: Peers, begins: Times, ends: Times
 
 
 def is_played(spec: Spec, setting: Setting, gather: Gather) -> bool:
-    """Return whether this AllGather is played in rounds and not simulated event by event. Rounds
+    """Return whether this AllGather is computed in rounds and not simulated event by event. Rounds
     assume that every rank has a CPU of its own.
     """
     n = spec.nranks

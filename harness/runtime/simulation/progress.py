@@ -37,48 +37,45 @@ class SimulatedProgress:
     ) -> None:
         """Prepare for a run that has not begun yet. `clock` returns real time, in seconds."""
         self._run, self._progress, self._clock = run, progress, clock
-        self._advance = StageTimeLeft()
+        self._time_left = StageTimeLeft()
         self._last_s, self._last_events = clock(), 0
-        self._rounds_to_play = self._rounds_played = 0
+        self._total_rounds = self._done_rounds = 0
         self._to_send_bytes = 0
-        """The bytes that all ranks together send in the AllGathers that are not played in
-        rounds.
-        """
+        """The bytes that all ranks together send in the AllGathers that are not vectorized."""
         self._sent_before: int | None = None
         """The bytes that had been sent before the first AllGather; None until it begins."""
         n, steps = run.spec.nranks, run.spec.steps
         for gather in run.plan.gathers:
             rounds = gather.rounds(n, steps)
             if is_played(run.spec, run.setting, gather):
-                self._rounds_to_play += rounds * gather.schedule.lanes
+                self._total_rounds += rounds * gather.schedule.lanes
             else:
                 traffic = gather.schedule.traffic(n, rounds, gather.record_bytes)
                 self._to_send_bytes += n * traffic.sent_bytes
-        self._rounds_told_s = clock()
+        self._rounds_shown_s = clock()
         self._board = current_board()
         if self._board is not None:
             self._board.begin_run(f"{n:,} ranks, {run.spec.label}", is_simulated=True)
         run.loop.looks_at, run.loop.looks = FIRST_UPDATE_EVENTS, self._on_events
-        run.on_rounds = self._on_rounds_played
+        run.on_rounds = self._on_rounds
 
     def _on_events(self, events: int) -> int:
-        """Update the progress after `events` events, and return after how many events to do so
+        """Update the progress after `events` events, and return the event count at which to do so
         again.
         """
         now = self._clock()
-        since, took_s = events - self._last_events, now - self._last_s
+        interval, took_s = events - self._last_events, now - self._last_s
         self._last_s, self._last_events = now, events
         self._show_progress(now)
-        return events + max(
-            1, int(since * min(MAX_INTERVAL_GROWTH, UPDATE_INTERVAL_S / max(took_s, 1e-6)))
-        )
+        growth = min(MAX_INTERVAL_GROWTH, UPDATE_INTERVAL_S / max(took_s, 1e-6))
+        return events + max(1, int(interval * growth))
 
-    def _on_rounds_played(self, rounds: int) -> None:
-        """Record that `rounds` more rounds have been played, for all ranks at once."""
-        self._rounds_played += rounds
+    def _on_rounds(self, rounds: int) -> None:
+        """Record that `rounds` more rounds of a vectorized AllGather have been computed."""
+        self._done_rounds += rounds
         now = self._clock()
-        if now - self._rounds_told_s >= UPDATE_INTERVAL_S / 2:
-            self._rounds_told_s = now
+        if now - self._rounds_shown_s >= UPDATE_INTERVAL_S / 2:
+            self._rounds_shown_s = now
             self._show_progress(now)
 
     def _show_progress(self, now: float) -> None:
@@ -92,13 +89,13 @@ class SimulatedProgress:
         else:
             gathered = self._gathered_share()
             share = share_with_groups(gathered, run.done, n, bool(run.spec.groups))
-        left_s = self._advance.left_s(stage, share, now)
+        left_s = self._time_left.left_s(stage, share, now)
         self._progress.update(phases, n, stage.value, share, left_s)
         if self._board is not None:
             self._post_vitals(self._board)
 
     def _post_vitals(self, board: Board) -> None:
-        """Post the figures of the ranks and the servers, by the virtual clock."""
+        """Send the counters of ranks and servers to the live page, with the virtual time."""
         run, now_s = self._run, self._run.loop.time()
         messages = sum(network.counters.messages for network in run.networks)
         totals: dict[str, float] = {"ranks formed": run.formed, "messages": messages}
@@ -107,16 +104,16 @@ class SimulatedProgress:
         stores = [] if run.store_network is None else [run.store_network]
         for name, networks in (("root", run.root_networks), ("store", stores)):
             if networks:
-                totals = {"messages": sum(each.counters.messages for each in networks)}
+                totals = {"messages": sum(network.counters.messages for network in networks)}
                 board.post_vitals(name, Vitals(at_s=now_s, totals=totals))
 
     def _gathered_share(self) -> float:
         """Return which share of the AllGathers is done. If some of them are simulated message by
-        message, only the bytes of those count: playing rounds takes almost no time in comparison.
+        message, only the bytes of those count: vectorized rounds take almost no time in comparison.
         """
         if self._to_send_bytes:
             sent = sum(network.counters.bytes_sent for network in self._run.networks)
             if self._sent_before is None:
                 self._sent_before = sent
             return min(1.0, (sent - self._sent_before) / self._to_send_bytes)
-        return self._rounds_played / self._rounds_to_play if self._rounds_to_play else 1.0
+        return self._done_rounds / self._total_rounds if self._total_rounds else 1.0

@@ -10,7 +10,6 @@ import asyncio
 import random
 from collections.abc import Awaitable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from emucoll.net.counters import Counters
@@ -58,21 +57,16 @@ class _RankOutcome(NamedTuple):
     """The largest number of files that the rank opened for the barrier at once."""
 
 
-@dataclass(frozen=True)
-class _WaitingRank:
-    """A rank that has reached the barrier and waits."""
+class _WaitingRank(NamedTuple):
+    """A rank that has reached the barrier and waits. These sort by the rank's number."""
 
-    rank: Rank
+    rank: int
     network: VirtualNetwork
     nap: Nap
     since: float
 
 
-def _by_rank(waiting: _WaitingRank) -> int:
-    return waiting.rank.rank
-
-
-class PlayedBarriers:
+class VectorizedBarriers:
     """The barriers of all hosts of a run."""
 
     def __init__(self, loop: VirtualLoop, costs: Costs, job: Job, tagged_apart: bool) -> None:
@@ -90,58 +84,60 @@ class PlayedBarriers:
         """
         nap = Nap()
         waiting = self._waiting.setdefault(members, [])
-        waiting.append(_WaitingRank(rank, network, nap, self._loop.time()))
+        waiting.append(_WaitingRank(rank.rank, network, nap, self._loop.time()))
         if len(waiting) == len(members):
             del self._waiting[members]
             # Not now, while the event loop resumes a rank: the barrier's own world does so, too.
-            now = self._loop.time()
-            self._loop.at(now, PlayedBarriers._play, self, sorted(waiting, key=_by_rank))
+            self._loop.at(
+                self._loop.time(), VectorizedBarriers._resume_after_barrier, self, sorted(waiting)
+            )
         return wait_readable(nap)
 
-    def _play(self, waiting: list[_WaitingRank]) -> None:
+    def _resume_after_barrier(self, waiting: list[_WaitingRank]) -> None:
         """Simulate the barrier of these ranks, and let each go on when it has passed."""
-        networks = [each.network for each in waiting]
+        networks = [waiter.network for waiter in waiting]
         path = networks[0].world.path
-        last, last_piece = max(waiting, key=lambda each: each.since).network, None
+        # On the critical path, every rank continues from the one that came last.
+        last, last_piece = max(waiting, key=lambda waiter: waiter.since).network, None
+        now = self._loop.time()
         if path is not None:
-            now = self._loop.time()
             last_piece = path.close(last.number, now, last.cpu.done_s(now))
-        since = [each.since for each in waiting]
-        free = [max(each.since, each.network.cpu.free_at) for each in waiting]
-        for each, through in zip(waiting, self.play(networks, since, free), strict=True):
-            network = each.network
-            finish = max(self._loop.time(), through)
+        arrivals = [waiter.since for waiter in waiting]
+        free = [max(waiter.since, waiter.network.cpu.free_at) for waiter in waiting]
+        for waiter, passed_s in zip(waiting, self.compute(networks, arrivals, free), strict=True):
+            finish = max(now, passed_s)
             if path is not None:
-                did = path.goes_on(last_piece, last.number, ((finish, "barrier"),))
-                path.woken(network.number, did, network.cpu.busy_s)
-            self._loop.at(finish, Nap.end, each.nap)
+                piece = path.goes_on(last_piece, last.number, ((finish, "barrier"),))
+                path.woken(waiter.network.number, piece, waiter.network.cpu.busy_s)
+            self._loop.at(finish, Nap.end, waiter.nap)
 
-    def play(
+    def compute(
         self, networks: Sequence[VirtualNetwork], since: Sequence[float], free: Sequence[float]
     ) -> list[float]:
         """Return when each rank of a host has passed the barrier, in virtual time. The ranks reach
         it at `since`, and their CPUs are free at `free`. The work that it costs them is added to
         their counters.
         """
+        # With times relative to the first arrival, most hosts are the same case: simulate it once.
         first = min(since)
         hosts = tuple(network.host for network in networks)
         case = _BarrierInput(
-            tuple(round(each - first, _ROUNDING_DIGITS) for each in since),
-            tuple(round(each - first, _ROUNDING_DIGITS) for each in free),
+            tuple(round(time - first, _ROUNDING_DIGITS) for time in since),
+            tuple(round(time - first, _ROUNDING_DIGITS) for time in free),
             hosts if len(set(hosts)) > 1 else (0,) * len(hosts),
         )
-        ends = self._known.get(case)
-        if ends is None:
+        outcomes = self._known.get(case)
+        if outcomes is None:
             with ThreadPoolExecutor(1) as executor:  # an event loop cannot run within another
-                ends = self._known[case] = executor.submit(self._run, case).result()
-        for network, end in zip(networks, ends, strict=True):
-            network.cpu.free_at = first + end.free_s
-            network.cpu.busy_s += end.busy_s
-            network.counters.add(end.counters)
+                outcomes = self._known[case] = executor.submit(self._run, case).result()
+        for network, outcome in zip(networks, outcomes, strict=True):
+            network.cpu.free_at = first + outcome.free_s
+            network.cpu.busy_s += outcome.busy_s
+            network.counters.add(outcome.counters)
             network.peak_descriptors = max(
-                network.peak_descriptors, network.held_descriptors + end.descriptors
+                network.peak_descriptors, network.held_descriptors + outcome.descriptors
             )
-        return [first + end.finish_s for end in ends]
+        return [first + outcome.finish_s for outcome in outcomes]
 
     def _run(self, case: _BarrierInput) -> list[_RankOutcome]:
         """Simulate one case in a virtual world of its own."""
@@ -154,19 +150,19 @@ class PlayedBarriers:
         each.
         """
         world, count = VirtualWorld(loop, self._costs), len(case.starts)
-        trace, numbers = Trace(count, loop.time), random.Random(0)
+        trace, rng = Trace(count, loop.time), random.Random(0)
         networks = [world.network(host, Serial()) for host in case.hosts]
         listeners = [network.listen() for network in networks]
         for network, free_at in zip(networks, case.free, strict=True):
             network.cpu.free_at, network.cpu.busy_s = free_at, 0.0
 
-        async def go(number: int) -> _RankOutcome:
+        async def pass_barrier(number: int) -> _RankOutcome:
             network = networks[number]
-            rank = Rank(number, number, network, world.clock, trace, numbers)
-            ends = PointToPoint(rank, self._job, listeners[number], self._tagged_apart)
+            rank = Rank(number, number, network, world.clock, trace, rng)
+            p2p = PointToPoint(rank, self._job, listeners[number], self._tagged_apart)
             await world.clock.sleep(case.starts[number])
-            await barrier(rank, ends, range(count), lambda peer: listeners[peer].address)
-            cpu, more = network.cpu, network.peak_descriptors - 1
-            return _RankOutcome(loop.time(), cpu.free_at, cpu.busy_s, network.counters, more)
+            await barrier(rank, p2p, range(count), lambda peer: listeners[peer].address)
+            cpu, opened = network.cpu, network.peak_descriptors - 1  # without the listener
+            return _RankOutcome(loop.time(), cpu.free_at, cpu.busy_s, network.counters, opened)
 
-        return await asyncio.gather(*(go(number) for number in range(count)))
+        return await asyncio.gather(*(pass_barrier(number) for number in range(count)))

@@ -1,5 +1,4 @@
-"""Plays emucoll's own formations in numbers: when each rank ends each phase, without a coroutine, a
-connection or a byte.
+"""Computes the phase times of the built-in ring formations (bootstraps) without running the ranks.
 
 The times equal those of the formation's own code in virtual time to the last digit, which is why
 costs are added one at a time and in the order of `emucoll.sim.network`. Where that cannot be
@@ -7,13 +6,14 @@ promised, there is no result. The caller sees to it that each rank has a CPU of 
 there is no jitter and no fault.
 """
 
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 
 from emucoll.collectives.schedule import PREV
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot, NcclRoot222
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
+from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.net.base import LISTEN_BACKLOG
 from emucoll.rank import Job
 from emucoll.sim.check_ins import Newcomer, check_in_all
@@ -24,53 +24,53 @@ from emucoll.wire import tcpstore
 from emucoll.wire.address import ADDRESS_BYTES
 from emucoll.wire.nccl import HELLO_BYTES, root_ranks
 
-if TYPE_CHECKING:
-    from emucoll.harness.runtime.simulation.simulator import VirtualRun
-
 PhaseEnds: TypeAlias = dict[str, Times]
 """The time at which each rank ends each phase. A phase begins when the one before it ends."""
 
 MIN_STORE_RANKS = 2048
-"""The fewest ranks whose store is played in numbers. That needs compiled code, and fewer ranks have
+"""The fewest ranks whose store is vectorized. That needs compiled code, and fewer ranks have
 formed event by event long before it is compiled.
 """
 _MIN_WINDOW_BYTES = 4096
 """A window in which no message of a formation waits for room or is read in parts."""
 
 
-def play_formation(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | None:
-    """Return the phases of ranks that begin to form at `starts`, or None if the formation must be
-    simulated event by event.
+def compute_formation(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+    """Return when each rank ends each phase of the formation, which it begins at `starts`. Return
+    None if the formation must be simulated event by event.
     """
-    costs = run.world.costs
+    costs = cluster.world.costs
     # What costs nothing is no event, and so happens in another order.
     is_any_free = 0 in (costs.send_s, costs.recv_s, costs.accept_s, costs.store_read_s)
     if is_any_free or costs.window_bytes < _MIN_WINDOW_BYTES or job.nranks < 2:
         return None
-    ends = _find_successors(run, job, starts)
+    ends = _find_successors(cluster, job, starts)
     if ends is None:
         return None
-    *_, found = ends.values()
-    connected, accepted = _connect_ring(found, run.wiring(PREV), costs)
+    *_, successor_known = ends.values()
+    connected, accepted = _connect_ring(successor_known, cluster.wiring(PREV), costs)
     if accepted.max() >= min(job.handshake_s, job.deadline_s):  # a wait may have timed out
         return None
     return {**ends, "bootstrap.connect": connected, "bootstrap.accept": accepted}
 
 
-def _find_successors(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | None:
-    """Return the phases in which ranks learn their successors' addresses, if they can be played."""
-    kind = type(run.plan.formation)  # a subclass may do anything
-    if kind is TcpStoreRing and job.nranks >= MIN_STORE_RANKS and not starts.any():
-        return _ask_store(run, job)
-    if kind in (NcclRoot, NcclMultiRoot, NcclRoot222):
-        return _ask_roots(run, job, starts)
+def _find_successors(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+    """Return the ends of the phases in which ranks learn their successors' addresses; None if they
+    cannot be computed for this formation.
+    """
+    formation_type = type(cluster.plan.formation)  # a subclass may do anything
+    if formation_type is TcpStoreRing and job.nranks >= MIN_STORE_RANKS and not starts.any():
+        return _compute_store_exchange(cluster, job)
+    if formation_type in (NcclRoot, NcclMultiRoot, NcclRoot222):
+        return _compute_root_check_ins(cluster, job, starts)
     return None
 
 
-def _ask_store(run: "VirtualRun", job: Job) -> PhaseEnds | None:
-    """Play what `TcpStoreRing.form` asks of the store, for ranks that all begin at 0 s."""
-    costs, store = run.world.costs, run.store_network
-    assert store is not None
+def _compute_store_exchange(cluster: SimulatedCluster, job: Job) -> PhaseEnds | None:
+    """Compute the store requests of `TcpStoreRing.form`, for ranks that all begin at 0 s: greet the
+    store, set the rank's own address (unanswered), wait for the next rank's key, and get it.
+    """
+    costs = cluster.world.costs
     keys = [address_key(job.comm, rank) for rank in range(job.nranks)]
     next_keys, address = keys[1:] + keys[:1], bytes(ADDRESS_BYTES)
     value_bytes = tcpstore.LENGTH_BYTES + ADDRESS_BYTES
@@ -82,8 +82,8 @@ def _ask_store(run: "VirtualRun", job: Job) -> PhaseEnds | None:
         ],
         told={rank: len(tcpstore.set_request(key, address)) for rank, key in enumerate(keys)},
         awaiting=1,
-        order=[rank.slot for rank in run.ranks_in_start_order()],
-        latency_s=np.array([costs.latency_between(each.host, store.host) for each in run.networks]),
+        order=[rank.slot for rank in cluster.ranks_in_start_order()],
+        latency_s=cluster.store_latencies_s(),
         costs=costs,
         backlog=LISTEN_BACKLOG,
         awaits_next=True,
@@ -91,19 +91,19 @@ def _ask_store(run: "VirtualRun", job: Job) -> PhaseEnds | None:
     )
     if answered is None:
         return None
-    greeted, _, found = answered
+    greeted, _, successor_known = answered
     return {
         "bootstrap.create_store": greeted,
         "bootstrap.create": greeted,
         "bootstrap.set_key": greeted,
-        "bootstrap.get_key": found,
+        "bootstrap.get_key": successor_known,
     }
 
 
-def _ask_roots(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | None:
-    """Play `NcclRoot.form` until each rank has its root's answer."""
-    formation, nroots = run.plan.formation, len(job.roots)
-    if formation.check_in.collects and nroots > 1:  # such roots refuse their ranks
+def _compute_root_check_ins(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+    """Compute `NcclRoot.form` until each rank has its root's answer; None if that is impossible."""
+    formation, nroots = cluster.plan.formation, len(job.roots)
+    if formation.check_in.collects and nroots > 1:  # such roots reject their ranks
         return None
     staggers_s = [
         formation.stagger_s(local_id, owned, job.uid_stagger_threshold, job.uid_stagger_rate)
@@ -111,31 +111,32 @@ def _ask_roots(run: "VirtualRun", job: Job, starts: Times) -> PhaseEnds | None:
         for local_id in range(owned)
     ]
     times = check_in_all(
-        list(map(Newcomer, run.setting.hosts.tolist(), starts.tolist(), staggers_s)),
-        [rank.slot for rank in run.ranks_in_start_order()],
-        [network.host for network in run.root_networks],
+        list(map(Newcomer, cluster.setting.hosts.tolist(), starts.tolist(), staggers_s)),
+        [rank.slot for rank in cluster.ranks_in_start_order()],
+        [network.host for network in cluster.root_networks],
         formation.check_in,
-        run.world.costs,
+        cluster.world.costs,
         LISTEN_BACKLOG,
     )
     if times is None:
         return None
-    checked_in, found = times
+    checked_in, successor_known = times
     return {
         "bootstrap.create": starts,
         "bootstrap.delay": starts + np.array(staggers_s),
         "bootstrap.send": checked_in,
-        "bootstrap.recv": found,
+        "bootstrap.recv": successor_known,
     }
 
 
-def _connect_ring(found: Times, latency_s: Times, costs: Costs) -> tuple[Times, Times]:
+def _connect_ring(successor_known: Times, latency_s: Times, costs: Costs) -> tuple[Times, Times]:
     """Return when each rank has connected to its successor, and when it has read its predecessor's
-    hello. It has the successor's address at `found`, and is `latency_s` away from it.
+    hello. It has the successor's address at `successor_known`, and is `latency_s` from it.
     """
     handshake_s = latency_s if costs.handshake_latency_s is None else costs.handshake_latency_s
-    connected = found + costs.connect_s + handshake_s + handshake_s
+    connected = successor_known + costs.connect_s + handshake_s + handshake_s  # SYN, then SYN-ACK
     written = connected + costs.send_s
     hello_arrives = written + costs.byte_s * HELLO_BYTES + latency_s
+    # np.roll(times, 1) gives each rank the time of its predecessor.
     accepted = np.maximum(written, np.roll(connected + handshake_s, 1)) + costs.accept_s
     return connected, np.maximum(accepted, np.roll(hello_arrives, 1)) + costs.recv_s

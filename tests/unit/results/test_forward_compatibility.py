@@ -18,7 +18,10 @@ from emucoll.harness.scaling.compare.operands import Pair, classify_operands
 from emucoll.harness.scaling.compare.runs import compare_runs
 from emucoll.harness.scaling.profile.schema import Finding, ProfileResult
 from emucoll.harness.scaling.sweep.store import INDEX_FILE, RunLibrary
-from emucoll.harness.spec.run import RankFault, Spec
+from emucoll.harness.spec.faults import (
+    RankRaise,
+)
+from emucoll.harness.spec.run import Spec
 from tests.unit.report.text.results import whole_run
 
 
@@ -62,7 +65,7 @@ def test_known_values_beside_an_unknown_one_are_kept() -> None:
     faults = [{"target": "switch"}, {"target": "rank", "rank": 3, "what": "raise"}]
     result = from_json(written(spec__inject=faults))
     assert result.spec is not None
-    assert result.spec.inject == (RankFault(rank=3, what="raise"),)
+    assert result.spec.inject == (RankRaise(rank=3),)
 
 
 def test_a_repeated_unknown_value_is_reported_once() -> None:

@@ -7,26 +7,27 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.run import (
+from emucoll.harness.spec.faults import (
     Injection,
-    RankFault,
+    RankCorrupt,
+    RankNeverStart,
+    RankRaise,
+    RankSlow,
     ServerKill,
-    Spec,
     WorkerKill,
-    check,
-    format_injection,
     parse_injection,
 )
+from emucoll.harness.spec.run import Spec, check
 
 INJECTIONS: list[tuple[str, Injection]] = [
-    ("rank=7:never-start", RankFault(rank=7, what="never-start")),
-    ("rank=7:raise", RankFault(rank=7, what="raise")),
-    ("rank=7:slow=10", RankFault(rank=7, what="slow", factor=10.0)),
-    ("rank=0:slow=1.5", RankFault(rank=0, what="slow", factor=1.5)),
-    ("rank=7:corrupt=header", RankFault(rank=7, what="corrupt", where="header")),
-    ("rank=7:corrupt=first", RankFault(rank=7, what="corrupt", where="first")),
-    ("rank=7:corrupt=last", RankFault(rank=7, what="corrupt", where="last")),
-    ("rank=98303:corrupt=forwarded", RankFault(rank=98303, what="corrupt", where="forwarded")),
+    ("rank=7:never-start", RankNeverStart(rank=7)),
+    ("rank=7:raise", RankRaise(rank=7)),
+    ("rank=7:slow=10", RankSlow(rank=7, factor=10.0)),
+    ("rank=0:slow=1.5", RankSlow(rank=0, factor=1.5)),
+    ("rank=7:corrupt=header", RankCorrupt(rank=7, where="header")),
+    ("rank=7:corrupt=first", RankCorrupt(rank=7, where="first")),
+    ("rank=7:corrupt=last", RankCorrupt(rank=7, where="last")),
+    ("rank=98303:corrupt=forwarded", RankCorrupt(rank=98303, where="forwarded")),
     ("root:kill", ServerKill(server="root")),
     ("store:kill", ServerKill(server="store")),
     ("worker=1:kill", WorkerKill(worker=1)),
@@ -38,18 +39,18 @@ def test_each_text_of_the_contract_is_an_injection_and_is_written_back(
     text: str, injection: Injection
 ) -> None:
     assert parse_injection(text) == injection
-    assert format_injection(injection) == text
+    assert str(injection) == text
 
 
 @given(
     st.builds(
-        lambda rank, factor: RankFault(rank=rank, what="slow", factor=round(factor, 6)),
+        lambda rank, factor: RankSlow(rank=rank, factor=round(factor, 6)),
         st.integers(0, 10**8),
         st.floats(1.01, 10**6),
     )
 )
-def test_any_factor_survives_being_written(injection: RankFault) -> None:
-    assert parse_injection(format_injection(injection)) == injection
+def test_any_factor_survives_being_written(injection: RankSlow) -> None:
+    assert parse_injection(str(injection)) == injection
 
 
 @pytest.mark.parametrize(
@@ -76,7 +77,7 @@ def test_a_wrong_text_names_the_nearest_right_one(text: str, near: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "7", "\n", "x" * 5000])
-def test_rubbish_is_refused_with_something_that_would_do(text: str) -> None:
+def test_rubbish_is_rejected_with_a_valid_example(text: str) -> None:
     with pytest.raises(UsageError, match="did you mean"):
         parse_injection(text)
 
@@ -87,7 +88,7 @@ def test_a_factor_that_slows_nothing_or_everything_is_refused(factor: str) -> No
         parse_injection(f"rank=7:slow={factor}")
 
 
-def test_a_spec_travels_whole() -> None:
+def test_a_spec_survives_json_and_msgpack() -> None:
     spec = Spec(nranks=8, inject=tuple(injection for _, injection in INJECTIONS), steps=3, out="o")
     for codec in (msgspec.json, msgspec.msgpack):
         assert codec.decode(codec.encode(spec), type=Spec) == spec
@@ -108,11 +109,11 @@ def test_a_spec_is_a_value() -> None:
         {"workers": 8, "start_window": 3, "steps": 1, "seed": 0},
         {"root": "libnccl"},
         {"root": "libnccl:lib/libnccl.so.2"},
-        {"inject": (RankFault(rank=7, what="raise"), WorkerKill(worker=7))},
+        {"inject": (RankRaise(rank=7), WorkerKill(worker=7))},
         {"out": "Ergebnis/ä"},
     ],
 )
-def test_what_could_run_passes(good: dict[str, object]) -> None:
+def test_a_valid_spec_passes(good: dict[str, object]) -> None:
     check(Spec(**{"nranks": 8, **good}))  # type: ignore[arg-type]
 
 
@@ -147,19 +148,17 @@ def test_what_could_run_passes(good: dict[str, object]) -> None:
         ({"external_ranks": tuple(range(8))}, "all 8 ranks are external"),
         ({"external_ranks": (3,), "restarts": 1}, "--external-ranks and --restarts"),
         (
-            {"external_ranks": (3,), "inject": (RankFault(rank=3, what="raise"),)},
+            {"external_ranks": (3,), "inject": (RankRaise(rank=3),)},
             "rank 3 is external: expected a rank that runs here",
         ),
         ({"out": "\udcff"}, "--out '\\udcff': expected a path in UTF-8"),
         ({"out": "a\0b"}, "--out 'a\\x00b'"),
         ({"root": "libnccl:\udcff"}, "--root"),
-        ({"inject": (RankFault(rank=8, what="raise"),)}, "no rank 8, expected 0 to 7"),
+        ({"inject": (RankRaise(rank=8),)}, "no rank 8, expected 0 to 7"),
         ({"inject": (WorkerKill(worker=2),), "workers": 2}, "no worker 2, expected 0 to 1"),
     ],
 )
-def test_what_cannot_be_is_refused_in_the_words_of_the_command_line(
-    bad: dict[str, object], text: str
-) -> None:
+def test_an_invalid_spec_is_rejected_with_its_flag(bad: dict[str, object], text: str) -> None:
     with pytest.raises(UsageError) as caught:
         check(Spec(**{"nranks": 8, **bad}))  # type: ignore[arg-type]
     assert text in str(caught.value)
@@ -172,7 +171,7 @@ def imported_by(module: str) -> set[str]:
     return set(done.stdout.split())
 
 
-def test_a_spec_costs_a_worker_little() -> None:
+def test_a_spec_imports_no_heavy_package() -> None:
     third_party = imported_by("emucoll.harness.spec.run") - set(sys.stdlib_module_names)
     assert third_party & {"click", "rich", "numpy", "zmq", "psutil", "scipy"} == set()
     assert "msgspec" in third_party

@@ -1,13 +1,17 @@
-"""What a run that has not come to its end says of who holds it up."""
+"""The rules that explain a hang, and whom each blames."""
 
 from array import array
 
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.runtime.failure.hang_analysis import explain_delay
+from emucoll.harness.runtime.failure.hang_analysis import Hang, explain_by_waits
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.rpc import messages as m
 from emucoll.harness.runtime.state_machine import DeadlineMissed, Stage
-from emucoll.harness.spec.run import RankFault, Spec
+from emucoll.harness.spec.faults import (
+    RankNeverStart,
+    RankSlow,
+)
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import LateRanks
 from emucoll.spans import NO_PEER, PEER_ALL
 
@@ -32,21 +36,21 @@ def explained(
         phases=array("H", (names.index(phase) for phase, _ in waits)).tobytes(),
         peers=array("q", (peer for _, peer in waits)).tobytes(),
     )
-    stage, told = Stage.FORMING, {}
+    stage, progress = Stage.FORMING, {}
     if share is not None:
         stage = Stage.GATHERING
-        told["worker 0"] = m.Progress(
+        progress["worker 0"] = m.Progress(
             phases={}, checked_in=0, formed=len(waits), gathered=0, share=share
         )
     outcome = Outcome(
         stage=stage,
         trouble=DeadlineMissed(stage),
-        progress=told,
+        progress=progress,
         waiting={"worker 0": dump},
         held_up=held_up,
         pids=pids or {"worker 0": 1},
     )
-    return explain_delay(spec, outcome)
+    return explain_by_waits(Hang(spec, outcome))
 
 
 CIRCLE = [(WAITS, PEER_ALL), (RECEIVES, 2), (ACCEPTS, 1), (WAITS, PEER_ALL)]
@@ -91,7 +95,7 @@ def test_nobody_holds_up_a_ring_that_only_needs_more_time() -> None:
     error = explained(Spec(nranks=8, deadline_s=5.0), waits, share=0.14)
     assert error.what == "the deadline of 5 s passed while the AllGather was running: 14% was done"
     assert (error.rank, error.cause) == (None, "too little time")
-    slow = Spec(nranks=8, inject=(RankFault(rank=3, what="slow", factor=9.0),))
+    slow = Spec(nranks=8, inject=(RankSlow(rank=3, factor=9.0),))
     assert explained(slow, waits, share=0.14).cause != "too little time"
     assert explained(Spec(nranks=8), waits, share=0.0).rank == 0  # nothing moved at all
 
@@ -100,7 +104,7 @@ def test_all_that_are_missing_are_named() -> None:
     waits = [(WAITS, PEER_ALL)] * 24
     waits[1], waits[10] = (RECEIVES, 2), (ACCEPTS, 9)
     waits[2:10] = [(NEVER, NO_PEER)] * 8
-    faults = tuple(RankFault(rank=rank, what="never-start") for rank in range(2, 10))
+    faults = tuple(RankNeverStart(rank=rank) for rank in range(2, 10))
     error = explained(Spec(nranks=24, inject=faults), waits)
     assert error.what.endswith(": ranks 2 to 9 never came")
     assert (error.rank, error.ranks) == (2, list(range(2, 10)))
@@ -112,7 +116,7 @@ def test_a_host_whose_ranks_are_all_late_is_named_beside_others_that_never_came(
     waits = [(WAITS, PEER_ALL)] * 24
     waits[8:16], waits[20] = [(LATE, NO_PEER)] * 8, (NEVER, NO_PEER)
     skew = LateRanks(late_s=dict.fromkeys(range(8, 16), 900.0))
-    spec = Spec(nranks=24, start_skew=skew, inject=(RankFault(rank=20, what="never-start"),))
+    spec = Spec(nranks=24, start_skew=skew, inject=(RankNeverStart(rank=20),))
     error = explained(spec, waits)
     assert "host 1 (ranks 8 to 15) had not started yet, and rank 20 never came" in error.what
     assert error.cause == "injected: --inject rank=20:never-start; --start-skew makes ranks late"
@@ -123,3 +127,10 @@ def test_a_worker_that_does_not_answer_is_named_with_its_ranks() -> None:
     error = explained(spec, [(WAITS, PEER_ALL)] * 8, pids={"worker 0": 1, "worker 1": 2})
     assert error.what.endswith(": worker 1 does not answer: host 1 (ranks 8 to 15)")
     assert (error.rank, error.worker) == (8, 1)
+
+
+def test_a_circle_of_100_000_ranks_is_explained_in_linear_time() -> None:
+    """Following the circle once took quadratic time: minutes, after the deadline had passed."""
+    n = 100_000
+    error = explained(Spec(nranks=n), [("bootstrap.ring", (rank - 1) % n) for rank in range(n)])
+    assert f"{n} ranks wait in a circle: 0 → 99999 → " in (error.evidence or "")

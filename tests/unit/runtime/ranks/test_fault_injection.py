@@ -9,8 +9,16 @@ import pytest
 from emucoll.collectives.rings import RING, RING_PIPELINED, Ring
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.ranks.fault_injection import RankFaults, flip_position
+from emucoll.harness.spec.faults import (
+    RankCorrupt,
+    RankNeverStart,
+    RankRaise,
+    RankSlow,
+    ServerKill,
+    WorkerKill,
+)
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.run import RankFault, ServerKill, Spec, WorkerKill
+from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Channel
 from tests.unit.collectives.pipes import Pipe, gather
 
@@ -70,7 +78,7 @@ def test_the_last_of_the_first_steps(schedule: Ring) -> None:
 def test_where_there_is_nothing_to_flip(broken: Spec, where: Where, text: str) -> None:
     with pytest.raises(UsageError, match=text):
         flipped_at(broken, where)
-    fault = RankFault(rank=0, what="corrupt", where=where)
+    fault = RankCorrupt(rank=0, where=where)
     with pytest.raises(UsageError, match=text):
         faults_of(msgspec.structs.replace(broken, inject=(fault,)))
 
@@ -92,11 +100,11 @@ CORRUPTIONS: list[tuple[Ring, Where, int, int]] = [
 
 @pytest.mark.parametrize(("schedule", "where", "count", "block"), CORRUPTIONS)
 @pytest.mark.parametrize("cut", [1, 7, 1000])
-def test_it_is_found_at_every_rank_that_it_reaches(
+def test_a_flipped_byte_is_found_at_every_rank_that_it_reaches(
     schedule: Ring, where: Where, count: int, block: int, cut: int
 ) -> None:
     """Rank 2 of 5: its first block is 2, the first it forwards 1, its last 2 - 3 = 4 mod 5."""
-    fault = RankFault(rank=2, what="corrupt", where=where)
+    fault = RankCorrupt(rank=2, where=where)
     faulty = Spec(nranks=5, allgather=schedule.name, record_bytes=10, inject=(fault,))
     faults = faults_of(faulty)
 
@@ -116,10 +124,10 @@ def test_it_is_found_at_every_rank_that_it_reaches(
 
 def test_only_the_named_ranks_are_harmed() -> None:
     inject = (
-        RankFault(rank=1, what="never-start"),
-        RankFault(rank=2, what="raise"),
-        RankFault(rank=3, what="slow", factor=4.0),
-        RankFault(rank=4, what="corrupt", where="first"),
+        RankNeverStart(rank=1),
+        RankRaise(rank=2),
+        RankSlow(rank=3, factor=4.0),
+        RankCorrupt(rank=4, where="first"),
         WorkerKill(worker=0),
         ServerKill(server="store"),
     )

@@ -1,8 +1,8 @@
-"""Who holds a run up, told from whom every rank waits for."""
+"""The choice of a hang's culprit, from the peer that each rank waits for."""
 
 import pytest
 
-from emucoll.harness.runtime.failure.hang_analysis import Wait, find_culprit
+from emucoll.harness.runtime.failure.culprit import Wait, find_culprit
 from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE
 
 RING = "bootstrap.ring"
@@ -11,9 +11,11 @@ BARRIER = "bootstrap.barrier"
 NEVER = "never-started"
 
 
-def waits(*each: tuple[str, int]) -> list[Wait]:
+def waits(*phases_and_peers: tuple[str, int]) -> list[Wait]:
     """Rank r is in that phase and waits for that peer."""
-    return [Wait(rank, phase, peer, rank % 2) for rank, (phase, peer) in enumerate(each)]
+    return [
+        Wait(rank, phase, peer, rank % 2) for rank, (phase, peer) in enumerate(phases_and_peers)
+    ]
 
 
 def test_nobody_waits() -> None:

@@ -1,42 +1,71 @@
-"""Faults of hosts and links: what the command line says, and the rules that come of it."""
+"""The kinds of `--inject`: their syntax, their JSON, and their rules in the simulated network."""
 
+import msgspec
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.network_faults import (
-    HostFault,
-    LinkFault,
-    format_network_fault,
-    parse_network_fault,
-    rule_of,
+from emucoll.harness.spec.faults import (
+    HELP_FORMS,
+    KINDS,
+    Fault,
+    HostDead,
+    HostSlow,
+    LinkCut,
+    LinkDelay,
+    LinkLoss,
+    parse_injection,
 )
-from emucoll.harness.spec.run import Spec, check, format_injection, parse_injection
+from emucoll.harness.spec.run import Spec, check
 from emucoll.sim.faults import RTO_S, Link, Links
 
 
 @pytest.mark.parametrize(
     ("text", "fault"),
     [
-        ("host=3:slow=10", HostFault(host=3, what="slow", factor=10.0)),
-        ("host=3:dead@5s", HostFault(host=3, what="dead", at_s=5.0)),
-        ("link=0-3/4-7:delay=0.001s", LinkFault(hosts=(0, 3), others=(4, 7), delay_s=0.001)),
-        ("link=2/store:loss=0.01", LinkFault(hosts=(2, 2), others=(-1, -1), loss=0.01)),
-        ("link=0/1:cut@2s", LinkFault(hosts=(0, 0), others=(1, 1), cut_from_s=2.0)),
-        ("link=0/1:cut@2s-9s", LinkFault(hosts=(0, 0), others=(1, 1), cut_from_s=2, cut_to_s=9)),
+        ("host=3:slow=10", HostSlow(host=3, factor=10.0)),
+        ("host=3:dead@5s", HostDead(host=3, at_s=5.0)),
+        ("link=0-3/4-7:delay=0.001s", LinkDelay(hosts=(0, 3), others=(4, 7), delay_s=0.001)),
+        ("link=2/store:loss=0.01", LinkLoss(hosts=(2, 2), others=(-1, -1), loss=0.01)),
+        ("link=0/1:cut@2s", LinkCut(hosts=(0, 0), others=(1, 1), cut_from_s=2.0)),
+        ("link=0/1:cut@2s-9s", LinkCut(hosts=(0, 0), others=(1, 1), cut_from_s=2, cut_to_s=9)),
     ],
 )
-def test_what_is_read_is_what_is_written(text: str, fault: HostFault | LinkFault) -> None:
+def test_a_fault_is_parsed_and_formatted(text: str, fault: Fault) -> None:
     assert parse_injection(text) == fault
-    assert format_injection(fault) == format_network_fault(fault) == text
+    assert str(fault) == text
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_every_kind_is_parsed_from_its_examples_and_decoded_as_itself(kind: type[Fault]) -> None:
+    assert kind.examples
+    for example in kind.examples:
+        fault = parse_injection(example.format(n=1))
+        assert type(fault) is kind
+        assert parse_injection(str(fault)) == fault
+        spec = Spec(nranks=128, world=kind.worlds[0], inject=(fault,))
+        check(spec)
+        for codec in (msgspec.json, msgspec.msgpack):
+            assert codec.decode(codec.encode(spec), type=Spec).faults(kind) == [fault]
+
+
+def test_a_fault_is_stored_with_all_fields_of_its_target() -> None:
+    assert msgspec.json.encode(parse_injection("rank=3:crash@2s")) == (
+        b'{"target":"rank","rank":3,"what":"crash","factor":null,"at_s":2.0,"where":null}'
+    )
+
+
+def test_the_help_lists_the_faults_of_real_runs() -> None:
+    assert "rank=R:slow=F, " in HELP_FORMS and "root:kill" in HELP_FORMS
+    assert "link=" not in HELP_FORMS
 
 
 def test_a_time_may_have_any_unit() -> None:
     assert parse_injection("rank=7:crash@1500ms") == parse_injection("rank=7:crash@1.5s")
-    assert format_injection(parse_injection("rank=7:crash@1500ms")) == "rank=7:crash@1.5s"
+    assert str(parse_injection("rank=7:crash@1500ms")) == "rank=7:crash@1.5s"
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("host=3:slow=0.5", "expected a factor above 1"),
         ("host=3:dead@soon", "'soon' is not a time"),
@@ -50,14 +79,14 @@ def test_a_time_may_have_any_unit() -> None:
         ("rank=0:crash@", "did you mean 'rank=0:crash@5s'?"),
     ],
 )
-def test_what_cannot_be_read(text: str, says: str) -> None:
+def test_an_invalid_fault_is_a_usage_error(text: str, message: str) -> None:
     with pytest.raises(UsageError, match=r"--inject|not a time|no number") as caught:
         parse_injection(text)
-    assert says in str(caught.value)
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize("text", ["host=2:dead@1s", "link=0/1-2:loss=0.1", "rank=9:crash@1s"])
-def test_who_is_not_there(text: str) -> None:
+def test_a_missing_host_or_rank_is_a_usage_error(text: str) -> None:
     spec = Spec(nranks=9, world="virtual", cluster="x", inject=(parse_injection(text),))
     with pytest.raises(UsageError, match="there is no"):
         check(spec)
@@ -72,16 +101,16 @@ def test_real_processes_have_no_such_fault(text: str) -> None:
 # -- the rules
 
 
-def draws(*numbers: float) -> Links:
+def lossy_links(*numbers: float) -> Links:
     rest = iter(numbers)
     return Links([Link(range(2), range(2, 4), loss=0.5)], lambda: next(rest))
 
 
 def test_what_is_lost_is_sent_again_after_twice_as_long_each_time() -> None:
-    assert draws(0.9).late_s(0, 2, 0.0) == 0.0
-    assert draws(0.1, 0.9).late_s(0, 2, 0.0) == RTO_S
-    assert draws(0.1, 0.2, 0.3, 0.9).late_s(3, 1, 0.0) == pytest.approx(RTO_S * (1 + 2 + 4))
-    assert draws().late_s(0, 1, 0.0) == 0.0, "within one side nothing is drawn"
+    assert lossy_links(0.9).late_s(0, 2, 0.0) == 0.0
+    assert lossy_links(0.1, 0.9).late_s(0, 2, 0.0) == RTO_S
+    assert lossy_links(0.1, 0.2, 0.3, 0.9).late_s(3, 1, 0.0) == pytest.approx(RTO_S * (1 + 2 + 4))
+    assert lossy_links().late_s(0, 1, 0.0) == 0.0, "within one side nothing is sampled"
 
 
 def test_delays_add_up() -> None:
@@ -100,7 +129,7 @@ def test_a_cut_holds_back_until_tcp_tries_again_after_its_end() -> None:
 
 
 def test_what_a_cut_without_an_end_holds_back_never_comes() -> None:
-    rule = rule_of(HostFault(host=1, what="dead", at_s=3.0), 4)
+    rule = HostDead(host=1, at_s=3.0).network_rule(4)
     assert rule is not None
     links = Links([rule], lambda: 0.0)
     assert links.late_s(1, 3, 3.0) is None
@@ -110,5 +139,5 @@ def test_what_a_cut_without_an_end_holds_back_never_comes() -> None:
 
 
 def test_a_slow_host_is_no_rule_of_the_network() -> None:
-    assert rule_of(HostFault(host=1, what="slow", factor=3.0), 4) is None
-    assert parse_network_fault("rank=3:raise") is None
+    assert HostSlow(host=1, factor=3.0).network_rule(4) is None
+    assert parse_injection("rank=3:raise").network_rule(4) is None

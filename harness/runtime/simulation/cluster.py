@@ -1,0 +1,268 @@
+"""Builds the processes of a simulated run: its ranks, roots and store, each with a CPU of its own
+on a modelled network. `emucoll.harness.runtime.simulation.simulator` takes them through the run.
+"""
+
+import asyncio
+import random
+from array import array
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+
+from emucoll.errors import EmucollError
+from emucoll.harness.results.schema import FullQueue
+from emucoll.harness.runtime.failure.accept_queues import fullest_queues
+from emucoll.harness.runtime.outcome import Outcome
+from emucoll.harness.runtime.ranks.fault_injection import RankFaults
+from emucoll.harness.runtime.ranks.state import (
+    rank_failure_report,
+    waiting_ranks,
+)
+from emucoll.harness.runtime.state_machine import (
+    HarnessFailure,
+    RankFailure,
+    Stage,
+    Trouble,
+)
+from emucoll.harness.spec.faults import STORE_HOST, HostSlow
+from emucoll.harness.spec.group_plan import phase_of
+from emucoll.harness.spec.profiles.clusters import Setting
+from emucoll.harness.spec.profiles.jitter import Jitter
+from emucoll.harness.spec.resolved import Resolved
+from emucoll.net.base import Address
+from emucoll.net.waits import DirectTask
+from emucoll.rank import Job, Rank
+from emucoll.servers.root import RootServer
+from emucoll.servers.root_state import state_of_root
+from emucoll.servers.store import StoreServer
+from emucoll.sim.faults import Links
+from emucoll.sim.loop import VirtualLoop
+from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
+from emucoll.sim.path import Path
+from emucoll.sim.rounds import Noise, Times, wires
+from emucoll.spans import PER_CLIENT, SpanLog
+from emucoll.trace import Timed, Unmetered
+from emucoll.wire.nccl import UniqueId, root_ranks
+
+WORKER = "worker 0"
+"""The name under which all ranks are reported, as if one worker had run them."""
+NOISE_SAMPLES = 1 << 20
+"""The number of random delays that are sampled beforehand for the vectorized AllGathers."""
+
+
+class SimulatedCluster:
+    """The clock, network, ranks and servers of one simulated run, and its outcome so far."""
+
+    def __init__(self, resolved: Resolved, setting: Setting, path: Path | None = None) -> None:
+        """Make the network, still without processes. If `path` is given, it records what every
+        process waits for, so that the critical path can be found.
+        """
+        self.spec = spec = resolved.spec
+        self.resolved, self.plan, self.setting = resolved, resolved.plan, setting
+        self.loop = VirtualLoop(weak_s=min(60.0, spec.deadline_s))
+        self._id_rng = random.Random(f"virtual {spec.seed}")
+        jitter_rng, loss_rng = (
+            random.Random(f"jitter {spec.seed}"),
+            random.Random(f"loss {spec.seed}"),
+        )
+        jitter = partial(setting.jitter.draw, jitter_rng) if setting.jitter else None
+        nhosts = int(setting.hosts.max()) + 1
+        rules = [rule for fault in spec.inject if (rule := fault.network_rule(nhosts)) is not None]
+        links = Links(rules, loss_rng.random) if rules else None
+        self.world = VirtualWorld(self.loop, setting.costs, jitter, links, path)
+        self.trace = Unmetered(spec.nranks, self.loop.time)
+        self._root_spans: SpanLog | None = None
+        if spec.is_recorded:
+            self.trace.spans = SpanLog(spec.nranks)
+            self._root_spans = SpanLog(spec.nranks, PER_CLIENT)
+        if path is not None:
+            self.trace.moved = partial(self._note_phase_change, path)
+        self.faults = RankFaults(spec, self.plan)
+        self.wiring = wires(setting.hosts, setting.costs)
+        self.noise = _noise(spec.seed, setting.jitter) if setting.jitter else None
+        self.charges = charges_of(resolved, setting)
+        self.on_rounds: Callable[[int], object] = lambda rounds: None
+        """Called with the number of rounds by which a vectorized AllGather has advanced."""
+        self.ranks: list[Rank] = []
+        self.networks: list[VirtualNetwork] = []
+        """The network interface and CPU of each rank."""
+        self.roots: list[RootServer] = []
+        self.root_networks: list[VirtualNetwork] = []
+        self.group_ids: tuple[UniqueId, ...] = ()
+        self.store: StoreServer | None = None
+        self.store_network: VirtualNetwork | None = None
+        self._server_tasks: list[DirectTask] = []
+        self.outcome = Outcome(stage=Stage.FORMING)
+        self.totals = array("d", [0.0]) * spec.nranks
+        """The total time of each rank in seconds; 0 until it has finished."""
+        self.formed = 0
+        """The number of ranks that have formed the ring."""
+        self._failed: asyncio.Future[None] = self.loop.create_future()
+
+    def _create_ranks(self) -> None:
+        """Create every rank with its CPU. The ranks do not run yet."""
+        rng = random.Random(self.spec.seed * 1_000_003)
+        host_factors = {fault.host: fault.factor for fault in self.spec.faults(HostSlow)}
+        shared_cpus: dict[int, Serial] = {}
+        for ranks in self.setting.sharing:
+            shared_cpus |= dict.fromkeys(ranks, Serial())
+        for number, host in enumerate(self.setting.hosts.tolist()):
+            slowdown = self.faults.slowdown_factor(number) * host_factors.get(host, 1.0)
+            network = self.world.network(host, shared_cpus.get(number) or Serial(slowdown))
+            self.networks.append(network)
+            self.ranks.append(Rank(number, number, network, self.world.clock, self.trace, rng))
+
+    def ranks_in_start_order(self) -> list[Rank]:
+        """Return the ranks in the order in which a worker starts them: first the leaders of the
+        framework's start-up, for which all others wait.
+        """
+        if self.plan.front is None:
+            return self.ranks
+        nroots = max(1, self.resolved.nroots)
+        leaders = set(self.plan.front.leaders(self.spec.nranks, nroots))
+        return sorted(self.ranks, key=lambda rank: rank.rank not in leaders)
+
+    def store_latencies_s(self) -> Times:
+        """Return the latency between each rank and the store."""
+        costs = self.world.costs
+        return np.array(
+            [costs.latency_between(network.host, STORE_HOST) for network in self.networks]
+        )
+
+    def _start_servers(self) -> Job:
+        """Start the roots and the store that the run needs, and return what ranks have to know to
+        join.
+        """
+        n, nroots = self.spec.nranks, self.resolved.nroots
+        ids = tuple(
+            self._start_root(n, iroot, nroots, root_ranks(n, nroots, iroot).start, self._root_spans)
+            for iroot in range(nroots)
+        )
+        # The roots of process groups record no spans: their ranks are numbered within the group.
+        self.group_ids = tuple(self._start_root(*root) for root in self.resolved.groups.roots)
+        return self.resolved.job(
+            magic=ids[0].magic if ids else self._id_rng.getrandbits(64),
+            comm=f"{self._id_rng.getrandbits(32):08x}",
+            store=self._start_store() if "store" in self.resolved.servers else None,
+            roots=ids,
+            check_in=self.plan.formation.check_in if self.roots else None,
+        )
+
+    def _start_root(
+        self, nranks: int, iroot: int, nroots: int, owner: int, spans: SpanLog | None = None
+    ) -> UniqueId:
+        """Start root `iroot` of a communicator of `nranks` ranks, and return its unique id. It runs
+        on the host of rank `owner`, which creates that id, with a CPU core of its own.
+        """
+        spec, layout = self.spec, self.plan.formation.check_in
+        network = self.world.network(int(self.setting.hosts[owner]))
+        state, magic = state_of_root(layout, nranks, iroot, nroots), self._id_rng.getrandbits(64)
+        root = RootServer(
+            network,
+            self.world.clock,
+            state,
+            magic,
+            layout,
+            spec.handshake_s,
+            spans=spans,
+            number=iroot,
+        )
+        listener = network.listen()
+        self.roots.append(root)
+        self.root_networks.append(network)
+        self._server_tasks.append(
+            DirectTask(self._serve("root", root.serve(listener, spec.deadline_s)))
+        )
+        return UniqueId(magic, listener.address)
+
+    def _start_store(self) -> Address:
+        """Start the store on a host of its own, and return its address."""
+        network = self.store_network = self.world.network(STORE_HOST)
+        if network.costs.store_read_s is not None:
+            network.costs = replace(network.costs, recv_s=network.costs.store_read_s)
+        listener = network.listen()
+        self.store = StoreServer(self.world.clock, self.spec.handshake_s)
+        self._server_tasks.append(DirectTask(self._serve("store", self.store.serve(listener))))
+        return listener.address
+
+    async def _serve(self, name: str, server: Awaitable[None]) -> None:
+        """Run the root or the store; if it fails, the run ends with its error."""
+        try:
+            await server
+        except EmucollError as error:
+            if self.outcome.trouble is None:
+                self._fail(HarnessFailure(f"the {name} failed: {error}"))
+
+    def _fail(self, trouble: Trouble) -> None:
+        """End the run with this trouble."""
+        self.outcome.trouble = trouble
+        if not self._failed.done():
+            self._failed.set_result(None)
+
+    def rank_failed(self, rank: Rank, error: Exception) -> None:
+        """End the run with the exception that a rank's code raised."""
+        if self.outcome.trouble is None:
+            if self.spec.leave is not None:  # its files show how far every rank had come
+                self.outcome.waiting[WORKER] = waiting_ranks(self.ranks, self.trace, self.totals)
+            self._fail(RankFailure(WORKER, rank_failure_report(rank, error), self.loop.time()))
+
+    def note_formed(self, count: int = 1) -> None:
+        """Count ranks that have formed the ring. With the last one the AllGathers' stage begins."""
+        self.formed += count
+        if self.formed == self.spec.nranks:
+            self.outcome.formation_s, self.outcome.stage = self.loop.time(), Stage.GATHERING
+
+    def _note_phase_change(self, path: Path, rank: Timed) -> None:
+        """Record in `path` that the rank has entered another phase."""
+        network = self.networks[rank.slot]
+        name = self.trace.names[rank.phase]
+        now = self.loop.time()
+        path.enter(network.number, name, now, network.cpu.done_s(now))
+
+    def name_of(self, process: int) -> str:
+        """Return the name of a process, `rank 7`, `root 0`, `group root 0` or `store`, from its
+        number in the simulated world.
+        """
+        if process < self.spec.nranks:
+            return f"rank {process}"
+        for number, network in enumerate(self.root_networks):
+            if network.number == process:
+                group_root = number - self.resolved.nroots
+                return f"root {number}" if group_root < 0 else f"group root {group_root}"
+        return "store"
+
+    def full_queues(self) -> list[FullQueue]:
+        """Return the accept queues that were too short."""
+        return fullest_queues(
+            FullQueue(
+                who=self.name_of(listener.network.number),
+                backlog=listener.backlog,
+                dropped_syns=dropped,
+            )
+            for listener, dropped in self.world.dropped_syns.items()
+        )
+
+
+def _noise(seed: int, jitter: Jitter) -> Noise:
+    """Return the source of the random delays in the rounds of vectorized AllGathers."""
+    rng = np.random.default_rng(seed)
+    pool = jitter.draw_many(rng, NOISE_SAMPLES)
+    return Noise(pool, lambda below, count: rng.integers(below, size=count))
+
+
+def charges_of(resolved: Resolved, setting: Setting) -> dict[str, float]:
+    """Return the seconds of a rank's local work, and of one call of `new_group`, by phase."""
+    extent = resolved.extent
+    new_group_s = {
+        phase_of(kind, "calls"): setting.new_group_s(sum(kind.sizes) / kind.count)
+        for kind in resolved.spec.groups
+        if resolved.groups.is_called
+    }
+    return new_group_s | {
+        local.phase: local.work.iterations(local.extent or extent)
+        * local.work.calls(extent)
+        * setting.loops_s.get(local.work.name, setting.iteration_s)
+        for local in resolved.local_work
+    }

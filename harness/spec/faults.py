@@ -1,0 +1,518 @@
+"""The faults of `emucoll run --inject`: one class for each kind.
+
+A spec stores a fault by its target: `RankFault`, `ServerKill`, `WorkerKill`, `HostFault` or
+`LinkFault`. These five classes define the JSON. Where a target can have several kinds of fault,
+each kind is a subclass that narrows the target's fields and adds none.
+
+To add a kind, write such a subclass and add its word to the target's `what`. The parser, its error
+messages and the help find it by themselves. Then let it act where `spec.faults(NewKind)` is read.
+"""
+
+# Methods that override those of `Fault` are documented there.
+# ruff: noqa: D102
+
+import difflib
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Annotated, Any, ClassVar, Literal, TypeAlias, get_args
+
+import msgspec
+
+from emucoll.errors import UsageError
+from emucoll.harness.spec.numbers import parse_number, parse_share, strip_thousands_commas
+from emucoll.harness.spec.units import parse_time
+from emucoll.harness.spec.user_text import quoted
+from emucoll.hosts import HostMap
+from emucoll.sim.faults import Link
+from emucoll.spans import NO_PEER, PEER_ALL, PEER_STORE
+
+STORE_HOST = -1
+"""The number of the host on which the store runs in virtual time."""
+_MAX_SLOW_FACTOR = 1_000_000
+_MAX_COMPARED_CHARACTERS = 200
+"""How much of an invalid text is compared with the examples, to limit the time that this takes."""
+
+_RANK = r"rank=(?P<rank>\d{1,9})"
+_HOST = r"host=(?P<host>\d{1,9})"
+_HOST_RANGE = r"store|\d{1,9}(?:-\d{1,9})?"
+_LINK = rf"link=(?P<hosts>{_HOST_RANGE})/(?P<others>{_HOST_RANGE})"
+
+_Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0)]
+HostRange: TypeAlias = tuple[int, int]
+"""The first and the last host on one side of a link."""
+
+
+class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="target"):
+    """What every kind of fault declares. `str(fault)` is the text that `--inject` takes."""
+
+    pattern: ClassVar[str]
+    """The syntax, as a regular expression with a named group for each field."""
+    form: ClassVar[str]
+    """The syntax as error messages show it."""
+    help_form: ClassVar[str | None] = None
+    """The syntax as the help shows it, if that differs from `form`."""
+    examples: ClassVar[tuple[str, ...]]
+    """Valid texts, of which an error suggests the nearest. `{n}` is the number that was typed."""
+    worlds: ClassVar[tuple[str, ...]] = ("loopback", "virtual")
+    """The values of `--world` that support the fault."""
+    is_slowdown: ClassVar[bool] = False
+    """True if the fault can make a run miss its deadline without stopping anything."""
+
+    def __repr__(self) -> str:
+        # The communicator ids in the files of --leave are a hash of the spec's repr. They depend on
+        # what is stored, not on the name of a kind's class.
+        target = next(base for base in _TARGETS if isinstance(self, base))
+        fields = (f"{name}={value!r}" for name, value in msgspec.structs.asdict(self).items())
+        return f"{target.__name__}({', '.join(fields)})"
+
+    def check_values(self) -> None:
+        """Raise ValueError, with what was expected, if a parsed value is out of range."""
+
+    def targets(self) -> list[tuple[str, int]]:
+        """Return the ranks, hosts or workers that the fault names, such as `[("rank", 3)]`."""
+        return []
+
+    def check(self, world: str, counts: Mapping[str, int]) -> None:
+        """Raise UsageError if the fault names something that a run lacks, or needs virtual time.
+        `counts` has how many there are of "rank", "host" and "worker".
+        """
+        for noun, number in self.targets():
+            if not 0 <= number < counts[noun]:
+                expected = f"expected 0 to {counts[noun] - 1}"
+                raise UsageError(f"--inject {self}: there is no {noun} {number}, {expected}")
+        if world == "loopback" and world not in self.worlds:
+            raise UsageError(
+                f"--inject {self}: this fault needs --world virtual, which has hosts and links"
+            )
+
+    def describe(self) -> str:
+        """Return a clause for the error of a run that failed by this fault: `rank 3 crashed`."""
+        return f"{self} was injected"
+
+    def affects(self, rank: int, hosts: HostMap) -> bool:
+        """Return whether the fault is one of this rank or of its host."""
+        targets = self.targets()
+        return ("rank", rank) in targets or ("host", hosts.host_of(rank)) in targets
+
+    def blocks(self, rank: int, peer: int, hosts: HostMap, now_s: float) -> bool:
+        """Return whether at `now_s` the fault lets nothing pass between a rank and the peer that it
+        waits for, which is a rank or a constant of `emucoll.spans`.
+        """
+        if peer == PEER_STORE:
+            return self.disconnects(hosts.host_of(rank), STORE_HOST, now_s)
+        peer_host = hosts.host_of(peer) if peer >= 0 else None
+        return self.disconnects(hosts.host_of(rank), peer_host, now_s)
+
+    def disconnects(self, host: int, other: int | None, now_s: float) -> bool:
+        """Return whether at `now_s` the fault lets nothing pass between two hosts. If `other` is
+        None, return whether `host` is cut off from at least one host.
+        """
+        return False
+
+    def network_rule(self, nhosts: int) -> Link | None:
+        """Return the fault as a rule of the simulated network; None if it acts elsewhere."""
+        return None
+
+
+# -- ranks
+
+
+class RankFault(Fault, frozen=True, kw_only=True, tag="rank"):
+    """A fault of one rank."""
+
+    rank: int
+    what: Literal["never-start", "raise", "slow", "corrupt", "crash"]
+    factor: float | None = None
+    at_s: float | None = None
+    where: Literal["header", "first", "last", "forwarded"] | None = None
+
+    excludes_others: ClassVar[bool] = False
+    """True if the rank ends so early that no other fault of it could happen."""
+
+    def __str__(self) -> str:
+        return f"rank={self.rank}:{self.what}"
+
+    def targets(self) -> list[tuple[str, int]]:
+        return [("rank", self.rank)]
+
+    def conflicts_with(self, other: "RankFault") -> bool:
+        """Return whether two faults of the same rank cannot both happen."""
+        is_same_kind = (self.what, self.where) == (other.what, other.where)
+        return is_same_kind or self.excludes_others or other.excludes_others
+
+
+class RankNeverStart(RankFault, frozen=True, kw_only=True):
+    """The rank is never started."""
+
+    what: Literal["never-start"] = "never-start"
+
+    pattern = rf"{_RANK}:never-start"
+    form = "rank=R:never-start"
+    examples = ("rank={n}:never-start",)
+    excludes_others = True
+
+
+class RankRaise(RankFault, frozen=True, kw_only=True):
+    """The rank raises an exception when it begins to form the ring."""
+
+    what: Literal["raise"] = "raise"
+
+    pattern = rf"{_RANK}:raise"
+    form = "rank=R:raise"
+    examples = ("rank={n}:raise",)
+    excludes_others = True
+
+
+class RankSlow(RankFault, frozen=True, kw_only=True):
+    """The rank's own work takes `factor` times as long."""
+
+    what: Literal["slow"] = "slow"
+    factor: float
+
+    pattern = rf"{_RANK}:slow=(?P<factor>[^:=]+)"
+    form, help_form = "rank=R:slow=FACTOR", "rank=R:slow=F"
+    examples = ("rank={n}:slow=10",)
+    is_slowdown = True
+
+    def __str__(self) -> str:
+        return f"rank={self.rank}:slow={repr(self.factor).removesuffix('.0')}"
+
+    def check_values(self) -> None:
+        if not 1 < self.factor <= _MAX_SLOW_FACTOR:
+            raise ValueError(
+                f"expected a factor above 1 and up to {_MAX_SLOW_FACTOR}, as in slow=10"
+            )
+
+    def describe(self) -> str:
+        return f"rank {self.rank} is {self.factor:,.10g} times as slow as others"
+
+
+class RankCorrupt(RankFault, frozen=True, kw_only=True):
+    """One byte that the rank sends in the last AllGather is flipped."""
+
+    what: Literal["corrupt"] = "corrupt"
+    where: Literal["header", "first", "last", "forwarded"]
+
+    pattern = rf"{_RANK}:corrupt=(?P<where>header|first|last|forwarded)"
+    form = "rank=R:corrupt=header|first|last|forwarded"
+    examples = tuple(f"rank={{n}}:corrupt={at}" for at in ("header", "first", "last", "forwarded"))
+
+    def __str__(self) -> str:
+        return f"rank={self.rank}:corrupt={self.where}"
+
+
+class RankCrash(RankFault, frozen=True, kw_only=True):
+    """The rank's process ends at `at_s`, and the kernel resets its connections."""
+
+    what: Literal["crash"] = "crash"
+    at_s: float
+
+    pattern = rf"{_RANK}:crash@(?P<at_s>.+)"
+    form = "rank=R:crash@T"
+    examples = ("rank={n}:crash@5s",)
+    worlds = ("virtual",)
+
+    def __str__(self) -> str:
+        return f"rank={self.rank}:crash@{self.at_s:g}s"
+
+    def describe(self) -> str:
+        return f"rank {self.rank} crashed"
+
+    def blocks(self, rank: int, peer: int, hosts: HostMap, now_s: float) -> bool:
+        return self.at_s <= now_s and self.rank in (rank, peer)
+
+
+# -- processes
+
+
+class ServerKill(Fault, frozen=True, kw_only=True, tag="server"):
+    """SIGKILL to the root or the store, sent when half of the ranks have checked in."""
+
+    server: Literal["root", "store"]
+
+    pattern = r"(?P<server>root|store):kill"
+    form = "root:kill, store:kill"
+    examples = ("root:kill", "store:kill")
+    worlds = ("loopback",)
+
+    def __str__(self) -> str:
+        return f"{self.server}:kill"
+
+
+class WorkerKill(Fault, frozen=True, kw_only=True, tag="worker"):
+    """SIGKILL to the worker with this index, sent when its first block arrives."""
+
+    worker: int
+
+    pattern = r"worker=(?P<worker>\d{1,9}):kill"
+    form, help_form = "worker=W:kill", "worker=K:kill"
+    examples = ("worker={n}:kill",)
+    worlds = ("loopback",)
+
+    def __str__(self) -> str:
+        return f"worker={self.worker}:kill"
+
+    def targets(self) -> list[tuple[str, int]]:
+        return [("worker", self.worker)]
+
+
+# -- hosts
+
+
+class HostFault(Fault, frozen=True, kw_only=True, tag="host"):
+    """A fault of one host of a modelled cluster."""
+
+    host: int
+    what: Literal["slow", "dead"]
+    factor: float | None = None
+    at_s: float | None = None
+
+    worlds = ("virtual",)
+
+    def __str__(self) -> str:
+        return f"host={self.host}:{self.what}"
+
+    def targets(self) -> list[tuple[str, int]]:
+        return [("host", self.host)]
+
+
+class HostSlow(HostFault, frozen=True, kw_only=True):
+    """The work of all ranks on the host takes `factor` times as long."""
+
+    what: Literal["slow"] = "slow"
+    factor: float
+
+    pattern = rf"{_HOST}:slow=(?P<factor>[^:=]+)"
+    form = "host=H:slow=FACTOR"
+    examples = ("host={n}:slow=10",)
+    is_slowdown = True
+
+    def __str__(self) -> str:
+        return f"host={self.host}:slow={self.factor:g}"
+
+    def check_values(self) -> None:
+        if not 1 < self.factor <= _MAX_SLOW_FACTOR:
+            raise ValueError("expected a factor above 1, as in slow=10")
+
+    def describe(self) -> str:
+        return f"host {self.host} is {self.factor:,.10g} times as slow as others"
+
+
+class HostDead(HostFault, frozen=True, kw_only=True):
+    """From `at_s` on, nothing reaches or leaves the host, and its peers get no error."""
+
+    what: Literal["dead"] = "dead"
+    at_s: float
+
+    pattern = rf"{_HOST}:dead@(?P<at_s>.+)"
+    form = "host=H:dead@T"
+    examples = ("host={n}:dead@5s",)
+
+    def __str__(self) -> str:
+        return f"host={self.host}:dead@{self.at_s:g}s"
+
+    def disconnects(self, host: int, other: int | None, now_s: float) -> bool:
+        return self.at_s <= now_s and host != other and self.host in (host, other)
+
+    def network_rule(self, nhosts: int) -> Link:
+        all_hosts = range(STORE_HOST, nhosts)
+        return Link(range(self.host, self.host + 1), all_hosts, cut_from_s=self.at_s)
+
+
+# -- links
+
+
+class LinkFault(Fault, frozen=True, kw_only=True, tag="link"):
+    """A fault between any of `hosts` and any of `others`, in both directions."""
+
+    hosts: HostRange
+    others: HostRange
+    delay_s: float = 0.0
+    loss: float = 0.0
+    cut_from_s: float | None = None
+    cut_to_s: float | None = None
+
+    worlds = ("virtual",)
+
+    def __str__(self) -> str:
+        return f"link={_format_host_range(self.hosts)}/{_format_host_range(self.others)}"
+
+    def targets(self) -> list[tuple[str, int]]:
+        return [("host", host) for host in (*self.hosts, *self.others) if host != STORE_HOST]
+
+    def describe(self) -> str:
+        if self.hosts == self.others:
+            return f"the network between {_name_hosts(self.hosts)}"
+        return f"the link between {_name_hosts(self.hosts)} and {_name_hosts(self.others)}"
+
+    def affects(self, rank: int, hosts: HostMap) -> bool:
+        return False  # neither side of a link is to blame
+
+    def blocks(self, rank: int, peer: int, hosts: HostMap, now_s: float) -> bool:
+        return peer not in (NO_PEER, PEER_ALL) and super().blocks(rank, peer, hosts, now_s)
+
+    def disconnects(self, host: int, other: int | None, now_s: float) -> bool:
+        link = self.network_rule()
+        if not link.is_cut(now_s):
+            return False
+        return host in (*link.hosts, *link.others) if other is None else link.joins(host, other)
+
+    def network_rule(self, nhosts: int = 0) -> Link:
+        hosts, others = (range(first, last + 1) for first, last in (self.hosts, self.others))
+        return Link(hosts, others, self.delay_s, self.loss, self.cut_from_s, self.cut_to_s)
+
+
+class LinkDelay(LinkFault, frozen=True, kw_only=True):
+    """Every packet takes `delay_s` longer."""
+
+    delay_s: _Positive
+
+    pattern = rf"{_LINK}:delay=(?P<delay_s>.+)"
+    form = "link=A-B/C-D:delay=T"
+    examples = ("link={n}/8-15:delay=1ms",)
+    is_slowdown = True
+
+    def __str__(self) -> str:
+        return f"{super().__str__()}:delay={self.delay_s:g}s"
+
+    def check_values(self) -> None:
+        if not self.delay_s:
+            raise ValueError("expected a delay above 0, as in delay=1ms")
+
+    def describe(self) -> str:
+        return f"{super().describe()} is {self.delay_s:g} s late"
+
+
+class LinkLoss(LinkFault, frozen=True, kw_only=True):
+    """The share `loss` of all packets is lost, and TCP sends them again."""
+
+    loss: _Positive
+
+    pattern = rf"{_LINK}:loss=(?P<loss>[^:=]+)"
+    form = "link=A-B/C-D:loss=SHARE"
+    examples = ("link={n}/8-15:loss=0.01",)
+    is_slowdown = True
+
+    def __str__(self) -> str:
+        return f"{super().__str__()}:loss={self.loss:g}"
+
+    def check_values(self) -> None:
+        if not 0 < self.loss < 1:
+            raise ValueError("expected a share between 0 and 1; cut@T is all")
+
+    def describe(self) -> str:
+        return f"{super().describe()} loses {self.loss:.0%} of all messages"
+
+
+class LinkCut(LinkFault, frozen=True, kw_only=True):
+    """Nothing passes from `cut_from_s` until `cut_to_s`, or for good if that is None."""
+
+    cut_from_s: float
+
+    pattern = rf"{_LINK}:cut@(?P<cut_from_s>[^-]+)(?:-(?P<cut_to_s>.+))?"
+    form = "link=A-B/C-D:cut@T or cut@T-T (hosts, or store)"
+    examples = ("link={n}/8-15:cut@2s-9s",)
+
+    def __str__(self) -> str:
+        end = "" if self.cut_to_s is None else f"-{self.cut_to_s:g}s"
+        return f"{super().__str__()}:cut@{self.cut_from_s:g}s{end}"
+
+    def check_values(self) -> None:
+        if self.cut_to_s is not None and self.cut_to_s <= self.cut_from_s:
+            raise ValueError("the cut ends before it begins")
+
+    def describe(self) -> str:
+        return f"{super().describe()} is cut"
+
+
+def _parse_host_range(text: str) -> HostRange:
+    """Parse one side of a link: `3`, `8-15` or `store`. Raises ValueError."""
+    if text == "store":
+        return STORE_HOST, STORE_HOST
+    first, _, last = text.partition("-")
+    if last and int(first) > int(last):
+        raise ValueError(f"{text} is no range of hosts")
+    return int(first), int(last or first)
+
+
+def _format_host_range(hosts: HostRange) -> str:
+    first, last = hosts
+    if first == STORE_HOST:
+        return "store"
+    return str(first) if first == last else f"{first}-{last}"
+
+
+def _name_hosts(hosts: HostRange) -> str:
+    """Return `the store`, `host 1`, `hosts 1 and 2` or `hosts 1 to 8`."""
+    first, last = hosts
+    if first == last:
+        return "the store" if first == STORE_HOST else f"host {first}"
+    return f"hosts {first} {'and' if last == first + 1 else 'to'} {last}"
+
+
+# -- all kinds
+
+Injection: TypeAlias = RankFault | ServerKill | WorkerKill | HostFault | LinkFault
+"""A fault as a spec stores it."""
+_TARGETS: tuple[type[Injection], ...] = get_args(Injection)
+KINDS = [kind for target in _TARGETS for kind in target.__subclasses__() or [target]]
+"""Every kind of fault, in the order in which messages list them."""
+HELP_FORMS = ", ".join(kind.help_form or kind.form for kind in KINDS if "loopback" in kind.worlds)
+"""The faults that the help of `--inject` lists."""
+
+_FIELD_PARSERS: dict[str, Callable[[str], Any]] = {
+    **dict.fromkeys(("rank", "worker", "host"), int),
+    **dict.fromkeys(("at_s", "delay_s", "cut_from_s", "cut_to_s"), parse_time),
+    **dict.fromkeys(("hosts", "others"), _parse_host_range),
+    "factor": parse_number,
+    "loss": parse_share,
+}
+"""How the named groups of a `pattern` become fields. Other groups stay strings."""
+
+
+def as_kind(fault: Injection) -> Injection:
+    """Return a decoded fault as an instance of its kind: the first subclass whose field types it
+    fits. A fault that fits none, such as one from a newer release, is returned unchanged.
+    """
+    for kind in type(fault).__subclasses__():
+        with suppress(msgspec.ValidationError):
+            return msgspec.convert(msgspec.structs.asdict(fault), kind)
+    return fault
+
+
+def parse_injection(typed: str) -> Injection:
+    """Return the fault that one `--inject` describes. Raises UsageError."""
+    text = re.sub(r"\s*([:=@/])\s*", r"\1", strip_thousands_commas(typed)).strip().lower()
+    for kind in KINDS:
+        if match := re.fullmatch(kind.pattern, text, re.ASCII):
+            groups = {name: value for name, value in match.groupdict().items() if value}
+            try:
+                fault = kind(
+                    **{name: _FIELD_PARSERS.get(name, str)(value) for name, value in groups.items()}
+                )
+                fault.check_values()
+            except ValueError as error:
+                raise UsageError(f"--inject {quoted(text)}: {error}") from None
+            return fault
+    typed = typed[:_MAX_COMPARED_CHARACTERS]
+    over_tcp = ", ".join(kind.form for kind in KINDS if "loopback" in kind.worlds)
+    virtual_only = ", ".join(kind.form for kind in KINDS if "loopback" not in kind.worlds)
+    raise UsageError(
+        f"--inject {quoted(typed)}: did you mean {_nearest_example(typed)!r}? "
+        f"expected {over_tcp}; in virtual time {virtual_only}"
+    )
+
+
+def _nearest_example(text: str) -> str:
+    """Return the valid fault that is most similar to `text`: first by its target, then as a whole.
+    It has the first number in `text`, or else 7.
+    """
+    number = re.search(r"\d{1,9}", text, re.ASCII)
+    templates = (template for kind in KINDS for template in kind.examples)
+    examples = [template.format(n=number[0] if number else 7) for template in templates]
+    targets = {re.split("[=:]", example)[0] for example in examples}
+    # With a cutoff of 0 there is always a match, whatever was typed.
+    [target] = difflib.get_close_matches(re.split("[=:]", text)[0], targets, n=1, cutoff=0.0)
+    candidates = [example for example in examples if example.startswith(target)]
+    return difflib.get_close_matches(text, candidates, n=1, cutoff=0.0)[0]
