@@ -2,7 +2,14 @@
 
 from dataclasses import dataclass, field
 
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc.messages import (
+    Finished,
+    HeldUp,
+    Progress,
+    RankStacks,
+    ServerReport,
+    WaitingRanks,
+)
 from emucoll.harness.runtime.state_machine import Stage, Trouble
 
 
@@ -22,7 +29,7 @@ class BringUp:
     """The results of one bring-up of all ranks that was followed by a restart."""
 
     formation_s: float | None
-    finished: list[m.Finished]
+    finished: list[Finished]
 
 
 @dataclass(slots=True)
@@ -37,20 +44,20 @@ class Outcome:
     formation_s: float | None = None
     formed_s: dict[str, float] = field(default_factory=dict)
     """The seconds that each worker's ranks took to form, from its own start."""
-    finished: dict[str, m.Finished] = field(default_factory=dict)
-    servers: dict[str, m.ServerReport] = field(default_factory=dict)
+    finished: dict[str, Finished] = field(default_factory=dict)
+    servers: dict[str, ServerReport] = field(default_factory=dict)
     server_versions: dict[str, str] = field(default_factory=dict)
     check_in_bytes: int | None = None
     """The size of the check-in message that the root expects."""
-    waiting: dict[str, m.WaitingRanks] = field(default_factory=dict)
-    stacks: dict[str, m.RankStacks] = field(default_factory=dict)
+    waiting: dict[str, WaitingRanks] = field(default_factory=dict)
+    stacks: dict[str, RankStacks] = field(default_factory=dict)
     stuck_keys: list[tuple[bytes, int]] = field(default_factory=list)
     """The keys of emucoll's own store that clients wait for, each with the number of these clients.
     Asked for when a run hangs.
     """
-    held_up: m.HeldUp | None = None
+    held_up: HeldUp | None = None
     """What keeps emucoll's own root from serving its ranks. Asked for when a run hangs."""
-    progress: dict[str, m.Progress] = field(default_factory=dict)
+    progress: dict[str, Progress] = field(default_factory=dict)
     pids: dict[str, int] = field(default_factory=dict)
     loop: str | None = None
     strangers: int = 0

@@ -37,7 +37,7 @@ def report_ranks(
     started_at: float = 0.0,
 ) -> Finished:
     """Return the results of the `ranks` ranks that ran. `work` comes without retries and requests,
-    which are added from the trace. `skewed` says whether some ranks were started late on purpose.
+    which are added from the trace. `skewed` is True if some ranks were started late on purpose.
     """
     groups = initialization.group_results()
     skip = _NO_PHASES if skewed else _NO_PHASES | {START_SKEW}

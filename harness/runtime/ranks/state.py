@@ -70,12 +70,14 @@ def count_phases(
     return counts + Counter({DONE: len(ranks) - counts.total()})
 
 
-def count_checked_in(phases: Mapping[str, int], front: Front | None) -> int:
-    """Return the number of ranks that have contacted a server of the formation."""
+def count_checked_in(phases: Mapping[str, int], startup: Front | None) -> int:
+    """Return the number of ranks that have contacted a server of the formation. `phases` has the
+    number of ranks in each phase, and `startup` is the plan's framework start-up, if any.
+    """
     return sum(
         count
         for phase, count in phases.items()
-        if phase not in BEFORE_CHECK_IN and not (front and phase.startswith(front.name))
+        if phase not in BEFORE_CHECK_IN and not (startup and phase.startswith(startup.name))
     )
 
 

@@ -161,7 +161,7 @@ def group_warnings(spec: Spec) -> list[RunWarning]:
 
 
 def _root_mismatch_text(resolved: Resolved, outcome: Outcome) -> str | None:
-    """Return a text that says that a real root is of another NCCL release than the plan or the
+    """Return a warning's text if a real root is of another NCCL release than the plan or the
     formation; None if they fit.
     """
     if outcome.check_in_bytes is None:

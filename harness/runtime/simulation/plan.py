@@ -123,7 +123,7 @@ class VectorizedInitialization(Initialization):
             self._calls[gather.phase] = GatherCall(gather, collective, n)
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
-        """Return the coroutine of one rank; see Initialization.run."""
+        """Return the coroutine that runs the whole plan on one rank."""
         return self._run_parking_once(rank) if self._parks_once else super().run(rank)
 
     async def _run_parking_once(self, rank: Rank) -> None:
