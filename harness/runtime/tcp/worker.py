@@ -420,10 +420,14 @@ class Worker:
 
     def _finish(self) -> None:
         """Report that all ranks are done: from another host without their results, for now."""
-        self._results = msgspec.structs.replace(
-            self._finished_message(), engine_obstacle=self._engine_obstacle
-        )
-        self._link.send(self._results if self._spec.launch is None else Done())
+        try:
+            results = self._finished_message()
+            self._results = msgspec.structs.replace(results, engine_obstacle=self._engine_obstacle)
+            self._link.send(self._results if self._spec.launch is None else Done())
+        except Exception as error:
+            # This runs in the last rank's task, which nobody awaits: the error would be lost.
+            reason = f"could not report its results: {type(error).__name__}: {error}"
+            self._link.send(Broken(kind="harness", what=f"{self._link.process} {reason}"))
 
     def _finished_message(self) -> Finished:
         """Return the results of all ranks."""
