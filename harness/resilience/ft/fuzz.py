@@ -2,45 +2,69 @@
 invariants.
 """
 
-import os
 import re
 import time
 from collections import Counter
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
-from typing import Any
-
-import msgspec
+from typing import NamedTuple
 
 from emucoll.errors import UsageError
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.resilience.ft.command_line import command_of
 from emucoll.harness.resilience.ft.fuzz_case import (
     Finding,
+    first_finding,
     first_violation,
     shrink,
     with_random_faults,
 )
-from emucoll.harness.resilience.ft.fuzz_worker import FuzzAnswer, FuzzRequest, find_failing_seeds
 from emucoll.harness.resilience.ft.schema import FuzzResult, Violation
 from emucoll.harness.resilience.ft.spec import FtSpec, check
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.runtime.processes.helper import Helper
-from emucoll.harness.runtime.processes.pool import ask_all
+from emucoll.harness.runtime.processes.pool import ProcessPool
 
 MAX_SCHEDULES = 10**7
 """The largest number of jobs in one run."""
-SEEDS_PER_REQUEST = 25
-"""The number of seeds that a helper process simulates per request."""
-REQUEST_TIMEOUT_S = 3600.0
-"""Seconds after which a request to a helper process fails."""
+SEEDS_PER_BATCH = 25
+"""The number of seeds that a process of the pool simulates at a time."""
 _NUMBER = re.compile(r"\d+")
 """The numbers in the description of a violation."""
 
 
 class _StopFuzzing(Exception):
     """Raised when the policy has hung, which would cost every further job seconds."""
+
+
+class _Batch(NamedTuple):
+    """A job, and a range of seeds from which its faults are sampled."""
+
+    job: FtSpec
+    first_seed: int
+    end_seed: int
+
+
+class _BatchResult(NamedTuple):
+    """The result of simulating a batch of seeds."""
+
+    jobs: int
+    """The number of jobs that were simulated: one for each seed, unless the policy hung."""
+    findings: list[tuple[int, Finding]]
+    """The seeds that violate an invariant, each with the first one that it violates."""
+
+
+def _simulate_batch(batch: _Batch) -> _BatchResult:
+    """Simulate a job with the random faults of each seed. Stop early if the policy hangs."""
+    findings, jobs = [], 0
+    for seed in range(batch.first_seed, batch.end_seed):
+        finding = first_finding(with_random_faults(batch.job, seed))
+        jobs += 1
+        if finding is not None:
+            findings.append((seed, finding))
+            if finding.policy_hung:
+                break
+    return _BatchResult(jobs, findings)
 
 
 def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzResult:
@@ -51,79 +75,70 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
     if not 1 <= schedules <= MAX_SCHEDULES:
         raise UsageError(f"--seeds is {schedules}: expected 1 to {MAX_SCHEDULES}")
     began = time.monotonic()
-    questions = [
-        FuzzRequest(job=job, first=seed, count=min(SEEDS_PER_REQUEST, first + schedules - seed))
-        for seed in range(first, first + schedules, SEEDS_PER_REQUEST)
+    end = first + schedules
+    batches = [
+        _Batch(job, seed, min(seed + SEEDS_PER_BATCH, end))
+        for seed in range(first, end, SEEDS_PER_BATCH)
     ]
-    found: list[tuple[int, Finding]] = []
+    findings: list[tuple[int, Finding]] = []
     jobs = 0
 
-    def note(count: int, reply: Any) -> None:
-        """Add the violations of one request, and report the progress."""
+    def add_result(batches_done: int, result: _BatchResult) -> None:
         nonlocal jobs
-        answer = msgspec.convert(reply, FuzzAnswer)
-        jobs += answer.jobs
-        found.extend(answer.findings)
-        detail = f"{jobs} schedules, {len(found)} broken"
-        progress.step("fuzzing", count / len(questions), detail, None)
-        if any(finding.policy_hung for _, finding in answer.findings):
+        jobs += result.jobs
+        findings.extend(result.findings)
+        detail = f"{jobs} schedules, {len(findings)} broken"
+        progress.step("fuzzing", batches_done / len(batches), detail, None)
+        if any(finding.policy_hung for _, finding in result.findings):
             raise _StopFuzzing
 
-    with suppress(_StopFuzzing), ExitStack() as stack:
-        if len(questions) == 1:
-            note(1, find_failing_seeds(questions[0]))
+    with suppress(_StopFuzzing), ProcessPool() as pool:
+        if len(batches) == 1:
+            add_result(1, _simulate_batch(batches[0]))
         else:
-            cores = min(len(os.sched_getaffinity(0)), len(questions))
-            player = "emucoll.harness.resilience.ft.fuzz_worker"
-            helpers = [stack.enter_context(Helper(player, os.getcwd())) for _ in range(cores)]
-            ask_all(
-                helpers, [msgspec.to_builtins(each) for each in questions], REQUEST_TIMEOUT_S, note
-            )
-    violations = _minimal_examples(job, sorted(found))
+            pool.map(_simulate_batch, batches, add_result)
+    violations = _minimal_examples(job, sorted(findings))
+    error = RunError(what=f"{len(findings)} of {jobs} jobs broke an invariant")
     return FuzzResult(
         kind="simulated",
         spec=job,
         environment=read_environment("virtual"),
         seed=first,
-        ok=not found,
-        error=RunError(what=f"{len(found)} of {jobs} jobs broke an invariant") if found else None,
+        ok=not findings,
+        error=error if findings else None,
         schedules=jobs,
         violations=violations,
-        violated=len(found),
+        violated=len(findings),
         seconds=time.monotonic() - began,
     )
 
 
-def _minimal_examples(job: FtSpec, found: list[tuple[int, Finding]]) -> list[Violation]:
+def _minimal_examples(job: FtSpec, findings: list[tuple[int, Finding]]) -> list[Violation]:
     """Return one example of each kind of violation, reduced to the fewest faults. Violations whose
-    descriptions differ only in their numbers are of the same kind.
+    descriptions differ only in their numbers are of the same kind. `findings` are sorted by seed.
     """
-    kinds = Counter(_violation_kind(finding.what) for _, finding in found)
-    firsts = {_violation_kind(finding.what): (seed, finding) for seed, finding in reversed(found)}
+    kinds = Counter(_violation_kind(finding.what) for _, finding in findings)
+    lowest_seeds: dict[str, tuple[int, Finding]] = {}
+    for seed, finding in findings:
+        lowest_seeds.setdefault(_violation_kind(finding.what), (seed, finding))
     violations = []
     for kind, _ in kinds.most_common():
-        seed, finding = firsts[kind]
+        seed, finding = lowest_seeds[kind]
         smallest, what = with_random_faults(job, seed), finding.what
-        if not finding.policy_hung:
+        if not finding.policy_hung:  # each further try would take seconds
             smallest = shrink(smallest, partial(_has_violation, kind=kind))
             what = first_violation(smallest) or what
-        violations.append(
-            Violation(
-                what=what,
-                seed=seed,
-                faults=len(smallest.inject),
-                command=command_of(smallest),
-            )
-        )
+        faults, command = len(smallest.inject), command_of(smallest)
+        violations.append(Violation(what=what, seed=seed, faults=faults, command=command))
     return violations
 
 
-def _violation_kind(what: str) -> str:
+def _violation_kind(description: str) -> str:
     """Return the description of a violation with its numbers replaced by N."""
-    return _NUMBER.sub("N", what)
+    return _NUMBER.sub("N", description)
 
 
 def _has_violation(spec: FtSpec, kind: str) -> bool:
     """Return whether the job violates an invariant of this kind."""
-    what = first_violation(spec)
-    return what is not None and _violation_kind(what) == kind
+    description = first_violation(spec)
+    return description is not None and _violation_kind(description) == kind

@@ -1,47 +1,114 @@
-"""Distribute questions among helper processes: each idle helper takes the next one."""
+"""A pool of processes that call a function on many requests, as `multiprocessing.Pool` does.
 
+Each process runs this module: `python -m emucoll.harness.runtime.processes.pool FUNCTION FOLDER`.
+It reads one request per line of stdin, and writes one reply per line of stdout. Both are JSON, and
+are restored by the function's type annotations. The user's own modules are also looked for in
+FOLDER.
+"""
+
+import json
+import os
+import pkgutil
+import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import ExitStack
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, TypeVar, get_type_hints
 
-from emucoll.harness.runtime.processes.helper import Helper
+import msgspec
+import numpy as np
+
+from emucoll.errors import EmucollError, HarnessError, UsageError
+from emucoll.harness.runtime.processes.helper import Helper, init_helper, send_to_parent
+from emucoll.loading import look_in
+
+REQUEST_TIMEOUT_S = 3600.0
+"""The seconds after which a request fails. A simulation of 98,304 ranks takes one or two
+minutes.
+"""
+RequestT = TypeVar("RequestT")
+ResultT = TypeVar("ResultT")
 
 
-def ask_all(
-    helpers: Sequence[Helper],
-    questions: Sequence[object],
-    patience_s: float,
-    done: Callable[[int, Any], None],
-) -> list[Any]:
-    """Return the answers to all questions, in the order of the questions.
+class ProcessPool(ExitStack):
+    """Processes that start when there is work for them, and end with the `with` block."""
 
-    `done` is called for each answer as it comes, with the number of answers so far and the answer.
-    If it raises, all helpers are ended. So they are if a helper is lost, or takes longer than
-    `patience_s` seconds for an answer (HarnessError).
-    """
-    idle: SimpleQueue[Helper] = SimpleQueue()
-    for helper in helpers:
-        idle.put(helper)
+    def __init__(self, processes: int | None = None) -> None:
+        """Use at most `processes` processes; by default one for each available core."""
+        super().__init__()
+        self.max_processes = len(os.sched_getaffinity(0)) if processes is None else processes
+        self._helpers: list[Helper] = []
 
-    def ask(question: object) -> Any:
-        helper = idle.get()
-        try:
-            helper.send(question)
-            return helper.receive(patience_s)
-        finally:
+    def map(
+        self,
+        function: Callable[[RequestT], ResultT],
+        requests: Sequence[RequestT],
+        on_result: Callable[[int, ResultT], None],
+    ) -> list[ResultT]:
+        """Return `function(request)` for each request, in order. The function must be defined at
+        the top level of a module, and be the same in all calls on one pool.
+
+        `on_result` receives the number of results so far and each result as it arrives. If it
+        raises, all processes are killed. So they are if the function raises (UsageError or
+        HarnessError), or if a process is lost or times out (HarnessError).
+        """
+        path = f"{function.__module__}:{function.__name__}"
+        while len(self._helpers) < min(self.max_processes, len(requests)):
+            self._helpers.append(self.enter_context(Helper(__name__, path, os.getcwd())))
+        idle: SimpleQueue[Helper] = SimpleQueue()
+        for helper in self._helpers:
             idle.put(helper)
+        result_type: type[ResultT] = get_type_hints(function)["return"]
 
-    executor = ThreadPoolExecutor(len(helpers))  # one thread for each helper
-    try:
-        futures = [executor.submit(ask, question) for question in questions]
-        for count, future in enumerate(as_completed(futures), start=1):
-            done(count, future.result())
-        return [future.result() for future in futures]
-    except BaseException:
-        executor.shutdown(wait=False, cancel_futures=True)
-        for helper in helpers:
-            helper.kill()  # so that no thread waits for it
-        raise
-    finally:
-        executor.shutdown()
+        def call_in_idle_process(request: RequestT) -> ResultT:
+            helper = idle.get()
+            try:
+                helper.send(_to_json_value(request))
+                reply = helper.receive(REQUEST_TIMEOUT_S)
+            finally:
+                idle.put(helper)
+            if "error" in reply:
+                raise (UsageError if reply["is_usage_error"] else HarnessError)(reply["error"])
+            return _from_json_value(reply["result"], result_type)
+
+        with ThreadPoolExecutor(len(self._helpers)) as threads:
+            try:
+                futures = [threads.submit(call_in_idle_process, request) for request in requests]
+                for count, future in enumerate(as_completed(futures), start=1):
+                    on_result(count, future.result())
+                return [future.result() for future in futures]
+            except BaseException:
+                threads.shutdown(wait=False, cancel_futures=True)
+                for helper in self._helpers:
+                    helper.kill()  # so that no thread waits for it
+                raise
+
+
+def _to_json_value(value: object) -> Any:
+    """Convert structs and dataclasses to dicts, and numpy arrays to lists."""
+    return msgspec.to_builtins(value, enc_hook=np.ndarray.tolist)
+
+
+def _from_json_value(value: object, target_type: type[ResultT]) -> ResultT:
+    """Undo `_to_json_value`."""
+    return msgspec.convert(value, target_type, dec_hook=lambda _type, items: np.array(items))
+
+
+def main(function_path: str, folder: str) -> None:
+    """Answer the requests on stdin with the function `module:name`, until stdin ends."""
+    init_helper()
+    function = pkgutil.resolve_name(function_path)
+    request_type, _result_type = get_type_hints(function).values()
+    look_in(folder)
+    for line in sys.stdin:
+        try:
+            result = function(_from_json_value(json.loads(line), request_type))
+        except EmucollError as error:
+            send_to_parent({"error": str(error), "is_usage_error": isinstance(error, UsageError)})
+        else:
+            send_to_parent({"result": _to_json_value(result)})
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,46 @@
+"""The process pool returns results in order, and passes errors on."""
+
+import os
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+
+import numpy as np
+import pytest
+
+from emucoll.errors import HarnessError, UsageError
+from emucoll.harness.runtime.processes.pool import ProcessPool
+
+FUNCTIONS = """
+import numpy as np
+import numpy.typing as npt
+from emucoll.errors import UsageError, NetworkError
+
+def total(numbers: npt.NDArray[np.int64]) -> int:
+    return int(numbers.sum())
+
+def fail(is_usage_error: bool) -> None:
+    raise (UsageError if is_usage_error else NetworkError)("as requested")
+"""
+
+
+@pytest.fixture
+def functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    (tmp_path / "pooled_functions.py").write_text(FUNCTIONS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.syspath_prepend(tmp_path)
+    return import_module("pooled_functions")
+
+
+def test_results_are_in_the_order_of_the_requests(functions: ModuleType) -> None:
+    counts: list[int] = []
+    with ProcessPool(2) as pool:
+        requests = [np.arange(size) for size in (5, 4, 3)]
+        assert pool.map(functions.total, requests, lambda n, _: counts.append(n)) == [10, 6, 3]
+    assert counts == [1, 2, 3]
+
+
+@pytest.mark.parametrize("error", [UsageError, HarnessError])
+def test_an_error_is_raised_in_the_caller(functions: ModuleType, error: type[Exception]) -> None:
+    with ProcessPool(1) as pool, pytest.raises(error, match=r"^as requested$"):
+        pool.map(functions.fail, [error is UsageError], lambda *_: None)
