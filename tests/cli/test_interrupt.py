@@ -128,14 +128,14 @@ def test_interrupted_when_a_run_is_over_what_it_is_part_of_ends(
     """The run has nobody left to interrupt; a sweep would go on with its next. Its event loop may
     still hear of the signal, or not.
     """
-    run = Controller._run
+    run = Controller._supervise
 
-    async def interrupted(self: Controller) -> None:
-        await run(self)
+    async def interrupted(self: Controller, deadline_s: float) -> None:
+        await run(self, deadline_s)
         signal.raise_signal(signal.SIGINT)
         while heard and not self.interrupted_late:
             await asyncio.sleep(0.001)
 
-    monkeypatch.setattr(Controller, "_run", interrupted)
+    monkeypatch.setattr(Controller, "_supervise", interrupted)
     with pytest.raises(KeyboardInterrupt):
         api.run(api.Spec(nranks=2))

@@ -32,7 +32,7 @@ async def register(count: int) -> tuple[float, float]:
     """Return the seconds that so many workers take, and the controller's CPU seconds for each."""
     with zmq.asyncio.Context() as context:
         async with aclosing(Fleet(context, Launch(launcher="attach:1"), "127.0.0.1")) as fleet:
-            clients = subprocess.Popen([sys.executable, __file__, fleet.reception.endpoint])
+            clients = subprocess.Popen([sys.executable, __file__, fleet.rpc.endpoint])
             try:
                 await fleet.assemble()
                 names = ["store", *(f"worker {index}" for index in range(count))]

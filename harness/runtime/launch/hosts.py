@@ -1,6 +1,6 @@
 """The hosts of one run as the controller sees them: who has registered, what each answers, which
 processes it runs, and whether it is still there (implements
-`emucoll.harness.runtime.tcp.site.Site`).
+`emucoll.harness.runtime.processes.site.Site`).
 """
 
 import asyncio
@@ -44,11 +44,11 @@ _Answer = TypeVar("_Answer", h.Facts, h.Probed, h.Pong)
 class RemoteProcess(Process):
     """A worker or server on another host. Its process id means nothing on this one."""
 
-    def __init__(self, spawned: h.Spawned, host: str, reception: ControllerSocket) -> None:
+    def __init__(self, spawned: h.Spawned, host: str, rpc: ControllerSocket) -> None:
         """Stand for a process that `host` has started."""
         super().__init__(spawned.name, spawned.pid, io.BytesIO())
         self.last_words = ""
-        self._host, self._reception = host, reception
+        self._host, self._rpc = host, rpc
 
     def output_tail(self, lines: int = 3) -> str:
         """Return what the host has told when the process ended."""
@@ -56,9 +56,7 @@ class RemoteProcess(Process):
 
     def signal(self, number: signal.Signals) -> None:
         """Have the host send the signal."""
-        self._reception.send(
-            HOST_PREFIX + self._host, h.SendSignal(name=self.name, signal=number.name)
-        )
+        self._rpc.send(HOST_PREFIX + self._host, h.SendSignal(name=self.name, signal=number.name))
 
 
 @dataclass(slots=True)
@@ -81,9 +79,7 @@ class Fleet:
         self._launch = launch
         self._launcher = choose_launcher(launch)
         self._keys = keys_from_environment() if launch.kind == "attach" else Keys.make()
-        self.reception = ControllerSocket(
-            context, bind, self._expects, self._keys, launch.control_port
-        )
+        self.rpc = ControllerSocket(context, bind, self._expects, self._keys, launch.control_port)
         self.places: dict[str, tuple[str, str]] = {}
         """The host and the address of each process, once the ranks are shared out."""
         self.loss: HostLoss | None = None
@@ -101,7 +97,7 @@ class Fleet:
         """
         launcher, deadline = self._launcher, time.monotonic() + self._launch.timeout_s
         launcher.start(
-            Ticket(name="", controller=self.reception.endpoint, credentials=self._keys.credentials)
+            Ticket(name="", controller=self.rpc.endpoint, credentials=self._keys.credentials)
         )
         while len(self._hosts) != launcher.count:
             for name, said in launcher.failures().items():
@@ -140,13 +136,13 @@ class Fleet:
         }.get(self._launch.kind, "is up")
         return (
             f"{what} within {self._launch.timeout_s:g} s: see that each {needs}, and reaches "
-            f"{self.reception.endpoint} (--bind, --control-port); --launch-timeout gives more time"
+            f"{self.rpc.endpoint} (--bind, --control-port); --launch-timeout gives more time"
         )
 
     async def ask(self, name: str, question: m.AnyMessage, kind: type[_Answer]) -> _Answer:
         """Return a host's answer. Raises HarnessError if any host is lost."""
         self._raise_if_lost()
-        self.reception.send(HOST_PREFIX + name, question)
+        self.rpc.send(HOST_PREFIX + name, question)
         try:
             async with asyncio.timeout(max(self._launch.timeout_s, 2 * MISSED_BEATS * BEAT_S)):
                 answer = await self._hosts[name].answers.get()
@@ -171,14 +167,14 @@ class Fleet:
         """Tell the hosts to end, and end the launchers. A host that does not hear it has its
         lease.
         """
-        self.reception.send_to_all([HOST_PREFIX + name for name in self._hosts], m.Stop())
+        self.rpc.send_to_all([HOST_PREFIX + name for name in self._hosts], m.Stop())
         for task in self._tasks:
             task.cancel()
         is_whole = self.loss is None and len(self._hosts) == self._launcher.count
         try:
             await self._launcher.end(END_TIMEOUT_S if is_whole else HURRIED_END_S)
         finally:
-            self.reception.close()
+            self.rpc.close()
 
     # -- the site
 
@@ -188,7 +184,7 @@ class Fleet:
         for name in names:
             by_host.setdefault(self.places[name][0], []).append(name)
         for host, own in by_host.items():
-            self.reception.send(HOST_PREFIX + host, h.Spawn(names=own))
+            self.rpc.send(HOST_PREFIX + host, h.Spawn(names=own))
         for _ in names:
             if (process := await self._started.get()) is None:
                 self._raise_if_lost()
@@ -212,12 +208,12 @@ class Fleet:
         """See Site.receive."""
         return await self._messages.get()
 
-    def share(self, records: m.Records, workers: Sequence[str]) -> None:
+    def send_records(self, records: m.Records, workers: Sequence[str]) -> None:
         """Send the addresses once to each host, which says in which file its workers find them: of
         a million ranks they are 28 MB.
         """
         hosts = [HOST_PREFIX + name for name in self._hosts]
-        self.reception.send_to_all(workers if records.addresses is None else hosts, records)
+        self.rpc.send_to_all(workers if records.addresses is None else hosts, records)
 
     def common_loss(self, pids: dict[str, int]) -> HostLoss | None:
         """See Site.common_loss."""
@@ -234,7 +230,7 @@ class Fleet:
     async def _listen(self) -> None:
         """Act on the hosts' messages, and pass all others on to the controller."""
         while True:
-            sender, message = await self.reception.receive()
+            sender, message = await self.rpc.receive()
             if not sender.startswith(HOST_PREFIX):
                 self._messages.put_nowait((sender, message))
             elif isinstance(message, m.Hello):
@@ -247,16 +243,14 @@ class Fleet:
         host.missed_beats = 0
         match message:
             case h.Spawned() if not host.is_lost:
-                process = host.processes[message.name] = RemoteProcess(
-                    message, name, self.reception
-                )
+                process = host.processes[message.name] = RemoteProcess(message, name, self.rpc)
                 self._started.put_nowait(process)
             case h.Exited() if not host.is_lost:
                 host.processes[message.name].last_words = message.last_words
                 host.processes[message.name].record_exit(message.code)
             case m.Records():
                 workers = [each for each in host.processes if each.startswith("worker")]
-                self.reception.send_to_all(workers, message)
+                self.rpc.send_to_all(workers, message)
             case m.Broken():
                 self._lose(name, message.what)
             case h.Facts() | h.Probed() | h.Pong():
@@ -272,7 +266,7 @@ class Fleet:
                 if host.missed_beats > MISSED_BEATS:
                     self._lose(name, f"no heartbeat came from it for {MISSED_BEATS * BEAT_S:g} s")
                 elif not host.is_lost:
-                    self.reception.send(HOST_PREFIX + name, h.Beat())
+                    self.rpc.send(HOST_PREFIX + name, h.Beat())
             beat_at = time.monotonic()
             await asyncio.sleep(BEAT_S)
             if (held_s := time.monotonic() - beat_at) > LEASE_S:

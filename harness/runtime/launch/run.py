@@ -197,7 +197,7 @@ class _SpreadRun:
     async def run(self, fleet: Fleet) -> None:
         """Survey the hosts and run the ranks, between two measurements of the clocks."""
         real = self._real
-        self._progress.note(f"waiting for the hosts at {fleet.reception.endpoint}")
+        self._progress.note(f"waiting for the hosts at {fleet.rpc.endpoint}")
         shared = self._distribution = await _survey_and_distribute(
             fleet, self._resolved, self._progress
         )

@@ -17,12 +17,12 @@ import random
 import signal
 import socket
 import tempfile
+from collections.abc import Mapping
 from typing import IO, NamedTuple
 
 from emucoll.errors import HarnessError
 from emucoll.harness.runtime.processes.forkserver import (
-    SERVER_MODULE,
-    WORKER_MODULE,
+    RUN_MODULES,
     ProcessRequest,
     request_process,
 )
@@ -106,8 +106,9 @@ class Launcher:
     from then on.
     """
 
-    def __init__(self) -> None:
-        """No process is started yet."""
+    def __init__(self, modules: Mapping[str, str] = RUN_MODULES) -> None:
+        """`modules` has the module to run for each role: the first word of a process's name."""
+        self._modules = modules
         self._forker: Forker | None = None
         self._run: socket.socket | None = None
         self._read = b""
@@ -118,13 +119,11 @@ class Launcher:
         self._pending: _PendingStart | None = None
         self._processes: dict[int, Process] = {}
 
-    async def start(
-        self, name: str, endpoint: str, token: str, module: str | None = None
-    ) -> Process:
-        """Start the process `name`, which connects to the controller at `endpoint`. It runs
-        `module`, by default that of a run's workers or servers. Raises HarnessError.
+    async def start(self, name: str, endpoint: str, token: str) -> Process:
+        """Start the process `name`, which connects to the controller at `endpoint`. Only one call
+        may be in progress at a time. Raises HarnessError.
         """
-        module = module or (WORKER_MODULE if name.startswith("worker ") else SERVER_MODULE)
+        module = self._modules[name.partition(" ")[0]]
         if self.lost is not None:
             raise HarnessError(f"{name} could not be started: {self._describe_forker_exit()}")
         loop = asyncio.get_running_loop()

@@ -24,8 +24,12 @@ from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
 _END_SIGNALS = {signal.SIGTERM}
-WORKER_MODULE = "emucoll.harness.runtime.tcp.worker"
-SERVER_MODULE = "emucoll.harness.runtime.tcp.server"
+RUN_MODULES = {
+    "worker": "emucoll.harness.runtime.tcp.worker",
+    "root": "emucoll.harness.runtime.tcp.server",
+    "store": "emucoll.harness.runtime.tcp.server",
+}
+"""The module that a run's process runs, by its role: the first word of its name."""
 
 
 class ProcessRequest(NamedTuple):
@@ -55,7 +59,7 @@ def request_process(connection: socket.socket, request: ProcessRequest, log: int
 
 def preload_modules() -> None:
     """Import the modules of workers and servers."""
-    for module in (WORKER_MODULE, SERVER_MODULE):
+    for module in RUN_MODULES.values():
         importlib.import_module(module)
 
 

@@ -75,7 +75,7 @@ class ControllerSocket:
         Raises HarnessError if the address can't be used.
         """
         self.token = secrets.token_hex(16) if keys is None else keys.token
-        self.strangers = 0
+        self.ignored_messages = 0
         """The number of messages that were ignored, because their senders were not accepted or they
         were unreadable.
         """
@@ -104,7 +104,7 @@ class ControllerSocket:
         return bytes(self._socket.getsockopt(zmq.LAST_ENDPOINT)).rstrip(b"\0").decode()
 
     @property
-    def turned_away(self) -> int:
+    def rejected_connections(self) -> int:
         """The number of connections that have not shown the run's keys."""
         return 0 if self._guard is None else self._guard.without_keys
 
@@ -124,14 +124,14 @@ class ControllerSocket:
                     continue
                 message = decode(whole)
             except (ValueError, msgspec.MsgspecError):
-                self.strangers += 1
+                self.ignored_messages += 1
                 continue
             name = (
                 self._admit(peer, message) if isinstance(message, Hello) else self._names.get(peer)
             )
             if name is not None:
                 return name, message
-            self.strangers += 1
+            self.ignored_messages += 1
 
     def _admit(self, peer: bytes, hello: Hello) -> str | None:
         """Accept a process, and return its name. Return None if it does not belong to the run, or

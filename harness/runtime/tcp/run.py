@@ -29,6 +29,7 @@ from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.preflight.choose_layout import Layout
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.runtime.processes.site import Site
 from emucoll.harness.runtime.processes.usage import cpu_s
 from emucoll.harness.runtime.ranks.progress import StageTimeLeft, formed_share, share_with_groups
 from emucoll.harness.runtime.ranks.stack_dump import Answer, offer_stacks
@@ -42,7 +43,6 @@ from emucoll.harness.runtime.tcp.layout import (
     deadline_warning,
 )
 from emucoll.harness.runtime.tcp.local_work import is_charged, measure_charges
-from emucoll.harness.runtime.tcp.site import Site
 from emucoll.harness.spec.resolved import Resolved
 
 

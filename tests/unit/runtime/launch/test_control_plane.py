@@ -39,7 +39,7 @@ def test_large_messages_pass_and_an_unlisted_key_does_not() -> None:
             back = await link.receive()
             await link.close()
             assert received[1] == ("worker 0", large) and back == large
-            assert controller.turned_away >= 1
+            assert controller.rejected_connections >= 1
 
     asyncio.run(main())
     assert keys.controller.decode() not in keys.credentials and keys != Keys.make()
