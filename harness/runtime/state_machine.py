@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import ClassVar, TypeAlias, assert_never
 
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc.messages import RankFailed
 
 GRACE_S = 0.5
 """The seconds after a first failure in which a failure that explains it may still come."""
@@ -43,38 +43,30 @@ class Stage(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
-    """A process has said hello with the run's token."""
+class ProcessEvent:
+    """The base of the events with which one process reports its progress."""
 
     process: str
 
 
-@dataclass(frozen=True, slots=True)
-class IsReady:
+class Joined(ProcessEvent):
+    """A process has sent `Hello` with the run's token."""
+
+
+class IsReady(ProcessEvent):
     """A process has finished the preparation that the controller requested last."""
 
-    process: str
 
-
-@dataclass(frozen=True, slots=True)
-class AllFormed:
+class AllFormed(ProcessEvent):
     """All ranks of a worker have formed."""
 
-    process: str
 
-
-@dataclass(frozen=True, slots=True)
-class AllGathered:
+class AllGathered(ProcessEvent):
     """All ranks of a worker are done."""
 
-    process: str
 
-
-@dataclass(frozen=True, slots=True)
-class Reported:
+class Reported(ProcessEvent):
     """A server has sent its report, or a worker has reported which peers its ranks wait for."""
-
-    process: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +117,7 @@ class RankFailure:
 
     worker: str
     """The process in which the rank ran."""
-    report: m.RankFailed
+    report: RankFailed
     at_s: float = math.inf
     """The virtual time of the failure in seconds; infinite on real processes."""
 
@@ -145,7 +137,7 @@ class HarnessFailure:
 
 @dataclass(frozen=True, slots=True)
 class ProcessLoss:
-    """A process ended before it was told to."""
+    """A process ended before it was stopped."""
 
     weight: ClassVar = BlameWeight.PROCESS_LOST
     process: str
@@ -199,8 +191,7 @@ Failure: TypeAlias = RankFailure | HarnessFailure | ProcessLoss | HostLoss | Usa
 Trouble: TypeAlias = Failure | DeadlineMissed | Standstill | Interruption
 """The reason why a run did not finish."""
 
-Progress: TypeAlias = Joined | IsReady | AllFormed | AllGathered | Reported
-Event: TypeAlias = Progress | Failure | TimeUp | DeadlineReached | Interrupted
+Event: TypeAlias = ProcessEvent | Failure | TimeUp | DeadlineReached | Interrupted
 
 
 # -- instructions
@@ -213,7 +204,7 @@ class Instruction(Enum):
     START = "tell the workers where the servers are, and start"
     SEND_RECORDS = "send the workers what to verify against"
     BEGIN = "begin the AllGather"
-    RESTART = "keep what came of it, and send every process a new setup"
+    RESTART = "keep the results, and send every process a new setup"
     STOP_ALL = "tell every process to stop"
     DUMP = "ask the workers whom their ranks wait for"
     WAIT_GRACE = "set the timer to the grace"
@@ -222,7 +213,7 @@ class Instruction(Enum):
 
 
 @dataclass(slots=True)
-class Lifecycle:
+class RunStateMachine:
     """The state of one run with the given workers and servers."""
 
     workers: frozenset[str]
@@ -233,10 +224,10 @@ class Lifecycle:
     trouble: Trouble | None = None
     """The likeliest cause of a failure so far; None without a failure."""
     _all: frozenset[str] = field(init=False)
-    _said: set[str] = field(default_factory=set)
+    _arrived: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        """Join the names once: a thousand workers send a thousand events in each stage."""
+        """Compute the union once: a thousand workers send a thousand events in each stage."""
         self._all = self.workers | self.servers
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -245,66 +236,62 @@ class Lifecycle:
             return []
         match event:
             case Interrupted():
-                return self._on_interrupt()
+                self.trouble = Interruption(self.stage)
+                return self._end_run()
             case DeadlineReached():
                 return self._on_deadline()
             case RankFailure() | HarnessFailure() | ProcessLoss() | HostLoss() | UsageMistake():
                 return self._on_failure(event)
             case TimeUp():
-                return self._on_timer()
-            case Joined() | IsReady() | AllFormed() | AllGathered() | Reported():
+                return self._end_run() if self.stage is Stage.DIAGNOSING else []
+            case ProcessEvent():
                 return self._on_progress(event)
             case _:
                 assert_never(event)
 
-    def _on_progress(self, event: Progress) -> list[Instruction]:
+    def _on_progress(self, event: ProcessEvent) -> list[Instruction]:
         """Move to the next stage once all processes that the current stage waits for have sent its
         event. While a failure is diagnosed, end the run once all workers have reported.
         """
         if self.stage is Stage.DIAGNOSING:
             if isinstance(event, Reported) and self._arrive_at_barrier(event.process, self.workers):
-                return self._conclude()
+                return self._end_run()
             return []
-        expected, who, then, do = _TRANSITIONS[self.stage]
-        if not isinstance(event, expected):
+        expected_event, senders, next_stage, instructions = _TRANSITIONS[self.stage]
+        processes = {"all": self._all, "workers": self.workers, "servers": self.servers}[senders]
+        if not isinstance(event, expected_event):
             return []
-        everyone = {
-            "all": self._all,
-            "workers": self.workers,
-            "servers": self.servers,
-        }[who]
-        if not self._arrive_at_barrier(event.process, everyone):
+        if not self._arrive_at_barrier(event.process, processes):
             return []
-        if then is Stage.CLOSING and self.restarts:
+        if next_stage is Stage.CLOSING and self.restarts:
             self.restarts -= 1
             self.stage = Stage.PREPARING
             return [Instruction.RESTART]
-        self.stage = then
-        if then is Stage.CLOSING and not self.servers:
-            self.stage = Stage.DONE
-            return [*do, Instruction.CONCLUDE]
-        return list(do)
+        if next_stage is Stage.CLOSING and not self.servers:  # no report is left to wait for
+            return self._end_run()
+        self.stage = next_stage
+        return list(instructions)
 
-    def _arrive_at_barrier(self, process: str, everyone: frozenset[str]) -> bool:
-        """Count a process's event. Return whether all the processes in `everyone` have sent theirs;
+    def _arrive_at_barrier(self, process: str, expected: frozenset[str]) -> bool:
+        """Count a process's event. Return whether all the processes in `expected` have sent theirs;
         the count then begins anew.
         """
-        self._said.add(process)
-        if not everyone <= self._said:
+        self._arrived.add(process)
+        if not expected <= self._arrived:
             return False
-        self._said.clear()
+        self._arrived.clear()
         return True
 
     def _on_failure(self, trouble: Failure) -> list[Instruction]:
         """Keep the likeliest cause so far. After a first failure wait a short time for others, but
         end the run at once for a usage mistake.
         """
-        first = self.trouble is None
+        is_first = self.trouble is None
         if self.trouble is None or trouble.weight.value > self.trouble.weight.value:
             self.trouble = trouble
         if isinstance(trouble, UsageMistake):
-            return self._conclude()
-        if not first:
+            return self._end_run()
+        if not is_first:
             return []
         self.stage = Stage.DIAGNOSING
         return [Instruction.WAIT_GRACE]
@@ -315,22 +302,15 @@ class Lifecycle:
         """
         if self.stage is Stage.DIAGNOSING:
             return []
-        running = self.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING)
+        ranks_were_running = self.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING)
         self.trouble = DeadlineMissed(self.stage)
         self.stage = Stage.DIAGNOSING
-        if not running:
-            return self._conclude()
-        self._said.clear()
+        if not ranks_were_running:
+            return self._end_run()
+        self._arrived.clear()
         return [Instruction.DUMP, Instruction.WAIT_DUMP]
 
-    def _on_interrupt(self) -> list[Instruction]:
-        self.trouble = Interruption(self.stage)
-        return self._conclude()
-
-    def _on_timer(self) -> list[Instruction]:
-        return self._conclude() if self.stage is Stage.DIAGNOSING else []
-
-    def _conclude(self) -> list[Instruction]:
+    def _end_run(self) -> list[Instruction]:
         self.stage = Stage.DONE
         return [Instruction.STOP_ALL, Instruction.CONCLUDE]
 

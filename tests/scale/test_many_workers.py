@@ -13,7 +13,7 @@ from contextlib import aclosing
 import pytest
 import zmq.asyncio
 
-from emucoll.harness.runtime.launch.hosts import Fleet
+from emucoll.harness.runtime.launch.hosts import RemoteSite
 from emucoll.harness.runtime.outcome import Placement
 from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
 from emucoll.harness.runtime.rpc import host_messages as h
@@ -31,16 +31,16 @@ pytestmark = [pytest.mark.scale, pytest.mark.alone]
 async def register(count: int) -> tuple[float, float]:
     """Return the seconds that so many workers take, and the controller's CPU seconds for each."""
     with zmq.asyncio.Context() as context:
-        async with aclosing(Fleet(context, Launch(launcher="attach:1"), "127.0.0.1")) as fleet:
-            clients = subprocess.Popen([sys.executable, __file__, fleet.rpc.endpoint])
+        async with aclosing(RemoteSite(context, Launch(launcher="attach:1"), "127.0.0.1")) as site:
+            clients = subprocess.Popen([sys.executable, __file__, site.rpc.endpoint])
             try:
-                await fleet.assemble()
+                await site.start_hosts()
                 names = ["store", *(f"worker {index}" for index in range(count))]
-                fleet.places = dict.fromkeys(names, ("a", "127.0.0.1"))
+                site.places = dict.fromkeys(names, ("a", "127.0.0.1"))
                 placement = Placement(tuple(range(r, r + 1) for r in range(count)), None)
                 controller = Controller(resolve(Spec(nranks=count)), placement, id, id)
                 began, cpu_s = time.monotonic(), time.process_time()
-                outcome = await controller.run(fleet)
+                outcome = await controller.run(site)
                 assert (outcome.stage, outcome.trouble) == (Stage.FORMING, UsageMistake("enough"))
                 return time.monotonic() - began, (time.process_time() - cpu_s) / count
             finally:

@@ -42,7 +42,7 @@ from emucoll.harness.runtime.processes.children import Process, describe_exit
 from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.runtime.processes.site import LocalSite
 from emucoll.harness.runtime.processes.supervisor import Supervisor
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.state_machine import ProcessLoss
 from emucoll.harness.spec.start_times import skew_s
 from emucoll.net.clock import TcpClock
@@ -91,7 +91,7 @@ class JobController(Supervisor):
         self._magic = secrets.token_bytes(8)
         self._early_signals: dict[str, list[signal.Signals]] = {}
         """The signals that were due before a process existed, by its name."""
-        self._setups: dict[str, m.AnyMessage] = {}
+        self._setups: dict[str, messages.AnyMessage] = {}
         """The first message for each process, by its name."""
         self._replica_by_process: dict[str, tuple[int, int]] = {}
         """The replica and incarnation of each replica's process, by its name."""
@@ -152,7 +152,7 @@ class JobController(Supervisor):
 
     # -- processes
 
-    async def _start_or_fail(self, name: str, setup: m.AnyMessage) -> bool:
+    async def _start_or_fail(self, name: str, setup: messages.AnyMessage) -> bool:
         """Start a process, which is sent `setup` when it has connected. If it cannot be started,
         fail the job and return False.
         """
@@ -176,7 +176,7 @@ class JobController(Supervisor):
         assert self._coordinator is not None
         spec = self.spec
         last_step = kill_step(spec, replica, incarnation)
-        setup = m.ReplicaSetup(
+        setup = messages.ReplicaSetup(
             number=replica,
             incarnation=incarnation,
             ranks=spec.ranks_per_replica,
@@ -204,10 +204,10 @@ class JobController(Supervisor):
         if has_started and incarnation > 0:
             self._tracker.record_return(replica)
 
-    def _coordinator_setup(self) -> m.CoordinatorSetup:
+    def _coordinator_setup(self) -> messages.CoordinatorSetup:
         """Return the setup message for emucoll's coordinator."""
         spec = self.spec
-        return m.CoordinatorSetup(
+        return messages.CoordinatorSetup(
             policy=spec.policy,
             required=min_view_size(spec),
             join_timeout_s=spec.join_timeout_s,
@@ -242,9 +242,9 @@ class JobController(Supervisor):
 
     # -- messages and events
 
-    def _on_message(self, name: str, message: m.AnyMessage) -> None:
+    def _on_message(self, name: str, message: messages.AnyMessage) -> None:
         """Answer a process's `Hello` with its setup, and dispatch other messages by sender."""
-        if isinstance(message, m.Hello):
+        if isinstance(message, messages.Hello):
             if name not in self._start_delays_s:  # a late replica gets its setup after its delay
                 self._site.rpc.send(name, self._setups[name])
             self._begin_if_ready()
@@ -253,45 +253,47 @@ class JobController(Supervisor):
         else:
             self._on_replica_message(*self._replica_by_process[name], message)
 
-    def _on_coordinator_message(self, message: m.AnyMessage) -> None:
+    def _on_coordinator_message(self, message: messages.AnyMessage) -> None:
         """Act on a message from the coordinator."""
         match message:
-            case m.ServerReady():
+            case messages.ServerReady():
                 self._coordinator = message.address
                 self._tracker.launch()
-            case m.ViewIssued():
+            case messages.ViewIssued():
                 view = IssuedView(message.at_s, message.epoch, tuple(message.members))
                 self._tracker.history.views.append(view)
-            case m.ServerReport():
+            case messages.ServerReport():
                 self._tracker.history.coordinator = message.work
-            case m.StateIsLost():
+            case messages.StateIsLost():
                 self._tracker.record_state_loss(message.why)
-            case m.Broken():
+            case messages.Broken():
                 self._fail(f"the coordinator could not go on: {message.what}")
 
-    def _on_replica_message(self, replica: int, incarnation: int, message: m.AnyMessage) -> None:
+    def _on_replica_message(
+        self, replica: int, incarnation: int, message: messages.AnyMessage
+    ) -> None:
         """Act on a message from one incarnation of a replica."""
         match message:
-            case m.Prepared():
+            case messages.Prepared():
                 self._prepared.add(_process_name(replica, incarnation))
                 if self._has_begun:  # a late or restarted replica joins the running job
-                    self._site.rpc.send(_process_name(replica, incarnation), m.Begin())
+                    self._site.rpc.send(_process_name(replica, incarnation), messages.Begin())
                 self._begin_if_ready()
-            case m.Attempted():
+            case messages.Attempted():
                 attempt = message.attempt
                 self._tracker.record_attempt(replica, incarnation, attempt)
                 share = (attempt.step + attempt.committed) / self.spec.steps
                 detail = f"step {attempt.step + 1}, {len(attempt.replicas)} replicas"
                 self._progress.step("training", share, detail, None)
-            case m.QuorumTimedOut():
+            case messages.QuorumTimedOut():
                 self._tracker.record_quorum_timeout(replica, incarnation)
-            case m.WrongSum():
+            case messages.WrongSum():
                 wrong = WrongSum(replica, message.position, message.step)
                 self._tracker.history.wrong.append(wrong)
-            case m.Trained():
+            case messages.Trained():
                 self._works[replica] = message.work
                 self._tracker.record_completion(replica, message.digest)
-            case m.Broken():
+            case messages.Broken():
                 self._fail(message.what)
 
     def _begin_if_ready(self) -> None:
@@ -304,7 +306,7 @@ class JobController(Supervisor):
         if self._has_begun or not initial <= self._prepared | late_and_connected:
             return
         self._has_begun = True
-        rpc.send_to_all(self._prepared, m.Begin())
+        rpc.send_to_all(self._prepared, messages.Begin())
         for name, late_s in self._start_delays_s.items():
             self._call_later(late_s, rpc.send, name, self._setups[name])
         self._tracker.handle_event(Started())

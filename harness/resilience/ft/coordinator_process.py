@@ -10,19 +10,10 @@ from emucoll.faulttolerance.coordinator import Coordinator
 from emucoll.faulttolerance.rounds import QuorumState
 from emucoll.faulttolerance.views import BEGINNING, Limits, Policy
 from emucoll.harness.resilience.ft.policy_guard import PolicyError, guarded_policy
-from emucoll.harness.results.work import Work
-from emucoll.harness.runtime.processes.child_main import run_process
-from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
+from emucoll.harness.runtime.processes.child_main import measure_work, run_process
+from emucoll.harness.runtime.processes.usage import cpu_s
+from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.rpc.client import Link
-from emucoll.harness.runtime.rpc.messages import (
-    Broken,
-    CoordinatorSetup,
-    ServerReady,
-    ServerReport,
-    StateIsLost,
-    Stop,
-    ViewIssued,
-)
 from emucoll.loading import look_in_working_folder
 from emucoll.net.base import Listener
 from emucoll.net.clock import TcpClock
@@ -31,63 +22,56 @@ from emucoll.wire.address import pack_address
 from emucoll.wire.replicas import Issued
 
 
-async def _coordinate(link: Link, setup: CoordinatorSetup) -> None:
+async def _coordinate(rpc: Link, setup: messages.CoordinatorSetup) -> None:
     """Issue views until the controller stops the process, then report."""
     look_in_working_folder()  # for a policy of the user's own
     with guarded_policy(setup.policy) as policy:
-        await _issue_views(link, setup, policy)
+        await _issue_views(rpc, setup, policy)
 
 
-async def _issue_views(link: Link, setup: CoordinatorSetup, policy: Policy) -> None:
+async def _issue_views(rpc: Link, setup: messages.CoordinatorSetup, policy: Policy) -> None:
+    """Serve the replicas with this policy until `Stop`, then report the work done."""
     limits = Limits(setup.required, setup.join_timeout_s, setup.heartbeat_timeout_s)
 
-    def tell(at_s: float, issued: Issued) -> None:
+    def report_view(at_s: float, issued: Issued) -> None:
         members = [(member.replica, member.incarnation) for member in issued.members]
-        link.send(ViewIssued(at_s=at_s, epoch=issued.epoch, members=members))
+        rpc.send(messages.ViewIssued(at_s=at_s, epoch=issued.epoch, members=members))
 
-    def give_up(why: str) -> None:
-        link.send(StateIsLost(why=why))
+    def report_state_loss(reason: str) -> None:
+        rpc.send(messages.StateIsLost(why=reason))
 
     network = TcpNetwork(setup.source)
     coordinator = Coordinator(
         TcpClock(),
         QuorumState(policy, limits, BEGINNING),
         setup.magic,
-        tell,
+        report_view,
         fresh_ids=setup.policy == "torchft",
-        on_state_lost=None if setup.restores else give_up,
+        on_state_lost=None if setup.restores else report_state_loss,
     )
     listener = network.listen()
-    serving = asyncio.create_task(_serve(link, coordinator, listener))
-    link.send(ServerReady(address=pack_address(listener.address)))
-    before_s = cpu_s()
-    while not isinstance(await link.receive(), Stop):
+    serving = asyncio.create_task(_serve(rpc, coordinator, listener))
+    rpc.send(messages.ServerReady(address=pack_address(listener.address)))
+    cpu_before_s = cpu_s()
+    while not isinstance(await rpc.receive(), messages.Stop):
         pass
-    counters = network.counters
-    work = Work(
-        messages=counters.messages,
-        bytes=counters.bytes_sent,
-        connections=coordinator.connections,
-        syscalls=counters.syscalls,
-        cpu_s=cpu_s() - before_s,
-        peak_rss_bytes=peak_rss_bytes(),
-    )
+    work = measure_work(network.counters, cpu_before_s, connections=coordinator.connections)
     dropped = coordinator.dropped
-    link.send(ServerReport(work=work, dropped=list(dropped), dropped_count=dropped.in_all))
+    rpc.send(messages.ServerReport(work=work, dropped=list(dropped), dropped_count=dropped.in_all))
     serving.cancel()
     await asyncio.gather(serving, return_exceptions=True)
     network.close()
 
 
-async def _serve(link: Link, coordinator: Coordinator, listener: Listener) -> None:
+async def _serve(rpc: Link, coordinator: Coordinator, listener: Listener) -> None:
     """Serve until cancelled. Any exception is reported to the controller, so that the job ends."""
     try:
         await coordinator.serve(listener)
     except Exception as error:
-        what = str(error) if isinstance(error, PolicyError) else repr(error)
-        link.send(Broken(kind="harness", what=what))
+        reason = str(error) if isinstance(error, PolicyError) else repr(error)
+        rpc.send(messages.Broken(kind="harness", what=reason))
 
 
-def main(controller: str, process: str) -> None:
-    """Run a coordinator's process from its start to its end."""
-    run_process(controller, process, CoordinatorSetup, _coordinate, is_server=True)
+def main(endpoint: str, name: str) -> None:
+    """Run a coordinator's process, which connects to the controller at `endpoint` as `name`."""
+    run_process(endpoint, name, messages.CoordinatorSetup, _coordinate, is_server=True)

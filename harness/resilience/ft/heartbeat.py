@@ -19,40 +19,40 @@ class HeartbeatThread:
     """A thread that sends heartbeats until it is stopped or the process ends."""
 
     def __init__(
-        self, source: str, replica: Replica, every_s: float, has_begun: Callable[[], object]
+        self, source: str, replica: Replica, interval_s: float, on_first_sent: Callable[[], object]
     ) -> None:
-        """Start to send a heartbeat every `every_s` seconds from the address `source`. `has_begun`
-        is called once, in the thread, when the first heartbeat was sent.
+        """Start to send a heartbeat every `interval_s` seconds from the address `source`.
+        `on_first_sent` is called once, in the thread, when the first heartbeat was sent.
         """
         self._stopped: Future[None] = Future()
-        self._has_begun: Callable[[], object] | None = has_begun
-        beating = self._send_heartbeats(source, replica, every_s)
+        self._on_first_sent: Callable[[], object] | None = on_first_sent
+        sending = self._send_heartbeats(source, replica, interval_s)
         self._thread = threading.Thread(
-            target=asyncio.run, args=(beating,), name="heart", daemon=True
+            target=asyncio.run, args=(sending,), name="heartbeat", daemon=True
         )
         self._thread.start()
 
-    async def _send_heartbeats(self, source: str, replica: Replica, every_s: float) -> None:
+    async def _send_heartbeats(self, source: str, replica: Replica, interval_s: float) -> None:
         """Send heartbeats until the replica's main thread stops them."""
         network = TcpNetwork(source)
-        beating = asyncio.create_task(
-            run_heartbeats(network, TcpClock(), replica, every_s, self._on_heartbeat_sent)
+        sending = asyncio.create_task(
+            run_heartbeats(network, TcpClock(), replica, interval_s, self._on_heartbeat_sent)
         )
         stopped = asyncio.wrap_future(self._stopped)
         try:
-            await asyncio.wait((beating, stopped), return_when=asyncio.FIRST_COMPLETED)
-            if beating.done():  # it ends only by an error, which is raised here
-                beating.result()
+            await asyncio.wait((sending, stopped), return_when=asyncio.FIRST_COMPLETED)
+            if sending.done():  # it ends only by an error, which is raised here
+                sending.result()
         finally:
-            beating.cancel()
-            await asyncio.gather(beating, return_exceptions=True)
+            sending.cancel()
+            await asyncio.gather(sending, return_exceptions=True)
             network.close()
 
     def _on_heartbeat_sent(self) -> None:
         """Report the first heartbeat; do nothing at later ones."""
-        if self._has_begun is not None:
-            has_begun, self._has_begun = self._has_begun, None
-            has_begun()
+        if self._on_first_sent is not None:
+            on_first_sent, self._on_first_sent = self._on_first_sent, None
+            on_first_sent()
 
     def stop(self) -> None:
         """Stop the heartbeats, and wait until their connection is closed."""

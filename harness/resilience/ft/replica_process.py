@@ -20,21 +20,10 @@ from emucoll.faulttolerance.manager import Manager, QuorumTimeout
 from emucoll.faulttolerance.replica import Replica
 from emucoll.faulttolerance.trainer import Trainer, Training
 from emucoll.harness.resilience.ft.heartbeat import HeartbeatThread
-from emucoll.harness.results.work import Work
-from emucoll.harness.runtime.processes.child_main import run_process
-from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
+from emucoll.harness.runtime.processes.child_main import measure_work, run_process
+from emucoll.harness.runtime.processes.usage import cpu_s
+from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.rpc.client import Link
-from emucoll.harness.runtime.rpc.messages import (
-    Attempted,
-    Begin,
-    Broken,
-    Prepared,
-    QuorumTimedOut,
-    ReplicaSetup,
-    Stop,
-    Trained,
-    WrongSum,
-)
 from emucoll.net.clock import TcpClock
 from emucoll.net.tcp import TcpNetwork
 from emucoll.net.waits import DirectTask
@@ -45,9 +34,9 @@ from emucoll.wire.address import unpack_address
 T = TypeVar("T")
 
 
-async def _run_replica(link: Link, setup: ReplicaSetup) -> None:
+async def _run_replica(rpc: Link, setup: messages.ReplicaSetup) -> None:
     """Send heartbeats, and train from the controller's `Begin` until its `Stop`."""
-    checkpoint = _checkpoint_of(setup)
+    checkpoint = _read_checkpoint(setup)
     replica = Replica(
         number=setup.number,
         incarnation=setup.incarnation,
@@ -61,23 +50,24 @@ async def _run_replica(link: Link, setup: ReplicaSetup) -> None:
         quorum_timeout_s=setup.quorum_timeout_s,
     )
     loop = asyncio.get_running_loop()
-    heart = HeartbeatThread(
+    # The replica counts as prepared once its first heartbeat is out.
+    heartbeat = HeartbeatThread(
         setup.source,
         replica,
         setup.heartbeat_s,
-        lambda: loop.call_soon_threadsafe(link.send, Prepared()),
+        lambda: loop.call_soon_threadsafe(rpc.send, messages.Prepared()),
     )
     training: asyncio.Task[None] | None = None
-    while not isinstance(message := await link.receive(), Stop):
-        if isinstance(message, Begin):
-            training = asyncio.create_task(_train(link, setup, replica, checkpoint))
+    while not isinstance(message := await rpc.receive(), messages.Stop):
+        if isinstance(message, messages.Begin):
+            training = asyncio.create_task(_train(rpc, setup, replica, checkpoint))
     if training is not None:
         training.cancel()
         await asyncio.gather(training, return_exceptions=True)
-    heart.stop()
+    heartbeat.stop()
 
 
-def _checkpoint_of(setup: ReplicaSetup) -> Checkpoint | None:
+def _read_checkpoint(setup: messages.ReplicaSetup) -> Checkpoint | None:
     """Return the job's latest checkpoint, or None if none was written."""
     if setup.checkpoint is None or not os.path.exists(setup.checkpoint):
         return None
@@ -85,15 +75,12 @@ def _checkpoint_of(setup: ReplicaSetup) -> Checkpoint | None:
 
 
 async def _train(
-    link: Link,
-    setup: ReplicaSetup,
-    replica: Replica,
-    checkpoint: Checkpoint | None,
+    rpc: Link, setup: messages.ReplicaSetup, replica: Replica, checkpoint: Checkpoint | None
 ) -> None:
     """Start the replica's manager and ranks, and report the result of each step until
     the last one.
     """
-    before_s = cpu_s()
+    cpu_before_s = cpu_s()
     # CPU time is reported for the whole process. Reading it at each turn of a rank took a sixth.
     clock, trace = TcpClock(), Unmetered(setup.ranks)
     network = TcpNetwork(setup.source)
@@ -107,15 +94,16 @@ async def _train(
         heal_s=setup.heal_s,
     )
 
-    def tell(attempt: Attempt) -> None:
-        link.send(Attempted(attempt=attempt))
+    def report_attempt(attempt: Attempt) -> None:
+        rpc.send(messages.Attempted(attempt=attempt))
 
-    def complain(position: int, step: int) -> None:
-        link.send(WrongSum(position=position, step=step))
+    def report_wrong_sum(position: int, step: int) -> None:
+        rpc.send(messages.WrongSum(position=position, step=step))
 
     trainers: list[Trainer] = []
 
-    def ready(step: int) -> None:
+    def on_step_boundary(step: int) -> None:
+        """Between steps: schedule an injected kill, or write a checkpoint if one is due."""
         if step == setup.kill_at_step:
             loop = asyncio.get_running_loop()
             loop.call_later(setup.kill_delay_s, os.kill, os.getpid(), signal.SIGKILL)
@@ -127,31 +115,25 @@ async def _train(
 
     tasks: list[asyncio.Future[Any]] = []
     try:
-        manager = Manager(network, clock, replica, tell, ready)
+        manager = Manager(network, clock, replica, report_attempt, on_step_boundary)
         tasks.append(DirectTask(manager.serve()))
-        draws = random.Random(setup.seed)
+        rng = random.Random(setup.seed)
         for position in range(setup.ranks):
-            rank = Rank(position, position, network, clock, trace, draws)
-            trainer = Trainer(rank, training, complain, checkpoint)
+            rank = Rank(position, position, network, clock, trace, rng)
+            trainer = Trainer(rank, training, report_wrong_sum, checkpoint)
             trainers.append(trainer)
             tasks.append(DirectTask(trainer.run(manager.address)))
         digest = await run_unless_failed(manager.run(setup.steps), tasks)
-        counters = network.counters
-        work = Work(
-            messages=counters.messages,
-            bytes=counters.bytes_sent,
-            connections=counters.connects,
-            syscalls=counters.syscalls,
-            cpu_s=cpu_s() - before_s,
-            peak_rss_bytes=peak_rss_bytes(),
-        )
-        link.send(Trained(digest=digest, work=work))
+        work = measure_work(network.counters, cpu_before_s, connections=network.counters.connects)
+        rpc.send(messages.Trained(digest=digest, work=work))
         await asyncio.get_running_loop().create_future()  # other replicas may still need its state
     except QuorumTimeout:
-        link.send(QuorumTimedOut())
+        rpc.send(messages.QuorumTimedOut())
     except Exception as error:  # bugs included: the job must not wait for this replica
-        what = str(error) if isinstance(error, EmucollError) else repr(error)
-        link.send(Broken(kind="harness", what=f"{link.process} could not go on: {what}"))
+        reason = str(error) if isinstance(error, EmucollError) else repr(error)
+        rpc.send(
+            messages.Broken(kind="harness", what=f"{rpc.process_name} could not go on: {reason}")
+        )
     finally:
         for task in tasks:
             task.cancel()
@@ -160,23 +142,23 @@ async def _train(
 
 
 async def run_unless_failed(
-    leading: Coroutine[Any, Any, T], helpers: Sequence[asyncio.Future[Any]]
+    coroutine: Coroutine[Any, Any, T], dependencies: Sequence[asyncio.Future[Any]]
 ) -> T:
-    """Return the result of the coroutine `leading`, unless one of the tasks `helpers`, on which it
-    depends, fails before. Then raise that task's error.
+    """Return the result of `coroutine`. If one of the tasks in `dependencies` fails first,
+    cancel the coroutine and raise that task's error.
     """
-    running = asyncio.ensure_future(leading)
+    running = asyncio.ensure_future(coroutine)
     failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def look_at(task: asyncio.Future[Any]) -> None:
+    def on_done(task: asyncio.Future[Any]) -> None:
         if not task.cancelled() and task.exception() is not None and not failed.done():
             failed.set_result(None)
 
-    for task in helpers:
-        task.add_done_callback(look_at)
+    for task in dependencies:
+        task.add_done_callback(on_done)
     try:
         await asyncio.wait((running, failed), return_when=asyncio.FIRST_COMPLETED)
-        for task in helpers:
+        for task in dependencies:
             if task.done():
                 task.result()  # raises the cause, not its consequences
         return await running
@@ -185,6 +167,6 @@ async def run_unless_failed(
         await asyncio.gather(running, return_exceptions=True)
 
 
-def main(controller: str, process: str) -> None:
-    """Run a replica's process from its start to its end."""
-    run_process(controller, process, ReplicaSetup, _run_replica, is_server=False)
+def main(endpoint: str, name: str) -> None:
+    """Run a replica's process, which connects to the controller at `endpoint` as `name`."""
+    run_process(endpoint, name, messages.ReplicaSetup, _run_replica, is_server=False)

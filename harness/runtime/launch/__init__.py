@@ -1,3 +1,3 @@
-"""Several hosts: starts a process on each, surveys them, shares the ranks out, and notices a
-loss.
+"""Runs on several hosts: starts a process on each, probes them, distributes the ranks, and detects
+lost hosts.
 """

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.outcome import Outcome
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc import messages
 
-_Report = TypeVar("_Report", m.Finished, m.ServerReport)
+_Report = TypeVar("_Report", messages.Finished, messages.ServerReport)
 
 
 class Offset(NamedTuple):
@@ -27,7 +27,7 @@ class Offset(NamedTuple):
 
 
 def combine(before: Offset, after: Offset) -> Offset:
-    """Return the offset for all the time between two measurements."""
+    """Average the offsets measured before and after a run. Their drift adds to the uncertainty."""
     drift_s = abs(after.monotonic_s - before.monotonic_s)
     return Offset(
         (before.monotonic_s + after.monotonic_s) / 2,
@@ -41,34 +41,36 @@ def align(outcome: Outcome, offsets: Mapping[str, Offset]) -> None:
     process.
     """
     began = {
-        name: each.began - offsets[name].monotonic_s for name, each in outcome.finished.items()
+        name: report.began - offsets[name].monotonic_s for name, report in outcome.finished.items()
     }
     first = min(began.values())
-    late = {name: at - first for name, at in began.items()}
-    outcome.formation_s = max(seconds + late[name] for name, seconds in outcome.formed_s.items())
+    start_lag_s = {name: began_at - first for name, began_at in began.items()}
+    outcome.formation_s = max(
+        seconds + start_lag_s[name] for name, seconds in outcome.formed_s.items()
+    )
     for name, report in outcome.finished.items():
         outcome.finished[name] = replace(
             _shift_recording(report, offsets[name]),
             started_at=report.started_at - offsets[name].time_of_day_s,
-            total_s=report.total_s + late[name],
-            gathers=[_delay(each, late[name]) for each in report.gathers],
-            groups=[_delay_groups(each, late[name]) for each in report.groups],
+            total_s=report.total_s + start_lag_s[name],
+            gathers=[_delay_gather(gather, start_lag_s[name]) for gather in report.gathers],
+            groups=[_delay_groups(kind, start_lag_s[name]) for kind in report.groups],
         )
-    for name, served in outcome.servers.items():
-        outcome.servers[name] = _shift_recording(served, offsets[name])
+    for name, server_report in outcome.servers.items():
+        outcome.servers[name] = _shift_recording(server_report, offsets[name])
 
 
-def _delay_groups(groups: m.GroupsUp, late_s: float) -> m.GroupsUp:
+def _delay_groups(groups: messages.GroupsUp, late_s: float) -> messages.GroupsUp:
     """Return the report of a kind of groups with its times `late_s` later."""
     stages_s = [(began + late_s, ended + late_s) for began, ended in groups.stages_s]
     return replace(groups, stages_s=stages_s)
 
 
-def _delay(part: m.Gathered, by_s: float) -> m.Gathered:
-    """Return an AllGather that begins and ends so much later."""
-    if part.began_s is None:
-        return part
-    return replace(part, began_s=part.began_s + by_s, ended_s=part.ended_s + by_s)
+def _delay_gather(gather: messages.Gathered, late_s: float) -> messages.Gathered:
+    """Return the report of an AllGather with its times `late_s` later."""
+    if gather.began_s is None:
+        return gather
+    return replace(gather, began_s=gather.began_s + late_s, ended_s=gather.ended_s + late_s)
 
 
 def _shift_recording(report: _Report, offset: Offset) -> _Report:
@@ -76,7 +78,7 @@ def _shift_recording(report: _Report, offset: Offset) -> _Report:
     spans, series = report.spans, dict(report.series)
     if spans is not None:
         begins, ends = (
-            np.frombuffer(each) - offset.monotonic_s for each in (spans.begins, spans.ends)
+            np.frombuffer(packed) - offset.monotonic_s for packed in (spans.begins, spans.ends)
         )
         spans = replace(
             spans,
@@ -85,11 +87,11 @@ def _shift_recording(report: _Report, offset: Offset) -> _Report:
             ends=ends.tobytes(),
         )
     if "t" in series:
-        series["t"] = [each - offset.time_of_day_s for each in series["t"]]
+        series["t"] = [time_s - offset.time_of_day_s for time_s in series["t"]]
     return replace(report, spans=spans, series=series)
 
 
-def resolution_of(uncertainty_s: float) -> float:
+def round_up_resolution_s(uncertainty_s: float) -> float:
     """Return the least of 1, 2, 5, 10, 20 … µs that is not below the uncertainty, in seconds."""
     power = math.floor(math.log10(max(uncertainty_s, 1e-6)))
     steps = (float(f"{digit}e{power}") for digit in (1, 2, 5, 10))
@@ -101,18 +103,23 @@ def coarsen(result: RunResult, resolution_s: float) -> None:
     up, and the run and its stages keep at least one step, since rates are calculated from them.
     """
 
-    def rounded(seconds: float | None, least: int = 0) -> float | None:
-        return seconds and round(max(least, round(seconds / resolution_s)) * resolution_s, 9)
+    def rounded(seconds: float | None, min_steps: int = 0) -> float | None:
+        if not seconds:
+            return seconds
+        steps = max(min_steps, round(seconds / resolution_s))
+        return round(steps * resolution_s, 9)  # drops floating-point noise
 
     times = ("mean_s", "p50_s", "p99_s", "max_s")
     result.phases = [
-        replace(p, **{name: rounded(getattr(p, name)) for name in times}) for p in result.phases
+        replace(phase, **{name: rounded(getattr(phase, name)) for name in times})
+        for phase in result.phases
     ]
-    result.mean_total_s = rounded(sum(p.mean_s or 0.0 for p in result.phases if p.within is None))
+    top_level = [phase for phase in result.phases if phase.within is None]
+    result.mean_total_s = rounded(sum(phase.mean_s or 0.0 for phase in top_level))
     result.total_s, result.resolution_s = rounded(result.total_s, 1), resolution_s
     if result.formation is not None:
         result.formation = replace(result.formation, seconds=rounded(result.formation.seconds, 1))
     result.allgathers = [
-        replace(each, seconds=rounded(each.seconds, 1)) for each in result.allgathers
+        replace(gather, seconds=rounded(gather.seconds, 1)) for gather in result.allgathers
     ]
-    result.groups = [replace(each, seconds=rounded(each.seconds, 1)) for each in result.groups]
+    result.groups = [replace(kind, seconds=rounded(kind.seconds, 1)) for kind in result.groups]

@@ -1,6 +1,5 @@
-"""The hosts of one run as the controller sees them: who has registered, what each answers, which
-processes it runs, and whether it is still there (implements
-`emucoll.harness.runtime.processes.site.Site`).
+"""The hosts of one run as the controller sees them: their registration, their answers to requests,
+their processes and their heartbeats.
 """
 
 import asyncio
@@ -18,13 +17,12 @@ from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.runtime.launch.clocks import Offset
 from emucoll.harness.runtime.launch.launchers import POLL_S, choose_launcher
 from emucoll.harness.runtime.processes.children import Process
-from emucoll.harness.runtime.rpc import host_messages as h
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc import host_messages, messages
 from emucoll.harness.runtime.rpc.join_token import (
-    BEAT_S,
+    HEARTBEAT_S,
     HOST_PREFIX,
     LEASE_S,
-    MISSED_BEATS,
+    MAX_MISSED_HEARTBEATS,
     SECRET_VARIABLE,
     Ticket,
     keys_from_environment,
@@ -38,25 +36,30 @@ ROUND_TRIPS = 8
 """The round trips of which the quickest gives a clock's offset."""
 END_TIMEOUT_S, HURRIED_END_S = 4.0, 1.0
 """The seconds that launchers have to end by themselves: usually, and if a host is missing."""
-_Answer = TypeVar("_Answer", h.Facts, h.Probed, h.Pong)
+HEARTBEAT_TIMEOUT_S = MAX_MISSED_HEARTBEATS * HEARTBEAT_S
+_Answer = TypeVar(
+    "_Answer", host_messages.Facts, host_messages.ConnectionFailures, host_messages.Pong
+)
 
 
 class RemoteProcess(Process):
     """A worker or server on another host. Its process id means nothing on this one."""
 
-    def __init__(self, spawned: h.Spawned, host: str, rpc: ControllerSocket) -> None:
+    def __init__(self, spawned: host_messages.Spawned, host: str, rpc: ControllerSocket) -> None:
         """Stand for a process that `host` has started."""
         super().__init__(spawned.name, spawned.pid, io.BytesIO())
-        self.last_words = ""
+        self.output = ""
         self._host, self._rpc = host, rpc
 
-    def output_tail(self, lines: int = 3) -> str:
-        """Return what the host has told when the process ended."""
-        return self.last_words
+    def output_tail(self) -> str:
+        """Return the last lines of output, which the host reported when the process ended."""
+        return self.output
 
     def signal(self, number: signal.Signals) -> None:
         """Have the host send the signal."""
-        self._rpc.send(HOST_PREFIX + self._host, h.SendSignal(name=self.name, signal=number.name))
+        self._rpc.send(
+            HOST_PREFIX + self._host, host_messages.SendSignal(name=self.name, signal=number.name)
+        )
 
 
 @dataclass(slots=True)
@@ -64,34 +67,39 @@ class _Host:
     """The state of a host that has registered."""
 
     protocol: int
-    missed_beats: int = 0
+    missed_heartbeats: int = 0
     is_lost: bool = False
-    answers: asyncio.Queue[m.AnyMessage | None] = field(default_factory=asyncio.Queue)
-    """What it has answered; None once it is lost."""
+    answers: asyncio.Queue[messages.AnyMessage | None] = field(default_factory=asyncio.Queue)
+    """Its answers to requests; None is queued when it is lost."""
     processes: dict[str, RemoteProcess] = field(default_factory=dict)
 
 
-class Fleet:
-    """The hosts of one run."""
+class RemoteSite:
+    """Runs the processes on several hosts (implements `Site`)."""
 
     def __init__(self, context: zmq.asyncio.Context, launch: Launch, bind: str) -> None:
         """Listen at the address `bind`. Raises UsageError and HarnessError."""
         self._launch = launch
         self._launcher = choose_launcher(launch)
         self._keys = keys_from_environment() if launch.kind == "attach" else Keys.make()
-        self.rpc = ControllerSocket(context, bind, self._expects, self._keys, launch.control_port)
+        self.rpc = ControllerSocket(
+            context, bind, self._may_register, self._keys, launch.control_port
+        )
         self.places: dict[str, tuple[str, str]] = {}
-        """The host and the address of each process, once the ranks are shared out."""
+        """The host and the address of each process, once the ranks are distributed."""
         self.loss: HostLoss | None = None
         """The first loss of a host."""
         self._hosts: dict[str, _Host] = {}
-        self._messages: asyncio.Queue[tuple[str, m.AnyMessage]] = asyncio.Queue()
+        self._messages: asyncio.Queue[tuple[str, messages.AnyMessage]] = asyncio.Queue()
         self._started: asyncio.Queue[Process | None] = asyncio.Queue()
-        self._tasks = [asyncio.create_task(each) for each in (self._listen(), self._beat())]
+        self._tasks = [
+            asyncio.create_task(self._listen()),
+            asyncio.create_task(self._exchange_heartbeats()),
+        ]
 
     # -- before and after the run
 
-    async def assemble(self) -> list[str]:
+    async def start_hosts(self) -> list[str]:
         """Start the hosts' processes, and return the hosts in order when all have registered.
         Raises UsageError for a host that cannot take part, HarnessError if one does not come.
         """
@@ -100,54 +108,56 @@ class Fleet:
             Ticket(name="", controller=self.rpc.endpoint, credentials=self._keys.credentials)
         )
         while len(self._hosts) != launcher.count:
-            for name, said in launcher.failures().items():
+            for name, output in launcher.failures().items():
                 if name not in self._hosts:
-                    raise UsageError(_explain_failed_start(name, self._without_keys(said)))
+                    raise UsageError(_explain_failed_start(name, self._redact_keys(output)))
             self._raise_if_lost()
             if time.monotonic() > deadline:
-                raise HarnessError(self._explain_absence())
+                raise HarnessError(self._explain_missing_hosts())
             await asyncio.sleep(POLL_S)
         for name, host in self._hosts.items():
-            if host.protocol != m.PROTOCOL:
+            if host.protocol != messages.PROTOCOL:
                 raise UsageError(
                     f"host {name} has another version of emucoll, with protocol {host.protocol} "
-                    f"instead of {m.PROTOCOL}: install the same on all hosts"
+                    f"instead of {messages.PROTOCOL}: install the same on all hosts"
                 )
+        # Sorting by length first puts node2 before node10.
         return launcher.names or sorted(self._hosts, key=lambda name: (len(name), name))
 
-    def _without_keys(self, said: str) -> str:
+    def _redact_keys(self, output: str) -> str:
         """Return a launcher's output without the run's keys, which a terminal echoes (ssh -tt)."""
         for key in self._keys.credentials.split():
-            said = said.replace(key, "…")
-        return said
+            output = output.replace(key, "…")
+        return output
 
-    def _explain_absence(self) -> str:
+    def _explain_missing_hosts(self) -> str:
         """Return who has not registered in time, and what to look at."""
         missing = [name for name in self._launcher.names if name not in self._hosts]
-        what = f"host {', '.join(missing[:8])} did not register"
+        problem = f"host {', '.join(missing[:8])} did not register"
         if not missing:
-            came = f" ({', '.join(list(self._hosts)[:8])})" if self._hosts else ""
-            what = (
-                f"only {len(self._hosts)} of {self._launcher.count or 'the'} hosts{came} registered"
-            )
+            registered = f" ({', '.join(list(self._hosts)[:8])})" if self._hosts else ""
+            expected = self._launcher.count or "the"
+            problem = f"only {len(self._hosts)} of {expected} hosts{registered} registered"
         needs = {
             "attach": f"has the same {SECRET_VARIABLE} and a name of its own",
             "ray": "has a free CPU in the cluster (RAY_ADDRESS, RAY_AUTH_TOKEN)",
         }.get(self._launch.kind, "is up")
         return (
-            f"{what} within {self._launch.timeout_s:g} s: see that each {needs}, and reaches "
+            f"{problem} within {self._launch.timeout_s:g} s: see that each {needs}, and reaches "
             f"{self.rpc.endpoint} (--bind, --control-port); --launch-timeout gives more time"
         )
 
-    async def ask(self, name: str, question: m.AnyMessage, kind: type[_Answer]) -> _Answer:
-        """Return a host's answer. Raises HarnessError if any host is lost."""
+    async def ask(self, name: str, request: messages.AnyMessage, kind: type[_Answer]) -> _Answer:
+        """Send a host a request, and return its answer of type `kind`. Raises HarnessError if any
+        host is lost.
+        """
         self._raise_if_lost()
-        self.rpc.send(HOST_PREFIX + name, question)
+        self.rpc.send(HOST_PREFIX + name, request)
         try:
-            async with asyncio.timeout(max(self._launch.timeout_s, 2 * MISSED_BEATS * BEAT_S)):
+            async with asyncio.timeout(max(self._launch.timeout_s, 2 * HEARTBEAT_TIMEOUT_S)):
                 answer = await self._hosts[name].answers.get()
         except TimeoutError:
-            self._lose(name, "it sends heartbeats, and does not answer")
+            self._mark_lost(name, "it sends heartbeats, and does not answer")
         self._raise_if_lost()
         assert isinstance(answer, kind), "a host is asked one thing at a time"
         return answer
@@ -157,71 +167,75 @@ class Fleet:
         offsets = []
         for _ in range(ROUND_TRIPS):
             sent = time.monotonic()
-            pong = await self.ask(name, h.Ping(), h.Pong)
+            pong = await self.ask(name, host_messages.Ping(), host_messages.Pong)
             half_s = (time.monotonic() - sent) / 2
             middle = sent + half_s
             offsets.append(Offset(pong.monotonic_s - middle, pong.time_of_day_s - middle, half_s))
         return min(offsets, key=lambda offset: offset.uncertainty_s)
 
     async def aclose(self) -> None:
-        """Tell the hosts to end, and end the launchers. A host that does not hear it has its
-        lease.
+        """Send the hosts `Stop`, and end the launchers. A host that misses the message exits when
+        its lease runs out.
         """
-        self.rpc.send_to_all([HOST_PREFIX + name for name in self._hosts], m.Stop())
+        self.rpc.send_to_all([HOST_PREFIX + name for name in self._hosts], messages.Stop())
         for task in self._tasks:
             task.cancel()
-        is_whole = self.loss is None and len(self._hosts) == self._launcher.count
+        has_all_hosts = self.loss is None and len(self._hosts) == self._launcher.count
         try:
-            await self._launcher.end(END_TIMEOUT_S if is_whole else HURRIED_END_S)
+            await self._launcher.end(END_TIMEOUT_S if has_all_hosts else HURRIED_END_S)
         finally:
             self.rpc.close()
 
     # -- the site
 
     async def start(self, names: Sequence[str]) -> AsyncIterator[Process]:
-        """See Site.start. All hosts start theirs at the same time."""
+        """Have all hosts start their processes at the same time, and yield each when it runs.
+        Raises HarnessError if a host is lost.
+        """
         by_host: dict[str, list[str]] = {}
         for name in names:
             by_host.setdefault(self.places[name][0], []).append(name)
-        for host, own in by_host.items():
-            self.rpc.send(HOST_PREFIX + host, h.Spawn(names=own))
+        for host, processes in by_host.items():
+            self.rpc.send(HOST_PREFIX + host, host_messages.Spawn(names=processes))
         for _ in names:
-            if (process := await self._started.get()) is None:
+            if (process := await self._started.get()) is None:  # cancelled, or a host is lost
                 self._raise_if_lost()
                 return
             yield process
 
     def cancel_start(self) -> None:
-        """See Site.cancel_start. What starts nevertheless ends with its host's process."""
+        """Stop waiting for processes. Those that still start end with their host's process."""
         self._started.put_nowait(None)
 
     def source_address(self, name: str) -> str:
-        """See Site.source_address."""
+        """Return the address at which a process listens, and from which it connects."""
         return self.places[name][1]
 
     def address_owners(self, workers: Sequence[str]) -> dict[str, str]:
-        """See Site.address_owners. With IPv6 the kernel chooses from which address to connect."""
+        """Return the host of each IPv4 address of these workers. IPv6 addresses are left out, since
+        the kernel chooses from which of them to connect.
+        """
         places = (self.places[name] for name in workers)
         return {address: HOST_PREFIX + host for host, address in places if ":" not in address}
 
-    async def receive(self) -> tuple[str, m.AnyMessage]:
-        """See Site.receive."""
+    async def receive(self) -> tuple[str, messages.AnyMessage]:
+        """Return the next message of a worker or server, with its name."""
         return await self._messages.get()
 
-    def send_records(self, records: m.Records, workers: Sequence[str]) -> None:
-        """Send the addresses once to each host, which says in which file its workers find them: of
-        a million ranks they are 28 MB.
+    def send_records(self, records: messages.Records, workers: Sequence[str]) -> None:
+        """Send the addresses once to each host, which answers with the file in which its workers
+        find them. For a million ranks they are 28 MB.
         """
         hosts = [HOST_PREFIX + name for name in self._hosts]
         self.rpc.send_to_all(workers if records.addresses is None else hosts, records)
 
     def common_loss(self, pids: dict[str, int]) -> HostLoss | None:
-        """See Site.common_loss."""
+        """Return the first loss of a host; None if all are alive."""
         return self.loss
 
     # -- messages and heartbeats
 
-    def _expects(self, process: str) -> bool:
+    def _may_register(self, process: str) -> bool:
         """Return whether a process of this name, which has shown the run's keys, may register."""
         if process.startswith(HOST_PREFIX):
             return len(self._hosts) != self._launcher.count
@@ -233,53 +247,59 @@ class Fleet:
             sender, message = await self.rpc.receive()
             if not sender.startswith(HOST_PREFIX):
                 self._messages.put_nowait((sender, message))
-            elif isinstance(message, m.Hello):
+            elif isinstance(message, messages.Hello):
                 self._hosts[sender.removeprefix(HOST_PREFIX)] = _Host(message.protocol)
             else:
                 self._on_host_message(sender.removeprefix(HOST_PREFIX), message)
 
-    def _on_host_message(self, name: str, message: m.AnyMessage) -> None:
+    def _on_host_message(self, name: str, message: messages.AnyMessage) -> None:
+        """Handle a message from the host `name`. Any message counts as a heartbeat."""
         host = self._hosts[name]
-        host.missed_beats = 0
+        host.missed_heartbeats = 0
         match message:
-            case h.Spawned() if not host.is_lost:
-                process = host.processes[message.name] = RemoteProcess(message, name, self.rpc)
-                self._started.put_nowait(process)
-            case h.Exited() if not host.is_lost:
-                host.processes[message.name].last_words = message.last_words
+            case host_messages.Spawned() if not host.is_lost:
+                host.processes[message.name] = RemoteProcess(message, name, self.rpc)
+                self._started.put_nowait(host.processes[message.name])
+            case host_messages.Exited() if not host.is_lost:
+                host.processes[message.name].output = message.last_words
                 host.processes[message.name].record_exit(message.code)
-            case m.Records():
-                workers = [each for each in host.processes if each.startswith("worker")]
+            case messages.Records():  # it names the file in which the host has stored them
+                workers = [process for process in host.processes if process.startswith("worker")]
                 self.rpc.send_to_all(workers, message)
-            case m.Broken():
-                self._lose(name, message.what)
-            case h.Facts() | h.Probed() | h.Pong():
+            case messages.Broken():
+                self._mark_lost(name, message.what)
+            case host_messages.Facts() | host_messages.ConnectionFailures() | host_messages.Pong():
                 host.answers.put_nowait(message)
 
-    async def _beat(self) -> None:
-        """Renew the hosts' leases, and give up those that are silent. Beats are counted instead of
-        seconds, so that a controller that was itself held up blames nobody.
+    async def _exchange_heartbeats(self) -> None:
+        """Renew the hosts' leases, and mark silent hosts as lost. Missed heartbeats are counted
+        instead of seconds, so that a controller that was itself stalled blames no host.
         """
         while True:
             for name, host in self._hosts.items():
-                host.missed_beats += 1
-                if host.missed_beats > MISSED_BEATS:
-                    self._lose(name, f"no heartbeat came from it for {MISSED_BEATS * BEAT_S:g} s")
+                host.missed_heartbeats += 1
+                if host.missed_heartbeats > MAX_MISSED_HEARTBEATS:
+                    self._mark_lost(
+                        name, f"no heartbeat came from it for {HEARTBEAT_TIMEOUT_S:g} s"
+                    )
                 elif not host.is_lost:
-                    self.rpc.send(HOST_PREFIX + name, h.Beat())
-            beat_at = time.monotonic()
-            await asyncio.sleep(BEAT_S)
-            if (held_s := time.monotonic() - beat_at) > LEASE_S:
-                why = f"the controller was held up for {held_s:.0f} s, so all hosts' leases ran out"
+                    self.rpc.send(HOST_PREFIX + name, host_messages.Heartbeat())
+            slept_at = time.monotonic()
+            await asyncio.sleep(HEARTBEAT_S)
+            if (slept_s := time.monotonic() - slept_at) > LEASE_S:
+                reason = (
+                    f"the controller was held up for {slept_s:.0f} s, so all hosts' leases ran out"
+                )
                 for name in self._hosts:
-                    self._lose(name, why)
+                    self._mark_lost(name, reason)
 
-    def _lose(self, name: str, why: str) -> None:
-        """Give a host up, and wake all that waits for it."""
+    def _mark_lost(self, name: str, reason: str) -> None:
+        """Record a host as lost, with all its processes, and wake whatever waits for it."""
         host = self._hosts[name]
         if host.is_lost:
             return
-        host.is_lost, self.loss = True, self.loss or HostLoss(name, why)
+        host.is_lost = True
+        self.loss = self.loss or HostLoss(name, reason)
         host.answers.put_nowait(None)
         self._started.put_nowait(None)
         for process in host.processes.values():
@@ -290,7 +310,7 @@ class Fleet:
             raise HarnessError(f"host {self.loss.host} was lost\n{self.loss.why}")
 
 
-def _explain_failed_start(host: str, said: str) -> str:
+def _explain_failed_start(host: str, output: str) -> str:
     """Return why a host's command has ended before it registered, from what it has printed."""
     elsewhere = "or name an interpreter that has it with --remote-python"
     causes = {
@@ -304,6 +324,6 @@ def _explain_failed_start(host: str, said: str) -> str:
         r"the controller at": "cannot reach the controller: choose its address with --bind, "
         "and open a --control-port in the firewall",
     }
-    otherwise = "cannot be reached, or the command failed there: try the launcher by hand"
-    cause = next((text for sign, text in causes.items() if re.search(sign, said)), otherwise)
-    return f"host {host} {cause}\n{said}"
+    default = "cannot be reached, or the command failed there: try the launcher by hand"
+    cause = next((text for pattern, text in causes.items() if re.search(pattern, output)), default)
+    return f"host {host} {cause}\n{output}"

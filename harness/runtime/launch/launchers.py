@@ -1,7 +1,7 @@
 """Starts the same command on every host: by a template, by Slurm, by Ray, or leaves it to others.
 
 A launcher's exit code decides nothing once a host has registered: srun may end with 0 after a node
-has failed. Before that it tells why a host does not come.
+has failed. Before that it shows why a host does not come.
 """
 
 import asyncio
@@ -30,14 +30,14 @@ POLL_S = 0.02
 """The seconds between two looks at whether a launcher has ended."""
 
 
-class Child:
+class LauncherProcess:
     """A launcher's process on this machine, in a session of its own: Ctrl-C is for the controller,
     and ssh must fail instead of asking for a password.
     """
 
     def __init__(
         self,
-        words: Sequence[str],
+        argv: Sequence[str],
         line: bytes,
         stdout: int | None = None,
         environment: Mapping[str, str] | None = None,
@@ -46,7 +46,7 @@ class Child:
         self.log = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `end`
         try:
             self.process = subprocess.Popen(
-                words,
+                argv,
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=stdout or self.log,
@@ -56,16 +56,16 @@ class Child:
             )
         except OSError as error:
             self.log.close()
-            raise UsageError(f"--launcher: cannot start {words[0]}: {error.strerror}") from None
+            raise UsageError(f"--launcher: cannot start {argv[0]}: {error.strerror}") from None
         assert self.process.stdin is not None
-        with suppress(OSError):  # it has failed already, and its log says why
+        with suppress(OSError):  # it has failed already, and its log has the reason
             self.process.stdin.write(line + b"\n")
 
-    async def end(self, patience_s: float) -> None:
-        """Give the command some seconds to end by itself, then ask it to, then kill it."""
+    async def end(self, timeout_s: float) -> None:
+        """Give the command `timeout_s` seconds to exit, then send SIGTERM, then SIGKILL."""
         assert self.process.stdin is not None
         self.process.stdin.close()
-        for wait_s, number in ((patience_s, signal.SIGTERM), (0.5, signal.SIGKILL)):
+        for wait_s, number in ((timeout_s, signal.SIGTERM), (0.5, signal.SIGKILL)):
             for _ in range(round(wait_s / POLL_S)):
                 if self.process.poll() is None:
                     await asyncio.sleep(POLL_S)
@@ -88,20 +88,20 @@ class HostLauncher:
         """The hosts in their order, as far as they are known before they register."""
         self.count: int | None = None
         """The number of hosts; None while it is not known."""
-        self._children: list[Child] = []
+        self._children: list[LauncherProcess] = []
 
-    def start(self, ticket: Ticket) -> None:
-        """Start the hosts' processes, each with `ticket` in its own name. Raises UsageError."""
+    def start(self, token: Ticket) -> None:
+        """Start each host's process, and pass it `token` with its name. Raises UsageError."""
 
     def failures(self) -> dict[str, str]:
-        """Return what was said last of each host whose command has ended. Raises UsageError if the
+        """Return the last output of each host whose command has ended. Raises UsageError if the
         launcher as a whole has.
         """
         return {}
 
-    async def end(self, patience_s: float) -> None:
-        """Leave no process on this machine."""
-        await asyncio.gather(*(child.end(patience_s) for child in self._children))
+    async def end(self, timeout_s: float) -> None:
+        """End the launcher's processes on this machine, by force after `timeout_s` seconds."""
+        await asyncio.gather(*(child.end(timeout_s) for child in self._children))
 
 
 class TemplateLauncher(HostLauncher):
@@ -120,15 +120,15 @@ class TemplateLauncher(HostLauncher):
         self.names, self.count = list(templates), len(templates)
         self._templates, self._command, self._environment = templates, command, environment
 
-    def start(self, ticket: Ticket) -> None:
-        """See HostLauncher.start."""
+    def start(self, token: Ticket) -> None:
+        """Run each host's command, with the join token on its stdin."""
         for name, template in self._templates.items():
-            line = msgspec.json.encode(msgspec.structs.replace(ticket, name=name))
-            words = fill_template(template, name, self._command)
-            self._children.append(Child(words, line, environment=self._environment))
+            line = msgspec.json.encode(msgspec.structs.replace(token, name=name))
+            argv = fill_template(template, name, self._command)
+            self._children.append(LauncherProcess(argv, line, environment=self._environment))
 
     def failures(self) -> dict[str, str]:
-        """See HostLauncher.failures."""
+        """Return the last output of each host whose command has ended."""
         return {
             name: log_tail(child.log) or f"it ended with exit code {child.process.returncode}"
             for name, child in zip(self.names, self._children, strict=False)
@@ -146,30 +146,33 @@ class RayLauncher(HostLauncher):
         super().__init__()
         if importlib.util.find_spec("ray") is None:
             raise UsageError("--launcher ray needs Ray: pip install 'ray>=2.52'")
-        self._order = {"hosts": launch.hosts, "command": command}
-        self._unread = b""
+        self._request = {"hosts": launch.hosts, "command": command}
+        self._partial_line = b""
         self._failures: dict[str, str] = {}
 
-    def start(self, ticket: Ticket) -> None:
-        """See HostLauncher.start."""
-        order = msgspec.json.encode({**self._order, "ticket": ticket})
-        words = [sys.executable, "-P", str(Path(__file__).with_name("ray_driver.py"))]
-        self._children.append(Child(words, order, subprocess.PIPE))
+    def start(self, token: Ticket) -> None:
+        """Start Ray's driver, with the request and the join token on its stdin."""
+        request = msgspec.json.encode({**self._request, "token": token})
+        argv = [sys.executable, "-P", str(Path(__file__).with_name("ray_driver.py"))]
+        self._children.append(LauncherProcess(argv, request, subprocess.PIPE))
 
     def failures(self) -> dict[str, str]:
-        """Read what the driver has told since the last call; see HostLauncher.failures."""
+        """Read the driver's new events, and return the last output of each host that has failed.
+        Raises UsageError if the driver cannot use the cluster, or has ended.
+        """
         [driver] = self._children
         assert driver.process.stdout is not None
         os.set_blocking(driver.process.stdout.fileno(), False)
         has_ended = driver.process.poll() is not None
-        *lines, self._unread = (self._unread + (driver.process.stdout.read() or b"")).split(b"\n")
-        for news in map(json.loads, lines):
-            if "hosts" in news:
-                self.names, self.count = news["hosts"], len(news["hosts"])
-            elif "refusal" in news:
-                raise UsageError(f"--launcher ray: {news['refusal']}")
+        output = driver.process.stdout.read() or b""
+        *lines, self._partial_line = (self._partial_line + output).split(b"\n")
+        for event in map(json.loads, lines):
+            if "hosts" in event:
+                self.names, self.count = event["hosts"], len(event["hosts"])
+            elif "error" in event:
+                raise UsageError(f"--launcher ray: {event['error']}")
             else:
-                self._failures[news["host"]] = news["failure"]
+                self._failures[event["host"]] = event["failure"]
         if has_ended:
             raise UsageError(f"--launcher ray: Ray's driver has ended\n{log_tail(driver.log)}")
         return self._failures
@@ -193,17 +196,13 @@ def choose_launcher(launch: Launch) -> HostLauncher:
 
 def host_command(launch: Launch) -> list[str]:
     """Return the command that each host runs. It finds its modules where the controller does."""
-    paths = [os.path.abspath(p) for p in os.environ.get("PYTHONPATH", "").split(os.pathsep) if p]
+    python_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    paths = [os.path.abspath(path) for path in python_path if path]
     if Path(emucoll.__file__).parents[1] == Path.cwd():  # a checkout, as `emucoll check` runs them
         paths.insert(0, os.getcwd())
     variables = ["env", f"PYTHONPATH={os.pathsep.join(paths)}"] if paths else []
-    return [
-        *variables,
-        launch.remote_python or sys.executable,
-        "-P",
-        "-m",
-        "emucoll.harness.runtime.launch.host",
-    ]
+    python = launch.remote_python or sys.executable
+    return [*variables, python, "-P", "-m", "emucoll.harness.runtime.launch.host"]
 
 
 def fill_template(template: str, host: str, command: Sequence[str]) -> list[str]:
@@ -211,9 +210,9 @@ def fill_template(template: str, host: str, command: Sequence[str]) -> list[str]
     words; within a longer word, as that of `sh -c`, they are quoted for a shell. So they are
     after `ssh`, which hands them to one.
     """
-    words: list[str] = []
+    argv: list[str] = []
     for word in shlex.split(template):
         filled = word.replace("{host}", host).replace("{command}", shlex.join(command))
-        is_after_ssh = any(os.path.basename(each) == "ssh" for each in words)
-        words += command if word == "{command}" and not is_after_ssh else [filled]
-    return words
+        is_after_ssh = any(os.path.basename(earlier) == "ssh" for earlier in argv)
+        argv += command if word == "{command}" and not is_after_ssh else [filled]
+    return argv

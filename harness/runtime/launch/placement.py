@@ -1,4 +1,4 @@
-"""Shares the ranks of a run out among hosts, in proportion to what each can hold, and plans each
+"""Distributes the ranks of a run among hosts, in proportion to what each can hold, and plans each
 host's workers, addresses and start window. This module is pure.
 
 A host has few addresses, where loopback has one for each worker. So its ports are usually what
@@ -17,13 +17,14 @@ from emucoll.harness.runtime.preflight.limits import Limit, limits_of
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Case, Costs, Demand, ceil_div
 from emucoll.harness.runtime.rpc.host_messages import Facts
+from emucoll.harness.runtime.tcp.layout import contiguous_ranges
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
 
 SPARE_PORTS = 100
 """The ports of an address that are left to other programs, and for uneven workers."""
 MAX_HOSTS_NAMED = 8
-"""The most hosts of which a refusal tells the arithmetic."""
-_OF_SERVERS = (
+"""The most hosts whose limits an error message lists."""
+_SERVER_LIMITS = (
     "store_descriptors",
     "root_descriptors",
     "root_ports",
@@ -34,7 +35,7 @@ _OF_SERVERS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class Capacity:
     """How many ranks a host can hold, and what stands in the way of more."""
 
     ranks: int
@@ -49,7 +50,7 @@ class HostShare:
 
     name: str
     facts: Facts
-    room: Room
+    room: Capacity
     ranks: int
     addresses: list[str]
     """The addresses that its workers take in turn."""
@@ -74,13 +75,10 @@ class Distribution:
     @property
     def placement(self) -> Placement:
         """The ranks and the start window of each worker, host after host."""
-        shares: list[range] = []
-        for host in self.hosts:
-            for count in () if host.layout is None else host.layout.ranks_per_worker:
-                first = shares[-1].stop if shares else 0
-                shares.append(range(first, first + count))
+        layouts = [host.layout for host in self.hosts if host.layout is not None]
+        shares = contiguous_ranges(count for layout in layouts for count in layout.ranks_per_worker)
         windows = tuple(host.window for host in self.hosts for _ in range(host.workers))
-        return Placement(tuple(shares), max(filter(None, windows), default=None), windows)
+        return Placement(shares, max(filter(None, windows), default=None), windows)
 
     @property
     def places(self) -> dict[str, tuple[str, str]]:
@@ -108,8 +106,9 @@ class Distribution:
 
 def distribute(demand: Demand, hosts: Mapping[str, Facts], servers_on: str) -> Distribution:
     """Return the layout of a run over the hosts. Raises UsageError, PreflightRefused among them."""
-    whole = Case(demand=demand, machine=hosts[servers_on].machine, costs=Costs())
-    part = replace(
+    whole_run = Case(demand=demand, machine=hosts[servers_on].machine, costs=Costs())
+    # A host's ranks are planned as if the servers were external. The servers' limits come last.
+    host_demand = replace(
         demand,
         all_ranks=demand.nranks,
         uses_root="none" if demand.uses_root == "none" else "external",
@@ -117,25 +116,21 @@ def distribute(demand: Demand, hosts: Mapping[str, Facts], servers_on: str) -> D
         ipv6=False,
         workers=None,
     )
-    machines = _machines_for_ranks(hosts, servers_on, whole.server_memory_bytes)
-    rooms = {
-        name: _room_of(part, facts, machines[name], whole.roots if name == servers_on else 0)
+    machines = _machines_for_ranks(hosts, servers_on, whole_run.server_memory_bytes)
+    capacities = {
+        name: _host_capacity(
+            host_demand, facts, machines[name], whole_run.roots if name == servers_on else 0
+        )
         for name, facts in hosts.items()
     }
-    _refuse_too_many(demand.nranks, rooms)
-    ranks = apportion(demand.nranks, [room.ranks for room in rooms.values()])
-    shares = [
-        _lay_out(
-            name,
-            hosts[name],
-            machines[name],
-            rooms[name],
-            replace(part, nranks=count, workers=workers),
-        )
-        for name, count, workers in zip(hosts, ranks, _worker_counts(demand, ranks), strict=True)
-    ]
-    shares = [replace(share, window=_window_of(share, whole)) for share in shares]
-    limits = _all_limits(shares, whole, servers_on)
+    _validate_capacity(demand.nranks, capacities)
+    ranks = apportion(demand.nranks, [room.ranks for room in capacities.values()])
+    shares = []
+    for name, count, workers in zip(hosts, ranks, _worker_counts(demand, ranks), strict=True):
+        own_demand = replace(host_demand, nranks=count, workers=workers)
+        share = _lay_out_host(name, hosts[name], machines[name], capacities[name], own_demand)
+        shares.append(replace(share, window=_start_window(share, whole_run)))
+    limits = _all_limits(shares, whole_run, servers_on)
     refusals = [
         f"\nhost {name}, {limit.name}: {limit.because}; remedy: {limit.remedy}"
         for name, limit in limits
@@ -149,12 +144,13 @@ def distribute(demand: Demand, hosts: Mapping[str, Facts], servers_on: str) -> D
 
 
 def apportion(total: int, weights: Sequence[int]) -> list[int]:
-    """Return whole numbers in proportion to `weights` that add up to `total`."""
-    whole = sum(weights) or 1
-    counts = [total * weight // whole for weight in weights]
-    by_remainder = sorted(range(len(weights)), key=lambda at: -(total * weights[at] % whole))
-    for at in by_remainder[: total - sum(counts)]:
-        counts[at] += 1
+    """Return integers in proportion to `weights` that add up to `total` (largest remainders)."""
+    weight_sum = sum(weights) or 1
+    counts = [total * weight // weight_sum for weight in weights]
+    remainders = [total * weight % weight_sum for weight in weights]
+    by_remainder = sorted(range(len(weights)), key=lambda index: -remainders[index])
+    for index in by_remainder[: total - sum(counts)]:
+        counts[index] += 1
     return counts
 
 
@@ -162,12 +158,13 @@ def _machines_for_ranks(
     hosts: Mapping[str, Facts], servers_on: str, server_bytes: int
 ) -> dict[str, Machine]:
     """Return each host as its ranks may use it: with its part of a machine's memory, less that of
-    the servers, and without ports, which `_room_of` counts.
+    the servers, and without ports, which `_host_capacity` counts.
     """
     sharing = Counter(facts.kernel_id for facts in hosts.values())
     machines = {}
     for name, facts in hosts.items():
-        taken, free = server_bytes * (name == servers_on), facts.machine.memory_available_bytes
+        taken = server_bytes if name == servers_on else 0
+        free = facts.machine.memory_available_bytes
         machines[name] = replace(
             facts.machine,
             memory_available_bytes=free and max(0, free // sharing[facts.kernel_id] - taken),
@@ -178,34 +175,39 @@ def _machines_for_ranks(
     return machines
 
 
-def _room_of(part: Demand, facts: Facts, machine: Machine, roots: int) -> Room:
-    """Return how many ranks a host can hold beside `roots` roots."""
-    half = Case(demand=part, machine=facts.machine, costs=Costs()).half_port_range or INT_MAX
-    taken, listeners = facts.ports_in_use + SPARE_PORTS + roots, max(1, part.listeners_per_rank)
-    if part.uses_store != "none":
-        listeners *= part.bring_ups  # the ports of earlier bring-ups are still in TIME_WAIT
-    per_address = max(0, half - taken) // listeners
+def _host_capacity(host_demand: Demand, facts: Facts, machine: Machine, roots: int) -> Capacity:
+    """Return how many ranks a host can hold beside `roots` roots. `machine` is the part of the host
+    that its ranks may use.
+    """
+    listener_ports = (
+        Case(demand=host_demand, machine=facts.machine, costs=Costs()).half_port_range or INT_MAX
+    )
+    taken = facts.ports_in_use + SPARE_PORTS + roots
+    listeners = max(1, host_demand.listeners_per_rank)
+    if host_demand.uses_store != "none":
+        listeners *= host_demand.bring_ups  # the ports of earlier bring-ups are still in TIME_WAIT
+    per_address = max(0, listener_ports - taken) // listeners
     by_ports = per_address * len(facts.addresses)
-    fullest = choose_layout(replace(part, nranks=max(1, by_ports)), machine)
-    if not fullest.fits:
+    fullest = choose_layout(replace(host_demand, nranks=max(1, by_ports)), machine)
+    if not fullest.fits:  # another resource runs out before the ports do
         most = fullest.largest_that_fits
-        limit = choose_layout(replace(part, nranks=most + 1), machine).refusals[0]
-        return Room(most, limit.name, f"{limit.because}; remedy: {limit.remedy}", per_address)
+        limit = choose_layout(replace(host_demand, nranks=most + 1), machine).refusals[0]
+        return Capacity(most, limit.name, f"{limit.because}; remedy: {limit.remedy}", per_address)
     advice = (
-        f"{len(facts.addresses)} × ({half:,} ports of an address for listeners - {taken:,} in "
-        f"use, in TIME_WAIT or spare) ÷ {listeners} for each rank; remedy: sysctl -w "
+        f"{len(facts.addresses)} × ({listener_ports:,} ports of an address for listeners - "
+        f"{taken:,} in use, in TIME_WAIT or spare) ÷ {listeners} for each rank; remedy: sysctl -w "
         "net.ipv4.ip_local_port_range='1024 65535', or more addresses within --network; "
         "TIME_WAIT ends a minute after the last run"
     )
-    return Room(by_ports, "ports", advice, per_address)
+    return Capacity(by_ports, "ports", advice, per_address)
 
 
-def _refuse_too_many(nranks: int, rooms: Mapping[str, Room]) -> None:
+def _validate_capacity(nranks: int, capacities: Mapping[str, Capacity]) -> None:
     """Raise PreflightRefused if the hosts together cannot hold the ranks."""
-    if (most := sum(room.ranks for room in rooms.values())) < nranks:
+    if (most := sum(room.ranks for room in capacities.values())) < nranks:
         lines = [
             f"\nhost {name} holds {room.ranks:,}, by its {room.limit}: {room.advice}"
-            for name, room in list(rooms.items())[:MAX_HOSTS_NAMED]
+            for name, room in list(capacities.items())[:MAX_HOSTS_NAMED]
         ]
         raise PreflightRefused(
             f"{nranks:,} ranks don't fit these hosts, which hold {most:,}: take more "
@@ -214,53 +216,58 @@ def _refuse_too_many(nranks: int, rooms: Mapping[str, Room]) -> None:
 
 
 def _worker_counts(demand: Demand, ranks: list[int]) -> Sequence[int | None]:
-    """Return each host's part of the workers that the user has asked for, if any."""
+    """Divide --workers among hosts that have these numbers of ranks; None for each without it."""
     if demand.workers is None:
         return [None] * len(ranks)
-    used = sum(map(bool, ranks))
-    if demand.workers < used:
+    used_hosts = sum(count > 0 for count in ranks)
+    if demand.workers < used_hosts:
         raise UsageError(
-            f"--workers is {demand.workers}: expected at least {used}, one for each host"
+            f"--workers is {demand.workers}: expected at least {used_hosts}, one for each host"
         )
-    more = apportion(demand.workers - used, [max(0, count - 1) for count in ranks])
-    return [1 + each for each in more]
+    extra_workers = apportion(demand.workers - used_hosts, [max(0, count - 1) for count in ranks])
+    return [1 + extra for extra in extra_workers]
 
 
-def _lay_out(name: str, facts: Facts, machine: Machine, room: Room, part: Demand) -> HostShare:
+def _lay_out_host(
+    name: str, facts: Facts, machine: Machine, room: Capacity, host_demand: Demand
+) -> HostShare:
     """Return a host's share, with equally many workers on each address that its ranks need."""
-    if not part.nranks:
+    if not host_demand.nranks:
         return HostShare(name, facts, room, 0, facts.addresses[:1], None)
-    addresses = facts.addresses[: ceil_div(part.nranks, room.ranks_per_address)]
-    layout = choose_layout(part, machine)
-    if lacking := -layout.workers % len(addresses):
-        layout = choose_layout(replace(part, workers=layout.workers + lacking), machine)
-    return HostShare(name, facts, room, part.nranks, addresses, layout)
+    addresses = facts.addresses[: ceil_div(host_demand.nranks, room.ranks_per_address)]
+    layout = choose_layout(host_demand, machine)
+    if missing_workers := -layout.workers % len(addresses):
+        layout = choose_layout(
+            replace(host_demand, workers=layout.workers + missing_workers), machine
+        )
+    return HostShare(name, facts, room, host_demand.nranks, addresses, layout)
 
 
-def _window_of(share: HostShare, whole: Case) -> int | None:
+def _start_window(share: HostShare, whole_run: Case) -> int | None:
     """Return how many ranks of each of a host's workers may form at once; None for all. Hosts get
     the store's descriptors in proportion to their ranks, so that they finish together.
     """
     if share.layout is None:
         return None
     most = share.layout.ranks_per_worker[0]
-    window, demand = share.layout.window or most, whole.demand
-    if demand.windowable and demand.window is None and whole.store_capacity < whole.nranks:
-        usable = int(whole.store_capacity * whole.costs.store_share)
-        window = min(window, max(MIN_START_WINDOW, usable * most // whole.nranks))
+    window, demand = share.layout.window or most, whole_run.demand
+    if demand.windowable and demand.window is None and whole_run.store_capacity < whole_run.nranks:
+        usable = int(whole_run.store_capacity * whole_run.costs.store_share)
+        window = min(window, max(MIN_START_WINDOW, usable * most // whole_run.nranks))
     return window if window < most else None
 
 
-def _all_limits(shares: list[HostShare], whole: Case, servers_on: str) -> list[tuple[str, Limit]]:
+def _all_limits(
+    shares: list[HostShare], whole_run: Case, servers_on: str
+) -> list[tuple[str, Limit]]:
     """Return the limits of the servers, and those of each host's ranks."""
-    forming = sum(each.window * each.workers if each.window else each.ranks for each in shares)
-    if forming < whole.nranks:
-        workers = sum(each.workers for each in shares)
-        whole = replace(whole, workers=workers, window=ceil_div(forming, workers))
-    return [(servers_on, limit) for limit in limits_of(whole) if limit.name in _OF_SERVERS] + [
-        (share.name, limit)
-        for share in shares
-        if share.layout is not None
-        for limit in share.layout.limits
-        if limit.name not in (*_OF_SERVERS, "source_addresses") and limit.have is not None
-    ]
+    forming = sum(host.window * host.workers if host.window else host.ranks for host in shares)
+    if forming < whole_run.nranks:  # the servers see only the ranks within the start windows
+        workers = sum(host.workers for host in shares)
+        whole_run = replace(whole_run, workers=workers, window=ceil_div(forming, workers))
+    limits = [(servers_on, limit) for limit in limits_of(whole_run) if limit.name in _SERVER_LIMITS]
+    for host in shares:
+        for limit in host.layout.limits if host.layout is not None else ():
+            if limit.name not in (*_SERVER_LIMITS, "source_addresses") and limit.have is not None:
+                limits.append((host.name, limit))
+    return limits

@@ -1,4 +1,4 @@
-"""Reads what a host has, and refuses hosts that cannot work together."""
+"""Probes a host's addresses, ports and software, and validates that hosts can work together."""
 
 import ast
 import hashlib
@@ -31,30 +31,32 @@ def own_addresses() -> dict[str, str]:
     """Return the addresses at which others may reach this host, each with its interface."""
     is_up = {name for name, state in psutil.net_if_stats().items() if state.isup}
     return {
-        each.address: name
-        for name, of_interface in psutil.net_if_addrs().items()
-        for each in of_interface
-        if each.family in (socket.AF_INET, socket.AF_INET6) and name.partition(":")[0] in is_up
-        if not ((ip := ipaddress.ip_address(each.address)).is_loopback or ip.is_link_local)
+        entry.address: name
+        for name, entries in psutil.net_if_addrs().items()
+        for entry in entries
+        if entry.family in (socket.AF_INET, socket.AF_INET6) and name.partition(":")[0] in is_up
+        if not ((ip := ipaddress.ip_address(entry.address)).is_loopback or ip.is_link_local)
     }
 
 
 def addresses_in(network: str) -> list[str]:
     """Return this host's addresses in a network."""
     wanted = ipaddress.ip_network(network)
-    return [each for each in own_addresses() if ipaddress.ip_address(each) in wanted]
+    return [address for address in own_addresses() if ipaddress.ip_address(address) in wanted]
 
 
 def controller_address(network: str | None) -> str:
     """Return where a controller on this host listens: in the ranks' network if it is in it, else on
     the interface of the default route, and by IPv4 before IPv6.
     """
-    if network is not None and (within := addresses_in(network)):
-        return within[0]
+    if network is not None and (in_network := addresses_in(network)):
+        return in_network[0]
     routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()]
-    default = [route[0] for route in routes if route[1] == "00000000"]
-    own = own_addresses()
-    return min(own, key=lambda ip: (own[ip] not in default, ":" in ip), default="127.0.0.1")
+    default = [interface for interface, destination, *_ in routes if destination == "00000000"]
+    interfaces = own_addresses()
+    return min(
+        interfaces, key=lambda ip: (interfaces[ip] not in default, ":" in ip), default="127.0.0.1"
+    )
 
 
 def rank_addresses(network: str | None, ipv6: bool, controller: str) -> list[str]:
@@ -67,11 +69,11 @@ def rank_addresses(network: str | None, ipv6: bool, controller: str) -> list[str
     host, _, port = controller.removeprefix("tcp://").rpartition(":")
     with (
         suppress(OSError),
-        socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as asking,
+        socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as udp,
     ):
-        asking.connect((host.strip("[]"), int(port)))  # chooses a route, and sends nothing
-        return [asking.getsockname()[0]]
-    return [each for each in own_addresses() if (":" in each) == ipv6][:1]
+        udp.connect((host.strip("[]"), int(port)))  # chooses a route, and sends nothing
+        return [udp.getsockname()[0]]
+    return [address for address in own_addresses() if (":" in address) == ipv6][:1]
 
 
 def count_ports_in_use(addresses: Sequence[str], low: int, high: int) -> int:
@@ -82,35 +84,36 @@ def count_ports_in_use(addresses: Sequence[str], low: int, high: int) -> int:
     used: dict[str, set[int]] = defaultdict(set)
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(OSError), open(table) as lines:
-            next(lines)
+            next(lines)  # the column names
             for line in lines:
-                ip, _, port = line.split(None, 2)[1].partition(":")
+                _number, local_address, _rest = line.split(None, 2)
+                ip, _, port = local_address.partition(":")
                 if int(port, 16) in for_listeners:
                     used[ip].add(int(port, 16))
-    return max((len(used[format_proc_ip(each)]) for each in addresses), default=0)
+    return max((len(used[format_proc_ip(address)]) for address in addresses), default=0)
 
 
 def kernel_id() -> str:
-    """Return a text that all containers on this machine share."""
+    """Return an id of the running kernel, which all containers on this machine share."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return socket.gethostname()
 
 
-def with_own_imports(modules: Sequence[str]) -> list[str]:
+def with_user_imports(modules: Sequence[str]) -> list[str]:
     """Return the user's modules, which this process has imported, and those of the user's that they
     import in turn. Installed packages other than their own are left out.
     """
-    found, packages = list(modules), {name.partition(".")[0] for name in modules}
-    for importer in found:  # which grows meanwhile
+    user_modules, packages = list(modules), {name.partition(".")[0] for name in modules}
+    for importer in user_modules:  # which grows meanwhile
         for name in _names_imported_by(sys.modules[importer]):
             file = getattr(sys.modules.get(name), "__file__", None)
-            if name in found or file is None or not is_users_file(file):
+            if name in user_modules or file is None or not is_users_file(file):
                 continue
             if "-packages/" not in file or name.partition(".")[0] in packages:
-                found.append(name)
-    return found
+                user_modules.append(name)
+    return user_modules
 
 
 def _names_imported_by(module: ModuleType) -> Iterator[str]:
@@ -149,25 +152,27 @@ def _source_digest() -> str:
 def _module_digest(name: str) -> str | None:
     """Return a digest of a module's file; None if there is none."""
     try:
-        found = importlib.util.find_spec(name)
-        if found is None or found.origin is None:
+        spec = importlib.util.find_spec(name)
+        if spec is None or spec.origin is None:
             return None
-        return hashlib.blake2s(Path(found.origin).read_bytes(), digest_size=4).hexdigest()
+        return hashlib.blake2s(Path(spec.origin).read_bytes(), digest_size=4).hexdigest()
     except (ImportError, OSError, ValueError):
         return None
 
 
-def refuse_other_software(host: str, theirs: Software, ours: Software) -> None:
+def validate_software(host: str, theirs: Software, ours: Software) -> None:
     """Raise UsageError if a host would run other code than the controller."""
-    same = "install the same on all hosts, or name an interpreter that has it with --remote-python"
+    remedy = (
+        "install the same on all hosts, or name an interpreter that has it with --remote-python"
+    )
     if theirs.python != ours.python:
         raise UsageError(
-            f"host {host} has {theirs.python}, and the controller {ours.python}: {same}"
+            f"host {host} has {theirs.python}, and the controller {ours.python}: {remedy}"
         )
     if theirs.source != ours.source:
         raise UsageError(
             f"host {host} has emucoll {theirs.version} (source {theirs.source}), and the "
-            f"controller {ours.version} ({ours.source}): {same}"
+            f"controller {ours.version} ({ours.source}): {remedy}"
         )
     for name, digest in ours.modules.items():
         if theirs.modules.get(name) != digest:
@@ -178,22 +183,21 @@ def refuse_other_software(host: str, theirs: Software, ours: Software) -> None:
             )
 
 
-def refuse_bad_addresses(hosts: Mapping[str, Facts], network: str | None) -> None:
+def validate_addresses(hosts: Mapping[str, Facts], network: str | None) -> None:
     """Raise UsageError unless each host has addresses of its own."""
     owners: dict[str, str] = {}
     for host, facts in hosts.items():
         if not facts.addresses:
-            is_alone = any(each.addresses for each in hosts.values())
+            others_have_one = any(other.addresses for other in hosts.values())
+            subject = f"host {host} has no" if others_have_one else "no host has an"
+            wanted = f"in --network {network}" if network else "of this --ip version"
             raise UsageError(
-                f"{f'host {host} has no' if is_alone else 'no host has an'} address "
-                f"{f'in --network {network}' if network else 'of this --ip version'}: choose a "
-                f"--network that all are in; {host} has "
+                f"{subject} address {wanted}: choose a --network that all are in; {host} has "
                 f"{', '.join(facts.all_addresses[:8]) or 'none'}"
             )
         for address in facts.addresses:
             if owners.setdefault(address, host) != host:
                 raise UsageError(
                     f"hosts {owners[address]} and {host} both have the address {address}: "
-                    "name each "
-                    "machine once, or choose with --network one in which they differ"
+                    "name each machine once, or choose with --network one in which they differ"
                 )

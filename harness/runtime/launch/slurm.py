@@ -38,9 +38,9 @@ def step_templates(chosen: Sequence[str]) -> dict[str, str]:
     """
     lists = _node_lists()
     templates: dict[str, str] = {}
-    for component, (variable, listed) in enumerate(lists.items()):
+    for component, (variable, node_list) in enumerate(lists.items()):
         group = f" --het-group={component}" if len(lists) > 1 else ""
-        for node in expand_hosts(listed, variable):
+        for node in expand_hosts(node_list, variable):
             templates.setdefault(node, f"{SRUN}{group} {{command}}")
     if len(templates) == 1:
         raise UsageError(
@@ -80,12 +80,12 @@ def _node_lists() -> dict[str, str]:
     heterogeneous job has several. Raises UsageError.
     """
     lists: dict[str, str] = {}
-    while listed := os.environ.get(variable := f"SLURM_JOB_NODELIST_HET_GROUP_{len(lists)}"):
-        lists[variable] = listed
+    while node_list := os.environ.get(variable := f"SLURM_JOB_NODELIST_HET_GROUP_{len(lists)}"):
+        lists[variable] = node_list
     if len(lists) > 1:
         return lists
-    if listed := os.environ.get("SLURM_JOB_NODELIST"):
-        return {"SLURM_JOB_NODELIST": listed}
+    if node_list := os.environ.get("SLURM_JOB_NODELIST"):
+        return {"SLURM_JOB_NODELIST": node_list}
     raise UsageError(
         "--launcher slurm: this is no Slurm allocation: start the command with "
         "`salloc -N 4 --exclusive`, or in a script of `sbatch --no-requeue`"

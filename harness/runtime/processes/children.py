@@ -1,8 +1,7 @@
 """Start the processes of a run on this machine, and end them.
 
-A worker or server is a command that takes the controller's address, so that Slurm or a shell on
-another host can start it too. On this machine all are forked from one process, since the imports of
-each would take longer than a short run.
+All are forked from one process, the fork server, since the imports of each would take longer than a
+short run.
 
 Each process gets a process group of its own, so that Ctrl-C reaches the controller alone, and the
 run's token in its environment, where other users can't see it. All stay in one session: where the
@@ -28,16 +27,16 @@ from emucoll.harness.runtime.processes.forkserver import (
 )
 from emucoll.harness.runtime.processes.forkserver_client import (
     SINGLE_THREAD_ENV,
-    Forker,
+    ForkServerHandle,
     shared_forker,
-    start_forking_interpreter,
+    spawn_fork_server,
 )
 from emucoll.harness.runtime.processes.helper import log_tail
 from emucoll.harness.runtime.rpc.client import TOKEN_VARIABLE
 from emucoll.harness.runtime.state_machine import ProcessLoss
 
 FORKING = "forking"
-"""The name of the process that forks the others, as `ps -o comm` shows it too."""
+"""The name of the fork server, as `ps -o comm` shows it too."""
 
 
 class Process:
@@ -47,25 +46,25 @@ class Process:
         """`log` holds what the process writes to stdout and stderr."""
         self.name = name
         self.pid = pid
-        self._code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._log = log
 
     async def wait(self) -> int:
         """Wait until the process has ended. Return its exit code, or the negative number of the
         signal that ended it.
         """
-        return await asyncio.shield(self._code)
+        return await asyncio.shield(self._exit_code)
 
     def record_exit(self, code: int) -> None:
         """Record that the process has ended with this exit code. Only the first call counts."""
-        if not self._code.done():
-            self._code.set_result(code)
+        if not self._exit_code.done():
+            self._exit_code.set_result(code)
 
-    def output_tail(self, lines: int = 3) -> str:
-        """Return the last lines of the process's output; empty once the process is known to have
-        stopped.
+    def output_tail(self) -> str:
+        """Return the last lines of the process's output; empty after `wait_or_kill`, which closes
+        the log.
         """
-        return "" if self._log.closed else log_tail(self._log, lines)
+        return "" if self._log.closed else log_tail(self._log)
 
     def kill(self) -> None:
         """Send SIGKILL to the process."""
@@ -73,16 +72,16 @@ class Process:
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the process, unless it has ended."""
-        if not self._code.done():
+        if not self._exit_code.done():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
-    async def wait_or_kill(self, patience_s: float) -> bool:
-        """Wait until the process has ended, and kill it after `patience_s` seconds. Return whether
+    async def wait_or_kill(self, timeout_s: float) -> bool:
+        """Wait until the process has ended, and kill it after `timeout_s` seconds. Return whether
         it ended by itself.
         """
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 await self.wait()
         except TimeoutError:
             self.kill()
@@ -98,22 +97,20 @@ class _PendingStart(NamedTuple):
 
     name: str
     log: IO[bytes]
-    answer: asyncio.Future[Process]
+    started: asyncio.Future[Process]
 
 
 class Launcher:
-    """The processes of one run, which are forked on request. Their ends are reported
-    from then on.
-    """
+    """Has the fork server start the processes of one run, and records their exits."""
 
     def __init__(self, modules: Mapping[str, str] = RUN_MODULES) -> None:
         """`modules` has the module to run for each role: the first word of a process's name."""
         self._modules = modules
-        self._forker: Forker | None = None
-        self._run: socket.socket | None = None
-        self._read = b""
+        self._fork_server: ForkServerHandle | None = None
+        self._connection: socket.socket | None = None
+        self._partial_line = b""
         self.lost: ProcessLoss | None = None
-        """How the process that forks the others has ended; None while it runs. When it ends, the
+        """How the fork server has ended; None while it runs. When it ends, the
         others are killed.
         """
         self._pending: _PendingStart | None = None
@@ -125,117 +122,117 @@ class Launcher:
         """
         module = self._modules[name.partition(" ")[0]]
         if self.lost is not None:
-            raise HarnessError(f"{name} could not be started: {self._describe_forker_exit()}")
+            raise HarnessError(f"{name} could not be started: {self._describe_fork_server_exit()}")
         loop = asyncio.get_running_loop()
         environment = {**os.environ, **SINGLE_THREAD_ENV, TOKEN_VARIABLE: token}
         cores = sorted(os.sched_getaffinity(0))
         with contextlib.ExitStack() as stack:
             try:
-                run = self._connection()
+                connection = self._connect()
                 log = stack.enter_context(tempfile.TemporaryFile())
                 self._pending = _PendingStart(name, log, loop.create_future())
-                # If the forking process has ended, `_read_answers` reports that.
+                # If the fork server has ended, `_read_replies` reports that.
                 with contextlib.suppress(ConnectionError):
                     request_process(
-                        run,
+                        connection,
                         ProcessRequest(name, module, endpoint, os.getcwd(), cores, environment),
                         log.fileno(),
                     )
             except OSError as error:
                 text = f"the processes of the run could not be started: {error.strerror}"
                 raise HarnessError(text) from None
-            process = await self._pending.answer
-            stack.pop_all()
+            process = await self._pending.started
+            stack.pop_all()  # the log belongs to the process now
             return process
 
-    def _connection(self) -> socket.socket:
-        """Return the run's connection to the forking process, which is opened at the first call.
+    def _connect(self) -> socket.socket:
+        """Return the run's connection to the fork server, which is opened at the first call.
         Raises OSError.
         """
-        if self._run is None:
-            self._forker = shared_forker()
-            if self._forker is not None:
+        if self._connection is None:
+            self._fork_server = shared_forker()
+            if self._fork_server is not None:
                 with contextlib.suppress(OSError):  # it has ended: start another one
-                    self._run = self._forker.connect()
-            if self._run is None:
-                self._forker, self._run = start_forking_interpreter()
-            asyncio.get_running_loop().add_reader(self._run, self._read_answers)
-        return self._run
+                    self._connection = self._fork_server.connect()
+            if self._connection is None:
+                self._fork_server, self._connection = spawn_fork_server()
+            asyncio.get_running_loop().add_reader(self._connection, self._read_replies)
+        return self._connection
 
     def cancel_start(self) -> None:
-        """Stop waiting for a process that is just being started. An interpreter that is still
-        importing is ended, since that may take long.
+        """Abort a start that is in progress. A fork server that was started for this run alone is
+        terminated, since it may be importing for a long time yet.
         """
-        if self._forker is not shared_forker() and self._is_starting():
-            assert self._forker is not None
-            self._forker.terminate()
+        if self._fork_server is not shared_forker() and self._is_starting():
+            assert self._fork_server is not None
+            self._fork_server.terminate()
 
     def _is_starting(self) -> bool:
         """Return whether a process was requested that has not started yet."""
-        return self._pending is not None and not self._pending.answer.done()
+        return self._pending is not None and not self._pending.started.done()
 
-    def _read_answers(self) -> None:
-        """Read which processes have started, ended or failed to start."""
-        assert self._run is not None
+    def _read_replies(self) -> None:
+        """Read from the fork server which processes have started, ended or failed to start."""
+        assert self._connection is not None
         try:
-            more = self._run.recv(1 << 16)
+            chunk = self._connection.recv(1 << 16)
         except ConnectionError:
-            more = b""
-        if not more:
-            self._handle_forker_exit()
-        *lines, self._read = (self._read + more).split(b"\n")
+            chunk = b""
+        if not chunk:
+            self._on_fork_server_exit()
+        *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
         for line in lines:
-            what, *words = line.decode().split(" ")
-            if what == "ended":
-                pid, code = map(int, words)
+            event, _, details = line.decode().partition(" ")
+            if event == "ended":
+                pid, code = map(int, details.split())
                 self._processes[pid].record_exit(code)
-            elif what == "forked":
+            elif event == "forked":
                 assert self._pending is not None
-                process = Process(self._pending.name, int(words[0]), self._pending.log)
+                process = Process(self._pending.name, int(details), self._pending.log)
                 self._processes[process.pid] = process
-                self._pending.answer.set_result(process)
+                self._pending.started.set_result(process)
             else:
-                self._fail_start(" ".join(words))
+                self._fail_start(details)
 
-    def _handle_forker_exit(self) -> None:
-        """Kill all processes, since the process that reports their ends has itself ended."""
-        assert self._run is not None and self._forker is not None
-        asyncio.get_running_loop().remove_reader(self._run)
+    def _on_fork_server_exit(self) -> None:
+        """Kill all processes, since their exits cannot be noticed without the fork server."""
+        assert self._connection is not None and self._fork_server is not None
+        asyncio.get_running_loop().remove_reader(self._connection)
         for process in self._processes.values():
             process.kill()
             process.record_exit(-signal.SIGKILL)
-        words = log_tail(self._forker.said)
-        self.lost = ProcessLoss(FORKING, self._forker.end(), words)
+        output = log_tail(self._fork_server.log)
+        self.lost = ProcessLoss(FORKING, self._fork_server.end(), output)
         if self._is_starting():
-            self._fail_start(self._describe_forker_exit())
+            self._fail_start(self._describe_fork_server_exit())
 
-    def _describe_forker_exit(self) -> str:
-        """Return why the process that forks the others has ended."""
+    def _describe_fork_server_exit(self) -> str:
+        """Return why the fork server has ended."""
         assert self.lost is not None
         ended = f"the process that forks it {describe_exit(self.lost.exit_code)}"
         return self.lost.last_words or ended
 
     @property
     def pid(self) -> int | None:
-        """The id of the process that forks the others; None before the first start."""
-        return None if self._forker is None else self._forker.pid
+        """The id of the fork server; None before the first start."""
+        return None if self._fork_server is None else self._fork_server.pid
 
-    def _fail_start(self, why: str) -> None:
+    def _fail_start(self, reason: str) -> None:
         """Raise a HarnessError where the start of the requested process is awaited."""
         assert self._pending is not None
-        what = f"{self._pending.name} could not be started: {why}"
-        self._pending.answer.set_exception(HarnessError(what))
+        text = f"{self._pending.name} could not be started: {reason}"
+        self._pending.started.set_exception(HarnessError(text))
 
     def close(self) -> None:
         """Close the run's connection, after all processes have ended. Any that still run are
         killed.
         """
-        if self._run is not None and self._forker is not None:
-            asyncio.get_running_loop().remove_reader(self._run)
-            self._run.close()
-            if self._forker is not shared_forker():
-                self._forker.end()
-                self._forker.said.close()
+        if self._connection is not None and self._fork_server is not None:
+            asyncio.get_running_loop().remove_reader(self._connection)
+            self._connection.close()
+            if self._fork_server is not shared_forker():  # it was started for this run alone
+                self._fork_server.end()
+                self._fork_server.log.close()
 
 
 def describe_exit(code: int) -> str:
@@ -255,9 +252,9 @@ class SourceAddresses:
     Each address is reserved by an abstract Unix socket of that name, which ends with this process.
     """
 
-    def __init__(self, draw: random.Random) -> None:
-        """Choose addresses with the random numbers of `draw`."""
-        self._draw = draw
+    def __init__(self, rng: random.Random) -> None:
+        """Choose addresses with the random numbers of `rng`."""
+        self._rng = rng
         self._reservations: list[socket.socket] = []
 
     def take(self, ip: str) -> str:
@@ -267,21 +264,16 @@ class SourceAddresses:
         if ip == "6":
             return "::1"
         while True:
-            draw = self._draw.randrange
-            address = f"127.{draw(1, 255)}.{draw(256)}.{draw(1, 255)}"
-            if self._reserve(address):
+            octet = self._rng.randrange
+            address = f"127.{octet(1, 255)}.{octet(256)}.{octet(1, 255)}"
+            reservation = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+            try:
+                reservation.bind(f"\0emucoll/{address}")
+            except OSError:  # another run has this address
+                reservation.close()
+            else:
+                self._reservations.append(reservation)
                 return address
-
-    def _reserve(self, address: str) -> bool:
-        """Reserve an address. Return False if another run has it."""
-        reservation = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        try:
-            reservation.bind(f"\0emucoll/{address}")
-        except OSError:
-            reservation.close()
-            return False
-        self._reservations.append(reservation)
-        return True
 
     def release(self) -> None:
         """Give all addresses back."""

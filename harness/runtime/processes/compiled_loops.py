@@ -18,10 +18,10 @@ LOOPS: dict[str, tuple[Callable[..., int], Callable[[int], Sequence[Array]]]] = 
     "worker": (gather_loop.serve, gather.allocate),
     "store": (store_loop.serve, store.allocate),
 }
-"""The loop of each role that has one, and what makes its memory."""
+"""The loop of each role that has one, and the function that allocates its memory."""
 
 
-class Loaded(NamedTuple):
+class LoadedEngine(NamedTuple):
     """The engine's loop, or why this machine has none."""
 
     loop: CompiledLoop | None
@@ -29,19 +29,20 @@ class Loaded(NamedTuple):
 
 
 @cache
-def load_engine(role: str) -> Loaded:
+def load_engine(role: str) -> LoadedEngine:
     """Return a role's compiled loop. The first call after an installation compiles it."""
     if platform.machine() != "x86_64":
-        return Loaded(None, f"the compiled engine is for x86-64, and this is {platform.machine()}")
+        obstacle = f"the compiled engine is for x86-64, and this is {platform.machine()}"
+        return LoadedEngine(None, obstacle)
     try:
         from emucoll import machine_code
     except (ImportError, OSError) as error:
-        return Loaded(None, f"llvmlite cannot be loaded ({error}): install it")
+        return LoadedEngine(None, f"llvmlite cannot be loaded ({error}): install it")
     serve, allocate = LOOPS[role]
-    memory = allocate(0)
+    memory = allocate(0)  # compiling needs only the types of the arrays
     if not machine_code.is_kept(serve, memory):
         if not machine_code.can_keep(serve):
-            return Loaded(
+            return LoadedEngine(
                 None,
                 "no folder can keep the compiled engine: name one that only you can write with "
                 "XDG_CACHE_HOME",
@@ -49,12 +50,12 @@ def load_engine(role: str) -> Loaded:
         with suppress(OSError):
             _compile_in_child(serve, memory)
         if not machine_code.is_kept(serve, memory):
-            return Loaded(
+            return LoadedEngine(
                 None,
                 "the engine could not be compiled and kept: see that numba can be imported, and "
                 "that the disk has room",
             )
-    return Loaded(machine_code.compile_once(serve, memory))
+    return LoadedEngine(machine_code.compile_once(serve, memory))
 
 
 def _compile_in_child(serve: Callable[..., int], memory: Sequence[Array]) -> None:
@@ -70,7 +71,7 @@ def _compile_in_child(serve: Callable[..., int], memory: Sequence[Array]) -> Non
             os._exit(0)
     try:
         os.waitpid(child, 0)
-    except SystemExit:  # this process was told to end
+    except SystemExit:  # raised by the fork server's handler of SIGTERM
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
         raise

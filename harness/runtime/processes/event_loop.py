@@ -36,7 +36,7 @@ server's priority.
 
 def run_loop(main: Callable[[str], Coroutine[Any, Any, None]], is_server: bool) -> None:
     """Run `main`, which receives the name of the event loop, until it returns. Ctrl-C is ignored,
-    because the controller handles it and tells this process to stop.
+    because the controller handles it and stops this process.
 
     The cyclic garbage collector is off: with thousands of ranks it goes through millions of objects
     again and again (42 % of a store's CPU at 24,576 ranks) and finds nothing, since ranks and
@@ -60,15 +60,15 @@ def _set_priority(is_server: bool) -> None:
     """
     if is_server and os.sched_getscheduler(0) == os.SCHED_OTHER:
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-    users = os.getpriority(os.PRIO_PROCESS, 0)
-    try:
-        os.setpriority(os.PRIO_PROCESS, 0, users + SERVER_NICENESS)
+    base_niceness = os.getpriority(os.PRIO_PROCESS, 0)
+    try:  # workers try it too, to learn whether the servers were allowed to
+        os.setpriority(os.PRIO_PROCESS, 0, base_niceness + SERVER_NICENESS)
     except PermissionError:
         if not is_server:
             os.nice(WORKER_NICENESS)
     else:
         if not is_server:
-            os.setpriority(os.PRIO_PROCESS, 0, users)
+            os.setpriority(os.PRIO_PROCESS, 0, base_niceness)
 
 
 def raise_descriptor_limit() -> int:

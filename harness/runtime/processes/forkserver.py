@@ -1,11 +1,11 @@
-"""Fork the processes of runs on this machine, so that their modules are imported only once.
+"""The fork server: it forks the processes of runs, so that their modules are imported only once.
 
 A command forks this process from itself. Where there may be threads, it is an interpreter of its
 own, `python -m emucoll.harness.runtime.processes.forkserver DESCRIPTOR` (see
 `emucoll.harness.runtime.processes.forkserver_client`).
 
 In both cases it receives connections over a socket, one for each run. Over its connection a run's
-controller requests processes one by one, and is told when one has ended. A run's processes are
+controller requests processes one by one, and is notified of their exits. A run's processes are
 killed when its connection ends. When no process is left that could send requests, this process
 kills all others and ends too.
 """
@@ -23,7 +23,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
-_END_SIGNALS = {signal.SIGTERM}
 RUN_MODULES = {
     "worker": "emucoll.harness.runtime.tcp.worker",
     "root": "emucoll.harness.runtime.tcp.server",
@@ -39,8 +38,8 @@ class ProcessRequest(NamedTuple):
 
     name: str
     module: str
-    """The module whose `main(controller, name)` the process runs."""
-    controller: str
+    """The module whose `main(endpoint, name)` the process runs."""
+    endpoint: str
     folder: str
     cores: list[int]
     environment: dict[str, str]
@@ -68,12 +67,12 @@ def serve(control: socket.socket) -> NoReturn:
     its connection over `control`.
     """
     _set_process_name("forking")
-    request = ForkServer(control).serve()
+    request = ForkServer(control).serve()  # returns in each child, and at last in the fork server
     if request is None:
         os._exit(0)  # there is no output to flush and nothing to clean up
-    known = len(sys.modules)
-    importlib.import_module(request.module).main(request.controller, request.name)
-    if len(sys.modules) > known:
+    preloaded_modules = len(sys.modules)
+    importlib.import_module(request.module).main(request.endpoint, request.name)
+    if len(sys.modules) > preloaded_modules:
         sys.exit()  # a user's modules or a real server may need their cleanup
     # The interpreter's own end would free all modules, and so copy their shared pages. That takes
     # longer than a short run.
@@ -99,8 +98,9 @@ class ForkServer:
     def serve(self) -> ProcessRequest | None:
         """Serve requests until no process is left that could send any, then return None.
 
-        In each forked process, return what that process is to be.
+        In each forked process, return the request for that process.
         """
+        # The handler does nothing, but with it SIGCHLD wakes `poll` through the pipe.
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
         for descriptor in (self._control.fileno(), self._wake_read):
@@ -120,7 +120,7 @@ class ForkServer:
 
     def _accept_run(self) -> bool:
         """Take the connection of one more run. Return False when no more can come."""
-        _, descriptors, _, _ = socket.recv_fds(self._control, 1, 1)
+        _, descriptors, _, _ = socket.recv_fds(self._control, bufsize=1, maxfds=1)
         for descriptor in descriptors:
             self._runs[descriptor] = socket.socket(fileno=descriptor)
             self._poll.register(descriptor, select.POLLIN)
@@ -136,7 +136,8 @@ class ForkServer:
         if received is None:
             self._poll.unregister(run)
             del self._runs[run.fileno()]
-            self._kill_and_wait([pid for pid, of in self._running.items() if of == run.fileno()])
+            pids = [pid for pid, owner in self._running.items() if owner == run.fileno()]
+            self._kill_and_wait(pids)
             run.close()
             return None
         request, log = received
@@ -144,7 +145,7 @@ class ForkServer:
         if (role := request.name.partition(" ")[0]) in compiled.LOOPS:
             compiled.load_engine(role)  # before the fork, so that all processes share it
         # The new process must not get a signal before it has set its handlers.
-        signal.pthread_sigmask(signal.SIG_BLOCK, _END_SIGNALS)
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         try:
             pid = os.fork()
         except OSError as error:
@@ -157,13 +158,13 @@ class ForkServer:
             self._running[pid] = run.fileno()
             _send_line(run, f"forked {pid}")
         finally:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, _END_SIGNALS)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
         os.close(log)
         return None
 
     def _report_exits(self) -> None:
-        """Tell each run which of its processes have ended."""
-        os.read(self._wake_read, 4096)
+        """Notify each run which of its processes have ended."""
+        os.read(self._wake_read, 4096)  # empty the pipe
         while self._running:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if not pid:
@@ -179,13 +180,13 @@ class ForkServer:
             del self._running[pid]
 
     def _close_inherited(self) -> None:
-        """Close, in a new process, the sockets and handlers that belong to the forking process."""
+        """Close, in a new process, the sockets and handlers that belong to the fork server."""
         signal.set_wakeup_fd(-1)
         for number in (signal.SIGCHLD, signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
         self._running.clear()
-        for each in (self._control, *self._runs.values()):
-            each.close()
+        for connection in (self._control, *self._runs.values()):
+            connection.close()
         for descriptor in (self._wake_read, self._wake_write):
             os.close(descriptor)
 
@@ -195,8 +196,8 @@ def _set_up_child(request: ProcessRequest, log: int) -> None:
     would have.
     """
     os.setpgid(0, 0)
-    for standard in (1, 2):
-        os.dup2(log, standard)
+    for target in (1, 2):
+        os.dup2(log, target)
     os.close(log)
     os.environ.clear()
     os.environ.update(request.environment)
@@ -220,10 +221,10 @@ def _receive(run: socket.socket) -> tuple[ProcessRequest, int] | None:
     line, logs = b"", []
     with suppress(ConnectionError):
         while not line.endswith(b"\n"):
-            more, descriptors, _, _ = socket.recv_fds(run, 1 << 16, 1)
-            if not more:
+            chunk, descriptors, _, _ = socket.recv_fds(run, 1 << 16, 1)
+            if not chunk:
                 break
-            line += more
+            line += chunk
             logs += descriptors
         else:
             return ProcessRequest(*json.loads(line)), logs[0]

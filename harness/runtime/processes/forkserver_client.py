@@ -1,9 +1,9 @@
-"""Start, and connect to, the process from which the processes of runs are forked.
+"""Start, and connect to, the fork server: the process that forks the processes of runs.
 
 To import what workers need takes longer than a short run. A command has imported most of it
 already, so it forks that process from itself, once for all its runs (`fork_here`). A
 program that uses emucoll may have threads, which a fork would not copy, and modules that workers
-don't need. There, each run starts an interpreter instead (`start_forking_interpreter`).
+don't need. There, each run starts an interpreter instead (`spawn_fork_server`).
 """
 
 import atexit
@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import IO
 
 from emucoll.harness.runtime.processes.forkserver import preload_modules
@@ -29,21 +29,21 @@ allocate memory for every core.
 """
 
 
-class Forker:
-    """A running process that forks the processes of runs on request."""
+class ForkServerHandle:
+    """A running fork server, as its clients see it."""
 
     def __init__(
-        self, control: socket.socket, pid: int, wait: Callable[[], int], said: IO[bytes]
+        self, control: socket.socket, pid: int, wait: Callable[[], int], log: IO[bytes]
     ) -> None:
         """`control` is the socket that leads to the process, `wait` returns its exit code, and
-        `said` holds what it writes.
+        `log` holds its output.
         """
         self.pid = pid
-        self.said = said
+        self.log = log
         self._control = control
         self._wait = wait
-        self._starter = os.getpid()
-        self._code: int | None = None
+        self._parent_pid = os.getpid()
+        self._exit_code: int | None = None
 
     def connect(self) -> socket.socket:
         """Open a connection for one run. Raises OSError if the process has ended."""
@@ -61,82 +61,83 @@ class Forker:
         os.kill(self.pid, signal.SIGTERM)
 
     def end(self) -> int:
-        """Wait until the process has ended, after the last run. Return its exit code, or 0 if
-        another process has started it.
+        """Close the control socket, which makes the fork server exit, and wait for that. Return its
+        exit code, or 0 if it is not a child of this process.
         """
         self._control.close()
-        if self._code is None:
-            self._code = self._wait() if os.getpid() == self._starter else 0
-        return self._code
+        if self._exit_code is None:
+            self._exit_code = self._wait() if os.getpid() == self._parent_pid else 0
+        return self._exit_code
 
 
-_shared_forker: Forker | None = None
+_shared_fork_server: ForkServerHandle | None = None
 
 
-def shared_forker() -> Forker | None:
-    """Return the process from which all runs of this command are forked, or None."""
-    return _shared_forker
+def shared_forker() -> ForkServerHandle | None:
+    """Return the fork server that all runs of this command share; None if there is none."""
+    return _shared_fork_server
 
 
-def start_forking_interpreter() -> tuple[Forker, socket.socket]:
-    """Start an interpreter that forks the processes of one run, and return it with the run's
+def spawn_fork_server() -> tuple[ForkServerHandle, socket.socket]:
+    """Start a fork server for one run in a new interpreter, and return it with the run's
     connection.
 
     Raises OSError.
     """
     ours, theirs = socket.socketpair()
-    said = tempfile.TemporaryFile()  # noqa: SIM115  # read when it has failed
+    log = tempfile.TemporaryFile()  # noqa: SIM115  # read when it has failed
     module = "emucoll.harness.runtime.processes.forkserver"
     with theirs:
         try:
             process = subprocess.Popen(
                 [sys.executable, "-P", "-m", module, str(theirs.fileno())],
                 stdin=subprocess.DEVNULL,
-                stdout=said,
-                stderr=said,
+                stdout=log,
+                stderr=log,
                 pass_fds=[theirs.fileno()],
                 env={**os.environ, **SINGLE_THREAD_ENV},
                 process_group=0,
             )
         except OSError:
             ours.close()
-            said.close()
+            log.close()
             raise
-        forker = Forker(ours, process.pid, process.wait, said)
-        return forker, forker.connect()  # at once: its end is then noticed by the connection
+        fork_server = ForkServerHandle(ours, process.pid, process.wait, log)
+        # Connect at once, so that an early exit shows as the end of the connection.
+        return fork_server, fork_server.connect()
 
 
 def fork_here() -> socket.socket | None:
-    """Fork, from this command, the process from which the processes of all further runs are forked.
+    """Fork this process to make the fork server that all further runs share.
 
     Modules that this command imports later are not in it. Nothing happens if this process has
-    threads, or has forked such a process already. Returns a socket in the new process alone, for
-    `forking.serve`; None in this one.
+    threads, or has a fork server already. Returns None in this process, and in the new one the
+    socket to pass to `forkserver.serve`.
 
     `emucoll check` calls this function by name in the trees of other revisions.
     """
-    global _shared_forker
-    if _shared_forker is not None:
+    global _shared_fork_server
+    if _shared_fork_server is not None:
         return None
     preload_modules()
-    if len(os.listdir("/proc/self/task")) > 1:
+    if len(os.listdir("/proc/self/task")) > 1:  # a fork would not copy the other threads
         return None
     gc.freeze()  # a collection would write to shared pages, and so copy them
     with defer_signals(), ExitStack() as stack:
         try:
             ours, theirs = map(stack.enter_context, socket.socketpair())
-            said = stack.enter_context(tempfile.TemporaryFile())
+            log = stack.enter_context(tempfile.TemporaryFile())
             pid = os.fork()
         except OSError:  # the start of a run tries again, and reports the error
             return None
         stack.pop_all()
         if not pid:
             ours.close()
-            _drop_inherited_state(theirs, said)
+            _drop_inherited_state(theirs, log)
             return theirs
         theirs.close()
-        _shared_forker = Forker(ours, pid, lambda: _wait_for_exit(pid), said)
-        atexit.register(_shared_forker.end)
+        _shared_fork_server = ForkServerHandle(ours, pid, lambda: _wait_for_exit(pid), log)
+        atexit.register(_shared_fork_server.end)
     return None
 
 
@@ -148,7 +149,7 @@ def _wait_for_exit(pid: int) -> int:
         return 0
 
 
-def _drop_inherited_state(control: socket.socket, said: IO[bytes]) -> None:
+def _drop_inherited_state(control: socket.socket, log: IO[bytes]) -> None:
     """Drop, in the new process, everything that a fresh interpreter would not have."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
@@ -157,14 +158,12 @@ def _drop_inherited_state(control: socket.socket, said: IO[bytes]) -> None:
     sys.unraisablehook = sys.__unraisablehook__
     os.setpgid(0, 0)
     null = os.open(os.devnull, os.O_RDWR)
-    for standard, descriptor in enumerate((null, said.fileno(), said.fileno())):
-        os.dup2(descriptor, standard)
-    said.close()
+    for target, descriptor in enumerate((null, log.fileno(), log.fileno())):
+        os.dup2(descriptor, target)
+    log.close()
     for name in os.listdir("/proc/self/fd"):
         if int(name) > 2 and int(name) != control.fileno():
-            try:
+            with suppress(OSError):  # the listing's own descriptor is closed already
                 os.close(int(name))
-            except OSError:  # it belonged to the listing, which is over
-                continue
     if not sys.flags.safe_path:
         del sys.path[0]  # the command's own folder

@@ -14,7 +14,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from types import TracebackType
 from typing import IO, Any
 
 from emucoll.errors import HarnessError
@@ -47,19 +46,21 @@ class Helper:
     def __init__(self, module: str, *arguments: object) -> None:
         """Start the process. Raises HarnessError."""
         self._module = module
-        self._read = b""
+        self._buffer = b""
         with contextlib.ExitStack() as stack:
-            self._said = stack.enter_context(tempfile.TemporaryFile())
+            self._log = stack.enter_context(tempfile.TemporaryFile())
             try:
                 with defer_signals():  # or a signal could leave the new process behind
                     self._process = subprocess.Popen(
                         [sys.executable, "-P", "-m", module, *map(str, arguments)],
                         stdin=subprocess.PIPE,
                         stdout=subprocess.PIPE,
-                        stderr=self._said,
+                        stderr=self._log,
                         process_group=0,
                     )
-                    stack.callback(self._end)
+                    assert self._process.stdin is not None and self._process.stdout is not None
+                    self._stdin, self._stdout = self._process.stdin, self._process.stdout
+                    stack.callback(self._kill_and_close)
             except OSError as error:
                 raise HarnessError(f"{module} could not be started: {error.strerror}") from None
             stack.pop_all()
@@ -68,23 +69,18 @@ class Helper:
         """Return the helper itself."""
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         """End the process by closing its stdin, or with SIGKILL if it does not end within
-        EXIT_TIMEOUT_S seconds.
+        EXIT_TIMEOUT_S seconds. After an exception it is killed at once.
         """
         try:
             self.close_stdin()
-            if kind is None:
+            if error_type is None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     self._process.wait(EXIT_TIMEOUT_S)
         finally:
-            self._end()
-            self._said.close()
+            self._kill_and_close()
+            self._log.close()
 
     def is_alive(self) -> bool:
         """Return whether the process is still running."""
@@ -99,65 +95,59 @@ class Helper:
         """Kill the process at once. A thread that waits for its answer gets a HarnessError."""
         self._process.kill()
 
-    def _end(self) -> None:
+    def _kill_and_close(self) -> None:
         """Kill the process if it still runs, and close its pipes."""
         self._process.kill()
         self._process.wait()
         self.close_stdin()
-        assert self._process.stdout is not None
-        self._process.stdout.close()
+        self._stdout.close()
 
     def send(self, value: object) -> None:
         """Send one value to the process. Raises HarnessError if the process has ended."""
-        assert self._process.stdin is not None
         try:
-            self._process.stdin.write(json.dumps(value).encode() + b"\n")
-            self._process.stdin.flush()
+            self._stdin.write(json.dumps(value).encode() + b"\n")
+            self._stdin.flush()
         except BrokenPipeError:
             raise self._exit_error() from None
 
     def close_stdin(self) -> None:
-        """Close the process's stdin, since there is nothing more to send."""
-        assert self._process.stdin is not None
+        """Close the process's stdin, which is its signal to exit."""
         with contextlib.suppress(BrokenPipeError):
-            self._process.stdin.close()
+            self._stdin.close()
 
-    def has_output_within(self, patience_s: float) -> bool:
-        """Wait up to `patience_s` seconds for output or for the process's end, and return whether
+    def has_output_within(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` seconds for output or for the process's end, and return whether
         either came.
         """
-        assert self._process.stdout is not None
-        return b"\n" in self._read or bool(
-            select.select([self._process.stdout], [], [], patience_s)[0]
-        )
+        if b"\n" in self._buffer:
+            return True
+        readable, _, _ = select.select([self._stdout], [], [], timeout_s)
+        return bool(readable)
 
     def log(self, start: int) -> bytes:
         """Return what the process has written to stderr, from the byte `start` on."""
-        descriptor = self._said.fileno()
+        descriptor = self._log.fileno()
         return os.pread(descriptor, os.fstat(descriptor).st_size - start, start)
 
-    def receive(self, patience_s: float) -> Any:
+    def receive(self, timeout_s: float) -> Any:
         """Return the next value that the process sends. Raises HarnessError if it ends, or sends
-        nothing for `patience_s` seconds.
+        nothing for `timeout_s` seconds.
         """
-        assert self._process.stdout is not None
-        descriptor = self._process.stdout.fileno()
-        deadline = time.monotonic() + patience_s
-        while b"\n" not in self._read:
-            left_s = max(0.0, deadline - time.monotonic())
-            if not select.select([descriptor], [], [], left_s)[0]:
-                raise HarnessError(f"{self._module} said nothing for {patience_s:g} s")
-            more = os.read(descriptor, 1 << 16)
-            if not more:
+        deadline = time.monotonic() + timeout_s
+        while b"\n" not in self._buffer:
+            if not self.has_output_within(max(0.0, deadline - time.monotonic())):
+                raise HarnessError(f"{self._module} said nothing for {timeout_s:g} s")
+            chunk = os.read(self._stdout.fileno(), 1 << 16)
+            if not chunk:
                 raise self._exit_error()
-            self._read += more
-        line, _, self._read = self._read.partition(b"\n")
+            self._buffer += chunk
+        line, _, self._buffer = self._buffer.partition(b"\n")
         return json.loads(line)
 
     def _exit_error(self) -> HarnessError:
-        """Return the error that says why the process has ended."""
-        why = log_tail(self._said, lines=1) or self._describe_exit()
-        return HarnessError(f"{self._module} ended early: {why}")
+        """Return the error for an early exit, with the last line of the process's stderr."""
+        reason = log_tail(self._log, lines=1) or self._describe_exit()
+        return HarnessError(f"{self._module} ended early: {reason}")
 
     def _describe_exit(self) -> str:
         """Describe the exit of a process that left no error message."""
@@ -175,8 +165,8 @@ def log_tail(log: IO[bytes], lines: int = 3) -> str:
     # The process shares the file's offset, so reading must not move it.
     descriptor = log.fileno()
     start = max(0, os.fstat(descriptor).st_size - _LOG_TAIL_BYTES)
-    said = os.pread(descriptor, _LOG_TAIL_BYTES, start).decode(errors="replace")
-    return "\n".join(said.strip().splitlines()[-lines:])
+    text = os.pread(descriptor, _LOG_TAIL_BYTES, start).decode(errors="replace")
+    return "\n".join(text.strip().splitlines()[-lines:])
 
 
 @contextlib.contextmanager

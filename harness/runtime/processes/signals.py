@@ -22,26 +22,23 @@ def record_signals(callback: Callable[[], object] = lambda: None) -> Iterator[li
     Afterwards signals have their former effect. A signal that was ignored (nohup, or a shell's &)
     stays ignored.
     """
-    came: list[int] = []
+    received: list[int] = []
 
-    def note(number: int, _frame: object) -> None:
-        came.append(number)
+    def record(number: int, _frame: object) -> None:
+        received.append(number)
         callback()
 
-    before = {}
-    if threading.current_thread() is threading.main_thread():  # no other may set handlers
-        before = {number: signal.getsignal(number) for number in INTERRUPT_SIGNALS}
-    before = {
-        number: handler
-        for number, handler in before.items()
-        if handler is not None and handler is not signal.SIG_IGN
-    }
+    previous = {}
     try:
-        for number in before:
-            signal.signal(number, note)
-        yield came
+        if threading.current_thread() is threading.main_thread():  # no other may set handlers
+            for number in INTERRUPT_SIGNALS:
+                # None stands for a handler that was not set from Python, and cannot be restored.
+                if (handler := signal.getsignal(number)) not in (None, signal.SIG_IGN):
+                    previous[number] = handler
+                    signal.signal(number, record)
+        yield received
     finally:
-        for number, handler in before.items():
+        for number, handler in previous.items():
             signal.signal(number, handler)
 
 
@@ -61,21 +58,21 @@ def interrupt_between_events(loop: VirtualLoop, end: Callable[[], object]) -> It
         signal.setitimer(signal.ITIMER_REAL, 0)
         end()
 
-    def hear() -> None:
-        if len(came) == 1:
+    def on_signal() -> None:
+        if len(received) == 1:
             loop.call_first(end_now)
-            signal.signal(signal.SIGALRM, break_off)
+            signal.signal(signal.SIGALRM, interrupt_event)
             signal.setitimer(signal.ITIMER_REAL, MAX_SIGNAL_DELAY_S)
 
-    def break_off(_number: int, _frame: object) -> None:
+    def interrupt_event(_number: int, _frame: object) -> None:
         if not has_ended:
             raise KeyboardInterrupt
 
-    before = signal.getsignal(signal.SIGALRM)
-    with record_signals(hear) as came:
+    previous_alarm_handler = signal.getsignal(signal.SIGALRM)
+    with record_signals(on_signal) as received:
         try:
             yield
         finally:
-            if came:
+            if received:
                 signal.setitimer(signal.ITIMER_REAL, 0)
-                signal.signal(signal.SIGALRM, before)
+                signal.signal(signal.SIGALRM, previous_alarm_handler)

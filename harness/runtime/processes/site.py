@@ -10,7 +10,7 @@ from typing import Protocol
 import zmq.asyncio
 
 from emucoll.harness.runtime.processes.children import FORKING, Launcher, Process, SourceAddresses
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.rpc.server import ControllerSocket
 from emucoll.harness.runtime.state_machine import HostLoss, ProcessLoss
 
@@ -34,10 +34,10 @@ class Site(Protocol):
         other programs may connect from the same addresses.
         """
 
-    async def receive(self) -> tuple[str, m.AnyMessage]:
+    async def receive(self) -> tuple[str, messages.AnyMessage]:
         """Return the next message of a worker or server, with its name."""
 
-    def send_records(self, records: m.Records, workers: Sequence[str]) -> None:
+    def send_records(self, records: messages.Records, workers: Sequence[str]) -> None:
         """Give all workers the addresses that all ranks have published."""
 
     def common_loss(self, pids: dict[str, int]) -> ProcessLoss | HostLoss | None:
@@ -87,11 +87,11 @@ class LocalSite:
         """Return the worker of each source address; empty with IPv6, where all share ::1."""
         return {} if self._ip == "6" else {self.source_address(name): name for name in workers}
 
-    async def receive(self) -> tuple[str, m.AnyMessage]:
+    async def receive(self) -> tuple[str, messages.AnyMessage]:
         """Return the next message of a worker or server, with its name."""
         return await self.rpc.receive()
 
-    def send_records(self, records: m.Records, workers: Sequence[str]) -> None:
+    def send_records(self, records: messages.Records, workers: Sequence[str]) -> None:
         """Send all workers the addresses that all ranks have published."""
         self.rpc.send_to_all(workers, records)
 

@@ -16,7 +16,8 @@ def core_wait_s() -> float:
     0 where the kernel does not count that.
     """
     try:
-        return int(Path("/proc/self/schedstat").read_text().split()[1]) / 1e9
+        _running_ns, waiting_ns, *_ = Path("/proc/self/schedstat").read_text().split()
+        return int(waiting_ns) / 1e9
     except OSError:
         return 0.0
 
@@ -29,7 +30,7 @@ def cpu_s_of(pid: int) -> float:
     """Return the user and system time of another process so far, in seconds. This clock counts
     nanoseconds, where /proc has steps of 10 ms. Raises OSError if there is no such process.
     """
-    return time.clock_gettime((~pid << 3) | _PROCESS_CLOCK)
+    return time.clock_gettime((~pid << 3) | _PROCESS_CLOCK)  # as clock_getcpuclockid(3) does
 
 
 def peak_rss_bytes() -> int:

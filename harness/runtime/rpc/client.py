@@ -17,7 +17,7 @@ import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
 from emucoll.errors import HarnessError
-from emucoll.harness.runtime.rpc import zmq_auth as curve
+from emucoll.harness.runtime.rpc import zmq_auth
 from emucoll.harness.runtime.rpc.messages import PROTOCOL, AnyMessage, Hello, decode, encode
 
 TOKEN_VARIABLE = "EMUCOLL_TOKEN"
@@ -43,9 +43,7 @@ EXIT_CONTROLLER_LOST = 3
 
 
 class Link:
-    """The connection of the process `process` to the controller at `endpoint`
-    ("tcp://127.0.0.1:4711").
-    """
+    """The connection of a worker, server or host to its controller."""
 
     def __init__(
         self,
@@ -53,53 +51,44 @@ class Link:
         process: str,
         loop_name: str,
         credentials: str | None = None,
-        patience_s: float | None = None,
+        connect_timeout_s: float | None = None,
     ) -> None:
-        """Connect, and send the first message, `Hello`. Without `credentials` those in the
-        environment are taken. With `patience_s` a controller that does not listen yet is waited for
-        so long.
+        """Connect the process named `process` to `endpoint` ("tcp://127.0.0.1:4711"), and send
+        `Hello`. `credentials` default to those in the environment. With `connect_timeout_s`, a
+        controller that does not listen yet is waited for so long.
         """
         token, *keys = (credentials or os.environ.pop(TOKEN_VARIABLE, "")).split(" ")
-        self.heard_at = time.monotonic()
+        self.last_received_at = time.monotonic()
         """When the last frame came from the controller."""
-        self._endpoint, self._patience_s = endpoint, patience_s
-        self._is_encrypted, self._unfinished = bool(keys), bytearray()
-        self.process = process
+        self._endpoint, self._connect_timeout_s = endpoint, connect_timeout_s
+        self._is_encrypted, self._partial_message = bool(keys), bytearray()
+        self.process_name = process
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.DEALER)
-        self._socket.linger = 1000
-        self._socket.sndhwm = self._socket.rcvhwm = 0
-        self._socket.maxmsgsize = curve.MAX_FRAME_BYTES if keys else curve.MAX_MESSAGE_BYTES
+        self._socket.linger = 1000  # milliseconds
+        self._socket.sndhwm = self._socket.rcvhwm = 0  # no limit on queued messages
+        self._socket.maxmsgsize = zmq_auth.MAX_FRAME_BYTES if keys else zmq_auth.MAX_MESSAGE_BYTES
         if keys:
-            self._socket.curve_serverkey, secret = (key.encode() for key in keys)
-            self._socket.curve_secretkey, self._socket.curve_publickey = (
-                secret,
-                zmq.curve_public(secret),
-            )
+            self._socket.curve_serverkey, secret_key = (key.encode() for key in keys)
+            self._socket.curve_secretkey = secret_key
+            self._socket.curve_publickey = zmq.curve_public(secret_key)
             self._socket.tcp_keepalive, self._socket.tcp_keepalive_idle = 1, KEEPALIVE_S
         self._socket.ipv6 = "[" in endpoint
-        self._monitor = self._socket.get_monitor_socket(
-            zmq.EVENT_DISCONNECTED | (zmq.EVENT_CONNECT_RETRIED if patience_s is None else 0)
-        )
-        self._watch = asyncio.create_task(self._exit_when_disconnected())
+        events = zmq.EVENT_DISCONNECTED
+        if connect_timeout_s is None:
+            events |= zmq.EVENT_CONNECT_RETRIED
+        self._monitor = self._socket.get_monitor_socket(events)
+        self._disconnect_watcher = asyncio.create_task(self._exit_when_disconnected())
         self._socket.connect(endpoint)
         self._last_sent: Awaitable[object]
         self._registered = False
         host = socket.gethostname()
-        self.send(
-            Hello(
-                protocol=PROTOCOL,
-                token=token,
-                process=process,
-                host=host,
-                loop=loop_name,
-            )
-        )
+        self.send(Hello(protocol=PROTOCOL, token=token, process=process, host=host, loop=loop_name))
 
     def send(self, message: AnyMessage) -> None:
         """Hand a message to ZeroMQ, whose own thread sends it however busy the event loop is."""
         data = encode(message)
-        for frame in curve.split(data) if self._is_encrypted else [data]:
+        for frame in zmq_auth.split(data) if self._is_encrypted else [data]:
             self._last_sent = self._socket.send(frame)
 
     async def receive(self) -> AnyMessage:
@@ -108,15 +97,16 @@ class Link:
         Raises HarnessError if the controller does not answer the Hello within
         REGISTRATION_TIMEOUT_S seconds, or sends something unreadable.
         """
-        patience_s, data = self._patience_s or REGISTRATION_TIMEOUT_S, None
+        timeout_s = self._connect_timeout_s or REGISTRATION_TIMEOUT_S
+        data = None
         try:
-            async with asyncio.timeout(None if self._registered else patience_s):
+            async with asyncio.timeout(None if self._registered else timeout_s):
                 while data is None:
-                    data = curve.join(self._unfinished, await self._socket.recv())
-                    self.heard_at = time.monotonic()
+                    data = zmq_auth.join(self._partial_message, await self._socket.recv())
+                    self.last_received_at = time.monotonic()
         except TimeoutError:
             raise HarnessError(
-                f"the controller at {self._endpoint} did not answer within {patience_s:g} s"
+                f"the controller at {self._endpoint} did not answer within {timeout_s:g} s"
             ) from None
         self._registered = True
         try:
@@ -124,28 +114,23 @@ class Link:
         except msgspec.MsgspecError as error:
             raise HarnessError(f"the controller speaks another protocol: {error}") from None
 
-    async def flush(self) -> None:
-        """Wait until ZeroMQ has taken all queued messages."""
-        await self._last_sent
-
     async def _exit_when_disconnected(self) -> None:
         """End this process when the connection to the controller breaks, or can't be opened after
         CONNECT_TRIES tries.
         """
-        tries = 0
-        while tries < CONNECT_TRIES:
-            event = (await recv_monitor_message(self._monitor))["event"]
-            tries += 1 if event == zmq.EVENT_CONNECT_RETRIED else CONNECT_TRIES
+        for _ in range(CONNECT_TRIES):
+            if (await recv_monitor_message(self._monitor))["event"] != zmq.EVENT_CONNECT_RETRIED:
+                break
         await asyncio.sleep(LAST_MESSAGE_S if self._is_encrypted else 0)
-        why = "has gone" if self._registered else "is not there, or has other keys"
+        reason = "has gone" if self._registered else "is not there, or has other keys"
         with suppress(OSError):
-            os.write(2, f"the controller at {self._endpoint} {why}\n".encode())
+            os.write(2, f"the controller at {self._endpoint} {reason}\n".encode())
         os._exit(EXIT_CONTROLLER_LOST)
 
     async def close(self) -> None:
         """Send the queued messages and disconnect."""
-        await self.flush()
-        self._watch.cancel()
+        await self._last_sent
+        self._disconnect_watcher.cancel()
         self._socket.disable_monitor()
         self._monitor.close(linger=0)
         self._socket.close()

@@ -7,8 +7,8 @@ import msgspec
 from emucoll.harness.runtime.preflight.machine import Machine
 
 
-class Survey(msgspec.Struct, frozen=True, kw_only=True, tag="survey"):
-    """A request for `Facts`."""
+class ProbeHost(msgspec.Struct, frozen=True, kw_only=True, tag="survey"):
+    """A request to a host to describe itself with `Facts`."""
 
     folder: str
     """The controller's working folder, in which the user's modules are looked for, too."""
@@ -31,7 +31,7 @@ class Software(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True, tag="facts"):
-    """What a host has."""
+    """A host's software, resources and addresses."""
 
     software: Software
     machine: Machine
@@ -48,20 +48,20 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True, tag="facts"):
     """A warning about files of compiled code on the host that are not trusted."""
 
 
-class Probe(msgspec.Struct, frozen=True, kw_only=True, tag="probe"):
+class ProbeConnections(msgspec.Struct, frozen=True, kw_only=True, tag="probe"):
     """A request to connect to these addresses and ports."""
 
     targets: list[tuple[str, int]]
 
 
-class Probed(msgspec.Struct, frozen=True, kw_only=True, tag="probed"):
+class ConnectionFailures(msgspec.Struct, frozen=True, kw_only=True, tag="probed"):
     """Why connecting has failed, by address."""
 
     failures: dict[str, str]
 
 
-class Beat(msgspec.Struct, frozen=True, kw_only=True, tag="beat"):
-    """A sign of life, in either direction."""
+class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag="beat"):
+    """A heartbeat, in either direction."""
 
 
 class Ping(msgspec.Struct, frozen=True, kw_only=True, tag="ping"):
@@ -108,5 +108,15 @@ class Exited(msgspec.Struct, frozen=True, kw_only=True, tag="exited"):
 
 
 HostMessage: TypeAlias = (
-    Survey | Facts | Probe | Probed | Beat | Ping | Pong | Spawn | Spawned | SendSignal | Exited
+    ProbeHost
+    | Facts
+    | ProbeConnections
+    | ConnectionFailures
+    | Heartbeat
+    | Ping
+    | Pong
+    | Spawn
+    | Spawned
+    | SendSignal
+    | Exited
 )

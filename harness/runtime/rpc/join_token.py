@@ -7,20 +7,20 @@ import msgspec
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.rpc.zmq_auth import Keys
 
-BEAT_S = 0.5
+HEARTBEAT_S = 0.5
 """The seconds between two heartbeats, in either direction."""
-MISSED_BEATS = 10
+MAX_MISSED_HEARTBEATS = 10
 """The number of heartbeats in a row without which a host counts as lost."""
 LEASE_S = 20.0
-"""The seconds for which a host goes on without a word from the controller."""
+"""The seconds for which a host goes on without a message from the controller."""
 HOST_PREFIX = "host "
-"""What stands before a host's name among the processes that the controller knows."""
+"""The prefix of the name under which a host's process registers with the controller."""
 SECRET_VARIABLE = "EMUCOLL_SECRET"
 MIN_SECRET_CHARACTERS = 32
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True):
-    """A host's admission to one run."""
+    """What a host needs to join one run: its name, the controller's endpoint and the keys."""
 
     name: str
     controller: str
@@ -38,7 +38,6 @@ def keys_from_environment() -> Keys:
     if len(secret) < MIN_SECRET_CHARACTERS:
         raise UsageError(
             f"{SECRET_VARIABLE} must hold the same {MIN_SECRET_CHARACTERS} or more random "
-            "characters "
-            "for the controller and all hosts: `openssl rand -hex 32` makes some"
+            "characters for the controller and all hosts: `openssl rand -hex 32` makes some"
         )
     return Keys.make(os.fsencode(secret))

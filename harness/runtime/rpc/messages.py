@@ -6,6 +6,8 @@ has not done so are ignored. Bulk data (addresses, times of ranks) is sent as pa
 module knows nothing of sockets.
 """
 
+import operator
+from functools import reduce
 from typing import TypeAlias
 
 import msgspec
@@ -24,10 +26,14 @@ understand.
 """
 
 
+class Message(msgspec.Struct, frozen=True):
+    """The base of the messages in this module. `decode` recognizes each subclass by its tag."""
+
+
 # -- from any process
 
 
-class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
+class Hello(Message, frozen=True, kw_only=True, tag="hello"):
     """The first message of every process."""
 
     protocol: int
@@ -38,7 +44,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     loop: str
 
 
-class Broken(msgspec.Struct, frozen=True, kw_only=True, tag="broken"):
+class Broken(Message, frozen=True, kw_only=True, tag="broken"):
     """A process cannot continue. `kind` is "usage" if the user can correct the cause, else
     "harness".
     """
@@ -47,7 +53,7 @@ class Broken(msgspec.Struct, frozen=True, kw_only=True, tag="broken"):
     what: str
 
 
-class RankFailed(msgspec.Struct, frozen=True, kw_only=True, tag="rank-failed"):
+class RankFailed(Message, frozen=True, kw_only=True, tag="rank-failed"):
     """A rank ended with an exception. `kind` is "raised", "closed" (a peer or server closed the
     connection), "silent" (a peer did not answer in time), "protocol" (a peer sent something
     unexpected) or "network".
@@ -63,7 +69,7 @@ class RankFailed(msgspec.Struct, frozen=True, kw_only=True, tag="rank-failed"):
 # -- to and from servers
 
 
-class ServerSetup(msgspec.Struct, frozen=True, kw_only=True, tag="server-setup"):
+class ServerSetup(Message, frozen=True, kw_only=True, tag="server-setup"):
     """What a root or store has to do. `kill_at` is the number of check-ins at which it ends itself
     with SIGKILL (fault injection); None for never.
     """
@@ -82,7 +88,6 @@ class ServerSetup(msgspec.Struct, frozen=True, kw_only=True, tag="server-setup")
     windowed: bool
     """True if not all ranks start together."""
     source: str
-    magic: int
     library: str | None
     handshake_s: float
     deadline_s: float
@@ -100,7 +105,7 @@ class ServerSetup(msgspec.Struct, frozen=True, kw_only=True, tag="server-setup")
     """The number of keys for which the store's compiled loop has room; 0 for a store without it."""
 
 
-class ServerReady(msgspec.Struct, frozen=True, kw_only=True, tag="server-ready"):
+class ServerReady(Message, frozen=True, kw_only=True, tag="server-ready"):
     """The server is ready. `address` is where it listens: a store's 28-byte address, or the roots'
     128-byte unique ids, one after another. `check_in_bytes` is the size of the roots' check-in
     message.
@@ -111,15 +116,15 @@ class ServerReady(msgspec.Struct, frozen=True, kw_only=True, tag="server-ready")
     version: str | None = None
 
 
-class ServerReport(msgspec.Struct, frozen=True, kw_only=True, tag="server-report"):
-    """What a server did since it was ready. A foreign program reports only a part of it."""
+class ServerReport(Message, frozen=True, kw_only=True, tag="server-report"):
+    """What a server did since it was ready. libnccl and PyTorch's store report only a part."""
 
     work: Work
     dropped: list[str]
-    """Why connections of strangers were rejected: the first few of `dropped_count`."""
+    """Why connections of unexpected clients were rejected: the first few of `dropped_count`."""
     dropped_count: int
     series: dict[str, list[float]] = {}
-    """If the run is recorded: the columns of `control.series`, with one value for each sample."""
+    """If the run is recorded: the columns of a `TimeSeries`, with one value for each sample."""
     hot_keys: list[tuple[bytes, int]] = []
     """The most used keys of emucoll's own store (`StoreState.hottest`)."""
     spans: "Spans | None" = None
@@ -137,7 +142,7 @@ class ServerReport(msgspec.Struct, frozen=True, kw_only=True, tag="server-report
 # -- to and from workers
 
 
-class Setup(msgspec.Struct, frozen=True, kw_only=True, tag="setup"):
+class Setup(Message, frozen=True, kw_only=True, tag="setup"):
     """What a worker has to run: the ranks `first` to `first + count - 1` of `spec`, from its own
     source address.
     """
@@ -157,7 +162,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True, tag="setup"):
     folder: str
     """The folder that holds the user's own modules, which are found there beside installed ones."""
     keep_store: bool
-    """True if ranks may keep the connection to the store that a plan's front has opened."""
+    """True if ranks may keep the store connection that the framework's start-up has opened."""
     attempt: int
     """How many times these ranks have been brought up before."""
     charges: dict[str, float]
@@ -172,13 +177,13 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True, tag="setup"):
     """The number of all workers. The more there are, the less often each reports its progress."""
 
 
-class Prepared(msgspec.Struct, frozen=True, kw_only=True, tag="prepared"):
+class Prepared(Message, frozen=True, kw_only=True, tag="prepared"):
     """The worker is ready for the next step: for the start, or, once it has its records, for the
     AllGather.
     """
 
 
-class Start(msgspec.Struct, frozen=True, kw_only=True, tag="start"):
+class Start(Message, frozen=True, kw_only=True, tag="start"):
     """The worker's ranks must start. `store` is the store's 28-byte address, `unique_ids` are the
     roots' unique ids of 128 bytes, one after another.
     """
@@ -190,7 +195,7 @@ class Start(msgspec.Struct, frozen=True, kw_only=True, tag="start"):
     check_in_bytes: int | None
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True, tag="progress"):
+class Progress(Message, frozen=True, kw_only=True, tag="progress"):
     """The number of the worker's ranks in each phase, and how far they have come."""
 
     phases: dict[str, int]
@@ -201,7 +206,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True, tag="progress"):
     """The share of the AllGathers' work that is done, from 0 to 1."""
 
 
-class Formed(msgspec.Struct, frozen=True, kw_only=True, tag="formed"):
+class Formed(Message, frozen=True, kw_only=True, tag="formed"):
     """All ranks of the worker have formed. `addresses` are those of each rank's listeners in the
     plan's order (`Plan.published`), 28 bytes each, for verification only.
     """
@@ -210,7 +215,7 @@ class Formed(msgspec.Struct, frozen=True, kw_only=True, tag="formed"):
     seconds: float
 
 
-class Records(msgspec.Struct, frozen=True, kw_only=True, tag="records"):
+class Records(Message, frozen=True, kw_only=True, tag="records"):
     """What the ranks of all workers have published (`Formed`), in rank order. `addresses` is None
     if no record holds an address.
     """
@@ -220,7 +225,7 @@ class Records(msgspec.Struct, frozen=True, kw_only=True, tag="records"):
     """A file on the worker's host that has the addresses instead."""
 
 
-class Begin(msgspec.Struct, frozen=True, kw_only=True, tag="begin"):
+class Begin(Message, frozen=True, kw_only=True, tag="begin"):
     """All ranks must begin the AllGather."""
 
 
@@ -255,20 +260,20 @@ class GroupsUp(msgspec.Struct, frozen=True, kw_only=True):
     wrong: int
     wrong_blocks: list[Wrong]
     is_played: bool = False
-    """Whether any of the AllGathers was played, and so not verified."""
+    """Whether any of the AllGathers was vectorized, and so not verified."""
 
 
-class Done(msgspec.Struct, frozen=True, kw_only=True, tag="done"):
+class Done(Message, frozen=True, kw_only=True, tag="done"):
     """All ranks of a worker on another host have finished. It holds its `Finished` back until
     `Collect`, so that no megabytes cross the network while other ranks are still being timed.
     """
 
 
-class Collect(msgspec.Struct, frozen=True, kw_only=True, tag="collect"):
+class Collect(Message, frozen=True, kw_only=True, tag="collect"):
     """All workers are `Done`, and may send their results."""
 
 
-class Finished(msgspec.Struct, frozen=True, kw_only=True, tag="finished"):
+class Finished(Message, frozen=True, kw_only=True, tag="finished"):
     """All ranks of the worker have finished: what they did, and how long each of them was in each
     phase.
     """
@@ -297,7 +302,7 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, tag="finished"):
     peak_descriptors: int
     held_descriptors: int
     dropped: list[str]
-    """Why connections of strangers were rejected: the first few of `dropped_count`."""
+    """Why connections of unexpected clients were rejected: the first few of `dropped_count`."""
     dropped_count: int
     spans: "Spans | None" = None
     series: dict[str, list[float]] = {}
@@ -325,17 +330,17 @@ class Spans(msgspec.Struct, frozen=True, kw_only=True):
     """The time of the process's clock when the ranks started."""
 
 
-class Dump(msgspec.Struct, frozen=True, kw_only=True, tag="dump"):
+class Dump(Message, frozen=True, kw_only=True, tag="dump"):
     """A request to report what is waited for: workers report which peer each rank waits for, a
     store reports keys.
     """
 
 
-class DumpStacks(msgspec.Struct, frozen=True, kw_only=True, tag="dump-stacks"):
+class DumpStacks(Message, frozen=True, kw_only=True, tag="dump-stacks"):
     """A request to a worker for `RankStacks`."""
 
 
-class RankStacks(msgspec.Struct, frozen=True, kw_only=True, tag="stacks"):
+class RankStacks(Message, frozen=True, kw_only=True, tag="stacks"):
     """The places at which a worker's ranks wait, with the peers of those in the user's code."""
 
     places: list[Place] = []
@@ -359,7 +364,7 @@ class RankStacks(msgspec.Struct, frozen=True, kw_only=True, tag="stacks"):
     """
 
 
-class StuckKeys(msgspec.Struct, frozen=True, kw_only=True, tag="stuck-keys"):
+class StuckKeys(Message, frozen=True, kw_only=True, tag="stuck-keys"):
     """The keys of the store that clients wait for, each with the number of these clients, in
     descending order.
     """
@@ -367,7 +372,7 @@ class StuckKeys(msgspec.Struct, frozen=True, kw_only=True, tag="stuck-keys"):
     keys: list[tuple[bytes, int]]
 
 
-class HeldUp(msgspec.Struct, frozen=True, kw_only=True, tag="held-up"):
+class HeldUp(Message, frozen=True, kw_only=True, tag="held-up"):
     """A root is reading from a peer that sends nothing, or has done so before. A root reads one
     peer at a time, so all others wait meanwhile.
     """
@@ -385,7 +390,7 @@ class HeldUp(msgspec.Struct, frozen=True, kw_only=True, tag="held-up"):
     checked_in: int
 
 
-class WaitingRanks(msgspec.Struct, frozen=True, kw_only=True, tag="waiting"):
+class WaitingRanks(Message, frozen=True, kw_only=True, tag="waiting"):
     """The phase of each rank (an index into `names`, u16), and the peer that it waits for (i64: a
     rank or a constant of `emucoll.spans`).
     """
@@ -400,7 +405,7 @@ class WaitingRanks(msgspec.Struct, frozen=True, kw_only=True, tag="waiting"):
 # -- to and from the processes of a fault-tolerant job
 
 
-class CoordinatorSetup(msgspec.Struct, frozen=True, kw_only=True, tag="coordinator-setup"):
+class CoordinatorSetup(Message, frozen=True, kw_only=True, tag="coordinator-setup"):
     """What a coordinator has to do. It answers with ServerReady."""
 
     policy: str
@@ -413,13 +418,13 @@ class CoordinatorSetup(msgspec.Struct, frozen=True, kw_only=True, tag="coordinat
     """True if replicas start from a checkpoint."""
 
 
-class StateIsLost(msgspec.Struct, frozen=True, kw_only=True, tag="state-lost"):
+class StateIsLost(Message, frozen=True, kw_only=True, tag="state-lost"):
     """No replica has the job's state any more, and there is no checkpoint."""
 
     why: str
 
 
-class ViewIssued(msgspec.Struct, frozen=True, kw_only=True, tag="view-issued"):
+class ViewIssued(Message, frozen=True, kw_only=True, tag="view-issued"):
     """The coordinator has issued a view."""
 
     at_s: float
@@ -428,7 +433,7 @@ class ViewIssued(msgspec.Struct, frozen=True, kw_only=True, tag="view-issued"):
     """The members as pairs of replica and incarnation."""
 
 
-class ReplicaSetup(msgspec.Struct, frozen=True, kw_only=True, tag="replica-setup"):
+class ReplicaSetup(Message, frozen=True, kw_only=True, tag="replica-setup"):
     """What one replica of a job has to do. All of its ranks run in one process."""
 
     number: int
@@ -465,24 +470,24 @@ class ReplicaSetup(msgspec.Struct, frozen=True, kw_only=True, tag="replica-setup
     """The seconds that it still lives then."""
 
 
-class Attempted(msgspec.Struct, frozen=True, kw_only=True, tag="attempted"):
+class Attempted(Message, frozen=True, kw_only=True, tag="attempted"):
     """The result of one attempt at a step."""
 
     attempt: Attempt
 
 
-class QuorumTimedOut(msgspec.Struct, frozen=True, kw_only=True, tag="quorum-timed-out"):
+class QuorumTimedOut(Message, frozen=True, kw_only=True, tag="quorum-timed-out"):
     """A replica's manager has given up waiting for a view. The controller ends the replica."""
 
 
-class WrongSum(msgspec.Struct, frozen=True, kw_only=True, tag="wrong-sum"):
+class WrongSum(Message, frozen=True, kw_only=True, tag="wrong-sum"):
     """A rank received a sum that is not the sum of the gradients."""
 
     position: int
     step: int
 
 
-class Trained(msgspec.Struct, frozen=True, kw_only=True, tag="trained"):
+class Trained(Message, frozen=True, kw_only=True, tag="trained"):
     """The replica has finished the job's last step."""
 
     digest: bytes
@@ -490,48 +495,16 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True, tag="trained"):
     work: Work
 
 
-class Stop(msgspec.Struct, frozen=True, kw_only=True, tag="stop"):
+class Stop(Message, frozen=True, kw_only=True, tag="stop"):
     """The process must close everything and exit. Servers send their report first."""
 
 
-AnyMessage: TypeAlias = (
-    Hello
-    | Broken
-    | RankFailed
-    | ServerSetup
-    | ServerReady
-    | ServerReport
-    | Setup
-    | Prepared
-    | Start
-    | Progress
-    | Formed
-    | Records
-    | Begin
-    | Finished
-    | Dump
-    | DumpStacks
-    | RankStacks
-    | Vitals
-    | StuckKeys
-    | HeldUp
-    | WaitingRanks
-    | CoordinatorSetup
-    | ViewIssued
-    | StateIsLost
-    | ReplicaSetup
-    | Attempted
-    | QuorumTimedOut
-    | WrongSum
-    | Trained
-    | Stop
-    | Done
-    | Collect
-    | HostMessage
-)
+AnyMessage: TypeAlias = Message | Vitals | HostMessage
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(AnyMessage)
+_decoder: msgspec.msgpack.Decoder[AnyMessage] = msgspec.msgpack.Decoder(
+    reduce(operator.or_, [*Message.__subclasses__(), Vitals, HostMessage])
+)
 
 
 def encode(message: AnyMessage) -> bytes:
@@ -543,5 +516,5 @@ def decode(data: bytes) -> AnyMessage:
     """Return the message that a frame holds. Raises msgspec.MsgspecError if it holds none."""
     try:
         return _decoder.decode(data)
-    except RecursionError as error:  # a frame of a stranger, nested too deeply
+    except RecursionError as error:  # a foreign frame that is nested too deeply
         raise msgspec.DecodeError(str(error)) from None

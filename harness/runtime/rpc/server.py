@@ -16,7 +16,7 @@ import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
 from emucoll.errors import HarnessError
-from emucoll.harness.runtime.rpc import zmq_auth as curve
+from emucoll.harness.runtime.rpc import zmq_auth
 from emucoll.harness.runtime.rpc.messages import AnyMessage, Hello, decode, encode
 
 HANDSHAKE_IVL_MS = 10_000
@@ -27,29 +27,31 @@ have to try again a second later.
 """
 
 
-class _Guard:
+class _CurveAuthenticator:
     """Lets only clients with an allowed key connect to a socket, and counts the others."""
 
     def __init__(
-        self, context: zmq.asyncio.Context, socket: zmq.asyncio.Socket, keys: curve.Keys
+        self, context: zmq.asyncio.Context, socket: zmq.asyncio.Socket, keys: zmq_auth.Keys
     ) -> None:
         from zmq.auth.asyncio import AsyncioAuthenticator
 
-        self.without_keys = 0
+        self.rejected_connections = 0
         self._socket = socket
         self._authenticator = AsyncioAuthenticator(context)
-        self._authenticator.configure_curve_callback("emucoll", curve.AllowedKeys(keys))
+        self._authenticator.configure_curve_callback("emucoll", zmq_auth.AllowedKeys(keys))
         self._authenticator.start()
         socket.curve_server, socket.curve_secretkey = True, keys.controller
         socket.zap_domain = b"emucoll"
         self._events = socket.get_monitor_socket(zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_SUCCEEDED)
-        self._counting = asyncio.create_task(self._count())
+        self._counting = asyncio.create_task(self._count_rejected())
 
-    async def _count(self) -> None:
-        """Count connections less handshakes: a silent stranger causes no event of failure."""
+    async def _count_rejected(self) -> None:
+        """Count accepted connections minus successful handshakes. Failed handshakes cannot be
+        counted instead, because a client that sends nothing causes no such event.
+        """
         while True:
             event = (await recv_monitor_message(self._events))["event"]
-            self.without_keys += 1 if event == zmq.EVENT_ACCEPTED else -1
+            self.rejected_connections += 1 if event == zmq.EVENT_ACCEPTED else -1
 
     def close(self) -> None:
         self._counting.cancel()
@@ -66,7 +68,7 @@ class ControllerSocket:
         context: zmq.asyncio.Context,
         bind: str,
         expects: Callable[[str], bool],
-        keys: curve.Keys | None = None,
+        keys: zmq_auth.Keys | None = None,
         port: int = 0,
     ) -> None:
         """Listen on the IP address `bind`. `expects` returns whether a process of this name belongs
@@ -81,22 +83,24 @@ class ControllerSocket:
         """
         self._expects = expects
         self._peers: dict[str, bytes] = {}
-        self._unfinished: dict[bytes, bytearray] = {}
+        """ZeroMQ's routing id of each registered process, by its name."""
+        self._partial_messages: dict[bytes, bytearray] = {}
         self._names: dict[bytes, str] = {}
         self._socket = socket = context.socket(zmq.ROUTER)
-        socket.linger = 200
+        socket.linger = 200  # milliseconds
         socket.handshake_ivl = HANDSHAKE_IVL_MS
-        socket.maxmsgsize = curve.MAX_MESSAGE_BYTES if keys is None else curve.MAX_FRAME_BYTES
+        socket.maxmsgsize = zmq_auth.MAX_MESSAGE_BYTES if keys is None else zmq_auth.MAX_FRAME_BYTES
         socket.backlog = BACKLOG
-        self._guard = None if keys is None else _Guard(context, socket, keys)
-        socket.sndhwm = socket.rcvhwm = 0
+        self._authenticator = None if keys is None else _CurveAuthenticator(context, socket, keys)
+        socket.sndhwm = socket.rcvhwm = 0  # no limit on queued messages
         socket.ipv6 = ":" in bind
-        where = (f"tcp://[{bind}]" if ":" in bind else f"tcp://{bind}") + f":{port or '*'}"
+        host = f"[{bind}]" if ":" in bind else bind
+        endpoint = f"tcp://{host}:{port or '*'}"
         try:
-            socket.bind(where)
+            socket.bind(endpoint)
         except zmq.ZMQError as error:
             self.close()
-            raise HarnessError(f"the controller cannot listen on {where}: {error}") from None
+            raise HarnessError(f"the controller cannot listen on {endpoint}: {error}") from None
 
     @property
     def endpoint(self) -> str:
@@ -106,10 +110,10 @@ class ControllerSocket:
     @property
     def rejected_connections(self) -> int:
         """The number of connections that have not shown the run's keys."""
-        return 0 if self._guard is None else self._guard.without_keys
+        return 0 if self._authenticator is None else self._authenticator.rejected_connections
 
     def is_registered(self, name: str) -> bool:
-        """Return whether this process has said hello."""
+        """Return whether this process has sent a valid `Hello`."""
         return name in self._peers
 
     async def receive(self) -> tuple[str, AnyMessage]:
@@ -120,20 +124,23 @@ class ControllerSocket:
             frames = await self._socket.recv_multipart()
             try:
                 peer, data = frames
-                if (whole := curve.join(self._unfinished.get(peer, bytearray()), data)) is None:
+                # Only registered processes have a buffer: the pieces of others are dropped.
+                encoded = zmq_auth.join(self._partial_messages.get(peer, bytearray()), data)
+                if encoded is None:
                     continue
-                message = decode(whole)
+                message = decode(encoded)
             except (ValueError, msgspec.MsgspecError):
                 self.ignored_messages += 1
                 continue
-            name = (
-                self._admit(peer, message) if isinstance(message, Hello) else self._names.get(peer)
-            )
+            if isinstance(message, Hello):
+                name = self._register(peer, message)
+            else:
+                name = self._names.get(peer)
             if name is not None:
                 return name, message
             self.ignored_messages += 1
 
-    def _admit(self, peer: bytes, hello: Hello) -> str | None:
+    def _register(self, peer: bytes, hello: Hello) -> str | None:
         """Accept a process, and return its name. Return None if it does not belong to the run, or
         has been accepted before.
         """
@@ -142,23 +149,23 @@ class ControllerSocket:
             return None
         self._peers[hello.process] = peer
         self._names[peer] = hello.process
-        self._unfinished[peer] = bytearray()
+        self._partial_messages[peer] = bytearray()
         return hello.process
 
     def send(self, name: str, message: AnyMessage) -> None:
-        """Send a message to a process. Nothing is sent if the process has not said hello."""
+        """Send a message to a process. Nothing is sent if the process has not registered."""
         self.send_to_all([name], message)
 
     def send_to_all(self, names: Iterable[str], message: AnyMessage) -> None:
         """Send one message to several processes. It is encoded once."""
         data = encode(message)
         peers = [self._peers[name] for name in names if name in self._peers]
-        for frame in [data] if self._guard is None else curve.split(data):
+        for frame in [data] if self._authenticator is None else zmq_auth.split(data):
             for peer in peers:
                 self._socket.send_multipart([peer, frame])
 
     def close(self) -> None:
         """Close the socket."""
-        if self._guard is not None:
-            self._guard.close()
+        if self._authenticator is not None:
+            self._authenticator.close()
         self._socket.close()

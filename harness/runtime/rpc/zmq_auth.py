@@ -30,7 +30,7 @@ class Keys(NamedTuple):
 
     @classmethod
     def make(cls, secret: bytes | None = None) -> "Keys":
-        """Return new keys, or those that everybody derives who has `secret`."""
+        """Derive the keys from a shared `secret`, or from a random one."""
         seed = secrets.token_bytes(32) if secret is None else secret
         token, controller, client = (
             hashlib.blake2s(seed, person=purpose).digest()
@@ -40,12 +40,14 @@ class Keys(NamedTuple):
 
     @property
     def credentials(self) -> str:
-        """All that a process needs to join, which is not the controller's secret key."""
+        """What a process needs to join: the token, the controller's public key and the clients'
+        secret key.
+        """
         return f"{self.token} {zmq.curve_public(self.controller).decode()} {self.client.decode()}"
 
 
 class AllowedKeys:
-    """The clients that may connect, in the form in which ZeroMQ's authenticator asks."""
+    """The clients that may connect, as a credentials provider for ZeroMQ's authenticator."""
 
     def __init__(self, keys: Keys) -> None:
         """Allow the clients of this run alone."""
@@ -60,22 +62,23 @@ def split(data: bytes) -> list[bytes]:
     """Return an encoded message as frames of bounded size; a short one stays as it is."""
     if len(data) <= PIECE_BYTES:
         return [data]
-    *first, last = (data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES))
+    starts = range(0, len(data), PIECE_BYTES)
+    *first, last = (data[start : start + PIECE_BYTES] for start in starts)
     return [*(_MORE + piece for piece in first), _LAST + last]
 
 
-def join(unfinished: bytearray, frame: bytes) -> bytes | None:
-    """Return the message that `frame` completes; None if more pieces are to come. `unfinished`
+def join(buffer: bytearray, frame: bytes) -> bytes | None:
+    """Return the message that `frame` completes; None if more pieces are to come. `buffer`
     holds a sender's pieces meanwhile. Raises ValueError for a message that is too large.
     """
     if frame[:1] not in (_MORE, _LAST):
         return frame
-    unfinished += memoryview(frame)[1:]
-    if len(unfinished) > MAX_MESSAGE_BYTES:
-        unfinished.clear()
+    buffer += memoryview(frame)[1:]
+    if len(buffer) > MAX_MESSAGE_BYTES:
+        buffer.clear()
         raise ValueError(f"a message has more than {MAX_MESSAGE_BYTES} bytes")
     if frame[:1] == _MORE:
         return None
-    whole = bytes(unfinished)
-    unfinished.clear()
-    return whole
+    message = bytes(buffer)
+    buffer.clear()
+    return message

@@ -27,7 +27,7 @@ from emucoll.harness.runtime.processes.children import Process
 from emucoll.harness.runtime.processes.forkserver import RUN_MODULES
 from emucoll.harness.runtime.processes.site import LocalSite, Site
 from emucoll.harness.runtime.processes.supervisor import Supervisor
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.state_machine import (
     DUMP_TIMEOUT_S,
     GRACE_S,
@@ -42,10 +42,10 @@ from emucoll.harness.runtime.state_machine import (
     Interruption,
     IsReady,
     Joined,
-    Lifecycle,
     ProcessLoss,
     RankFailure,
     Reported,
+    RunStateMachine,
     Stage,
     TimeUp,
     UsageMistake,
@@ -102,7 +102,7 @@ class Controller(Supervisor):
         external = external_servers(spec)
         self._servers = [name for name in resolved.servers if name not in external]
         self._workers = [f"worker {index}" for index in range(len(placement.shares))]
-        self.lifecycle = Lifecycle(
+        self.state = RunStateMachine(
             frozenset(self._workers), frozenset(self._servers), spec.restarts
         )
         self._on_progress = on_progress
@@ -112,7 +112,7 @@ class Controller(Supervisor):
         self._comm = secrets.token_hex(4)
         self._done_workers: set[str] = set()
         """The workers that are done, and hold their results back."""
-        self._ready_servers: dict[str, m.ServerReady] = {}
+        self._ready_servers: dict[str, messages.ServerReady] = {}
         self._addresses: dict[str, bytes] = {}
         self._interrupts = 0
         self.interrupted_late = False
@@ -123,7 +123,7 @@ class Controller(Supervisor):
         self.stack_poll = StackPoll(
             self._workers,
             spec.nranks,
-            lambda name: self._site.rpc.send(name, m.DumpStacks()),
+            lambda name: self._site.rpc.send(name, messages.DumpStacks()),
             lambda name: self._processes[name].signal(signal.SIGURG),
         )
         self.outcome.stacks = self.stack_poll.reports
@@ -191,14 +191,14 @@ class Controller(Supervisor):
 
     def _is_aborted(self) -> bool:
         """Return whether the user has interrupted the run, or a whole host was lost."""
-        return isinstance(self.lifecycle.trouble, Interruption | HostLoss)
+        return isinstance(self.state.trouble, Interruption | HostLoss)
 
     # -- messages, exits and signals
 
     def _on_interrupt(self) -> None:
         """End the run because of a signal. A second signal kills all processes at once."""
         self._interrupts += 1
-        self.interrupted_late = self.lifecycle.stage is Stage.DONE
+        self.interrupted_late = self.state.stage is Stage.DONE
         if self._interrupts > 1:
             for process in self._processes.values():
                 process.kill()
@@ -216,7 +216,7 @@ class Controller(Supervisor):
             # Exits are expected now, except that of a server whose report is still awaited.
             await asyncio.sleep(GRACE_S)  # the report may be on its way
             owes_report = process.name in self._servers and process.name not in self.outcome.servers
-            if not (owes_report and self.lifecycle.stage is Stage.CLOSING):
+            if not (owes_report and self.state.stage is Stage.CLOSING):
                 return
         loss = self._site.common_loss(self.outcome.pids)
         self._handle_event(loss or ProcessLoss(process.name, code, process.output_tail()))
@@ -230,65 +230,65 @@ class Controller(Supervisor):
             if self.outcome.progress:
                 self._on_progress(self)
 
-    def _on_message(self, name: str, message: m.AnyMessage) -> None:
+    def _on_message(self, name: str, message: messages.AnyMessage) -> None:
         """Keep what a process reports, and turn it into an event of the run."""
         match message:
-            case m.Hello(protocol=m.PROTOCOL):
+            case messages.Hello(protocol=messages.PROTOCOL):
                 self.outcome.loop = message.loop
                 self._report_if_joined(name)
-            case m.Hello():
+            case messages.Hello():
                 reason = (
                     f"{name} on {message.host} speaks protocol {message.protocol}, "
-                    f"not {m.PROTOCOL}: install the same emucoll everywhere"
+                    f"not {messages.PROTOCOL}: install the same emucoll everywhere"
                 )
                 self._handle_event(HarnessFailure(reason))
-            case m.Prepared():
+            case messages.Prepared():
                 self._handle_event(IsReady(name))
-            case m.ServerReady():
+            case messages.ServerReady():
                 self._ready_servers[name] = message
                 if message.check_in_bytes is not None:
                     self.outcome.check_in_bytes = message.check_in_bytes
                 if message.version:
                     self.outcome.server_versions[name] = message.version
                 self._handle_event(IsReady(name))
-            case m.Progress():
+            case messages.Progress():
                 self._handle_progress(name, message)
-            case m.Formed():
+            case messages.Formed():
                 self._addresses[name] = message.addresses
                 self.outcome.formed_s[name] = message.seconds
                 self.outcome.formation_s = max(self.outcome.formation_s or 0.0, message.seconds)
                 self._handle_event(AllFormed(name))
-            case m.Done():
+            case messages.Done():
                 self._done_workers.add(name)
                 if len(self._done_workers) == len(self._workers):
                     self._done_workers.clear()
-                    self._send_to_workers(m.Collect())
-            case m.Finished():
+                    self._send_to_workers(messages.Collect())
+            case messages.Finished():
                 self.outcome.finished[name] = message
                 self._handle_event(AllGathered(name))
-            case m.ServerReport():
+            case messages.ServerReport():
                 self.outcome.servers[name] = message
                 self._handle_event(Reported(name))
-            case m.RankStacks():
+            case messages.RankStacks():
                 self.stack_poll.add(name, message)
             case Vitals() if self._board is not None:
                 self._board.post_vitals(name, message)
-            case m.StuckKeys():
+            case messages.StuckKeys():
                 self.outcome.stuck_keys = message.keys
-            case m.HeldUp():
+            case messages.HeldUp():
                 self.outcome.held_up = message
-            case m.WaitingRanks():
+            case messages.WaitingRanks():
                 self.outcome.waiting[name] = message
                 self._handle_event(Reported(name))
-            case m.RankFailed():
+            case messages.RankFailed():
                 self._handle_event(RankFailure(name, message))
-            case m.Broken():
+            case messages.Broken():
                 failure = UsageMistake if message.kind == "usage" else HarnessFailure
                 self._handle_event(failure(message.what))
             case _:
                 self._site.rpc.ignored_messages += 1
 
-    def _handle_progress(self, name: str, progress: m.Progress) -> None:
+    def _handle_progress(self, name: str, progress: messages.Progress) -> None:
         """Keep and show a worker's progress. If libnccl's root or PyTorch's store is to be killed
         (fault injection), do so once enough ranks have checked in.
         """
@@ -305,11 +305,11 @@ class Controller(Supervisor):
 
     def _handle_event(self, event: Event) -> None:
         """Pass an event to the state machine, and carry out the instructions that it returns."""
-        if self.lifecycle.stage not in (Stage.DIAGNOSING, Stage.DONE):
-            self.outcome.stage = self.lifecycle.stage
-        for instruction in self.lifecycle.handle(event):
+        if self.state.stage not in (Stage.DIAGNOSING, Stage.DONE):
+            self.outcome.stage = self.state.stage
+        for instruction in self.state.handle(event):
             self._carry_out(instruction)
-        self.outcome.trouble = self.lifecycle.trouble
+        self.outcome.trouble = self.state.trouble
 
     def _carry_out(self, instruction: Instruction) -> None:
         """Carry out one instruction of the state machine."""
@@ -321,15 +321,15 @@ class Controller(Supervisor):
             case Instruction.START:
                 self._start_ranks()
             case Instruction.SEND_RECORDS:
-                records = m.Records(addresses=self._published_addresses())
+                records = messages.Records(addresses=self._published_addresses())
                 self._site.send_records(records, self._workers)
             case Instruction.BEGIN:
-                self._send_to_workers(m.Begin())
+                self._send_to_workers(messages.Begin())
                 self._on_progress(self)  # the time left is counted from here
             case Instruction.DUMP:
-                self._site.rpc.send_to_all(self._servers, m.Dump())
+                self._site.rpc.send_to_all(self._servers, messages.Dump())
                 self.stack_poll.start()  # first: the run ends with the answers to Dump
-                self._send_to_workers(m.Dump())
+                self._send_to_workers(messages.Dump())
             case Instruction.WAIT_GRACE:
                 self._call_later(GRACE_S, self._handle_event, TimeUp())
             case Instruction.WAIT_DUMP:
@@ -351,7 +351,7 @@ class Controller(Supervisor):
         self._magic, self._comm = secrets.randbits(64), secrets.token_hex(4)
         self._send_setups()
 
-    def _send_to_workers(self, message: m.AnyMessage) -> None:
+    def _send_to_workers(self, message: messages.AnyMessage) -> None:
         self._site.rpc.send_to_all(self._workers, message)
 
     def _send_setups(self) -> None:
@@ -363,7 +363,7 @@ class Controller(Supervisor):
         killed = {fault.worker for fault in spec.inject if isinstance(fault, WorkerKill)}
         for index, name in enumerate(self._workers):
             share = self.placement.shares[index]
-            setup = m.Setup(
+            setup = messages.Setup(
                 spec=spec,
                 first=share.start,
                 count=len(share),
@@ -383,7 +383,7 @@ class Controller(Supervisor):
             )
             self._site.rpc.send(name, setup)
 
-    def _server_setup(self, server: str) -> m.ServerSetup:
+    def _server_setup(self, server: str) -> messages.ServerSetup:
         """Return the setup of the root or the store."""
         spec = self.spec
         kind = self._server_kind(server)
@@ -395,7 +395,7 @@ class Controller(Supervisor):
         formation = self._formation
         # With several roots, the first rank of each checks in with the previous one too.
         check_ins = spec.nranks + (self._resolved.nroots if self._resolved.nroots > 1 else 0)
-        return m.ServerSetup(
+        return messages.ServerSetup(
             kind=kind,
             nranks=spec.nranks,
             formation=self._resolved.formation_name,
@@ -406,7 +406,6 @@ class Controller(Supervisor):
             check_in_bytes=formation.check_in.size,
             windowed=self.placement.window is not None,
             source=self._site.source_address(server),
-            magic=self._magic,
             library=library or None,
             handshake_s=spec.handshake_s,
             deadline_s=spec.deadline_s,
@@ -443,7 +442,7 @@ class Controller(Supervisor):
             ids, check_in_bytes = self._external_root.pack(), self._formation.check_in.size
         # The unique ids of the world communicator come first, then those of process groups.
         world_bytes = self._resolved.nroots * UNIQUE_ID_BYTES
-        start = m.Start(
+        start = messages.Start(
             store=store_address,
             unique_ids=ids[:world_bytes],
             group_ids=ids[world_bytes:],
@@ -453,7 +452,7 @@ class Controller(Supervisor):
             self._on_rendezvous(self._rendezvous(start))
         self._send_to_workers(start)
 
-    def _rendezvous(self, start: m.Start) -> Rendezvous:
+    def _rendezvous(self, start: messages.Start) -> Rendezvous:
         """Return what external ranks need to find the others."""
         roots = unpack_unique_ids(start.unique_ids)
         store = None if start.store is None else unpack_address(start.store)

@@ -3,43 +3,36 @@
 """
 
 import os
-from dataclasses import dataclass, field
 from pathlib import Path
 
 _SLABS = ("TCP", "TCPv6", "tw_sock_TCP", "tw_sock_TCPv6", "request_sock_TCP", "request_sock_TCPv6")
 """The slab caches that hold TCP sockets."""
 
 
-@dataclass(slots=True)
 class KernelMemory:
     """Measures the growth of the kernel's memory for sockets since the object was created. Call
     `sample` from time to time.
     """
 
-    root: Path = Path("/")
-    """The folder that contains `proc`."""
-    peak_bytes: int | None = None
-    """The largest growth that was seen, in bytes; None if it is not known."""
-    _base: int | None = field(default=None)
-
-    def __post_init__(self) -> None:
-        """Read the value that growth is measured from."""
-        self._base = self._read()
+    def __init__(self) -> None:
+        self._initial_bytes = _read_socket_bytes()
+        self.peak_bytes: int | None = None
+        """The largest growth that was seen, in bytes; None if it is not known."""
 
     def sample(self) -> None:
         """Read the current value, and keep the highest growth."""
-        now = self._read()
-        if now is not None and self._base is not None:
-            self.peak_bytes = max(self.peak_bytes or 0, now - self._base)
+        current_bytes = _read_socket_bytes()
+        if current_bytes is not None and self._initial_bytes is not None:
+            self.peak_bytes = max(self.peak_bytes or 0, current_bytes - self._initial_bytes)
 
-    def _read(self) -> int | None:
-        """Return the bytes in buffers and slabs, or None if the kernel does not reveal them."""
-        try:
-            return _buffer_bytes((self.root / "proc/net/sockstat").read_text()) + _slab_bytes(
-                (self.root / "proc/slabinfo").read_text()
-            )
-        except (OSError, ValueError):
-            return None
+
+def _read_socket_bytes() -> int | None:
+    """Return the bytes in buffers and slabs, or None if the kernel does not reveal them."""
+    try:
+        buffers = _buffer_bytes(Path("/proc/net/sockstat").read_text())
+        return buffers + _slab_bytes(Path("/proc/slabinfo").read_text())
+    except (OSError, ValueError):
+        return None
 
 
 def _buffer_bytes(sockstat: str) -> int:
@@ -54,7 +47,7 @@ def _buffer_bytes(sockstat: str) -> int:
 def _slab_bytes(slabinfo: str) -> int:
     """Return the bytes in the slab caches of TCP sockets."""
     total = 0
-    for line in slabinfo.splitlines()[2:]:
+    for line in slabinfo.splitlines()[2:]:  # after the version and the column names
         name, _active, objects, size, *_ = line.split()
         if name in _SLABS:
             total += int(objects) * int(size)

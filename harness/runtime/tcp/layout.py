@@ -1,9 +1,10 @@
 """Lays a run out on this machine: what the run needs, into how many workers its ranks are divided,
-and whether it must be refused before anything starts.
+and whether it must be rejected before anything starts.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from itertools import accumulate, pairwise
 
 from emucoll.collectives.driver import PEER_CHUNK_BYTES
 from emucoll.errors import PreflightRefused
@@ -19,7 +20,7 @@ from emucoll.harness.runtime.preflight.choose_layout import (
     refusal_message,
 )
 from emucoll.harness.runtime.preflight.machine import Machine, read_machine
-from emucoll.harness.runtime.preflight.resource_usage import Costs, GatherDemand, Server
+from emucoll.harness.runtime.preflight.resource_usage import Costs, GatherDemand, Server, ceil_div
 from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
 from emucoll.harness.runtime.tcp.local_work import estimate_s
 from emucoll.harness.runtime.validation import refuse_impossible, refuse_missing_worker
@@ -32,45 +33,41 @@ from emucoll.plans.steps import Gather
 def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     """Return what a run needs of the machine."""
     spec, plan = resolved.spec, resolved.plan
-    n, formation = spec.nranks, plan.formation
-    store, root = (name in resolved.servers for name in ("store", "root"))
-    elsewhere = external_servers(spec)
-    # Each kind of group has a ring and listeners of its own.
-    kinds, listeners = len(resolved.groups.initialized), len(plan.listeners)
-    formed = formation.formed_descriptors + listeners
-    keeps_store = can_keep_store_open(resolved, machine)
-    peers = max((len(each.schedule.peers(n)) for each in plan.gathers), default=0)
+    nranks, formation, groups = spec.nranks, plan.formation, resolved.groups
+    # The world communicator and each kind of group have a ring and listeners of their own.
+    group_kinds = len(groups.initialized)
+    communicators = 1 + group_kinds
+    ring_descriptors = (formation.formed_descriptors + len(plan.listeners)) * communicators
+    store_descriptors = int(can_keep_store_open(resolved, machine))
+    # Rounds with peers: one message out at a time, and perhaps one from each peer ahead.
+    peers = max((len(gather.schedule.peers(nranks)) for gather in plan.gathers), default=0)
     barrier_rounds = _barrier_rounds(resolved)
-    owned = -(-n // max(1, resolved.nroots))
+    p2p_descriptors = max(1 + peers if peers else 0, 2 if barrier_rounds else 0)
+    barriers = communicators if groups.is_whole else 1
+    # The last rank of a root is staggered the longest.
+    root_ranks = ceil_div(nranks, max(1, resolved.nroots))
     stagger_s = formation.stagger_s(
-        owned - 1, owned, spec.uid_stagger_threshold, spec.uid_stagger_rate
+        root_ranks - 1, root_ranks, spec.uid_stagger_threshold, spec.uid_stagger_rate
     )
-    groups = resolved.groups
     forms_beside_pytorch = groups.is_called and isinstance(groups.formation, TcpStoreRing)
     least_s, expected_s = last_start_s(spec.start_skew)
+    world_gathers = (_gather_demand(gather, nranks, spec.steps) for gather in plan.gathers)
     return Demand(
-        nranks=spec.nranks,
-        gathers=(
-            *(_gather_demand(each, n, spec.steps) for each in plan.gathers),
-            *_group_gather_demands(resolved),
-        ),
-        # Rounds with peers: one message out at a time, and perhaps one from each peer ahead.
-        formed_descriptors=formed * (1 + kinds)
-        + keeps_store
-        + max(peers and 1 + peers, 2 * (barrier_rounds > 0)),
-        unformed_descriptors=formation.unformed_descriptors + (plan.front is not None),
-        listeners_per_rank=(formation.listeners + listeners) * (1 + kinds),
-        p2p_connections_per_rank=barrier_rounds * (1 + kinds * resolved.groups.is_whole)
-        + 2 * kinds,
+        nranks=nranks,
+        gathers=(*world_gathers, *_group_gather_demands(resolved)),
+        formed_descriptors=ring_descriptors + store_descriptors + p2p_descriptors,
+        unformed_descriptors=formation.unformed_descriptors + int(plan.front is not None),
+        listeners_per_rank=(formation.listeners + len(plan.listeners)) * communicators,
+        p2p_connections_per_rank=barrier_rounds * barriers + 2 * group_kinds,
         has_groups=bool(spec.groups),
         group_roots=len(resolved.groups.roots),
-        uses_store=_server_kind(store, "store" in elsewhere),
-        uses_root=_server_kind(root, "root" in elsewhere),
+        uses_store=_server_kind(resolved, "store"),
+        uses_root=_server_kind(resolved, "root"),
         nroots=spec.roots if formation.ranks_per_root else resolved.nroots,
         ranks_per_root=formation.ranks_per_root,
         threads_per_root=int(spec.root.startswith("libnccl")),
-        store_descriptors_per_unformed_rank=1 if store else 0,
-        store_descriptors_per_rank=groups.is_called + forms_beside_pytorch,
+        store_descriptors_per_unformed_rank=int("store" in resolved.servers),
+        store_descriptors_per_rank=int(groups.is_called) + int(forms_beside_pytorch),
         windowable=formation.windowable,
         local_s=estimate_s(resolved, machine.cores_allowed or machine.cores_online or 1),
         bring_ups=spec.restarts + 1,
@@ -84,21 +81,21 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     )
 
 
-def _server_kind(needed: bool, is_external: bool) -> Server:
-    """Return whether a server is needed, and if so, whether it is an external one."""
-    if not needed:
+def _server_kind(resolved: Resolved, name: str) -> Server:
+    """Return whether the run needs the "root" or "store", and if so, whether it is external."""
+    if name not in resolved.servers:
         return "none"
-    return "external" if is_external else "builtin"
+    return "external" if name in external_servers(resolved.spec) else "builtin"
 
 
-def _gather_demand(gather: Gather, n: int, steps: int | None) -> GatherDemand:
+def _gather_demand(gather: Gather, nranks: int, steps: int | None) -> GatherDemand:
     """Return what one AllGather needs of the machine."""
-    schedule, rounds = gather.schedule, gather.rounds(n, steps)
-    traffic = schedule.traffic(n, rounds, 1)
+    schedule, rounds = gather.schedule, gather.rounds(nranks, steps)
+    traffic = schedule.traffic(nranks, rounds, 1)
     return GatherDemand(
         record_bytes=gather.record_bytes,
-        blocks=traffic.blocks if rounds < schedule.rounds(n) else None,
-        piece_bytes=PEER_CHUNK_BYTES if schedule.peers(n) else None,
+        blocks=traffic.blocks if rounds < schedule.rounds(nranks) else None,
+        piece_bytes=PEER_CHUNK_BYTES if schedule.peers(nranks) else None,
         cut_through=schedule.flow == "cut-through",
         messages_per_block=traffic.messages / traffic.blocks if traffic.blocks else 1.0,
     )
@@ -108,13 +105,13 @@ def _group_gather_demands(resolved: Resolved) -> Iterator[GatherDemand]:
     """Return what the AllGathers of process groups need. All groups of a kind run at once."""
     spec, plan = resolved.spec, resolved.plan
     for kind in resolved.groups.initialized:
-        if resolved.groups.formation is None:
+        if resolved.groups.formation is None:  # ncclCommSplit first gathers all ranks' colors
             colors = Gather("", plan.gathers[0].schedule, SPLIT_INFO_BYTES)
             yield _gather_demand(colors, spec.nranks, None)
         for gather in plan.gathers:
-            ours = _gather_demand(gather, kind.size, spec.steps)
-            blocks = kind.size - 1 if ours.blocks is None else ours.blocks
-            yield replace(ours, blocks=blocks)
+            demand = _gather_demand(gather, kind.size, spec.steps)
+            blocks = kind.size - 1 if demand.blocks is None else demand.blocks
+            yield replace(demand, blocks=blocks)
 
 
 def _barrier_rounds(resolved: Resolved) -> int:
@@ -123,7 +120,7 @@ def _barrier_rounds(resolved: Resolved) -> int:
     """
     if not resolved.asks_for_barrier:
         return 0
-    return (resolved.spec.host_map.most - 1).bit_length()
+    return (resolved.spec.host_map.most - 1).bit_length()  # ceil(log2(ranks of the fullest host))
 
 
 FORMATION_HOPS = 3
@@ -139,22 +136,22 @@ def _latency_s(resolved: Resolved) -> float:
     spec = resolved.spec
     if not spec.hop_delay_s:
         return 0.0
-    n, far_s = spec.nranks, spec.hop_delay_s
-    near_s = far_s if spec.intra_host_delay_s is None else spec.intra_host_delay_s
-    seconds = FORMATION_HOPS * near_s + _barrier_rounds(resolved) * near_s
+    nranks, inter_host_s = spec.nranks, spec.hop_delay_s
+    intra_host_s = inter_host_s if spec.intra_host_delay_s is None else spec.intra_host_delay_s
+    seconds = FORMATION_HOPS * intra_host_s + _barrier_rounds(resolved) * intra_host_s
     for gather in resolved.plan.gathers:
-        hops = gather.hops(n, spec.steps)
+        hops = gather.hops(nranks, spec.steps)
         # From neighbour to neighbour a record leaves its host once in ranks_per_host hops. How
-        # often it does in other AllGathers is not known: this lower bound takes all hops as near.
-        along_the_ring = spec.host_map.count > 1 and not gather.schedule.peers(n)
-        far = hops // spec.host_map.most if along_the_ring else 0
-        seconds += far * far_s + (hops - far) * near_s
+        # often it does in other AllGathers is unknown: this lower bound takes all as intra-host.
+        along_the_ring = spec.host_map.count > 1 and not gather.schedule.peers(nranks)
+        inter_host_hops = hops // spec.host_map.most if along_the_ring else 0
+        seconds += inter_host_hops * inter_host_s + (hops - inter_host_hops) * intra_host_s
     return seconds
 
 
 def deadline_warning(spec: Spec, layout: Layout) -> RunWarning | None:
     """Return a warning if the run is expected to take longer than its deadline. The run is not
-    refused, because the estimate can be wrong.
+    rejected, because the estimate can be wrong.
     """
     estimates, deadline = layout.estimates, f"and --deadline is {spec.deadline_s:g} s"
     if estimates.low_s > spec.deadline_s:
@@ -194,17 +191,19 @@ def can_keep_store_open(resolved: Resolved, machine: Machine) -> bool:
     """
     if resolved.plan.front is None and not resolved.groups.is_called:
         return False
-    free = machine.nofile_hard
-    return free is None or resolved.spec.nranks + Costs().reserve_descriptors <= free
+    needed = resolved.spec.nranks + Costs().reserve_descriptors
+    return machine.nofile_hard is None or needed <= machine.nofile_hard
 
 
 def place_ranks(layout: Layout) -> Placement:
     """Return which ranks each worker runs, as contiguous ranges, and how many ranks of a worker may
     be in formation at once.
     """
-    shares, first = [], 0
-    for count in layout.ranks_per_worker:
-        shares.append(range(first, first + count))
-        first += count
-    holds_back = layout.window is not None and layout.window < max(map(len, shares))
-    return Placement(tuple(shares), layout.window if holds_back else None)
+    shares = contiguous_ranges(layout.ranks_per_worker)
+    is_windowed = layout.window is not None and layout.window < max(map(len, shares))
+    return Placement(shares, layout.window if is_windowed else None)
+
+
+def contiguous_ranges(counts: Iterable[int]) -> tuple[range, ...]:
+    """Return consecutive ranges of these lengths, from 0 on."""
+    return tuple(range(start, stop) for start, stop in pairwise(accumulate(counts, initial=0)))

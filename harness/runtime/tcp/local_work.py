@@ -33,8 +33,8 @@ def estimate_s(resolved: Resolved, cores: float) -> float:
     Charged work takes one rank's time twice: once to time it, and once while the ranks wait for
     that time.
     """
-    ranks_a_core = resolved.spec.nranks / cores
-    return ITERATION_S * resolved.iterations * (2 if is_charged(resolved) else ranks_a_core)
+    ranks_per_core = resolved.spec.nranks / cores
+    return ITERATION_S * resolved.iterations * (2 if is_charged(resolved) else ranks_per_core)
 
 
 def is_charged(resolved: Resolved) -> bool:
@@ -57,7 +57,7 @@ def time_one_rank(spec: Spec) -> dict[str, float]:
     deadline.
     """
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-P", "-m", "emucoll.harness.runtime.tcp.time_local_work"],
             input=msgspec.json.encode(spec),
             capture_output=True,
@@ -68,8 +68,8 @@ def time_one_rank(spec: Spec) -> dict[str, float]:
         raise HarnessError(
             f"one rank's local work takes longer than the deadline of {spec.deadline_s:g} s"
         ) from None
-    if done.returncode:
-        error_lines = done.stderr.decode(errors="replace").strip().splitlines()
+    if process.returncode:
+        error_lines = process.stderr.decode(errors="replace").strip().splitlines()
         reason = error_lines[-1] if error_lines else "no word why"
         raise UsageError(f"local work cannot be timed: {reason}")
-    return msgspec.json.decode(done.stdout, type=dict[str, float])
+    return msgspec.json.decode(process.stdout, type=dict[str, float])

@@ -10,11 +10,8 @@ from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
 from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
-from emucoll.harness.runtime.tcp.layout import (
-    lay_out_or_refuse,
-    place_ranks,
-)
-from emucoll.harness.runtime.tcp.run import RealRun
+from emucoll.harness.runtime.tcp.layout import lay_out_or_refuse, place_ranks
+from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 
@@ -31,14 +28,14 @@ def run(
     machine, resolved = read_machine(), resolve(spec)
     layout = lay_out_or_refuse(resolved, machine)
     with lock_directory(spec.out):
-        real = RealRun(resolved, progress, on_pids)
-        real.warnings += [
+        tcp_run = TcpRun(resolved, progress, on_pids)
+        tcp_run.warnings += [
             RunWarning(code=limit.name, text=f"{limit.because}; {limit.remedy}")
             for limit in layout.warnings
         ]
-        real.warn_of_deadline(layout)
-        real.charge_local_work()
+        tcp_run.warn_of_deadline(layout)
+        tcp_run.charge_local_work()
         overflows_before = listen_overflows()
-        asyncio.run(real.control(place_ranks(layout), machine))
-        full = find_full_queue(layout.warnings, overflows_before, listen_overflows())
-        return real.finish(lambda result: add_full_queues(result, full))
+        asyncio.run(tcp_run.control(place_ranks(layout), machine))
+        full_queues = find_full_queue(layout.warnings, overflows_before, listen_overflows())
+        return tcp_run.finish(lambda result: add_full_queues(result, full_queues))

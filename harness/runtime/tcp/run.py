@@ -13,7 +13,7 @@ import msgspec
 
 from emucoll.harness.report.live.board import current_board
 from emucoll.harness.report.progress import Progress
-from emucoll.harness.results.environment import Environment, read_environment
+from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.storage import (
@@ -45,9 +45,20 @@ from emucoll.harness.runtime.tcp.layout import (
 from emucoll.harness.runtime.tcp.local_work import is_charged, measure_charges
 from emucoll.harness.spec.resolved import Resolved
 
+PAUSE_S_PER_WORKER = 2e-4
+"""The least seconds between two updates of the progress, for each worker: an update reads the
+reports of all.
+"""
+MAX_EXTERNAL_SHOWN = 16
+"""The largest number of external ranks whose environment is printed; rendezvous.json has all of
+them.
+"""
+KERNEL_SAMPLE_INTERVAL_S = 0.5
+"""The least seconds between two readings of the kernel's memory within a stage."""
 
-class RealRun:
-    """One run whose folder is locked."""
+
+class TcpRun:
+    """One run over TCP. The caller must hold the lock on its output folder."""
 
     def __init__(
         self,
@@ -60,14 +71,19 @@ class RealRun:
         self.warnings: list[RunWarning] = []
         self._resolved, self._progress, self._on_pids = resolved, progress, on_pids
         self._charges: dict[str, float] = {}
+        self._spec = resolved.spec
+        self._time_left = StageTimeLeft()
+        self._stage: Stage | None = None
+        self._sampled_at = self._updated_at = 0.0
+        self._kernel: KernelMemory
         self._controller: Controller
         self._measured: EngineMeasurements
 
     def warn_of_deadline(self, layout: Layout) -> None:
-        """Tell the user at once if the run is expected to outlast its deadline."""
-        if (too_long := deadline_warning(self._resolved.spec, layout)) is not None:
-            self._progress.note(f"WARNING {too_long.code}: {too_long.text}")
-            self.warnings.append(too_long)
+        """Warn the user at once if the run is expected to outlast its deadline."""
+        if (warning := deadline_warning(self._spec, layout)) is not None:
+            self._progress.note(f"WARNING {warning.code}: {warning.text}")
+            self.warnings.append(warning)
 
     def charge_local_work(self) -> None:
         """Time one rank's local work, if it is too much for every rank to do."""
@@ -81,33 +97,38 @@ class RealRun:
         """Empty the run's folder, and run the ranks on `site` or on this machine. `machine` is that
         of the servers.
         """
-        resolved, kernel, cpu_before_s = self._resolved, KernelMemory(), cpu_s()
-        if resolved.spec.out is not None:
-            prepare_directory(resolved.spec.out)
+        self._kernel = KernelMemory()
+        resolved, cpu_before_s = self._resolved, cpu_s()
+        if self._spec.out is not None:
+            prepare_directory(self._spec.out)
         keep_store = can_keep_store_open(resolved, machine)
         if resolved.plan.front is not None and not keep_store:
             text = (
                 f"ranks close their connection to the store once formed, which PyTorch keeps: the "
-                f"store cannot hold {resolved.spec.nranks} of them with {machine.nofile_hard} "
+                f"store cannot hold {self._spec.nranks} of them with {machine.nofile_hard} "
                 "descriptors"
             )
             self.warnings.append(RunWarning(code="store-not-kept", text=text))
-        watch = _RunObserver(resolved, placement, self._progress, kernel, self._on_pids)
+        if (board := current_board()) is not None:
+            board.begin_run(f"{self._spec.nranks:,} ranks, {self._spec.label}", is_simulated=False)
         self._controller = Controller(
             resolved,
             placement,
-            watch.update,
-            watch.report_pids,
-            watch.report_rendezvous,
+            self._show_progress,
+            self._report_pids,
+            self._report_rendezvous,
             self._charges,
             keep_store,
         )
-        outcome = await _control(self._controller, site)
-        kernel.sample()
+        loop = asyncio.get_running_loop()
+        with offer_stacks(lambda answer: loop.call_soon_threadsafe(self._collect_stacks, answer)):
+            outcome = await self._controller.run(site)
+        self._kernel.sample()
+        workers_loop = outcome.loop or self.environment.loop
         self._measured = EngineMeasurements(
-            environment=_with_loop(self.environment, outcome),
+            environment=msgspec.structs.replace(self.environment, loop=workers_loop),
             controller_cpu_s=cpu_s() - cpu_before_s,
-            kernel_socket_bytes=kernel.peak_bytes if site is None else None,
+            kernel_socket_bytes=self._kernel.peak_bytes if site is None else None,
             warnings=self.warnings,
             charges=self._charges,
         )
@@ -118,8 +139,8 @@ class RealRun:
         folder.
         """
         controller = self._controller
-        if controller.spec.out is not None:
-            remove_rendezvous(controller.spec.out)
+        if self._spec.out is not None:
+            remove_rendezvous(self._spec.out)
         result = finish_run(
             self._resolved, controller.placement, controller.outcome, self._measured, adapt
         )
@@ -128,66 +149,15 @@ class RealRun:
             signal.raise_signal(signal.SIGINT)
         return result
 
-
-async def _control(controller: Controller, site: Site | None) -> Outcome:
-    """Let the controller run, and answer inquiries for the ranks' stacks meanwhile."""
-    loop, outcome = asyncio.get_running_loop(), controller.outcome
-
-    def collect(answer: Answer) -> None:
-        if controller.lifecycle.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING):
+    def _collect_stacks(self, answer: Answer) -> None:
+        """Call `answer` with the stacks of all ranks; with empty ones if no ranks are running."""
+        controller, outcome = self._controller, self._controller.outcome
+        if controller.state.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING):
             controller.stack_poll.start(lambda: answer(join_stacks(outcome.stacks, outcome.pids)))
         else:
             answer(Stacks())
 
-    with offer_stacks(lambda answer: loop.call_soon_threadsafe(collect, answer)):
-        return await controller.run(site)
-
-
-def _with_loop(environment: Environment, outcome: Outcome) -> Environment:
-    """Return the environment with the event loop that the workers used."""
-    return (
-        environment
-        if outcome.loop is None
-        else msgspec.structs.replace(environment, loop=outcome.loop)
-    )
-
-
-PAUSE_S_PER_WORKER = 2e-4
-"""The least seconds between two updates of the progress, for each worker: an update reads the
-reports of all.
-"""
-MAX_EXTERNAL_SHOWN = 16
-"""The largest number of external ranks whose environment is printed; rendezvous.json has all of
-them.
-"""
-
-
-class _RunObserver:
-    """Receives the controller's calls during a run: progress, process ids, and moments to measure
-    the kernel's memory.
-    """
-
-    def __init__(
-        self,
-        resolved: Resolved,
-        placement: Placement,
-        progress: Progress,
-        kernel: KernelMemory,
-        on_pids: Callable[[dict[str, int]], None],
-    ) -> None:
-        self._spec = resolved.spec
-        self._forms_together = not resolved.plan.formation.windowable
-        self._on_pids = on_pids
-        self._workers = len(placement.shares)
-        self._progress = progress
-        self._kernel = kernel
-        self._stage: Stage | None = None
-        self._advance = StageTimeLeft()
-        self._sampled = self._updated = 0.0
-        if (board := current_board()) is not None:
-            board.begin_run(f"{self._spec.nranks:,} ranks, {self._spec.label}", is_simulated=False)
-
-    def report_pids(self, pids: dict[str, int]) -> None:
+    def _report_pids(self, pids: dict[str, int]) -> None:
         """Report the process ids on stderr and in the output folder."""
         if self._spec.launch is not None:
             pids = {"controller": os.getpid()}  # the others' ids mean other processes on this host
@@ -196,25 +166,18 @@ class _RunObserver:
         self._on_pids(pids)
         if self._spec.out is not None:
             workers = [pid for name, pid in pids.items() if name.startswith("worker")]
-            own = os.getpid()
-            save_pids(
-                Pids(
-                    controller=own,
-                    root=pids.get("root"),
-                    store=pids.get("store"),
-                    workers=workers,
-                ),
-                self._spec.out,
-            )
+            root, store = pids.get("root"), pids.get("store")
+            saved = Pids(controller=os.getpid(), root=root, store=store, workers=workers)
+            save_pids(saved, self._spec.out)
 
-    def report_rendezvous(self, rendezvous: Rendezvous) -> None:
+    def _report_rendezvous(self, rendezvous: Rendezvous) -> None:
         """Report on stderr and in the output folder how external ranks can join."""
-        where = [f"store {rendezvous.store}"] if rendezvous.store else []
-        where += [f"root {root}" for root in rendezvous.roots]
+        servers = [f"store {rendezvous.store}"] if rendezvous.store else []
+        servers += [f"root {root}" for root in rendezvous.roots]
+        ranks = ", ".join(map(str, rendezvous.external_ranks[:MAX_EXTERNAL_SHOWN]))
         self._progress.note(
-            f"external ranks {', '.join(map(str, rendezvous.external_ranks[:16]))} of "
-            f"{rendezvous.nranks} may come: {', '.join(where[:4])}, magic {rendezvous.magic}, "
-            f"communicator {rendezvous.comm}"
+            f"external ranks {ranks} of {rendezvous.nranks} may come: {', '.join(servers[:4])}, "
+            f"magic {rendezvous.magic}, communicator {rendezvous.comm}"
         )
         for unique_id in rendezvous.unique_ids[:1]:
             self._progress.note(f"unique id {unique_id}")
@@ -224,17 +187,17 @@ class _RunObserver:
         if self._spec.out is not None:
             save_rendezvous(rendezvous, self._spec.out)
 
-    def update(self, controller: Controller) -> None:
+    def _show_progress(self, controller: Controller) -> None:
         """Show the progress. The controller calls this after each progress message, and from time
         to time without one.
         """
         now = time.monotonic()
-        stage = controller.lifecycle.stage
-        if stage is self._stage and now - self._updated < PAUSE_S_PER_WORKER * self._workers:
+        stage, workers = controller.state.stage, len(controller.placement.shares)
+        if stage is self._stage and now - self._updated_at < PAUSE_S_PER_WORKER * workers:
             return
-        self._updated = now
-        if now - self._sampled > 0.5 or stage is not self._stage:
-            self._sampled, self._stage = now, stage
+        self._updated_at = now
+        if now - self._sampled_at > KERNEL_SAMPLE_INTERVAL_S or stage is not self._stage:
+            self._sampled_at, self._stage = now, stage
             self._kernel.sample()
         if stage in (Stage.DIAGNOSING, Stage.DONE):
             return  # the processes are being stopped; their last reports stay shown
@@ -246,16 +209,16 @@ class _RunObserver:
             share = formed_share(
                 self._spec.nranks,
                 phases,
-                sum(each.checked_in for each in reports),
-                sum(each.formed for each in reports),
-                self._forms_together,
+                sum(report.checked_in for report in reports),
+                sum(report.formed for report in reports),
+                not self._resolved.plan.formation.windowable,  # then all ranks form together
             )
         else:
             share = share_with_groups(
-                sum(each.share for each in reports) / self._workers,
-                sum(each.gathered for each in reports),
+                sum(report.share for report in reports) / workers,
+                sum(report.gathered for report in reports),
                 self._spec.nranks,
                 bool(self._spec.groups),
             )
-        left_s = self._advance.left_s(stage, share, now)
+        left_s = self._time_left.left_s(stage, share, now)
         self._progress.update(phases, self._spec.nranks, stage.value, share, left_s)

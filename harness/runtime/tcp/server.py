@@ -1,5 +1,4 @@
-"""Run the roots or the store in a process of its own: `python -m emucoll.harness.runtime.tcp.server
-CONTROLLER ROLE`.
+"""Run the roots or the store in a process of its own. The fork server calls `main`.
 
 It starts what the controller asks for: emucoll's own roots or store, the root threads of a real
 libnccl, or PyTorch's store. It reports where they listen and, when it is stopped, what they did.
@@ -10,7 +9,6 @@ import asyncio
 import os
 import secrets
 import signal
-import sys
 from collections.abc import Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -20,24 +18,14 @@ import msgspec
 from emucoll.engine.store import CompiledStore, allocate
 from emucoll.errors import EmucollError, UsageError
 from emucoll.harness.results.vitals import CPU, MEMORY, VITALS_INTERVAL_S, Vitals
-from emucoll.harness.results.work import Work
-from emucoll.harness.runtime.processes.child_main import run_process
+from emucoll.harness.runtime.processes.child_main import measure_work, run_process
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
-from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes, rss_bytes
+from emucoll.harness.runtime.processes.usage import cpu_s, rss_bytes
 from emucoll.harness.runtime.ranks.server_report import report_servers
+from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.rpc.client import Link
-from emucoll.harness.runtime.rpc.messages import (
-    Broken,
-    Dump,
-    HeldUp,
-    ServerReady,
-    ServerReport,
-    ServerSetup,
-    Stop,
-    StuckKeys,
-)
-from emucoll.harness.runtime.tcp.time_series import SAMPLE_INTERVAL_S, Series
-from emucoll.harness.runtime.tcp.unexpected_clients import Peers
+from emucoll.harness.runtime.tcp.time_series import SAMPLE_INTERVAL_S, TimeSeries
+from emucoll.harness.runtime.tcp.unexpected_clients import ServerClients
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
 from emucoll.net.tcp import TcpListener, TcpNetwork
@@ -59,97 +47,101 @@ MAX_STUCK_KEYS = 8
 class Server:
     """The servers of one process, from their setup to their report."""
 
-    def __init__(self, link: Link, setup: ServerSetup) -> None:
+    def __init__(self, rpc: Link, setup: messages.ServerSetup) -> None:
         """Nothing listens before `start` is called."""
-        self._link = link
+        self._rpc = rpc
         self._setup = setup
         self._network: TcpNetwork | None = None
         self._roots: list[RootServer] = []
         self._store: StoreServer | None = None
         self._compiled: CompiledStore | None = None
         self._torch: TorchStore | None = None
-        self._listener: TcpListener | None = None
+        self._store_listener: TcpListener | None = None
         """The listener of emucoll's own store."""
         self._tasks: list[asyncio.Task[None]] = []
         self._checked_in = 0
-        self._cpu_s = 0.0
+        self._cpu_before_s = 0.0
         self._listeners: list[TcpListener] = []
-        self._series = Series(self._counts)
+        self._series = TimeSeries(self._counts)
         self._spans: SpanLog | None = None
-        self._peers = Peers(setup.workers, setup.external)
+        self._clients = ServerClients(setup.workers, setup.external)
 
-    def start(self) -> ServerReady:
+    def start(self) -> messages.ServerReady:
         """Start listening and return the addresses."""
         ready = self._start_listening()
-        self._cpu_s = cpu_s()
+        self._cpu_before_s = cpu_s()
         if self._setup.record:
             self._tasks.append(asyncio.create_task(self._sample()))
         if self._setup.live:
             self._tasks.append(asyncio.create_task(self._send_vitals()))
         return ready
 
-    def renew(self, setup: ServerSetup) -> ServerReady:
+    def renew(self, setup: messages.ServerSetup) -> messages.ServerReady:
         """Serve ranks that start anew. The store goes on with the keys that it has, while the roots
         are replaced by new ones. Return the addresses.
         """
         self._setup = setup
         return self._start_listening()
 
-    def _start_listening(self) -> ServerReady:
+    def _start_listening(self) -> messages.ServerReady:
         """Start the kind of server that the setup names, and return where it listens."""
         if self._setup.record:
             self._spans = SpanLog(self._setup.nranks, PER_CLIENT)
-        return {
+        start_by_kind = {
             "store": self._start_store,
             "root": self._start_roots,
             "libnccl": self._start_libnccl,
             "torch": self._start_torch,
-        }[self._setup.kind]()
+        }
+        return start_by_kind[self._setup.kind]()
 
-    def _start_store(self) -> ServerReady:
+    def _start_store(self) -> messages.ServerReady:
         """Start emucoll's own store, unless it runs already."""
         setup = self._setup
-        if self._listener is None:
+        if self._store_listener is None:
             self._network = make_network(setup.source, setup.hop_delay_s)
             self._store = StoreServer(
                 TcpClock(),
                 setup.handshake_s,
                 self._kill_at_check_in,
-                is_stranger=self._peers.is_stranger,
+                is_stranger=self._clients.is_stranger,
             )
-            self._listener = self._network.listen()
-            self._peers.watch(self._listener)
-            self._listeners.append(self._listener)
-            forerunner = None
+            self._store_listener = self._network.listen()
+            self._clients.watch(self._store_listener)
+            self._listeners.append(self._store_listener)
+            # The compiled loop serves first. Python takes over what it cannot handle.
+            fast_path = None
             if self._suits_compiled_loop() and (loop := load_engine("store").loop):
                 memory = allocate(setup.compiled_keys, setup.workers)
                 self._compiled = CompiledStore(
-                    loop, memory, self._store, self._network, self._listener
+                    loop, memory, self._store, self._network, self._store_listener
                 )
-                forerunner = partial(self._compiled.serve, setup.handshake_s)
-            serving = self._store.serve(self._listener, forerunner)
+                fast_path = partial(self._compiled.serve, setup.handshake_s)
+            serving = self._store.serve(self._store_listener, fast_path)
             self._tasks.append(asyncio.create_task(self._serve_or_report(serving)))
         assert self._store is not None
         self._store.spans = self._spans
-        return ServerReady(address=pack_address(self._listener.address))
+        return messages.ServerReady(address=pack_address(self._store_listener.address))
 
     def _suits_compiled_loop(self) -> bool:
-        """Return whether the store's clients are known by their addresses, and nothing is
-        injected.
+        """Return whether the compiled loop can serve the store: it needs clients that are known by
+        their addresses, and no hop delay or injected fault.
         """
         setup = self._setup
         is_plain = not (setup.external or setup.hop_delay_s) and setup.kill_at is None
         return bool(setup.compiled_keys and setup.workers and is_plain)
 
-    def _start_torch(self) -> ServerReady:
+    def _start_torch(self) -> messages.ServerReady:
         """Start PyTorch's store, unless it runs already."""
         from emucoll.harness.runtime.external.torch_store import TorchStore
 
         if self._torch is None:
             self._torch = TorchStore(self._setup.source)
-        return ServerReady(address=pack_address(self._torch.address), version=self._torch.version)
+        return messages.ServerReady(
+            address=pack_address(self._torch.address), version=self._torch.version
+        )
 
-    def _start_roots(self) -> ServerReady:
+    def _start_roots(self) -> messages.ServerReady:
         """Start all roots in this process, each with a listener of its own."""
         layout = layout_of_size(self._setup.check_in_bytes)
         if self._network is None:
@@ -161,7 +153,7 @@ class Server:
             for iroot in range(nroots)
         ]
         ids += [self._start_root(network, layout, *root) for root in self._setup.group_roots]
-        return ServerReady(address=b"".join(ids), check_in_bytes=layout.size)
+        return messages.ServerReady(address=b"".join(ids), check_in_bytes=layout.size)
 
     def _start_root(
         self,
@@ -197,7 +189,7 @@ class Server:
         self._tasks.append(asyncio.create_task(serving))
         return UniqueId(magic, listener.address).pack()
 
-    def _start_libnccl(self) -> ServerReady:
+    def _start_libnccl(self) -> messages.ServerReady:
         """Start the roots of a real libnccl, each with a thread of its own."""
         from emucoll.harness.runtime.external.libnccl import LibncclRoot, find_library, interface_of
 
@@ -205,13 +197,10 @@ class Server:
         version = version_text(nccl.version())
         layout = layout_for(nccl.version())
         self._check_nccl_release(version, layout)
-        return ServerReady(
-            address=b"".join(
-                nccl.unique_id().pack()
-                for _ in range(self._setup.nroots + len(self._setup.group_roots))
-            ),
-            check_in_bytes=layout.size,
-            version=f"NCCL {version}",
+        roots = self._setup.nroots + len(self._setup.group_roots)
+        ids = b"".join(nccl.unique_id().pack() for _ in range(roots))
+        return messages.ServerReady(
+            address=ids, check_in_bytes=layout.size, version=f"NCCL {version}"
         )
 
     def _check_nccl_release(self, version: str, layout: CheckInLayout) -> None:
@@ -225,8 +214,8 @@ class Server:
         if layout.collects and setup.windowed:
             raise UsageError(
                 f"the root of NCCL {version} answers nobody before all {setup.nranks} ranks have "
-                "come, and with a start window they don't come all at once. Leave --start-window "
-                "out"
+                "come, and with a start window they don't come all at once. Leave "
+                "--start-window out"
             )
 
     async def _serve_or_report(self, serving: Coroutine[Any, Any, None]) -> None:
@@ -234,12 +223,12 @@ class Server:
         try:
             await serving
         except EmucollError as error:
-            self._link.send(Broken(kind="harness", what=str(error)))
+            self._rpc.send(messages.Broken(kind="harness", what=str(error)))
         except Exception as error:
             what = f"the {self._setup.kind} crashed: {type(error).__name__}: {error}"
-            self._link.send(Broken(kind="harness", what=what))
+            self._rpc.send(messages.Broken(kind="harness", what=what))
 
-    def _count_check_in(self, _of_this_root: int) -> None:
+    def _count_check_in(self, _root_check_ins: int) -> None:
         """Count one more check-in with any of the roots."""
         self._checked_in += 1
         self._kill_at_check_in(self._checked_in)
@@ -258,27 +247,27 @@ class Server:
     async def _send_vitals(self) -> None:
         """Send what a live page shows of this server, until cancelled."""
         while True:
-            counts = {name: count for name, count in self._counts().items() if count is not None}
+            counts = self._counts()
             levels: dict[str, float] = {MEMORY: rss_bytes()}
             if "accept_queue" in counts:
                 levels["accept queue"] = counts.pop("accept_queue")
             totals = {**counts, CPU: cpu_s()}
-            self._link.send(Vitals(at_s=TcpClock().now(), totals=totals, levels=levels))
+            self._rpc.send(Vitals(at_s=TcpClock().now(), totals=totals, levels=levels))
             await asyncio.sleep(VITALS_INTERVAL_S)
 
-    def _counts(self) -> dict[str, float | None]:
-        """Return the server's own columns for its series of samples."""
-        served = self._own_servers()
-        return {
-            "connections": float(sum(each.connections for each in served)) if served else None,
-            "requests": None if self._store is None else float(self._store.state.requests),
-            "accept_queue": float(sum(each.waiting() for each in self._listeners))
-            if self._listeners
-            else None,
-        }
+    def _counts(self) -> dict[str, float]:
+        """Return the server's columns for its time series; none for libnccl or PyTorch's store."""
+        counts: dict[str, float] = {}
+        if servers := self._own_servers():
+            counts["connections"] = float(sum(server.connections for server in servers))
+        if self._store is not None:
+            counts["requests"] = float(self._store.state.requests)
+        if self._listeners:
+            counts["accept_queue"] = float(sum(listener.waiting() for listener in self._listeners))
+        return counts
 
     def _own_servers(self) -> list[RootServer | StoreServer]:
-        """Return emucoll's own servers in this process; none if a foreign program serves."""
+        """Return emucoll's own servers in this process; none if libnccl or PyTorch serves."""
         return [*self._roots, *([] if self._store is None else [self._store])]
 
     def stuck_keys(self) -> list[tuple[bytes, int]]:
@@ -289,35 +278,28 @@ class Server:
             return stuck[:MAX_STUCK_KEYS]
         return [] if self._store is None else self._store.state.stuck_waits()[:MAX_STUCK_KEYS]
 
-    def stall_report(self) -> HeldUp | None:
+    def stall_report(self) -> messages.HeldUp | None:
         """Return what keeps emucoll's own root from serving its ranks; of several roots, the one
         that has lost the most time. None if no root is still serving.
         """
-        if not self._roots:
+        if not self._roots:  # a store's listener has no root
             return None
         now = TcpClock().now()
-        found = [
-            self._peers.stall_report(root, listener, now)
+        stalls = [
+            self._clients.stall_report(root, listener, now)
             for root, listener in zip(self._roots, self._listeners, strict=True)
             if not root.is_done
         ]
-        return max(found, key=lambda each: each.silent_s + each.wasted_s, default=None)
+        return max(stalls, key=lambda stall: stall.silent_s + stall.wasted_s, default=None)
 
-    def report(self) -> ServerReport:
+    def report(self) -> messages.ServerReport:
         """Return what the server did since it was ready."""
         counters = None if self._network is None else self._network.counters
-        served = self._own_servers()
         if self._setup.record:
             self._series.sample()
-        work = Work(
-            messages=None if counters is None else counters.messages,
-            bytes=None if counters is None else counters.bytes_sent,
-            syscalls=None if counters is None else counters.syscalls,
-            cpu_s=cpu_s() - self._cpu_s,
-            peak_rss_bytes=peak_rss_bytes(),
-        )
-        report = report_servers(served, work, self._spans, self._series.columns)
-        strangers = self._peers.strangers
+        work = measure_work(counters, self._cpu_before_s)
+        report = report_servers(self._own_servers(), work, self._spans, self._series.columns)
+        strangers = self._clients.strangers
         return msgspec.structs.replace(
             report,
             compiled_requests=0 if self._compiled is None else self._compiled.requests,
@@ -336,32 +318,27 @@ class Server:
             self._torch.close()
 
 
-async def _serve(link: Link, setup: ServerSetup) -> None:
+async def _serve(rpc: Link, setup: messages.ServerSetup) -> None:
     """Start the server, answer the controller's requests until it stops the process,
     then report.
     """
-    server = Server(link, setup)
+    server = Server(rpc, setup)
     try:
-        link.send(server.start())
+        rpc.send(server.start())
     except EmucollError as error:
-        link.send(
-            Broken(kind="usage" if isinstance(error, UsageError) else "harness", what=str(error))
-        )
-    while not isinstance(message := await link.receive(), Stop):
-        if isinstance(message, ServerSetup):
-            link.send(server.renew(message))
-        elif isinstance(message, Dump):
-            link.send(StuckKeys(keys=server.stuck_keys()))
-            if (held_up := server.stall_report()) is not None:
-                link.send(held_up)
-    link.send(server.report())
+        kind = "usage" if isinstance(error, UsageError) else "harness"
+        rpc.send(messages.Broken(kind=kind, what=str(error)))
+    while not isinstance(message := await rpc.receive(), messages.Stop):
+        if isinstance(message, messages.ServerSetup):
+            rpc.send(server.renew(message))
+        elif isinstance(message, messages.Dump):
+            rpc.send(messages.StuckKeys(keys=server.stuck_keys()))
+            if (stall := server.stall_report()) is not None:
+                rpc.send(stall)
+    rpc.send(server.report())
     server.close()
 
 
-def main(controller: str, process: str) -> None:
-    """Run a server's process from its start to its end."""
-    run_process(controller, process, ServerSetup, _serve, is_server=True)
-
-
-if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2])
+def main(endpoint: str, name: str) -> None:
+    """Run a server's process, which connects to the controller at `endpoint` as `name`."""
+    run_process(endpoint, name, messages.ServerSetup, _serve, is_server=True)

@@ -12,41 +12,42 @@ EXTRA_S_PER_RANK = 1e-4
 
 
 class StackPoll:
-    """The controller's questions for stacks. Those that come while one is open share its answer."""
+    """Collects stack dumps from all workers. Overlapping calls of `start` share one dump."""
 
     def __init__(
         self,
         workers: Sequence[str],
         nranks: int,
-        ask: Callable[[str], object],
+        send_request: Callable[[str], object],
         interrupt: Callable[[str], object],
     ) -> None:
-        """`ask` sends a worker the question. `interrupt` sends it a signal, at which it answers
-        even if its event loop is blocked.
+        """`send_request` sends a worker the request. `interrupt` sends it a signal, at which it
+        answers even if its event loop is blocked.
         """
         self.reports: dict[str, RankStacks] = {}
-        """The answers to the last question, by worker."""
+        """The answers to the last request, by worker."""
         self.extra_s = EXTRA_S_PER_RANK * nranks
         self._workers = workers
-        self._ask, self._interrupt = ask, interrupt
+        self._send_request, self._interrupt = send_request, interrupt
         self._callbacks: list[Callable[[], object]] = []
         self._timers: list[asyncio.TimerHandle] = []
 
     def start(self, when_done: Callable[[], object] = lambda: None) -> None:
         """Ask the workers, and call `when_done` when all have answered or the time is up."""
         self._callbacks.append(when_done)
-        if self._timers:
+        if self._timers:  # a dump is in progress
             return
         self.reports.clear()
         for name in self._workers:
-            self._ask(name)
+            self._send_request(name)
         loop = asyncio.get_running_loop()
         self._timers = [
-            loop.call_later(BLOCKED_AFTER_S + self.extra_s, self._interrupt_the_silent),
+            loop.call_later(BLOCKED_AFTER_S + self.extra_s, self._interrupt_unresponsive),
             loop.call_later(2 * BLOCKED_AFTER_S + self.extra_s, self.finish),
         ]
 
-    def _interrupt_the_silent(self) -> None:
+    def _interrupt_unresponsive(self) -> None:
+        """Signal the workers that have not answered: a rank may be blocking their event loop."""
         for name in self._workers:
             if name not in self.reports:
                 self._interrupt(name)
@@ -58,7 +59,7 @@ class StackPoll:
             self.finish()
 
     def finish(self) -> None:
-        """Wait for no more answers."""
+        """Stop waiting for answers, and call the callbacks of `start`."""
         while self._timers:
             self._timers.pop().cancel()
         while self._callbacks:

@@ -30,15 +30,17 @@ def one_rank_s(work: LocalWork, extent: Extent) -> float:
     any disturbance makes it longer.
     """
     call = work.on(work.data(extent), extent._replace(channels=1))
-    least, spent_s = float("inf"), 0.0
+    shortest_s, spent_s = float("inf"), 0.0
     for index in range(MAX_TRIES):
+        # Cycle through MIN_TRIES ranks that are spread evenly over the communicator.
+        rank = index % MIN_TRIES * extent.nranks // MIN_TRIES
         begin = time.thread_time()
-        call(index % MIN_TRIES * extent.nranks // MIN_TRIES)
+        call(rank)
         took_s = time.thread_time() - begin
-        least, spent_s = min(least, took_s), spent_s + took_s
+        shortest_s, spent_s = min(shortest_s, took_s), spent_s + took_s
         if spent_s > (LONG_LOOP_S if index + 1 < MIN_TRIES else SHORT_LOOP_S):
             break
-    return least * work.calls(extent)
+    return shortest_s * work.calls(extent)
 
 
 def sample(spec: Spec) -> dict[str, float]:

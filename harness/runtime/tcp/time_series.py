@@ -9,26 +9,18 @@ SAMPLE_INTERVAL_S = 0.1
 """The seconds between two samples of a server."""
 
 
-class Series:
+class TimeSeries:
     """The samples of this process, by column. The column `t` is the time of day, since hosts share
     no other clock.
     """
 
-    def __init__(self, counts: Callable[[], Mapping[str, float | None]]) -> None:
-        """`counts` returns the values of the process's own columns; None for a value that is
-        unknown.
-        """
+    def __init__(self, counts: Callable[[], Mapping[str, float]]) -> None:
+        """`counts` returns the current values of the process's own columns."""
         self._counts = counts
         self.columns: dict[str, list[float]] = {}
 
     def sample(self) -> None:
         """Take one sample: add a value to each column."""
-        told = {
-            "t": time.time(),
-            "cpu_s": cpu_s(),
-            "rss_bytes": float(rss_bytes()),
-            **self._counts(),
-        }
-        for name, value in told.items():
-            if value is not None:
-                self.columns.setdefault(name, []).append(value)
+        values = {"t": time.time(), "cpu_s": cpu_s(), "rss_bytes": float(rss_bytes())}
+        for name, value in {**values, **self._counts()}.items():
+            self.columns.setdefault(name, []).append(value)

@@ -1,7 +1,7 @@
-"""Tell the workers of a run from strangers, among the clients of the run's servers.
+"""Recognize unexpected clients of a run's servers: those that are not its workers.
 
-Each worker connects from its own address in 127.0.0.0/8. Over IPv6 all share ::1, and strangers
-can't be recognized.
+Each worker connects from its own address in 127.0.0.0/8. Over IPv6 all share ::1, and unexpected
+clients can't be recognized.
 """
 
 from emucoll.harness.runtime.rpc.messages import HeldUp
@@ -10,28 +10,28 @@ from emucoll.net.tcp import TcpChannel, TcpListener
 from emucoll.servers.root import RootServer
 from emucoll.trace import Strangers
 
-_MAX_SILENT = 1000
-"""How many connections of strangers that have sent nothing yet are remembered. Most of them never
-send anything.
+_MAX_UNKNOWN_CHANNELS = 1000
+"""How many connections of unexpected clients that have sent nothing yet are remembered. Most of
+them never send anything.
 """
 
 
-class Peers:
+class ServerClients:
     """The clients of one server."""
 
     def __init__(self, workers: dict[str, str], external: bool) -> None:
         """`workers` are the workers' names by address; empty if they share one address. `external`
-        says whether other programs take part as ranks, from any address.
+        is True if other programs take part as ranks, from any address.
         """
         self._workers = workers
         self._only_workers = bool(workers) and not external
-        self._elsewhere: dict[Channel, None] = {}
+        self._unknown_channels: dict[Channel, None] = {}
         """The latest connections from addresses of no worker that have sent nothing yet."""
         self.strangers = Strangers()
-        """The addresses of strangers that have sent a valid first message, as a rank would."""
+        """The addresses of unexpected clients that have sent a valid first message."""
 
     def watch(self, listener: TcpListener) -> None:
-        """Recognize the strangers among the clients of this listener from now on.
+        """Recognize unexpected clients of this listener from now on.
 
         The address of a client comes with its connection. To ask the kernel for it later would take
         a system call for each rank.
@@ -42,21 +42,22 @@ class Peers:
     def _on_connection(self, channel: TcpChannel, host: str) -> None:
         """Remember a new connection if it comes from the address of no worker."""
         if host not in self._workers:
-            self._elsewhere[channel] = None
-            if len(self._elsewhere) > _MAX_SILENT:
-                del self._elsewhere[next(iter(self._elsewhere))]
+            self._unknown_channels[channel] = None
+            if len(self._unknown_channels) > _MAX_UNKNOWN_CHANNELS:
+                oldest = next(iter(self._unknown_channels))
+                del self._unknown_channels[oldest]
 
     def is_stranger(self, channel: Channel) -> bool:
         """Return whether the client of this connection is certainly no rank. If so, its address is
         added to `strangers`.
         """
-        if channel not in self._elsewhere:
+        if channel not in self._unknown_channels:
             return False
-        del self._elsewhere[channel]
-        self.strangers.append(self.name_of(channel) or "an address that it has left")
+        del self._unknown_channels[channel]
+        self.strangers.append(self.describe(channel) or "an address that it has left")
         return True
 
-    def name_of(self, channel: Channel) -> str | None:
+    def describe(self, channel: Channel) -> str | None:
         """Return the client's address, after the worker's name if it belongs to one:
         `127.0.0.1:4711`, or `worker 1 at 127.9.8.7:4711`. None if the connection is closed.
         """
@@ -74,7 +75,7 @@ class Peers:
         """
         reading = root.reading
         return HeldUp(
-            peer=None if reading is None else self.name_of(reading),
+            peer=None if reading is None else self.describe(reading),
             silent_s=0.0 if reading is None else now - root.reading_since,
             wasted_s=root.wasted_s,
             waiting=listener.waiting(),

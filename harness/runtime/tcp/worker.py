@@ -1,5 +1,4 @@
-"""Run the ranks of one worker in a process of its own: `python -m
-emucoll.harness.runtime.tcp.worker CONTROLLER NAME`.
+"""Run the ranks of one worker in a process of its own. The fork server calls `main`.
 
 The ranks are asyncio tasks. The worker admits them, waits until every rank of the run has formed,
 runs the plan's steps, verifies every byte, and reports. This module never imports the command line
@@ -12,7 +11,6 @@ import math
 import os
 import random
 import signal
-import sys
 import time
 from array import array
 from pathlib import Path
@@ -25,10 +23,9 @@ from emucoll.engine.gather import Engine
 from emucoll.engine.gather_loop import PIECE_BYTES
 from emucoll.errors import EmucollError, UsageError
 from emucoll.harness.results.vitals import CPU, MEMORY, Vitals
-from emucoll.harness.results.work import Work
-from emucoll.harness.runtime.processes.child_main import run_process
+from emucoll.harness.runtime.processes.child_main import measure_work, run_process
 from emucoll.harness.runtime.processes.compiled_loops import load_engine
-from emucoll.harness.runtime.processes.usage import core_wait_s, cpu_s, peak_rss_bytes, rss_bytes
+from emucoll.harness.runtime.processes.usage import core_wait_s, cpu_s, rss_bytes
 from emucoll.harness.runtime.ranks.fault_injection import RankFaults
 from emucoll.harness.runtime.ranks.initialization import Initialization
 from emucoll.harness.runtime.ranks.rank_report import report_ranks
@@ -45,29 +42,13 @@ from emucoll.harness.runtime.ranks.state import (
     waiting_ranks,
 )
 from emucoll.harness.runtime.ranks.unawaited import report_missing_awaits
+from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.rpc.client import Link
-from emucoll.harness.runtime.rpc.messages import (
-    AnyMessage,
-    Begin,
-    Broken,
-    Collect,
-    Done,
-    Dump,
-    DumpStacks,
-    Finished,
-    Formed,
-    Prepared,
-    Progress,
-    RankStacks,
-    Records,
-    Setup,
-    Start,
-    Stop,
-)
-from emucoll.harness.runtime.tcp.time_series import Series
+from emucoll.harness.runtime.tcp.time_series import TimeSeries
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.start_times import skew_s
 from emucoll.loading import look_in
+from emucoll.net.base import Channel
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
 from emucoll.net.waits import DirectTask, Gate
@@ -79,6 +60,8 @@ from emucoll.wire.nccl import layout_of_size, unpack_unique_ids
 
 FIRST_PROGRESS_S, PROGRESS_INTERVAL_S = 0.05, 0.5
 """The shortest and the longest pause between two progress messages, in seconds."""
+CHECK_IN_POLL_S = 0.002
+"""The pause between two progress messages while a fault waits for a number of check-ins."""
 PROGRESS_SHARE = 0.05
 """The pause between two progress messages as a share of the time that the stage has taken so far.
 A stage of two seconds needs as many messages for its time left as one of ten.
@@ -88,15 +71,17 @@ MAX_REPORTS_PER_S = 1000
 MAX_ADMITTED_PER_TURN = 64
 """How many ranks are admitted in one turn of the event loop."""
 PIECES_PER_CORE = 2
-"""The pieces of a pipelined ring that keep a core busy, although two may be in the same worker."""
+"""How many pieces of a pipelined ring are in flight per core. One would not keep every core busy,
+since two pieces may be in the same worker.
+"""
 
 
 class Worker:
     """The ranks of one process, from their setup to their report."""
 
-    def __init__(self, link: Link, setup: Setup) -> None:
+    def __init__(self, rpc: Link, setup: messages.Setup) -> None:
         """Prepare the ranks. None runs before the controller sends `Start`."""
-        self._link = link
+        self._rpc = rpc
         self._setup = setup
         self._spec = setup.spec
         look_in(setup.folder)
@@ -106,25 +91,25 @@ class Worker:
         self._trace = Trace(setup.count)
         if setup.record:
             self._trace.spans = SpanLog(setup.count)
-        self._series = Series(self._counts)
+        self._series = TimeSeries(self._counts)
         self._network = make_network(setup.source, self._spec.hop_delay_s, self._trace.to_loop)
         self._clock = TcpClock()
-        self._admission = self._trace.phase(ADMISSION)
-        self._skew = self._trace.phase(START_SKEW)
-        self._late: list[asyncio.TimerHandle] = []
+        self._admission_phase = self._trace.phase(ADMISSION)
+        self._skew_phase = self._trace.phase(START_SKEW)
+        self._skew_timers: list[asyncio.TimerHandle] = []
         jitter = random.Random(self._spec.seed * 1_000_003 + setup.first)
         self._ranks = [
             Rank(
-                r,
+                number,
                 slot,
                 self._network,
                 self._clock,
                 self._trace,
                 jitter,
-                self._faults.slowdown_factor(r),
-                self._admission,
+                self._faults.slowdown_factor(number),
+                self._admission_phase,
             )
-            for slot, r in enumerate(range(setup.first, setup.first + setup.count))
+            for slot, number in enumerate(range(setup.first, setup.first + setup.count))
         ]
         self._in_ring_order = self._spec.serve == "in-ring-order"
         self._engine_obstacle: str | None = None
@@ -135,31 +120,33 @@ class Worker:
             self._ranks,
             self._faults,
             self._since_start_s,
-            self._when_formed,
+            self._on_rank_formed,
             engine,
         )
-        self._external = {
-            rank - setup.first for rank in self._spec.external_ranks if rank - setup.first >= 0
-        }
-        self._order = [slot for slot in range(setup.count) if slot not in self._external]
-        self._own = len(self._order)
+        external = set(self._spec.external_ranks)
+        self._start_order = [rank.slot for rank in self._ranks if rank.rank not in external]
+        """The slots of the ranks that run here, in the order in which they start."""
+        self._rank_count = len(self._start_order)
         """The number of ranks that run here: all of the worker's but the external ones."""
-        for slot in self._external.intersection(range(setup.count)):
-            self._ranks[slot].phase = self._trace.phase(EXTERNAL)
+        for rank in self._ranks:
+            if rank.rank in external:
+                rank.phase = self._trace.phase(EXTERNAL)
         self._tasks: dict[int, DirectTask] = {}
         """The tasks of the ranks that run, by slot."""
-        self._totals = array("d", bytes(8 * setup.count))
-        loop = asyncio.get_running_loop()
+        self._totals_s = array("d", bytes(8 * setup.count))
         self._all_formed = Gate()
         self._failed = False
-        self._started = self._started_at = self._began = 0.0
+        self._started = self._started_at = self._gather_began = 0.0
+        """When the ranks started (by their clock, and as the time of day), and when the AllGathers
+        began. Each is 0 until then.
+        """
         self._admitted = self._formed = self._gathered = 0
-        self._reads = self._writes = self._sent_before = 0
+        self._reads_before = self._writes_before = self._sent_before = 0
         self._cpu_before, self._core_wait_before = cpu_s(), core_wait_s()
         self._idle_rss_bytes: int | None = None
-        self._results: Finished
-        self._ticker: asyncio.Task[None] | None = None
-        loop.set_task_factory(_metered_task)
+        self._results: messages.Finished
+        self._progress_task: asyncio.Task[None] | None = None
+        asyncio.get_running_loop().set_task_factory(_metered_task)
 
     def _make_engine(self) -> Engine | None:
         """Return the compiled engine, unless the spec or this machine rules it out."""
@@ -177,36 +164,35 @@ class Worker:
 
     # -- the controller's messages, in the order in which they come
 
-    def handle(self, message: AnyMessage) -> None:
+    def handle(self, message: messages.AnyMessage) -> None:
         """Act on one message of the controller. Messages come in the order of the run's stages."""
         match message:
-            case Start():
+            case messages.Start():
                 self._start(message)
-            case Collect():
-                self._link.send(self._results)
-            case Records(file=str(file)):
-                self._take_records(Path(file).read_bytes())
-            case Records():
-                self._take_records(message.addresses)
-            case Begin():
-                self._began = self._clock.now()
+            case messages.Collect():
+                self._rpc.send(self._results)
+            case messages.Records(
+                file=str(file)
+            ):  # on several hosts: one copy for all workers of a host
+                self._prepare_records(Path(file).read_bytes())
+            case messages.Records():
+                self._prepare_records(message.addresses)
+            case messages.Begin():
+                self._gather_began = self._clock.now()
                 counters = self._network.counters
-                self._reads, self._writes, self._sent_before = (
-                    counters.reads,
-                    counters.writes,
-                    counters.bytes_sent,
-                )
+                self._reads_before, self._writes_before = counters.reads, counters.writes
+                self._sent_before = counters.bytes_sent
                 self._all_formed.open()
-                if not self._own:
+                if not self._rank_count:
                     self._finish()
-            case DumpStacks():
+            case messages.DumpStacks():
                 self.send_stacks()
-            case Dump():
-                self._link.send(waiting_ranks(self._ranks, self._trace, self._totals))
+            case messages.Dump():
+                self._rpc.send(waiting_ranks(self._ranks, self._trace, self._totals_s))
             case _:
                 raise AssertionError(f"unexpected {type(message).__name__}")
 
-    def _start(self, start: Start) -> None:
+    def _start(self, start: messages.Start) -> None:
         """Start the ranks, now that it is known where the servers are."""
         roots = unpack_unique_ids(start.unique_ids)
         job = self._resolved.job(
@@ -222,12 +208,12 @@ class Worker:
         self._cpu_before, self._core_wait_before = cpu_s(), core_wait_s()
         self._started = self._clock.now()
         self._started_at = time.time()
-        self._ticker = asyncio.create_task(self._tick())
+        self._progress_task = asyncio.create_task(self._report_progress())
         leaders = self._put_leaders_first(len(roots))
-        at_once = (self._setup.window or self._setup.count) + leaders
-        self._admit_first(min(at_once, self._own))
-        if not self._own:
-            self._link.send(self._formed_message())
+        initial_ranks = (self._setup.window or self._setup.count) + leaders
+        self._admit_first(min(initial_ranks, self._rank_count))
+        if not self._rank_count:
+            self._rpc.send(self._formed_message())
 
     def _put_leaders_first(self, nroots: int) -> int:
         """Order the ranks for their start: first the leaders, for which all others wait, then the
@@ -238,7 +224,7 @@ class Worker:
             return 0
         first, count = self._setup.first, self._setup.count
         leaders = set(self._plan.front.leaders(self._spec.nranks, nroots))
-        self._order.sort(key=lambda slot: (first + slot not in leaders, slot))
+        self._start_order.sort(key=lambda slot: (first + slot not in leaders, slot))
         return sum(first <= leader < first + count for leader in leaders)
 
     def _admit_first(self, count: int) -> None:
@@ -254,11 +240,11 @@ class Worker:
         """Let the next rank start. A rank that must never start (fault injection) is admitted too,
         and keeps its place in the window as a dead host would.
         """
-        if self._admitted == self._own or self._failed:
+        if self._admitted == self._rank_count or self._failed:
             return
-        rank = self._ranks[self._order[self._admitted]]
+        rank = self._ranks[self._start_order[self._admitted]]
         self._admitted += 1
-        self._trace.wall[self._admission][rank.slot] = self._clock.now() - self._started
+        self._trace.wall[self._admission_phase][rank.slot] = self._clock.now() - self._started
         if self._faults.never_starts(rank.rank):
             rank.phase = self._trace.phase(NEVER_STARTED)
             return
@@ -266,17 +252,19 @@ class Worker:
         if not late_s:
             self._launch(rank)
             return
-        rank.phase = self._skew
+        rank.phase = self._skew_phase
         loop = asyncio.get_running_loop()
-        self._late.append(loop.call_later(late_s, self._launch_late, rank, self._clock.now()))
+        self._skew_timers.append(
+            loop.call_later(late_s, self._launch_late, rank, self._clock.now())
+        )
 
-    def _launch_late(self, rank: Rank, since: float) -> None:
+    def _launch_late(self, rank: Rank, admitted_at: float) -> None:
         """Start a rank after its intended delay, unless the run has failed meanwhile."""
         if not self._failed:
             now = self._clock.now()
-            self._trace.wall[self._skew][rank.slot] = now - since
+            self._trace.wall[self._skew_phase][rank.slot] = now - admitted_at
             if self._trace.spans is not None:
-                self._trace.spans.add(rank.slot, self._skew, None, since, now)
+                self._trace.spans.add(rank.slot, self._skew_phase, None, admitted_at, now)
             self._launch(rank)
 
     def _launch(self, rank: Rank) -> None:
@@ -287,49 +275,52 @@ class Worker:
     async def _run_rank(self, rank: Rank) -> None:
         """Run the whole plan on one rank. Record its total time, and report a failure."""
         wall = self._trace.wall
-        began = self._started + wall[self._admission][rank.slot] + wall[self._skew][rank.slot]
+        # The rank's own time begins after its wait for admission and its start skew.
+        began = (
+            self._started
+            + wall[self._admission_phase][rank.slot]
+            + wall[self._skew_phase][rank.slot]
+        )
         try:
             await self._initialization.run(rank)
-        except asyncio.CancelledError:
-            raise
         except (Exception, SystemExit) as error:
             self._report_rank_failure(rank, error)
             return
         finally:
             del self._tasks[rank.slot]
-        self._totals[rank.slot] = self._clock.now() - began - rank.excused_s
+        self._totals_s[rank.slot] = self._clock.now() - began - rank.excused_s
         self._gathered += 1
-        if self._gathered == self._own:
+        if self._gathered == self._rank_count:
             self._finish()
 
     def _since_start_s(self) -> float:
         """Return the seconds since the ranks were started."""
         return self._clock.now() - self._started
 
-    async def _when_formed(self, rank: Rank) -> None:
+    async def _on_rank_formed(self, rank: Rank) -> None:
         """Count a rank that has formed and admit the next one, then wait until all ranks of the run
         have formed.
         """
         self._formed += 1
-        if self._formed == self._own:
-            self._link.send(self._formed_message())
+        if self._formed == self._rank_count:
+            self._rpc.send(self._formed_message())
         self._admit()
         with rank.span("bootstrap.barrier", peer="all"):
             await self._all_formed
 
-    def _formed_message(self) -> Formed:
-        return Formed(
+    def _formed_message(self) -> messages.Formed:
+        return messages.Formed(
             addresses=self._initialization.published_addresses(), seconds=self._since_start_s()
         )
 
-    def _take_records(self, addresses: bytes | None) -> None:
+    def _prepare_records(self, addresses: bytes | None) -> None:
         """Prepare the records against which the AllGathers are verified, and report to be ready."""
-        self._initialization.make_tables(addresses, self._own)
+        self._initialization.make_tables(addresses, self._rank_count)
         if self._in_ring_order or any(
             gather.schedule.flow == "cut-through" for gather in self._plan.gathers
         ):
             self._serve_in_ring_order()
-        self._link.send(Prepared())
+        self._rpc.send(messages.Prepared())
 
     def _serve_in_ring_order(self) -> None:
         """Serve the connections between this worker's ranks in ring order, and read from the
@@ -337,20 +328,22 @@ class Worker:
         large pieces.
         """
         rings = [ring for ring in self._initialization.rings if ring is not None]
-        inside = [
-            (line, slot) for slot, ring in enumerate(rings) for line in (ring.next, ring.prev)
-        ]
-        self._network.dispatch_in_order([*inside, *((ring.prev, math.inf) for ring in rings[:1])])
+        priorities: list[tuple[Channel, float]] = []  # the lowest is served first
+        for position, ring in enumerate(rings):
+            priorities += [(ring.next, position), (ring.prev, position)]
+        if rings:
+            priorities.append((rings[0].prev, math.inf))  # it comes from the previous worker
+        self._network.dispatch_in_order(priorities)
 
     # -- reports to the controller
 
     def send_stacks(self, running: FrameType | None = None) -> None:
         """Report where the ranks wait. `running` is the frame that a signal has interrupted."""
         if not self._started:
-            self._link.send(RankStacks())
+            self._rpc.send(messages.RankStacks())
             return
         first, job = self._setup.first, self._initialization.job
-        self._link.send(report_stacks(self._ranks, first, self._tasks, self._totals, job, running))
+        self._rpc.send(report_stacks(self._ranks, first, self._tasks, self._totals_s, job, running))
 
     def _vitals(self) -> Vitals:
         """Return what a live page shows of this worker."""
@@ -368,39 +361,39 @@ class Worker:
             slowest=slowest_ranks(self._ranks, self._setup.first, self._trace),
         )
 
-    async def _tick(self) -> None:
+    async def _report_progress(self) -> None:
         """Report progress whenever it has changed, and take samples if the run is recorded or shown
         live.
         """
-        last = None
-        sampled = -math.inf
+        last_progress = None
+        sampled_at = -math.inf
         while True:
             now = self._clock.now()
-            if now - sampled >= PROGRESS_INTERVAL_S:
-                sampled = now
+            if now - sampled_at >= PROGRESS_INTERVAL_S:
+                sampled_at = now
                 if self._setup.record:
                     self._series.sample()
                 if self._setup.live:
-                    self._link.send(self._vitals())
+                    self._rpc.send(self._vitals())
             progress = self._progress()
-            if progress != last:
-                self._link.send(progress)
-                last = progress
-            in_stage_s = now - (self._began or self._started)
+            if progress != last_progress:
+                self._rpc.send(progress)
+                last_progress = progress
+            in_stage_s = now - (self._gather_began or self._started)
             pause_s = min(PROGRESS_INTERVAL_S, max(FIRST_PROGRESS_S, PROGRESS_SHARE * in_stage_s))
             pause_s = max(pause_s, self._setup.workers / MAX_REPORTS_PER_S)
-            await asyncio.sleep(0.002 if self._setup.report_check_ins else pause_s)
+            await asyncio.sleep(CHECK_IN_POLL_S if self._setup.report_check_ins else pause_s)
 
-    def _progress(self) -> Progress:
+    def _progress(self) -> messages.Progress:
         """Return how many ranks are in which phase, and the share of the AllGathers
         that is done.
         """
-        phases = count_phases(self._ranks, self._totals, self._trace.names)
+        phases = count_phases(self._ranks, self._totals_s, self._trace.names)
         share = 0.0
-        if self._began:
+        if self._gather_began:
             sent = self._network.counters.bytes_sent - self._sent_before
-            share = self._initialization.gathered_share(sent / max(1, self._own))
-        return Progress(
+            share = self._initialization.gathered_share(sent / max(1, self._rank_count))
+        return messages.Progress(
             phases=phases,
             checked_in=count_checked_in(phases, self._plan.front),
             formed=self._formed,
@@ -416,45 +409,46 @@ class Worker:
         failed = rank_failure_report(rank, error)
         if wrong := self._initialization.first_wrong():
             failed = msgspec.structs.replace(failed, what=f"{failed.what}; before that: {wrong}")
-        self._link.send(failed)
+        self._rpc.send(failed)
 
     def _finish(self) -> None:
-        """Report that all ranks are done: from another host without their results, for now."""
+        """Report that all ranks are done. On several hosts the results are held back until
+        `Collect`, so that they do not load the network while other ranks are being timed.
+        """
         try:
             results = self._finished_message()
             self._results = msgspec.structs.replace(results, engine_obstacle=self._engine_obstacle)
-            self._link.send(self._results if self._spec.launch is None else Done())
+            self._rpc.send(self._results if self._spec.launch is None else messages.Done())
         except Exception as error:
             # This runs in the last rank's task, which nobody awaits: the error would be lost.
             reason = f"could not report its results: {type(error).__name__}: {error}"
-            self._link.send(Broken(kind="harness", what=f"{self._link.process} {reason}"))
+            self._rpc.send(
+                messages.Broken(kind="harness", what=f"{self._rpc.process_name} {reason}")
+            )
 
-    def _finished_message(self) -> Finished:
+    def _finished_message(self) -> messages.Finished:
         """Return the results of all ranks."""
         trace, counters = self._trace, self._network.counters
         now = self._clock.now()
         trace.to_loop()
         if self._setup.record:
             self._series.sample()
-        process_cpu_s = cpu_s() - self._cpu_before
-        cpu = dict(zip(trace.names, trace.cpu, strict=True))
-        cpu["loop"] = process_cpu_s - sum(
-            seconds for name, seconds in cpu.items() if name != "loop"
+        work = measure_work(
+            counters,
+            self._cpu_before,
+            connections=counters.connects,
+            idle_rss_bytes=self._idle_rss_bytes,
         )
+        assert work.cpu_s is not None
+        cpu = dict(zip(trace.names, trace.cpu, strict=True))
+        # Whatever CPU time belongs to no phase of a rank is the event loop's.
+        cpu["loop"] = work.cpu_s - sum(seconds for name, seconds in cpu.items() if name != "loop")
         return report_ranks(
             trace,
             self._initialization,
-            self._totals,
-            Work(
-                messages=counters.messages,
-                bytes=counters.bytes_sent,
-                connections=counters.connects,
-                syscalls=counters.syscalls,
-                cpu_s=process_cpu_s,
-                peak_rss_bytes=peak_rss_bytes(),
-                idle_rss_bytes=self._idle_rss_bytes,
-            ),
-            ranks=self._own,
+            self._totals_s,
+            work,
+            ranks=self._rank_count,
             skewed=self._spec.start_skew is not None,
             began=self._started,
             ended=now,
@@ -462,14 +456,14 @@ class Worker:
             core_wait_s=core_wait_s() - self._core_wait_before,
             peak_descriptors=self._network.peak_descriptors + 1,
             held_descriptors=self._network.held_descriptors,
-            reads=counters.reads - self._reads,
-            writes=counters.writes - self._writes,
+            reads=counters.reads - self._reads_before,
+            writes=counters.writes - self._writes_before,
             series=self._series.columns,
             started_at=self._started_at,
         )
 
-    def _counts(self) -> dict[str, float | None]:
-        """Return the worker's own columns for its series of samples."""
+    def _counts(self) -> dict[str, float]:
+        """Return the worker's columns for its time series."""
         return {
             "formed": float(self._formed),
             "done": float(self._gathered),
@@ -487,12 +481,12 @@ class Worker:
     def close(self) -> None:
         """Cancel all ranks and reset all connections."""
         self._failed = True
-        for handle in self._late:
+        for handle in self._skew_timers:
             handle.cancel()
         for task in list(self._tasks.values()):
             task.cancel()
-        if self._ticker is not None:
-            self._ticker.cancel()
+        if self._progress_task is not None:
+            self._progress_task.cancel()
         self._network.close()
 
 
@@ -508,54 +502,53 @@ def _metered_task(
     return asyncio.Task(coroutine, loop=loop, **kwargs)
 
 
-async def _serve(link: Link, setup: Setup) -> None:
+async def _serve(rpc: Link, setup: messages.Setup) -> None:
     """Run the worker's ranks, and bring them up anew at each further setup, until the controller
     stops the process.
     """
-    worker = _prepare(link, setup)
+    worker = _prepare(rpc, setup)
 
     def report_blocking_rank(_number: int, frame: FrameType | None) -> None:
-        # Outside a rank the event loop turns and will answer, and the link may be in use.
+        # Outside a rank the event loop turns and will answer, and the socket may be in use.
         if worker is not None and current_rank(asyncio.get_running_loop()) is not None:
             worker.send_stacks(frame)
 
+    # The controller sends SIGURG to a worker that does not answer a request for stacks.
     signal.signal(signal.SIGURG, report_blocking_rank)
     with report_missing_awaits(
         lambda error: None if worker is None else worker.report_missing_await(error)
     ):
-        while not isinstance(message := await link.receive(), Stop):
-            if isinstance(message, Setup):  # a restart: the same ranks begin anew
+        while not isinstance(message := await rpc.receive(), messages.Stop):
+            if isinstance(message, messages.Setup):  # a restart: the same ranks begin anew
                 if worker is not None:
                     worker.close()
                 worker = None
-                gc.collect()
-                worker = _prepare(link, message)
+                gc.collect()  # automatic collection is off in this process
+                worker = _prepare(rpc, message)
             elif worker is not None:
                 worker.handle(message)
     if worker is not None:
         worker.close()
 
 
-def _prepare(link: Link, setup: Setup) -> Worker | None:
+def _prepare(rpc: Link, setup: messages.Setup) -> Worker | None:
     """Return a worker that is ready to start. If there can't be one, report the reason to the
     controller and return None.
     """
     try:
-        worker = Worker(link, setup)
+        worker = Worker(rpc, setup)
     except UsageError as error:
-        link.send(Broken(kind="usage", what=str(error)))
+        rpc.send(messages.Broken(kind="usage", what=str(error)))
         return None
     except (EmucollError, OSError) as error:
-        link.send(Broken(kind="harness", what=f"{link.process} could not start: {error}"))
+        rpc.send(
+            messages.Broken(kind="harness", what=f"{rpc.process_name} could not start: {error}")
+        )
         return None
-    link.send(Prepared())
+    rpc.send(messages.Prepared())
     return worker
 
 
-def main(controller: str, process: str) -> None:
-    """Run a worker's process from its start to its end."""
-    run_process(controller, process, Setup, _serve, is_server=False)
-
-
-if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2])
+def main(endpoint: str, name: str) -> None:
+    """Run a worker's process, which connects to the controller at `endpoint` as `name`."""
+    run_process(endpoint, name, messages.Setup, _serve, is_server=False)

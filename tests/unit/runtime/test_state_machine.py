@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emucoll.harness.runtime.rpc import messages as m
+from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.state_machine import (
     AllFormed,
     AllGathered,
@@ -19,10 +19,10 @@ from emucoll.harness.runtime.state_machine import (
     Interruption,
     IsReady,
     Joined,
-    Lifecycle,
     ProcessLoss,
     RankFailure,
     Reported,
+    RunStateMachine,
     Stage,
     Standstill,
     TimeUp,
@@ -35,13 +35,13 @@ SERVER = "store"
 END = [Instruction.STOP_ALL, Instruction.CONCLUDE]
 
 
-def lifecycle(*servers: str) -> Lifecycle:
-    return Lifecycle(frozenset(WORKERS), frozenset(servers or (SERVER,)))
+def new_machine(*servers: str) -> RunStateMachine:
+    return RunStateMachine(frozenset(WORKERS), frozenset(servers or (SERVER,)))
 
 
-Said = type[Joined] | type[IsReady] | type[AllFormed] | type[AllGathered] | type[Reported]
-SAID: tuple[Said, ...] = (Joined, IsReady, AllFormed, AllGathered, Reported)
-STEPS: list[tuple[Stage, Said, tuple[str, ...], list[Instruction]]] = [
+EventType = type[Joined] | type[IsReady] | type[AllFormed] | type[AllGathered] | type[Reported]
+EVENT_TYPES: tuple[EventType, ...] = (Joined, IsReady, AllFormed, AllGathered, Reported)
+STEPS: list[tuple[Stage, EventType, tuple[str, ...], list[Instruction]]] = [
     (Stage.LAUNCHING, Joined, (*WORKERS, SERVER), [Instruction.SETUP_ALL]),
     (Stage.PREPARING, IsReady, (*WORKERS, SERVER), [Instruction.START]),
     (Stage.FORMING, AllFormed, WORKERS, [Instruction.SEND_RECORDS]),
@@ -52,97 +52,99 @@ STEPS: list[tuple[Stage, Said, tuple[str, ...], list[Instruction]]] = [
 RUNNING = [stage for stage, *_ in STEPS]
 
 
-def at(stage: Stage) -> Lifecycle:
+def at(stage: Stage) -> RunStateMachine:
     """A run that has got so far by the book."""
-    life = lifecycle()
+    machine = new_machine()
     for reached, event, processes, _ in STEPS:
         if reached is stage:
             break
         for process in processes:
-            life.handle(event(process))
-    assert life.stage is stage
-    return life
+            machine.handle(event(process))
+    assert machine.stage is stage
+    return machine
 
 
 # Progress ---------------------------------------------------------------------------------------
 
 
 def test_a_run_by_the_book() -> None:
-    life = lifecycle()
+    machine = new_machine()
     for stage, event, processes, todo in STEPS:
-        assert life.stage is stage
+        assert machine.stage is stage
         for process in processes[:-1]:
-            assert life.handle(event(process)) == []
-            assert life.stage is stage, f"{processes[-1]} has not said it yet"
-        assert life.handle(event(processes[-1])) == todo
-    assert life.stage is Stage.DONE
-    assert life.trouble is None
+            assert machine.handle(event(process)) == []
+            assert machine.stage is stage, f"{processes[-1]} has not said it yet"
+        assert machine.handle(event(processes[-1])) == todo
+    assert machine.stage is Stage.DONE
+    assert machine.trouble is None
 
 
 def test_ranks_are_brought_up_again_as_often_as_asked() -> None:
-    life = Lifecycle(frozenset(WORKERS), frozenset([SERVER]), restarts=2)
-    told: list[Instruction] = []
+    machine = RunStateMachine(frozenset(WORKERS), frozenset([SERVER]), restarts=2)
+    instructions: list[Instruction] = []
     again = STEPS[1:5]
     for _, event, processes, _ in [STEPS[0], *again, *again, *again, STEPS[5]]:
         for process in processes:
-            told += life.handle(event(process))
+            instructions += machine.handle(event(process))
     bring_up = [Instruction.START, Instruction.SEND_RECORDS, Instruction.BEGIN]
-    assert told == [
+    assert instructions == [
         Instruction.SETUP_ALL, *bring_up, Instruction.RESTART, *bring_up,
         Instruction.RESTART, *bring_up, Instruction.STOP_ALL,
         Instruction.CONCLUDE,
     ]  # fmt: skip
-    assert life.stage is Stage.DONE
+    assert machine.stage is Stage.DONE
 
 
 @pytest.mark.parametrize("order", [reversed, sorted, list])
-def test_who_speaks_first_does_not_matter(order: type) -> None:
-    life = lifecycle()
-    todo = [life.handle(event(p)) for _, event, ps, _ in STEPS for p in order(ps)]
-    assert [each for each in todo if each] == [each for *_, each in STEPS]
+def test_the_order_of_processes_does_not_matter(order: type) -> None:
+    machine = new_machine()
+    todo = [machine.handle(event(p)) for _, event, ps, _ in STEPS for p in order(ps)]
+    assert [step for step in todo if step] == [step for *_, step in STEPS]
 
 
 @pytest.mark.parametrize(("stage", "event", "processes", "todo"), STEPS)
-def test_saying_it_twice_counts_once(
-    stage: Stage, event: Said, processes: tuple[str, ...], todo: list[Instruction]
+def test_a_repeated_event_counts_once(
+    stage: Stage, event: EventType, processes: tuple[str, ...], todo: list[Instruction]
 ) -> None:
-    life = at(stage)
+    machine = at(stage)
     for _ in range(3):
         for process in processes[:-1]:
-            assert life.handle(event(process)) == []
-    assert life.stage is stage
-    assert life.handle(event(processes[-1])) == todo
+            assert machine.handle(event(process)) == []
+    assert machine.stage is stage
+    assert machine.handle(event(processes[-1])) == todo
 
 
 @pytest.mark.parametrize("stage", RUNNING)
 def test_what_does_not_belong_here_changes_nothing(stage: Stage) -> None:
     awaited = next(event for reached, event, *_ in STEPS if reached is stage)
-    for event in [each for each in SAID if each is not awaited]:
-        life = at(stage)
+    for event in [each for each in EVENT_TYPES if each is not awaited]:
+        machine = at(stage)
         for process in (*WORKERS, SERVER, "a stranger"):
-            assert life.handle(event(process)) == []
-        assert life.stage is stage
-    life = at(stage)
-    assert life.handle(awaited("a stranger")) == []
-    assert life.handle(TimeUp()) == []
-    assert life.stage is stage
+            assert machine.handle(event(process)) == []
+        assert machine.stage is stage
+    machine = at(stage)
+    assert machine.handle(awaited("a stranger")) == []
+    assert machine.handle(TimeUp()) == []
+    assert machine.stage is stage
 
 
 def test_without_a_server_there_is_nothing_to_close() -> None:
-    life = Lifecycle(frozenset(WORKERS), frozenset())
+    machine = RunStateMachine(frozenset(WORKERS), frozenset())
     for _, event, _, _ in STEPS[:-2]:
         for process in WORKERS:
-            life.handle(event(process))
-    assert life.handle(AllGathered(WORKERS[0])) == []
-    assert life.handle(AllGathered(WORKERS[1])) == END
-    assert life.stage is Stage.DONE
+            machine.handle(event(process))
+    assert machine.handle(AllGathered(WORKERS[0])) == []
+    assert machine.handle(AllGathered(WORKERS[1])) == END
+    assert machine.stage is Stage.DONE
 
 
 # Trouble ----------------------------------------------------------------------------------------
 
 
 def rank_failure(kind: str, rank: int = 0) -> RankFailure:
-    report = m.RankFailed(rank=rank, phase="bootstrap.ring", peer=1, kind=kind, what="it failed")
+    report = messages.RankFailed(
+        rank=rank, phase="bootstrap.ring", peer=1, kind=kind, what="it failed"
+    )
     return RankFailure("worker 0", report)
 
 
@@ -160,11 +162,11 @@ FAILURES: list[Failure] = [
 @pytest.mark.parametrize("stage", RUNNING)
 @pytest.mark.parametrize("failure", FAILURES)
 def test_a_failure_waits_for_one_that_explains_it(stage: Stage, failure: Failure) -> None:
-    life = at(stage)
-    assert life.handle(failure) == [Instruction.WAIT_GRACE]
-    assert life.stage is Stage.DIAGNOSING
-    assert life.handle(TimeUp()) == END
-    assert life.trouble == failure
+    machine = at(stage)
+    assert machine.handle(failure) == [Instruction.WAIT_GRACE]
+    assert machine.stage is Stage.DIAGNOSING
+    assert machine.handle(TimeUp()) == END
+    assert machine.trouble == failure
 
 
 ANY_FAILURE: st.SearchStrategy[Failure] = st.one_of(
@@ -178,11 +180,11 @@ ANY_FAILURE: st.SearchStrategy[Failure] = st.one_of(
 
 @given(st.lists(ANY_FAILURE, min_size=1))
 def test_the_heaviest_is_blamed_and_the_first_of_equals(failures: list[Failure]) -> None:
-    life = at(Stage.GATHERING)
+    machine = at(Stage.GATHERING)
     for failure in failures:
-        life.handle(failure)
-    assert life.handle(TimeUp()) == END
-    assert life.trouble is max(failures, key=lambda failure: failure.weight.value)
+        machine.handle(failure)
+    assert machine.handle(TimeUp()) == END
+    assert machine.trouble is max(failures, key=lambda failure: failure.weight.value)
 
 
 @pytest.mark.parametrize(
@@ -216,23 +218,23 @@ def test_the_weights_rank_causes_above_consequences() -> None:
 
 @pytest.mark.parametrize("stage", RUNNING)
 def test_the_users_mistake_ends_it_at_once(stage: Stage) -> None:
-    life = at(stage)
-    assert life.handle(MISTAKE) == END
-    life = at(stage)
-    life.handle(CLOSED)
-    assert life.handle(MISTAKE) == END
-    assert life.trouble == MISTAKE
+    machine = at(stage)
+    assert machine.handle(MISTAKE) == END
+    machine = at(stage)
+    machine.handle(CLOSED)
+    assert machine.handle(MISTAKE) == END
+    assert machine.trouble == MISTAKE
 
 
 @pytest.mark.parametrize("stage", RUNNING)
 @pytest.mark.parametrize("troubled", [False, True])
 def test_an_interrupt_ends_it_at_once_whatever_else_failed(stage: Stage, troubled: bool) -> None:
-    life = at(stage)
+    machine = at(stage)
     if troubled:
-        life.handle(LOST)
-    assert life.handle(Interrupted()) == END
-    assert life.trouble == Interruption(stage if not troubled else Stage.DIAGNOSING)
-    assert life.handle(Interrupted()) == []
+        machine.handle(LOST)
+    assert machine.handle(Interrupted()) == END
+    assert machine.trouble == Interruption(stage if not troubled else Stage.DIAGNOSING)
+    assert machine.handle(Interrupted()) == []
 
 
 # The deadline -----------------------------------------------------------------------------------
@@ -240,46 +242,46 @@ def test_an_interrupt_ends_it_at_once_whatever_else_failed(stage: Stage, trouble
 
 @pytest.mark.parametrize("stage", [Stage.FORMING, Stage.RECORDS, Stage.GATHERING])
 def test_the_deadline_asks_whom_the_ranks_wait_for(stage: Stage) -> None:
-    life = at(stage)
+    machine = at(stage)
     awaited = next(event for reached, event, *_ in STEPS if reached is stage)
-    life.handle(awaited("worker 0"))
-    assert life.handle(DeadlineReached()) == [Instruction.DUMP, Instruction.WAIT_DUMP]
-    assert life.trouble == DeadlineMissed(stage)
-    assert life.handle(Reported("worker 1")) == [], "worker 0 has not told yet"
-    assert life.handle(Reported("worker 1")) == []
-    assert life.handle(Reported("worker 0")) == END
+    machine.handle(awaited("worker 0"))
+    assert machine.handle(DeadlineReached()) == [Instruction.DUMP, Instruction.WAIT_DUMP]
+    assert machine.trouble == DeadlineMissed(stage)
+    assert machine.handle(Reported("worker 1")) == [], "worker 0 has not told yet"
+    assert machine.handle(Reported("worker 1")) == []
+    assert machine.handle(Reported("worker 0")) == END
 
 
-def test_who_does_not_tell_is_not_waited_for() -> None:
-    life = at(Stage.FORMING)
-    life.handle(DeadlineReached())
-    life.handle(Reported("worker 1"))
-    assert life.handle(TimeUp()) == END
+def test_the_wait_for_dumps_times_out() -> None:
+    machine = at(Stage.FORMING)
+    machine.handle(DeadlineReached())
+    machine.handle(Reported("worker 1"))
+    assert machine.handle(TimeUp()) == END
 
 
 @pytest.mark.parametrize("stage", [Stage.LAUNCHING, Stage.PREPARING, Stage.CLOSING])
 def test_the_deadline_ends_what_has_no_running_ranks(stage: Stage) -> None:
-    life = at(stage)
-    assert life.handle(DeadlineReached()) == END
-    assert life.trouble == DeadlineMissed(stage)
+    machine = at(stage)
+    assert machine.handle(DeadlineReached()) == END
+    assert machine.trouble == DeadlineMissed(stage)
 
 
 def test_a_failure_after_the_deadline_may_explain_it() -> None:
-    life = at(Stage.GATHERING)
-    life.handle(DeadlineReached())
-    assert life.handle(CLOSED) == []
-    assert life.trouble == DeadlineMissed(Stage.GATHERING)
-    assert life.handle(LOST) == []
-    assert life.handle(TimeUp()) == END
-    assert life.trouble == LOST
+    machine = at(Stage.GATHERING)
+    machine.handle(DeadlineReached())
+    assert machine.handle(CLOSED) == []
+    assert machine.trouble == DeadlineMissed(Stage.GATHERING)
+    assert machine.handle(LOST) == []
+    assert machine.handle(TimeUp()) == END
+    assert machine.trouble == LOST
 
 
 def test_a_deadline_in_the_grace_changes_nothing() -> None:
-    life = at(Stage.GATHERING)
-    life.handle(CLOSED)
-    assert life.handle(DeadlineReached()) == []
-    assert life.handle(TimeUp()) == END
-    assert life.trouble == CLOSED
+    machine = at(Stage.GATHERING)
+    machine.handle(CLOSED)
+    assert machine.handle(DeadlineReached()) == []
+    assert machine.handle(TimeUp()) == END
+    assert machine.trouble == CLOSED
 
 
 # Whatever happens -------------------------------------------------------------------------------
@@ -307,14 +309,14 @@ ANY_EVENT: st.SearchStrategy[Event] = st.one_of(
 def test_any_sequence_concludes_at_most_once(
     stage: Stage, events: list[Event], servers: tuple[str, ...]
 ) -> None:
-    life = at(stage) if servers == (SERVER,) else lifecycle(*servers)
+    machine = at(stage) if servers == (SERVER,) else new_machine(*servers)
     done: list[Instruction] = []
     for event in events:
-        ended = life.stage is Stage.DONE
-        todo = life.handle(event)
+        ended = machine.stage is Stage.DONE
+        todo = machine.handle(event)
         assert not (ended and todo), "it is over"
         done += todo
-    assert done.count(Instruction.CONCLUDE) == (life.stage is Stage.DONE)
+    assert done.count(Instruction.CONCLUDE) == (machine.stage is Stage.DONE)
     assert done.count(Instruction.STOP_ALL) <= 2
     assert not done.count(Instruction.CONCLUDE) or done[-1] is Instruction.CONCLUDE
     for once in (
@@ -329,8 +331,8 @@ def test_any_sequence_concludes_at_most_once(
 
 @given(st.lists(ANY_EVENT, max_size=20))
 def test_what_is_stuck_can_always_be_ended(events: list[Event]) -> None:
-    life = lifecycle()
+    machine = new_machine()
     for event in events:
-        life.handle(event)
-    life.handle(Interrupted())
-    assert life.stage is Stage.DONE
+        machine.handle(event)
+    machine.handle(Interrupted())
+    assert machine.stage is Stage.DONE

@@ -8,7 +8,7 @@ import pytest
 import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
-from emucoll.harness.runtime.launch.clocks import Offset, combine, resolution_of
+from emucoll.harness.runtime.launch.clocks import Offset, combine, round_up_resolution_s
 from emucoll.harness.runtime.rpc.client import Link
 from emucoll.harness.runtime.rpc.messages import Records
 from emucoll.harness.runtime.rpc.server import ControllerSocket
@@ -32,12 +32,12 @@ def test_large_messages_pass_and_an_unlisted_key_does_not() -> None:
             unlisted.connect(controller.endpoint)
             assert (await recv_monitor_message(events))["event"] == zmq.EVENT_HANDSHAKE_FAILED_AUTH
             unlisted.disable_monitor()
-            link = Link(controller.endpoint, "worker 0", "asyncio", keys.credentials)
-            link.send(large)
+            client = Link(controller.endpoint, "worker 0", "asyncio", keys.credentials)
+            client.send(large)
             received = [await controller.receive(), await controller.receive()]
             controller.send("worker 0", large)
-            back = await link.receive()
-            await link.close()
+            back = await client.receive()
+            await client.close()
             assert received[1] == ("worker 0", large) and back == large
             assert controller.rejected_connections >= 1
 
@@ -48,7 +48,9 @@ def test_large_messages_pass_and_an_unlisted_key_does_not() -> None:
 def test_drift_adds_to_the_uncertainty() -> None:
     both = combine(Offset(5.0, 9.0, 0.001), Offset(5.004, 9.004, 0.002))
     assert both == pytest.approx((5.002, 9.002, 0.004))
-    assert [resolution_of(each) for each in (0, 1e-4, 1.1e-4, 0.004, 0.6)] == [
+    assert [
+        round_up_resolution_s(uncertainty_s) for uncertainty_s in (0, 1e-4, 1.1e-4, 0.004, 0.6)
+    ] == [
         1e-6,
         1e-4,
         2e-4,

@@ -10,8 +10,8 @@ from emucoll.api import UsageError, spec
 from emucoll.harness.runtime.launch.launchers import choose_launcher, fill_template
 from emucoll.harness.runtime.launch.probe import (
     read_software,
-    refuse_other_software,
-    with_own_imports,
+    validate_software,
+    with_user_imports,
 )
 from emucoll.harness.runtime.repeat import check_repeats
 from emucoll.harness.scaling.sweep.spec import SweepSpec, check_sweep
@@ -108,7 +108,7 @@ def test_what_a_users_module_imports_is_compared(
     (tmp_path / "their_constants.py").write_text("FAN_OUT = 2")
     monkeypatch.syspath_prepend(tmp_path)
     importlib.import_module("theirs.ring")
-    assert with_own_imports(["theirs.ring"]) == ["theirs.ring", "theirs.sizes", "their_constants"]
+    assert with_user_imports(["theirs.ring"]) == ["theirs.ring", "theirs.sizes", "their_constants"]
 
 
 def test_templates() -> None:
@@ -136,4 +136,4 @@ def test_templates() -> None:
 def test_other_software(theirs: dict[str, object], says: str) -> None:
     ours = read_software(["examples.tree"])
     with pytest.raises(UsageError, match=f"host b {says}"):
-        refuse_other_software("b", replace(ours, **theirs), ours)
+        validate_software("b", replace(ours, **theirs), ours)

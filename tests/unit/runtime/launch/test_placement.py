@@ -14,8 +14,8 @@ from emucoll.harness.spec.run import Spec
 
 def test_in_proportion_to_what_each_holds() -> None:
     hosts = [assumed_host(0), assumed_host(1, addresses=3), assumed_host(2, gib=0)]
-    found = share_out(Spec(nranks=40_000), hosts)
-    assert [(each.ranks, each.room.limit) for each in found.hosts] == [
+    distribution = share_out(Spec(nranks=40_000), hosts)
+    assert [(host.ranks, host.room.limit) for host in distribution.hosts] == [
         (10_000, "ports"),
         (30_000, "ports"),
         (0, "memory"),
@@ -26,10 +26,10 @@ def test_in_proportion_to_what_each_holds() -> None:
 @given(st.lists(st.integers(1, 3), min_size=1, max_size=4), st.floats(0, 1))
 def test_every_rank_has_one_place_with_a_port(addresses: list[int], load: float) -> None:
     nranks = max(1, int(load * 14_016 * sum(addresses)))
-    found = share_out(
+    distribution = share_out(
         Spec(nranks=nranks), [assumed_host(n, addresses=count) for n, count in enumerate(addresses)]
     )
-    shares, places = found.placement.shares, found.places
+    shares, places = distribution.placement.shares, distribution.places
     assert all(shares) and [rank for share in shares for rank in share] == list(range(nranks))
     listeners: Counter[tuple[str, str]] = Counter()
     for index, share in enumerate(shares):
@@ -44,7 +44,7 @@ def test_restarts_need_ports_of_their_own() -> None:
 
 def test_workers_are_counted_over_all_hosts() -> None:
     hosts = [assumed_host(number) for number in range(3)]
-    assert [each.workers for each in share_out(Spec(nranks=99, workers=7), hosts).hosts] == [
+    assert [host.workers for host in share_out(Spec(nranks=99, workers=7), hosts).hosts] == [
         3,
         2,
         2,
@@ -58,8 +58,8 @@ def test_the_manuals_million(repository: Path) -> None:
     with pytest.raises(PreflightRefused, match="holds 32,156, by its ports"):
         share_out(million, [assumed_host(number, ALL_PORTS) for number in range(16)])
     assert share_out(million, [assumed_host(number, ALL_PORTS) for number in range(32)])
-    found = share_out(million, [assumed_host(number, ALL_PORTS, 2) for number in range(16)])
-    needs = {limit.name: limit.need for _, limit in found.limits}
-    assert f"start window of {found.placement.window}" in page
+    distribution = share_out(million, [assumed_host(number, ALL_PORTS, 2) for number in range(16)])
+    needs = {limit.name: limit.need for _, limit in distribution.limits}
+    assert f"start window of {distribution.placement.window}" in page
     for name in ("descriptors", "store_descriptors", "backlog_store"):
         assert f"{needs[name]:,}" in page

@@ -29,17 +29,17 @@ def script(folder: Path, text: str) -> str:
     return str(path)
 
 
-async def start(forked: Launcher, *names: str, endpoint: str = NOBODY) -> list[Process]:
+async def start(launcher: Launcher, *names: str, endpoint: str = NOBODY) -> list[Process]:
     """One after another, as the controller does it."""
-    return [await forked.start(name, endpoint, "token") for name in names]
+    return [await launcher.start(name, endpoint, "token") for name in names]
 
 
-async def end(forked: Launcher, processes: Iterable[Process]) -> None:
+async def end(launcher: Launcher, processes: Iterable[Process]) -> None:
     """Whatever came of them."""
     for process in processes:
         process.kill()
         await process.wait_or_kill(60)
-    forked.close()
+    launcher.close()
 
 
 @pytest.mark.parametrize(
@@ -49,36 +49,36 @@ async def end(forked: Launcher, processes: Iterable[Process]) -> None:
         ("/bin/false", "store could not be started: the process that forks it exited with code 1"),
     ],
 )
-def test_where_nothing_can_be_started_it_says_why(
-    monkeypatch: pytest.MonkeyPatch, python: str, says: str
+def test_a_failed_start_gives_the_reason(
+    monkeypatch: pytest.MonkeyPatch, python: str, message: str
 ) -> None:
     monkeypatch.setattr(sys, "executable", python)
-    with pytest.raises(HarnessError, match=says):
+    with pytest.raises(HarnessError, match=message):
         asyncio.run(started_and_ended("store", "worker 0"))
 
 
 async def started_and_ended(*names: str) -> None:
-    forked = Launcher()
+    launcher = Launcher()
     try:
-        await end(forked, await start(forked, *names))
+        await end(launcher, await start(launcher, *names))
     finally:
-        forked.close()
+        launcher.close()
 
 
-def test_each_end_is_told() -> None:
+def test_exit_codes_are_reported() -> None:
     assert asyncio.run(codes_of_signals()) == (-signal.SIGKILL, -signal.SIGTERM)
 
 
 async def codes_of_signals() -> tuple[int, int]:
     """Of a store that was killed, and of a worker that was ended."""
-    forked = Launcher()
+    launcher = Launcher()
     with socket.create_server(("127.0.0.1", 0)) as silent:  # refused, they would end by themselves
         endpoint = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
-        store, worker = await start(forked, "store", "worker 0", endpoint=endpoint)
+        store, worker = await start(launcher, "store", "worker 0", endpoint=endpoint)
         store.kill()
         os.kill(worker.pid, signal.SIGTERM)
         assert await store.wait_or_kill(60) and await worker.wait_or_kill(60)
-    forked.close()
+    launcher.close()
     return await store.wait(), await worker.wait()
 
 
@@ -87,83 +87,83 @@ def test_one_more_can_be_started_while_others_run() -> None:
 
 
 async def one_more() -> None:
-    forked = Launcher()
-    store, lost = await start(forked, "store", "worker 0")
+    launcher = Launcher()
+    store, lost = await start(launcher, "store", "worker 0")
     lost.kill()
     assert await lost.wait_or_kill(60)
-    (again,) = await start(forked, "worker 0")
+    (again,) = await start(launcher, "worker 0")
     assert again.pid != lost.pid
     assert psutil.Process(again.pid).parent() == psutil.Process(store.pid).parent()
-    await end(forked, [store, again])
+    await end(launcher, [store, again])
 
 
-def test_without_the_one_that_tells_they_are_lost() -> None:
+def test_processes_are_killed_when_the_fork_server_is_lost() -> None:
     code, alive = asyncio.run(lost())
     assert (code, alive) == (-signal.SIGKILL, [])
 
 
 async def lost() -> tuple[int, list[psutil.Process]]:
     """A worker's exit code, and who is left."""
-    forked = Launcher()
-    (worker,) = await start(forked, "worker 0")
+    launcher = Launcher()
+    (worker,) = await start(launcher, "worker 0")
     process = psutil.Process(worker.pid)
     process.parent().kill()
     assert await worker.wait_or_kill(60)
-    assert forked.lost is not None
-    assert forked.lost.process == FORKING
-    forked.close()
+    assert launcher.lost is not None
+    assert launcher.lost.process == FORKING
+    launcher.close()
     return await worker.wait(), psutil.wait_procs([process], timeout=60)[1]
 
 
-def test_nobody_can_be_started_when_it_has_gone() -> None:
+def test_start_fails_after_the_fork_server_is_lost() -> None:
     with pytest.raises(HarnessError, match="the process that forks it was ended by SIGKILL"):
         asyncio.run(one_more_when_it_has_gone())
 
 
 async def one_more_when_it_has_gone() -> None:
-    forked = Launcher()
-    (first,) = await start(forked, "worker 0")
+    launcher = Launcher()
+    (first,) = await start(launcher, "worker 0")
     try:
         forking = psutil.Process(first.pid).parent()
         assert forking is not None
         forking.kill()
         await first.wait()
         async with asyncio.timeout(60):
-            await forked.start("worker 1", NOBODY, "token")
+            await launcher.start("worker 1", NOBODY, "token")
     finally:
-        await end(forked, [first])
+        await end(launcher, [first])
 
 
-def test_who_is_given_up_while_it_starts_leaves_nobody() -> None:
-    asyncio.run(given_up())
+def test_a_cancelled_start_leaves_no_process() -> None:
+    asyncio.run(cancel_a_start())
 
 
-async def given_up() -> None:
-    forked = Launcher()
-    starting = asyncio.create_task(start(forked, "store"))
-    while forked._forker is None:
+async def cancel_a_start() -> None:
+    launcher = Launcher()
+    starting = asyncio.create_task(start(launcher, "store"))
+    while launcher._fork_server is None:
         await asyncio.sleep(0)
-    forked.cancel_start()
+    launcher.cancel_start()
     with pytest.raises(HarnessError, match=r"store could not be started"):
         await starting
-    assert not psutil.pid_exists(forked._forker.pid)
-    forked.close()
+    assert not psutil.pid_exists(launcher._fork_server.pid)
+    launcher.close()
 
 
-def test_whoever_runs_ends_with_the_connection() -> None:
+def test_closing_the_launcher_kills_its_processes() -> None:
     pids = asyncio.run(abandoned())
     assert not any(map(psutil.pid_exists, pids))
 
 
 async def abandoned() -> list[int]:
     """Those that had been forked."""
-    forked = Launcher()
-    processes = await start(forked, "store", *(f"worker {index}" for index in range(20)))
-    forked.close()
+    launcher = Launcher()
+    processes = await start(launcher, "store", *(f"worker {index}" for index in range(20)))
+    launcher.close()
     for process in processes:
         process.record_exit(-signal.SIGKILL)
         await process.wait_or_kill(60)
-    return [each.pid for each in processes]
+    return [process.pid for process in processes]
 
 
 LATE = """#!{python}
@@ -212,16 +212,16 @@ def test_too_many_processes_leave_none_and_say_why(
 ) -> None:
     monkeypatch.setattr(sys, "executable", script(tmp_path, FEW))
     pids: dict[str, int] = {}
-    monkeypatch.setattr(Process, "__init__", noting(pids))
+    monkeypatch.setattr(Process, "__init__", recording_pids(pids))
     result = api.run(api.spec(np=8, workers=2))
     assert result.error is not None
-    says = "worker 1 could not be started: Resource temporarily unavailable"
-    assert says in result.error.what
+    message = "worker 1 could not be started: Resource temporarily unavailable"
+    assert message in result.error.what
     assert list(pids) == ["store", "worker 0"]
     assert not any(map(psutil.pid_exists, pids.values()))
 
 
-def noting(pids: dict[str, int]) -> Callable[[Process, str, int, IO[bytes]], None]:
+def recording_pids(pids: dict[str, int]) -> Callable[[Process, str, int, IO[bytes]], None]:
     """What makes a Process, and notes its id."""
     make = Process.__init__
 

@@ -4,16 +4,16 @@ import os
 
 import pytest
 
-from emucoll.harness.runtime.processes import event_loop as loops
+from emucoll.harness.runtime.processes import event_loop
 
 
-def niceness(is_server: bool, users: int) -> int:
+def niceness(is_server: bool, base_niceness: int) -> int:
     """Of a process that a command of this niceness has started."""
     pid = os.fork()
     if not pid:
         try:
-            os.nice(users)
-            loops._set_priority(is_server)
+            os.nice(base_niceness)
+            event_loop._set_priority(is_server)
             os._exit(os.getpriority(os.PRIO_PROCESS, 0) + 20)
         finally:
             os._exit(255)
@@ -21,7 +21,7 @@ def niceness(is_server: bool, users: int) -> int:
 
 
 @pytest.mark.parametrize("is_server", [False, True])
-def test_they_are_relative_to_what_the_user_chose(is_server: bool) -> None:
+def test_priorities_are_relative_to_the_users(is_server: bool) -> None:
     assert niceness(is_server, 4) - niceness(is_server, 0) == 4
 
 

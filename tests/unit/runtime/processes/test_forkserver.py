@@ -22,7 +22,7 @@ from emucoll.harness.scaling.calibrate.background_load import BackgroundLoad, _o
 """
 
 
-def told_by(code: str, folder: Path) -> Any:
+def output_of(code: str, folder: Path) -> Any:
     """What it prints, as JSON; in an interpreter that has no threads, as pytest may have."""
     environment = {**os.environ, "OPENBLAS_NUM_THREADS": "1"}
     command = [sys.executable, "-c", BEGINS + code]
@@ -33,7 +33,7 @@ def told_by(code: str, folder: Path) -> Any:
     return json.loads(done.stdout)
 
 
-def test_what_runs_took_is_not_taken_for_others(tmp_path: Path) -> None:
+def test_cpu_of_runs_is_not_counted_as_background_load(tmp_path: Path) -> None:
     """Though the process that has forked them all goes on."""
     code = """
 assert shared_forker() is not None
@@ -41,7 +41,7 @@ before = _own_cpu_s()
 work = api.run(api.spec(np=256, allgather="ring")).work
 print(json.dumps([_own_cpu_s() - before, work.ranks.cpu_s + work.store.cpu_s]))
 """
-    ours_s, of_run_s = told_by(code, tmp_path)
+    ours_s, of_run_s = output_of(code, tmp_path)
     assert ours_s >= 0.9 * of_run_s > 0
 
 
@@ -57,7 +57,7 @@ class Notes(TcpStoreRing):
 """
 
 
-def test_each_run_has_what_its_controller_has_then(tmp_path: Path) -> None:
+def test_each_run_inherits_the_controllers_current_state(tmp_path: Path) -> None:
     """Folder, environment and cores: not those of when it was forked."""
     cores = sorted(os.sched_getaffinity(0))
     if len(cores) == 1:
@@ -73,4 +73,4 @@ for name, core in (("a", {cores[0]}), ("b", {cores[1]})):
     assert api.run(api.spec(np=1, formation=f"notes_{{name}}:Notes")).ok
 print(json.dumps([open({str(tmp_path)!r} + f"/{{name}}/noted").read() for name in "ab"]))
 """
-    assert told_by(code, tmp_path) == [f"a [{cores[0]}]", f"b [{cores[1]}]"]
+    assert output_of(code, tmp_path) == [f"a [{cores[0]}]", f"b [{cores[1]}]"]

@@ -36,7 +36,7 @@ def has_ended(helper: Helper) -> bool:
     return helper._process.returncode is not None
 
 
-def test_it_is_spoken_with_in_lines(modules: Path) -> None:
+def test_values_are_exchanged_as_lines(modules: Path) -> None:
     with Helper("helper_that_echo", 7, 8) as helper:
         assert helper.receive(60.0) == [7, 8, "ready"]
         for value in ({"a": [1, None]}, "ä\n"):
@@ -48,7 +48,7 @@ def test_it_is_spoken_with_in_lines(modules: Path) -> None:
     assert has_ended(helper)
 
 
-def test_it_is_known_whether_it_speaks(modules: Path) -> None:
+def test_has_output_within(modules: Path) -> None:
     with Helper("helper_that_echo") as helper:
         assert helper.has_output_within(60.0)
         assert helper.receive(0.0) == ["ready"]
@@ -57,14 +57,14 @@ def test_it_is_known_whether_it_speaks(modules: Path) -> None:
         assert helper.has_output_within(60.0), "its end is to be heard, too"
 
 
-def test_its_log_can_be_read_on(modules: Path) -> None:
+def test_the_log_can_be_read_from_an_offset(modules: Path) -> None:
     with Helper("helper_that_fails") as helper:
         assert helper.has_output_within(60.0)
         assert helper.log(0) == b"first\n\nlast words\n"
         assert helper.log(7) == b"last words\n"
 
 
-def test_one_that_fails_is_quoted(modules: Path) -> None:
+def test_an_early_exit_quotes_stderr(modules: Path) -> None:
     with (
         pytest.raises(HarnessError, match="helper_that_fails ended early: last words"),
         Helper("helper_that_fails") as helper,
@@ -73,14 +73,14 @@ def test_one_that_fails_is_quoted(modules: Path) -> None:
     assert has_ended(helper)
 
 
-def test_one_that_is_killed_is_told(modules: Path) -> None:
+def test_a_kill_is_reported(modules: Path) -> None:
     with Helper("helper_that_silent") as helper:
         helper.kill()
         with pytest.raises(HarnessError, match="ended early: killed by SIGKILL"):
             helper.receive(60.0)
 
 
-def test_one_that_is_silent_is_not_waited_for_long(modules: Path) -> None:
+def test_receive_times_out(modules: Path) -> None:
     with (
         pytest.raises(HarnessError, match=r"helper_that_silent said nothing for 0.2 s"),
         Helper("helper_that_silent") as helper,
@@ -89,13 +89,13 @@ def test_one_that_is_silent_is_not_waited_for_long(modules: Path) -> None:
     assert has_ended(helper)
 
 
-def test_whatever_happens_it_is_ended(modules: Path) -> None:
+def test_an_exception_ends_the_helper(modules: Path) -> None:
     with pytest.raises(KeyboardInterrupt), Helper("helper_that_silent") as helper:
         raise KeyboardInterrupt
     assert has_ended(helper)
 
 
-def test_one_that_cannot_be_started(modules: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_start_gives_the_reason(modules: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(modules / "none"))
     with pytest.raises(HarnessError, match=r"could not be started: No such file"):
         Helper("helper_that_echo")

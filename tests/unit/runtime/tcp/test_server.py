@@ -20,7 +20,6 @@ SETUP = ServerSetup(
     check_in_bytes=176,
     windowed=False,
     source=ROOT,
-    magic=7,
     library=None,
     handshake_s=60.0,
     deadline_s=60.0,
@@ -31,7 +30,7 @@ SETUP = ServerSetup(
 )
 
 
-async def test_a_root_tells_whom_it_reads_and_who_waits_behind() -> None:
+async def test_a_root_reports_the_client_that_blocks_it() -> None:
     server = Server(Link.__new__(Link), SETUP)  # nothing is said over the link here
     root = UniqueId.unpack(server.start().address).root
     networks = [TcpNetwork(address) for address in (ELSEWHERE, WORKER)]
@@ -41,14 +40,14 @@ async def test_a_root_tells_whom_it_reads_and_who_waits_behind() -> None:
         assert (idle.peer, idle.silent_s, idle.waiting, idle.checked_in) == (None, 0.0, 0, 0)
         for network in networks:
             await network.connect(root, 10.0)
-        while (told := server.stall_report()) is not None and (
-            told.peer is None or not told.waiting
+        while (stall := server.stall_report()) is not None and (
+            stall.peer is None or not stall.waiting
         ):
             await asyncio.sleep(0.001)
-        assert told is not None
-        assert (told.peer or "").startswith(f"{ELSEWHERE}:")
-        assert (told.waiting, told.checked_in) == (1, 0)
-        assert told.silent_s > 0
+        assert stall is not None
+        assert (stall.peer or "").startswith(f"{ELSEWHERE}:")
+        assert (stall.waiting, stall.checked_in) == (1, 0)
+        assert stall.silent_s > 0
     finally:
         for network in networks:
             network.close()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.runtime.tcp.unexpected_clients import Peers
+from emucoll.harness.runtime.tcp.unexpected_clients import ServerClients
 from emucoll.net.tcp import TcpNetwork
 from tests.worlds import pytest_pyfunc_call  # noqa: F401
 
@@ -14,23 +14,25 @@ WORKER, ELSEWHERE = "127.77.1.2", "127.77.1.3"
     [({WORKER: "worker 3"}, False, 1), ({WORKER: "worker 3"}, True, 0), ({}, False, 0)],
     ids=["known", "external ranks may be anywhere", "all share one address"],
 )
-async def test_who_is_a_stranger(workers: dict[str, str], external: bool, strangers: int) -> None:
-    peers = Peers(workers, external)
+async def test_unexpected_clients_are_recognized_by_address(
+    workers: dict[str, str], external: bool, strangers: int
+) -> None:
+    clients = ServerClients(workers, external)
     networks = [TcpNetwork(address) for address in ("127.77.1.1", WORKER, ELSEWHERE)]
     try:
         listener = networks[0].listen()
-        peers.watch(listener)
+        clients.watch(listener)
         for network, is_stranger in zip(networks[1:], (False, bool(strangers)), strict=True):
             await network.connect(listener.address, 10.0)
             channel = await listener.accept()
-            assert peers.is_stranger(channel) is is_stranger
-            name = peers.name_of(channel) or ""
+            assert clients.is_stranger(channel) is is_stranger
+            name = clients.describe(channel) or ""
             expected = f"worker 3 at {WORKER}:" if workers and network.source == WORKER else "127."
             assert name.startswith(expected)
             channel.close()
-            assert peers.name_of(channel) is None
+            assert clients.describe(channel) is None
     finally:
         for network in networks:
             network.close()
-    assert peers.strangers.in_all == strangers
-    assert all(text.startswith(f"{ELSEWHERE}:") for text in peers.strangers)
+    assert clients.strangers.in_all == strangers
+    assert all(text.startswith(f"{ELSEWHERE}:") for text in clients.strangers)
