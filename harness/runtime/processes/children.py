@@ -110,9 +110,7 @@ class Launcher:
         self._connection: socket.socket | None = None
         self._partial_line = b""
         self.lost: ProcessLoss | None = None
-        """How the fork server has ended; None while it runs. When it ends, the
-        others are killed.
-        """
+        """How the fork server has ended; None while it runs. Its end kills all processes."""
         self._pending: _PendingStart | None = None
         self._processes: dict[int, Process] = {}
 
