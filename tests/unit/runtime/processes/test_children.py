@@ -43,7 +43,7 @@ async def end(launcher: Launcher, processes: Iterable[Process]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("python", "says"),
+    ("python", "message"),
     [
         ("/no/python", "the processes of the run could not be started: No such file"),
         ("/bin/false", "store could not be started: the process that forks it exited with code 1"),
