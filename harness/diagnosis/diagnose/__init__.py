@@ -1,1 +1,1 @@
-"""`emucoll diagnose`: which rank holds a real job up, from the files that it left behind."""
+"""`emucoll diagnose`: finds the ranks that block a real job, from its logs and dumps."""

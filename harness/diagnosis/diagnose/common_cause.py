@@ -1,5 +1,5 @@
-"""Finds what ranks have in common: hosts, a rack, a process group, or a place in all groups of a
-kind. This module is pure.
+"""Finds what a set of ranks has in common: hosts, a rack, a process group, or the same position in
+all groups of one kind.
 """
 
 import re
@@ -9,53 +9,56 @@ from collections.abc import Iterable, Mapping
 from emucoll.harness.diagnosis.diagnose.flight_recorder import Group
 from emucoll.harness.diagnosis.init_analysis.naming import format_hosts
 
-_NUMBERED_HOST = re.compile(r"(.*\d)\D+\d+")
-"""A name with two numbers, as `rack07-node3`. All up to the first is taken for the rack's."""
+_NUMBERED_HOST = re.compile(r"(?P<rack>.*\d)\D+\d+")
+"""Matches a host name with two numbers, such as `rack07-node3`."""
 
 
-def by_hosts(ranks: frozenset[int], host_of: Mapping[int, str], nranks: int) -> str | None:
-    """Return the hosts or the rack whose ranks are exactly these, or their place on every host."""
-    sizes = Counter(host_of.values())
-    per_host, first = max(sizes.values(), default=1), min(ranks)
-    hosts = sorted({host_of[rank] for rank in ranks if rank in host_of})
-    if ranks <= host_of.keys() and sum(sizes[host] for host in hosts) == len(ranks):
-        rack = _rack_of(hosts[0])
-        if (
-            rack
-            and len(hosts) > 1
-            and hosts == sorted(each for each in sizes if _rack_of(each) == rack)
-        ):
+def describe_common_hosts(
+    ranks: frozenset[int], host_by_rank: Mapping[int, str], nranks: int
+) -> str | None:
+    """Return a description if `ranks` are exactly those of some hosts or of a rack, or the same
+    local rank on every host; else None. `host_by_rank` may be incomplete.
+    """
+    host_sizes = Counter(host_by_rank.values())
+    hosts = sorted({host_by_rank[rank] for rank in ranks if rank in host_by_rank})
+    if ranks <= host_by_rank.keys() and sum(host_sizes[host] for host in hosts) == len(ranks):
+        rack = _rack_name(hosts[0])
+        rack_hosts = sorted(host for host in host_sizes if _rack_name(host) == rack)
+        if rack and len(hosts) > 1 and hosts == rack_hosts:
             return f"rack {rack}: {format_hosts(hosts)}"
         return format_hosts(hosts)
+    per_host = max(host_sizes.values(), default=1)
     if per_host == 1:
         return None
-    # Ranks that no file places are taken to fill their hosts as the others do.
+    # Ranks whose host is unknown are assumed to fill hosts in order, as the others do.
     numbers = sorted({rank // per_host for rank in ranks})
     if len(numbers) * per_host == len(ranks):
         if len(numbers) == 1:
             return f"host {hosts[0]}" if len(hosts) == 1 else f"host number {numbers[0]}"
-        if numbers[-1] - numbers[0] < len(numbers):
+        if numbers[-1] - numbers[0] + 1 == len(numbers):
             return f"hosts number {numbers[0]} to {numbers[-1]}, in a row as in a rack or a stage"
         return f"{len(numbers)} whole hosts"
-    local = first % per_host
-    is_on_every_host = ranks == frozenset(range(local, nranks, per_host))
-    return f"local rank {local} of every host" if is_on_every_host else None
+    local_rank = min(ranks) % per_host
+    is_on_every_host = ranks == frozenset(range(local_rank, nranks, per_host))
+    return f"local rank {local_rank} of every host" if is_on_every_host else None
 
 
-def _rack_of(host: str) -> str | None:
+def _rack_name(host: str) -> str | None:
     match = _NUMBERED_HOST.fullmatch(host.partition(".")[0])
-    return None if match is None else match[1]
+    return None if match is None else match["rack"]
 
 
-def by_groups(ranks: frozenset[int], groups: Iterable[Group]) -> str | None:
-    """Return the process group of exactly these ranks, or their place in all groups of a kind."""
-    kinds: defaultdict[str, list[list[int]]] = defaultdict(list)
+def describe_common_group(ranks: frozenset[int], groups: Iterable[Group]) -> str | None:
+    """Return a description if `ranks` are exactly one process group, or have the same position in
+    all groups with one description (such as rank 0 of every `tp` group); else None.
+    """
+    by_description: defaultdict[str, list[list[int]]] = defaultdict(list)
     for group in groups:
         if group.name and len(group.members) == len(ranks) and ranks.issuperset(group.members):
             return str(group)
-        kinds[group.description].append(group.members)
-    for description, lists in kinds.items():
-        for place, column in enumerate(zip(*lists, strict=False)):
-            if ranks == frozenset(column):
-                return f"rank {place} of every group {description}"
+        by_description[group.description].append(group.members)
+    for description, member_lists in by_description.items():
+        for position, ranks_at_position in enumerate(zip(*member_lists, strict=False)):
+            if ranks == frozenset(ranks_at_position):
+                return f"rank {position} of every group {description}"
     return None

@@ -1,48 +1,55 @@
-"""What one source says about who holds a job up, before the sources are weighed."""
+"""The suspicions that single sources (logs, dumps, RAS, timeouts) raise against ranks. `verdict`
+weighs them against each other.
+"""
 
 from enum import Enum
 from typing import NamedTuple
 
-_STACKS = "see where it is, with py-spy dump --native --pid PID on its host"
-_BRANCH = "compare the code and data that lead to this call with another rank's"
-_NETWORK = "look at GPUs and links there (Xid in dmesg, the NICs' error counters)"
-COLLECT = (
+_STACK_ADVICE = "see where it is, with py-spy dump --native --pid PID on its host"
+_DIVERGENCE_ADVICE = "compare the code and data that lead to this call with another rank's"
+_HARDWARE_ADVICE = "look at GPUs and links there (Xid in dmesg, the NICs' error counters)"
+COLLECT_ADVICE = (
     "keep every rank's log (NCCL_DEBUG=INFO NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV "
     "NCCL_DEBUG_FILE=nccl.%h.%p), stderr and dump (TORCH_FR_BUFFER_SIZE=2000 "
     "TORCH_NCCL_DUMP_ON_TIMEOUT=1), and the output of ncclras -v while the job hangs"
 )
+_NEXT_TIME = f"next time {COLLECT_ADVICE}"
 
 
 class Kind(Enum):
-    """The ways to hold a job up, causes before symptoms: what the ranks did, and what to do."""
+    """The ways in which ranks can block a job, causes before symptoms. Each value is a description
+    and advice.
+    """
 
     RANK_TWICE = "claimed by several processes", "give each process a rank of its own"
     SIZES_DIFFER = "disagree on the number of ranks", "start all with one WORLD_SIZE"
     FAILED = "failed", "read the last lines of its log"
     DIED = "died, or cannot be reached", "see its launcher's log, and dmesg on its host"
-    OTHER_COLLECTIVE = "came with another collective", _BRANCH
-    OTHER_DTYPE = "came with another dtype", _BRANCH
-    OTHER_SIZE = "came with another size", _BRANCH
-    NEVER_CAME = "never came", f"{_STACKS}; if it has ended, see its launcher's log"
-    NEVER_RETURNED = "entered and never returned", _NETWORK
-    STUCK_CONNECTING = "past the bootstrap, and stuck while connecting", _NETWORK
-    NOBODY_RETURNED = "all entered, and nobody returned", _NETWORK
+    OTHER_COLLECTIVE = "came with another collective", _DIVERGENCE_ADVICE
+    OTHER_DTYPE = "came with another dtype", _DIVERGENCE_ADVICE
+    OTHER_SIZE = "came with another size", _DIVERGENCE_ADVICE
+    NEVER_CAME = "never came", f"{_STACK_ADVICE}; if it has ended, see its launcher's log"
+    NEVER_RETURNED = "entered and never returned", _HARDWARE_ADVICE
+    STUCK_CONNECTING = "past the bootstrap, and stuck while connecting", _HARDWARE_ADVICE
+    NOBODY_RETURNED = "all entered, and nobody returned", _HARDWARE_ADVICE
     NO_TRACE = (
         "left no trace, while all others wait",
-        f"see in the launcher's log whether it ever started, or has died; next time {COLLECT}",
+        f"see in the launcher's log whether it ever started, or has died; {_NEXT_TIME}",
     )
-    OTHER_ORDER = "waiting in one group while awaited in another", _BRANCH
+    OTHER_ORDER = "waiting in one group while awaited in another", _DIVERGENCE_ADVICE
     NO_DUMP = (
         "left no dump, and gloo does not record whether the others' last collective failed",
         "see in the launcher's log whether it ended before the others",
     )
-    BEHIND = "launched fewer collectives", f"ask RAS again; if the counts stand still, {_STACKS}"
-    SILENT = "reported no timeout, while others did", f"{_STACKS}; next time {COLLECT}"
-    TIMED_OUT = "a wait timed out", f"next time {COLLECT}"
+    BEHIND = (
+        "launched fewer collectives",
+        f"ask RAS again; if the counts stand still, {_STACK_ADVICE}",
+    )
+    SILENT = "reported no timeout, while others did", f"{_STACK_ADVICE}; {_NEXT_TIME}"
+    TIMED_OUT = "a wait timed out", _NEXT_TIME
     LATE = "came late", "see what it did before: loading data, compiling, collecting garbage"
 
     def __init__(self, text: str, advice: str) -> None:
-        """Name the two parts of the value."""
         self.text, self.advice = text, advice
 
     @property
@@ -52,7 +59,7 @@ class Kind(Enum):
 
 
 class Finding(NamedTuple):
-    """Ranks of the whole job, and what one source holds against them."""
+    """One source's evidence against some ranks, which are numbered within the whole job."""
 
     kind: Kind
     ranks: frozenset[int]
@@ -61,4 +68,4 @@ class Finding(NamedTuple):
     certain: bool = False
     since: str | None = None
     advice: str | None = None
-    """What to do, if the source knows better than the kind."""
+    """Advice that replaces the general one of `kind`."""

@@ -1,4 +1,4 @@
-"""Reads the dumps of PyTorch's flight recorder, pickled or as JSON, and keeps of each what can
+"""Reads the dumps of PyTorch's flight recorder, pickled or as JSON, and keeps the entries that can
 explain a hang. Source: FlightRecorderDetail.hpp of PyTorch 2.13.
 """
 
@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from dataclasses import dataclass
 from math import prod
+from operator import attrgetter
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -21,17 +22,19 @@ from emucoll.harness.spec.releases import release_of
 from emucoll.harness.spec.text_files import to_utf8
 from emucoll.harness.spec.user_text import quoted
 
-KNOWN_VERSIONS = (2, 1), (2, 10)
+OLDEST_VERSION, NEWEST_VERSION = (2, 1), (2, 10)
 """The first and the last version of the format whose meaning is known."""
 MAX_RANKS = 1 << 22
 DEFAULT_GROUP = "default_pg"
 """The description of the group of all ranks."""
 KEPT_CALLS = 16
 """How many of a rank's last finished calls in each group are kept."""
-_RANK_IN_NAME = re.compile(r"rank[-_]?(\d{1,7})(?!\d)[^/]*$|(?<!\d)(\d{1,7})(?:\.[a-z]\w*)*$", re.I)
-_RANK_IN_FOLDER = re.compile(r"rank[-_]?(\d{1,7})/[^/]*$", re.I)
-_PEER = re.compile(r"(?:send|recv) \d+(?:->|<-)(\d{1,7})")
-_Whole = Annotated[int, msgspec.Meta(ge=-1, le=2**63 - 1)]
+_RANK_IN_NAME = re.compile(
+    r"rank[-_]?(?P<rank>\d{1,7})(?!\d)[^/]*$|(?<!\d)(?P<suffix>\d{1,7})(?:\.[a-z]\w*)*$", re.I
+)
+_RANK_IN_FOLDER = re.compile(r"rank[-_]?(?P<rank>\d{1,7})/[^/]*$", re.I)
+_PEER = re.compile(r"(?:send|recv) \d+(?:->|<-)(?P<peer>\d{1,7})")
+_Int64 = Annotated[int, msgspec.Meta(ge=-1, le=2**63 - 1)]
 
 
 class _Frame(msgspec.Struct):
@@ -41,27 +44,27 @@ class _Frame(msgspec.Struct):
 
 class _Entry(msgspec.Struct):
     process_group: tuple[str, str]
-    collective_seq_id: _Whole
+    collective_seq_id: _Int64
     profiling_name: str
     state: str
-    time_created_ns: _Whole
-    time_discovered_completed_ns: _Whole | None = None
+    time_created_ns: _Int64
+    time_discovered_completed_ns: _Int64 | None = None
     p2p_seq_id: int = 0
     is_p2p: bool = False
     retired: bool = False
-    input_sizes: list[Annotated[list[_Whole], msgspec.Meta(max_length=64)]] = []
+    input_sizes: list[Annotated[list[_Int64], msgspec.Meta(max_length=64)]] = []
     input_dtypes: list[str] = []
     frames: list[_Frame] = []
 
 
-class _Config(msgspec.Struct):
+class _GroupConfig(msgspec.Struct):
     desc: str = ""
     ranks: str | list[int] = "[]"
 
 
-class _File(msgspec.Struct):
+class _DumpFile(msgspec.Struct):
     version: str
-    pg_config: dict[str, _Config] | None
+    pg_config: dict[str, _GroupConfig] | None
     entries: list[_Entry] = []
 
 
@@ -75,8 +78,8 @@ class Group:
     """Empty if the dumps do not list them."""
 
     def __str__(self) -> str:
-        named = self.description not in ("", "undefined")
-        return f"process group {self.name}" + f" ({self.description})" * named
+        suffix = "" if self.description in ("", "undefined") else f" ({self.description})"
+        return f"process group {self.name}{suffix}"
 
 
 class Call(NamedTuple):
@@ -84,7 +87,7 @@ class Call(NamedTuple):
 
     group: Group
     number: int
-    """A collective's place among those of its group."""
+    """The collective's sequence number within its group."""
     operation: str
     dtypes: str
     elements: int
@@ -93,11 +96,11 @@ class Call(NamedTuple):
     """0 if it is not known."""
     is_open: bool
     is_complete: bool
-    """Whether it is known to have succeeded. gloo only says that a call has ended."""
+    """Whether it is known to have succeeded. gloo only records that a call has ended."""
     has_started: bool
-    """Whether its GPU is known to have begun it. Only TORCH_NCCL_ENABLE_TIMING tells that."""
+    """Whether its GPU is known to have begun it, which needs TORCH_NCCL_ENABLE_TIMING."""
     is_p2p: bool
-    place: str
+    call_site: str
     """The caller's file and line; empty if the dump has no stacks."""
 
     @property
@@ -107,9 +110,11 @@ class Call(NamedTuple):
 
     @property
     def peer(self) -> int | None:
-        """The job's rank at the other end of a send or receive, if the dump tells it."""
+        """The global rank at the other end of a send or receive, if the dump has it."""
         match, members = _PEER.match(self.operation), self.group.members
-        return members[int(match[1])] if match and int(match[1]) < len(members) else None
+        if match is None or (group_rank := int(match["peer"])) >= len(members):
+            return None
+        return members[group_rank]
 
 
 class Dump(NamedTuple):
@@ -118,110 +123,122 @@ class Dump(NamedTuple):
     file: str
     calls: list[Call]
     """In the order in which the rank made them."""
-    span_s: tuple[float, float]
+    first_s: float
+    last_s: float
     """When its first and its last entry were made."""
     has_unnamed_group: bool
-    """Whether the rank is in a group of gloo besides that of all. gloo names and lists none."""
-    is_gloo_alone: bool
+    """Whether the rank is in a gloo group other than the world. gloo records neither names nor
+    members of those.
+    """
+    is_gloo_only: bool
 
 
 class Dumps:
     """The dumps of a job."""
 
     def __init__(self) -> None:
-        """Begin without any."""
         self.by_rank: dict[int, Dump] = {}
         self.groups: dict[tuple[str, str], Group] = {}
         self.unknown_versions: set[str] = set()
-        self.clash: str | None = None
+        self.conflict: str | None = None
         """A sentence about two dumps that cannot be of one job."""
         self.misnamed: str | None = None
         """A sentence about a dump whose name ends in a number that cannot be its rank."""
 
     def add(self, name: str, data: bytes) -> int:
-        """Read a dump, and return the number of its entries. Raises UsageError."""
+        """Read the dump in the file `name`, and return the number of its entries. Of two dumps of
+        one rank the later is kept. Raises UsageError.
+        """
         file = _decode(data)
         match = _RANK_IN_NAME.search(name) or _RANK_IN_FOLDER.search(name)
-        if match is None or (rank := int(match[1] or match[2])) >= MAX_RANKS:
+        if match is None or (rank := int(match["rank"] or match["suffix"])) >= MAX_RANKS:
             raise UsageError("a dump does not hold its rank: let its name end in it, as trace_7")
-        if not KNOWN_VERSIONS[0] <= release_of(file.version) <= KNOWN_VERSIONS[1]:
+        if not OLDEST_VERSION <= release_of(file.version) <= NEWEST_VERSION:
             self.unknown_versions.add(file.version)
-        times_s = [entry.time_created_ns / 1e9 for entry in file.entries] or [0.0]
-        has_unnamed_group = (file.pg_config or {}).get("") == _Config()
-        is_gloo = all(entry.profiling_name.startswith("gloo:") for entry in file.entries)
-        dump = Dump(
-            name, self._calls(file), (min(times_s), max(times_s)), has_unnamed_group, is_gloo
-        )
-        for group, config in (file.pg_config or {}).items():
-            size = len(self._group(group, config).members) if config.desc == DEFAULT_GROUP else 0
-            if 0 < size <= rank:
+        configs = file.pg_config or {}
+        groups = {pg_name: self._intern_group(pg_name, configs[pg_name]) for pg_name in configs}
+        for pg_name, config in configs.items():
+            if config.desc == DEFAULT_GROUP and 0 < (size := len(groups[pg_name].members)) <= rank:
                 self.misnamed = f"{name} would be of rank {rank}, in a job of {size:,} ranks"
-        earlier, later = sorted((self.by_rank.get(rank, dump), dump), key=lambda each: each.span_s)
-        if 0 < earlier.span_s[1] < later.span_s[0]:
-            self.clash = (
-                f"{earlier.file} and {later.file} are both of rank {rank}, and share no entry"
-            )
+        times_s = [entry.time_created_ns / 1e9 for entry in file.entries] or [0.0]
+        dump = Dump(
+            file=name,
+            calls=self._relevant_calls(file.entries, groups),
+            first_s=min(times_s),
+            last_s=max(times_s),
+            has_unnamed_group=configs.get("") == _GroupConfig(),
+            is_gloo_only=all(entry.profiling_name.startswith("gloo:") for entry in file.entries),
+        )
+        both = self.by_rank.get(rank, dump), dump
+        earlier, later = sorted(both, key=attrgetter("first_s", "last_s"))
+        if 0 < earlier.last_s < later.first_s:
+            files = f"{earlier.file} and {later.file}"
+            self.conflict = f"{files} are both of rank {rank}, and share no entry"
         self.by_rank[rank] = later
         return len(file.entries)
 
-    def _group(self, name: str, config: _Config) -> Group:
-        """Return the one object for a group. Groups of one split may share a name."""
+    def _intern_group(self, name: str, config: _GroupConfig) -> Group:
+        """Return the shared object for a process group, creating it if it is new. The ranks are
+        part of the key, since the groups of one split may share a name.
+        """
         key = name, str(config.ranks)
         if key not in self.groups:
-            members = list(map(int, re.findall(r"\d{1,9}", key[1])))
+            members = list(map(int, re.findall(r"\d{1,9}", str(config.ranks))))
             if max(members, default=0) >= MAX_RANKS:
                 raise UsageError(f"a group has rank {max(members)}: expected below {MAX_RANKS}")
             self.groups[key] = Group(name, config.desc, members)
         return self.groups[key]
 
-    def _calls(self, file: _File) -> list[Call]:
-        """Return a dump's open calls, and the last others."""
-        groups = {name: self._group(name, each) for name, each in (file.pg_config or {}).items()}
+    def _relevant_calls(self, entries: list[_Entry], groups: dict[str, Group]) -> list[Call]:
+        """Return all open calls among a dump's entries, and the last `KEPT_CALLS` finished ones of
+        each group, oldest first. `groups` has the dump's process groups by name.
+        """
         last_of_batch: dict[tuple[str, int, int], _Entry] = {}
         finished: Counter[tuple[str, bool]] = Counter()
         calls = []
-        for entry in reversed(file.entries):
+        for entry in reversed(entries):
             name, description = entry.process_group
             # Only the entry that ends a coalesced batch ever changes its state.
-            last = last_of_batch.setdefault(
-                (name, entry.collective_seq_id, entry.p2p_seq_id), entry
-            )
+            batch = name, entry.collective_seq_id, entry.p2p_seq_id
+            last = last_of_batch.setdefault(batch, entry)
             backend, _, operation = entry.profiling_name.partition(":")
             is_complete = last.state == "completed"
             is_open = not (is_complete or (backend == "gloo" and last.retired))
-            finished[name, entry.is_p2p] += not is_open
-            if not is_open and finished[name, entry.is_p2p] > KEPT_CALLS:
-                continue
+            if not is_open:
+                finished[name, entry.is_p2p] += 1
+                if finished[name, entry.is_p2p] > KEPT_CALLS:
+                    continue
             if name not in groups:
-                groups[name] = self._group(name, _Config(description))
-            own = (each for each in entry.frames if "/torch/" not in each.filename)
-            calls.append(
-                Call(
-                    groups[name],
-                    entry.collective_seq_id,
-                    sys.intern(operation),
-                    sys.intern("/".join(sorted(set(entry.input_dtypes)))),
-                    sum(map(prod, entry.input_sizes)),
-                    entry.time_created_ns / 1e9,
-                    (last.time_discovered_completed_ns or 0) / 1e9,
-                    is_open,
-                    is_complete,
-                    last.state == "started",
-                    entry.is_p2p,
-                    sys.intern(next((f"{each.filename}:{each.line}" for each in own), "")),
-                )
+                groups[name] = self._intern_group(name, _GroupConfig(description))
+            frames = (frame for frame in entry.frames if "/torch/" not in frame.filename)
+            call_site = next((f"{frame.filename}:{frame.line}" for frame in frames), "")
+            # Strings are interned, since all ranks have the same few.
+            call = Call(
+                group=groups[name],
+                number=entry.collective_seq_id,
+                operation=sys.intern(operation),
+                dtypes=sys.intern("/".join(sorted(set(entry.input_dtypes)))),
+                elements=sum(map(prod, entry.input_sizes)),
+                created_s=entry.time_created_ns / 1e9,
+                completed_s=(last.time_discovered_completed_ns or 0) / 1e9,
+                is_open=is_open,
+                is_complete=is_complete,
+                has_started=last.state == "started",
+                is_p2p=entry.is_p2p,
+                call_site=sys.intern(call_site),
             )
+            calls.append(call)
         return calls[::-1]
 
 
-def _decode(data: bytes) -> _File:
+def _decode(data: bytes) -> _DumpFile:
     """Return a dump's content. Raises UsageError."""
     content: object = None
     try:
         with memory_bounded_by(len(data)):
             is_pickle = data.startswith(PICKLE_BEGINNINGS)
             content = load_plain(data) if is_pickle else msgspec.json.decode(to_utf8(data))
-            return msgspec.convert(content, _File, strict=False)
+            return msgspec.convert(content, _DumpFile, strict=False)
     except msgspec.ValidationError as error:
         version = content.get("version") if isinstance(content, dict) else None
         if not isinstance(version, str):

@@ -1,12 +1,12 @@
-"""Reads the status that NCCL's RAS gives, as text or JSON. Source: NCCL's ras/client_support.cc.
+"""Reads the status that NCCL's RAS reports, as text or JSON. Source: NCCL's ras/client_support.cc.
 
 RAS counts launches, not completions, and knows no rank before its bootstrap has ended. So its OK is
-no sign of health, and of all it says only a dead process is certain.
+no sign of health, and only a dead process is a certain finding.
 """
 
 import re
 from collections.abc import Iterator
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -15,18 +15,30 @@ from emucoll.harness.diagnosis.diagnose.findings import Finding, Kind
 from emucoll.harness.diagnosis.init_analysis.naming import format_ranks
 from emucoll.harness.spec.text_files import to_utf8
 
-Gpu: TypeAlias = tuple[str, int, int]
-"""A node, a process id and a device."""
-_READY_OR_IN_PROGRESS = 0, 7
-_LOST_COMMA = re.compile(rb'([\d"e}])(\s*\n\s*")')
-"""NCCL 2.28.9 leaves one out between the keys of a missing rank."""
-_TOTALS = re.compile(r"(?:\d+ +){2}(?:\d+ +\d+ +)?(\d{1,7})")
-_GROUP_ROW = re.compile(r"(\d+) +\d+ +\d+ +[\d-]+ +(\d{1,7}) +\d+ +[A-Z,]+ +([A-Z,]+)")
-_HEAD = re.compile(r"#(\d+)-\d+ \(([0-9a-f]+)\) ([A-Z]+)")
-_PROCESS = re.compile(r"Process (\d{1,9}) on node (\S+) managing")
-_RANK = re.compile(r"(?:Rank|The missing rank:) (\d{1,7})\b")
-_WHERE = re.compile(r"GPU (\d{1,4})(?: \(NVML \d+\))? managed by process (\d{1,9}) on node (\S+)")
-_LAUNCHED = re.compile(r"launched (?:up to operation (\d{1,18})|any operations)")
+_READY_OR_IN_PROGRESS = {0, 7}
+"""The values of ncclSuccess and ncclInProgress."""
+_LOST_COMMA = re.compile(rb'(?P<value>[\d"e}])(?P<next_key>\s*\n\s*")')
+"""NCCL 2.28.9 leaves out a comma between the keys of a missing rank."""
+_TOTALS = re.compile(r"(?:\d+ +){2}(?:\d+ +\d+ +)?(?P<gpus>\d{1,7})")
+_GROUP_ROW = re.compile(
+    r"(?P<row>\d+) +\d+ +\d+ +[\d-]+ +(?P<size>\d{1,7}) +\d+ +[A-Z,]+ +(?P<errors>[A-Z,]+)"
+)
+_HEADING = re.compile(r"#(?P<row>\d+)-\d+ \((?P<hash>[0-9a-f]+)\) (?P<problem>[A-Z]+)")
+_PROCESS = re.compile(r"Process (?P<pid>\d{1,9}) on node (?P<node>\S+) managing")
+_RANK = re.compile(r"(?:Rank|The missing rank:) (?P<rank>\d{1,7})\b")
+_GPU = re.compile(
+    r"GPU (?P<device>\d{1,4})(?: \(NVML \d+\))? managed by process (?P<pid>\d{1,9}) "
+    r"on node (?P<node>\S+)"
+)
+_LAUNCHED = re.compile(r"launched (?:up to operation (?P<count>\d{1,18})|any operations)")
+
+
+class Gpu(NamedTuple):
+    """Identifies a rank across communicators."""
+
+    node: str
+    pid: int
+    device: int
 
 
 class _Status(msgspec.Struct, frozen=True):
@@ -46,7 +58,7 @@ class _Rank(msgspec.Struct):
 
     @property
     def gpu(self) -> Gpu | None:
-        return (self.host, self.pid, self.cuda_dev) if self.pid >= 0 else None
+        return Gpu(self.host, self.pid, self.cuda_dev) if self.pid >= 0 else None
 
 
 class _Communicator(msgspec.Struct):
@@ -56,12 +68,12 @@ class _Communicator(msgspec.Struct):
     missing_ranks: list[_Rank] = []
 
 
-class _File(msgspec.Struct):
+class _StatusFile(msgspec.Struct):
     communicators: list[_Communicator]
 
 
-class _Remark(NamedTuple):
-    """What RAS says of one rank of a communicator."""
+class _Suspect(NamedTuple):
+    """A rank that RAS reports as dead, failed or behind in one communicator."""
 
     kind: Kind
     communicator: str
@@ -71,132 +83,141 @@ class _Remark(NamedTuple):
 
 
 class RasStatus:
-    """All that RAS has said about a job."""
+    """Everything that RAS has reported about a job."""
 
     def __init__(self) -> None:
-        """Begin without a status."""
         self.is_read = False
         self.nranks = 0
-        self.rank_of: dict[Gpu, int] = {}
-        self.unexplained: str | None = None
-        """An error in the text's table, if the text ends before it says more."""
-        self._remarks: list[_Remark] = []
+        self.rank_by_gpu: dict[Gpu, int] = {}
+        self.unexplained_errors: str | None = None
+        """An error in the text's table, if the text ends before its details."""
+        self._suspects: list[_Suspect] = []
         self._unlisted: list[Finding] = []
-        self._dead: set[tuple[str, int]] = set()
-        self._waiting: set[Gpu | None] = set()
-        """Those that are ahead of others somewhere."""
-        self._sizes: dict[str, int] = {}
+        self._dead_processes: set[tuple[str, int]] = set()
+        self._ahead: set[Gpu | None] = set()
+        """The GPUs that have launched more collectives than others in some communicator."""
+        self._size_by_row: dict[str, int] = {}
         """The size of the communicators of each row in the text's table."""
         self._section, self._communicator, self._size = "", "", 0
-        self._launched: dict[int, list[_Remark]] = {}
+        self._by_launch_count: dict[int, list[_Suspect]] = {}
         """The ranks of the text's present block, by their number of operations."""
 
     def add_json(self, data: bytes) -> int:
         """Read a status, and return the number of its communicators. Raises UsageError."""
         try:
-            file = msgspec.json.decode(_LOST_COMMA.sub(rb"\1,\2", to_utf8(data)), type=_File)
+            file = msgspec.json.decode(
+                _LOST_COMMA.sub(rb"\g<value>,\g<next_key>", to_utf8(data)), type=_StatusFile
+            )
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise UsageError(f"a torn or unknown status of RAS: {error}") from None
         self.is_read = True
-        gpus = {rank.gpu for each in file.communicators for rank in each.ranks} - {None}
-        self.nranks = max(self.nranks, len(gpus), *(each.size for each in file.communicators))
-        for each in file.communicators:
-            self._add_communicator(each)
+        gpus = {rank.gpu for comm in file.communicators for rank in comm.ranks} - {None}
+        self.nranks = max(self.nranks, len(gpus), *(comm.size for comm in file.communicators))
+        for comm in file.communicators:
+            self._add_communicator(comm)
         return len(file.communicators)
 
-    def _add_communicator(self, communicator: _Communicator) -> None:
-        def remark(kind: Kind, rank: _Rank) -> None:
-            self._remarks.append(
-                _Remark(kind, communicator.hash, communicator.size, rank.rank, rank.gpu)
-            )
-
-        if communicator.size == self.nranks:
-            ranks = (*communicator.ranks, *communicator.missing_ranks)
-            self.rank_of |= {each.gpu: each.rank for each in ranks if each.gpu}
-        for rank in communicator.missing_ranks:
-            remark(Kind.DIED if rank.status.unresponsive else Kind.BEHIND, rank)
+    def _add_communicator(self, comm: _Communicator) -> None:
+        """Note the ranks of a communicator in the JSON status that are missing, failed or
+        behind.
+        """
+        if comm.size == self.nranks:
+            ranks = (*comm.ranks, *comm.missing_ranks)
+            self.rank_by_gpu |= {rank.gpu: rank.rank for rank in ranks if rank.gpu}
+        suspects = []
+        for rank in comm.missing_ranks:
+            suspects.append((Kind.DIED if rank.status.unresponsive else Kind.BEHIND, rank))
             if rank.status.considered_dead:
-                self._dead.add((rank.host, rank.pid))
-        counts = [sum(rank.collective_counts.values()) for rank in communicator.ranks]
-        least, most = min(counts, default=0), max(counts, default=0)
-        for rank, count in zip(communicator.ranks, counts, strict=True):
-            if {rank.status.init_state, rank.status.async_error} - {*_READY_OR_IN_PROGRESS}:
-                remark(Kind.FAILED, rank)
-            elif count > least:
-                self._waiting.add(rank.gpu)
+                self._dead_processes.add((rank.host, rank.pid))
+        counts = [sum(rank.collective_counts.values()) for rank in comm.ranks]
+        fewest, most = min(counts, default=0), max(counts, default=0)
+        for rank, count in zip(comm.ranks, counts, strict=True):
+            if not {rank.status.init_state, rank.status.async_error} <= _READY_OR_IN_PROGRESS:
+                suspects.append((Kind.FAILED, rank))
+            elif count > fewest:
+                self._ahead.add(rank.gpu)
             elif count < most:
-                remark(Kind.BEHIND, rank)
+                suspects.append((Kind.BEHIND, rank))
+        for kind, rank in suspects:
+            self._suspects.append(_Suspect(kind, comm.hash, comm.size, rank.rank, rank.gpu))
 
     def feed(self, line: str) -> None:
-        """Read the next line of a text, from `Job summary` on."""
+        """Read the next line of the output of `ncclras -v`, from `Job summary` on."""
         line = line.strip()
         if line in ("Job summary", "DEAD", "INCOMPLETE"):
             self._section = line
         elif line.startswith("Communicators..."):
             self._section, self.is_read = "", True
-        elif self._section == "Job summary" and (match := _TOTALS.fullmatch(line)):
-            self.nranks = max(self.nranks, int(match[1]))
-        elif match := _GROUP_ROW.fullmatch(line):
-            self._sizes[match[1]] = int(match[2])
-            self.unexplained = self.unexplained if match[3] == "OK" else match[3]
-        elif match := _HEAD.fullmatch(line):
-            self._end_block()
-            self.unexplained = None
-            self._communicator, self._section = hex(int(match[2], 16)), match[3]
-            self._size = self._sizes.get(match[1], 0)
-        elif self._section == "DEAD" and (match := _PROCESS.match(line)):
-            self._dead.add((match[2], int(match[1])))
+        elif self._section == "Job summary" and (totals := _TOTALS.fullmatch(line)):
+            self.nranks = max(self.nranks, int(totals["gpus"]))
+        elif row := _GROUP_ROW.fullmatch(line):
+            self._size_by_row[row["row"]] = int(row["size"])
+            if row["errors"] != "OK":
+                self.unexplained_errors = row["errors"]
+        elif heading := _HEADING.fullmatch(line):  # the details of one communicator follow
+            self._compare_launch_counts()
+            self.unexplained_errors = None
+            self._communicator, self._section = hex(int(heading["hash"], 16)), heading["problem"]
+            self._size = self._size_by_row.get(heading["row"], 0)
+        elif self._section == "DEAD" and (process := _PROCESS.match(line)):
+            self._dead_processes.add((process["node"], int(process["pid"])))
         elif line.startswith("Communicator ranks have"):
-            self._end_block()
+            self._compare_launch_counts()
         else:
-            self._read_rank(line)
+            self._read_rank_line(line)
 
-    def _read_rank(self, line: str) -> None:
-        if match := _LAUNCHED.search(line):
-            self._launched.setdefault(int(match[1] or 0), [])
+    def _read_rank_line(self, line: str) -> None:
+        """Read a line in the details of a communicator, such as `Rank 5 has launched up to
+        operation 7 -- GPU 5 managed by process 12 on node 10.0.0.1`.
+        """
+        if launched := _LAUNCHED.search(line):
+            self._by_launch_count.setdefault(int(launched["count"] or 0), [])
         if (rank := _RANK.match(line)) is None:
             return
-        where = _WHERE.search(line)
-        if where is None and line.startswith("Rank") and not line.endswith("]"):
-            return  # it is torn, perhaps within the number
-        gpu = (where[3], int(where[2]), int(where[1])) if where else None
+        match = _GPU.search(line)
+        if match is None and line.startswith("Rank") and not line.endswith("]"):
+            return  # the line is torn, perhaps within the rank's number
+        gpu = Gpu(match["node"], int(match["pid"]), int(match["device"])) if match else None
         kind = {"INCOMPLETE": Kind.DIED, "ERROR": Kind.FAILED}.get(self._section, Kind.BEHIND)
-        remark = _Remark(kind, self._communicator, self._size, int(rank[1]), gpu)
+        suspect = _Suspect(kind, self._communicator, self._size, int(rank["rank"]), gpu)
         if gpu and self._size == self.nranks:
-            self.rank_of[gpu] = remark.rank
+            self.rank_by_gpu[gpu] = suspect.rank
         if kind is not Kind.BEHIND or " has status " in line:
-            self._remarks.append(remark)
-        elif self._launched:
-            next(reversed(self._launched.values())).append(remark)
+            self._suspects.append(suspect)
+        elif self._by_launch_count:  # the rank is listed under the last count that was read
+            next(reversed(self._by_launch_count.values())).append(suspect)
 
-    def _end_block(self) -> None:
-        if len(self._launched) > 1:
-            behind = self._launched.pop(min(self._launched))
-            self._remarks += behind
-            if not behind:  # RAS lists only minorities
-                listed = [each.rank for side in self._launched.values() for each in side]
-                who = f"all but {format_ranks(listed)}" if listed else "many ranks"
-                where = f"communicator {self._communicator}"
-                evidence = f"RAS: in {where}, {who} {Kind.BEHIND.text}"
-                self._unlisted.append(Finding(Kind.BEHIND, frozenset(), where, evidence))
-            self._waiting.update(each.gpu for ahead in self._launched.values() for each in ahead)
-        self._launched = {}
+    def _compare_launch_counts(self) -> None:
+        """End a block of the text that lists ranks by their number of launched operations. The
+        ranks with the lowest number become suspects.
+        """
+        by_count, self._by_launch_count = self._by_launch_count, {}
+        if len(by_count) < 2:
+            return
+        behind = by_count.pop(min(by_count))
+        ahead = [suspect for suspects in by_count.values() for suspect in suspects]
+        self._suspects += behind
+        self._ahead.update(suspect.gpu for suspect in ahead)
+        if not behind:  # RAS lists only minorities
+            ranks = [suspect.rank for suspect in ahead]
+            subject = f"all but {format_ranks(ranks)}" if ranks else "many ranks"
+            phase = f"communicator {self._communicator}"
+            evidence = f"RAS: in {phase}, {subject} {Kind.BEHIND.text}"
+            self._unlisted.append(Finding(Kind.BEHIND, frozenset(), phase, evidence))
 
     def findings(self) -> Iterator[Finding]:
-        """Yield what RAS holds against ranks, those of the largest communicator first."""
-        self._end_block()
-        for kind, communicator, size, rank, gpu in sorted(
-            self._remarks, key=lambda each: -each.size
-        ):
-            if kind is Kind.BEHIND and gpu and gpu in self._waiting:
-                continue
-            in_job = rank if size == self.nranks else self.rank_of.get(gpu) if gpu else None
-            where = f" (process {gpu[1]} on {gpu[0]})" if gpu else ""
-            yield Finding(
-                kind,
-                frozenset(() if in_job is None else (in_job,)),
-                f"communicator {communicator}",
-                f"RAS: rank {rank} of communicator {communicator}{where} {kind.text}",
-                kind is Kind.DIED and gpu is not None and gpu[:2] in self._dead,
-            )
+        """Yield a finding for each suspect, those of the largest communicator first."""
+        self._compare_launch_counts()
+        suspects = sorted(self._suspects, key=lambda suspect: -suspect.size)
+        for kind, communicator, size, rank, gpu in suspects:
+            if kind is Kind.BEHIND and gpu and gpu in self._ahead:
+                continue  # it is only waiting for others in another communicator
+            ranks = [rank]
+            if size != self.nranks:  # translate the group's rank to the global one
+                ranks = [self.rank_by_gpu[gpu]] if gpu in self.rank_by_gpu else []
+            phase = f"communicator {communicator}"
+            process = f" (process {gpu.pid} on {gpu.node})" if gpu else ""
+            evidence = f"RAS: rank {rank} of {phase}{process} {kind.text}"
+            is_dead = gpu is not None and (gpu.node, gpu.pid) in self._dead_processes
+            yield Finding(kind, frozenset(ranks), phase, evidence, kind is Kind.DIED and is_dead)
         yield from self._unlisted

@@ -1,4 +1,4 @@
-"""The document emucoll.diagnose/1: a verdict, who is to blame, and what was read."""
+"""The JSON schema emucoll.diagnose/1: a verdict, the culprits, and the files that were read."""
 
 from typing import ClassVar, Literal, TypeAlias
 

@@ -1,20 +1,19 @@
-"""Turns what `emucoll compare` finds in NCCL's logs into findings about ranks of the whole job.
+"""Turns the troubles in NCCL's logs into findings about global ranks.
 
-The largest communicator is taken for that of all ranks. A log that is cut looks like a rank that
-is stuck, so what follows from missing lines is certain only if all logs are there and whole.
+The largest communicator is assumed to be the world. A truncated log looks like a stuck rank, so a
+conclusion from missing lines is certain only if all logs are present and complete.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from emucoll.harness.diagnosis.diagnose.findings import Finding, Kind
-from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex, processes_of
+from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex
 from emucoll.harness.diagnosis.init_analysis.collector import Logs
 from emucoll.harness.diagnosis.init_analysis.communicators import (
     Communicator,
     InitProgress,
     Process,
 )
-from emucoll.harness.diagnosis.init_analysis.schema import Trouble
 from emucoll.harness.diagnosis.init_analysis.unfinished import find_stuck_ranks
 
 _KINDS = {
@@ -34,114 +33,114 @@ _PHASES = {
 class Initializations:
     """The communicators in a job's logs."""
 
-    def __init__(self, logs: Logs, cut: Collection[int], began: Mapping[str, str]) -> None:
-        """`cut` has the sources that end within a line, `began` the first time stamp by commId."""
-        self._logs, self._cut, self._began = logs, cut, began
+    def __init__(
+        self, logs: Logs, truncated: Collection[int], start_times: Mapping[str, str]
+    ) -> None:
+        """`truncated` has the numbers of the logs that end within a line, and `start_times` the
+        first time stamp by commId.
+        """
+        self._logs, self._truncated, self._start_times = logs, truncated, start_times
         self._index = ProcessIndex(logs.processes)
-        sized = (each for each in logs.joined if each.nranks)
-        self._world = max(sized, key=lambda each: each.nranks or 0, default=None)
-        self.nranks = 0 if self._world is None else self._world.nranks or 0
-        self.processes = {} if self._world is None else processes_of(self._world)
-        """By the job's rank."""
-        self._ranks_of: dict[Process, list[int]] = {}
+        self._communicators = [communicator for communicator in logs.matched if communicator.nranks]
+        world = max(self._communicators, key=lambda comm: comm.nranks or 0, default=None)
+        self.nranks = 0 if world is None else world.nranks or 0
+        self.processes = {} if world is None else world.processes_by_rank()
+        """The processes by global rank."""
+        self._ranks_by_process: dict[Process, list[int]] = {}
         for rank, process in self.processes.items():
-            self._ranks_of.setdefault(process, []).append(rank)
-        self.has_other_jobs = any(
-            self.nranks in (each.nranks, len(self.processes))
-            for each in logs.joined
-            if each.nranks
-            and each.comm_id
-            and self._world is not None
-            and each.comm_id != self._world.comm_id
-            and not any(process in self._ranks_of for process in processes_of(each).values())
+            self._ranks_by_process.setdefault(process, []).append(rank)
+        self.has_other_jobs = world is not None and any(
+            self.nranks in (other.nranks, len(self.processes))
+            and self._ranks_by_process.keys().isdisjoint(other.processes_by_rank().values())
+            for other in self._communicators
+            if other.comm_id not in (None, world.comm_id)
         )
-        """Whether some communicator shares no process with the largest."""
-        seen = len(self.processes) + sum(not each.members for each in logs.processes)
+        """Whether some communicator shares no process with the world, and that cannot be due to
+        missing logs: it is as large, or all of the world's ranks are known.
+        """
+        seen = len(self.processes) + sum(not process.members for process in logs.processes)
         is_torn = any(file.torn > file.rejoined for file in logs.files)
-        self.is_whole = not (cut or is_torn) and seen >= self.nranks
+        self.are_complete = not (truncated or is_torn) and seen >= self.nranks
+        """Whether every rank has a log, and no line is lost."""
 
-    def waiting(self) -> frozenset[int]:
-        """Return the job's ranks that are in an initialization which has ended nowhere."""
-        unfinished = (
-            each
-            for each in self._logs.joined
-            if each.nranks and not any(m.done for m in each.members.values())
-        )
-        return frozenset().union(*(self._job_ranks(each, each.members) for each in unfinished))
+    def waiting_ranks(self) -> frozenset[int]:
+        """Return the global ranks that are in an initialization which no rank has completed."""
+        unfinished = (comm for comm in self._communicators if not comm.is_done_anywhere)
+        return frozenset().union(*(self._global_ranks(comm, comm.members) for comm in unfinished))
 
     def groups(self) -> Iterator[tuple[str, frozenset[int]]]:
-        """Yield the name and the job's ranks of each communicator."""
-        for each in self._logs.joined:
-            if each.comm_id and len(each.members) == each.nranks:
-                yield f"communicator {each.comm_id}", self._job_ranks(each, each.members)
+        """Yield the name and the global ranks of each communicator whose ranks are all known."""
+        for comm in self._logs.matched:
+            if comm.comm_id and len(comm.members) == comm.nranks:
+                yield f"communicator {comm.comm_id}", self._global_ranks(comm, comm.members)
 
-    def findings(self, training: Collection[int]) -> Iterator[Finding]:
-        """Yield what the logs hold against ranks. Those in `training` are in a collective."""
+    def findings(self, in_collective: Collection[int]) -> Iterator[Finding]:
+        """Yield a finding for each trouble of a communicator. `in_collective` are the global ranks
+        whose dumps show an open call, so that they cannot be stuck in an initialization.
+        """
         for trouble in self._logs.troubles:
             if trouble.communicator is None:
                 continue
-            communicator = self._logs.joined[trouble.communicator]
+            communicator = self._logs.matched[trouble.communicator]
+            name = communicator.comm_id or trouble.communicator
             ranks = (rank for first, last in trouble.ranks for rank in range(first, last + 1))
-            found = Finding(
-                _KINDS.get(trouble.kind, Kind.NEVER_CAME),
-                self._job_ranks(communicator, ranks),
-                f"initialization of {_name(communicator, trouble)}",
-                f"NCCL's logs: {trouble.what}",
-                trouble.kind != "late" or self.is_whole,
-                self._began.get(communicator.comm_id or ""),
-                trouble.next,
+            finding = Finding(
+                kind=_KINDS.get(trouble.kind, Kind.NEVER_CAME),
+                ranks=self._global_ranks(communicator, ranks),
+                phase=f"initialization of communicator {name} ({communicator.nranks} ranks)",
+                evidence=f"NCCL's logs: {trouble.what}",
+                certain=trouble.kind != "late" or self.are_complete,
+                since=self._start_times.get(communicator.comm_id or ""),
+                advice=trouble.next,
             )
             if trouble.kind != "hang":
-                yield found
-            elif (hang := self._hang(communicator, found, training)) is not None:
+                yield finding
+            elif (hang := self._refine_hang(communicator, finding, in_collective)) is not None:
                 yield hang
 
-    def _hang(
-        self, communicator: Communicator, found: Finding, training: Collection[int]
+    def _refine_hang(
+        self, communicator: Communicator, finding: Finding, in_collective: Collection[int]
     ) -> Finding | None:
-        """Complete the finding about a hang; None if logs that are cut explain it."""
+        """Return `finding` with the kind, ranks and certainty that follow from where the
+        initialization is stuck. Return None if it only seems stuck: it has completed elsewhere, and
+        the other ranks have truncated logs or are already `in_collective`.
+        """
         stuck = find_stuck_ranks(communicator, self._index)
         assert stuck is not None
-        members, absent = processes_of(communicator), stuck.absent.processes
-        pending = [r for r in stuck.ranks if r not in members or members[r].source not in self._cut]
-        is_done_anywhere = any(member.done for member in communicator.members.values())
-        ranks = self._job_ranks(communicator, pending)
-        if is_done_anywhere and not any(rank not in training for rank in ranks):
+        processes, absent = communicator.processes_by_rank(), stuck.absent.processes
+        truncated = {rank for rank in processes if processes[rank].source in self._truncated}
+        pending = [rank for rank in stuck.ranks if rank not in truncated]
+        is_done_anywhere = communicator.is_done_anywhere
+        ranks = self._global_ranks(communicator, pending)
+        if is_done_anywhere and all(rank in in_collective for rank in ranks):
             return None
-        found = found._replace(
-            phase=f"{_PHASES[stuck.at]} in the {found.phase}", certain=self.is_whole
-        )
-        if stuck.at is InitProgress.BEGUN and stuck.missing:
+        finding = finding._replace(phase=f"{_PHASES[stuck.step]} in the {finding.phase}")
+        if stuck.step is InitProgress.BEGUN and stuck.missing:
             if absent and all(process.is_stuck for process in absent):
-                return found._replace(
-                    kind=Kind.OTHER_ORDER, ranks=self._of_processes(absent), certain=False
-                )
-            ranks = self._of_processes(each for each in absent if not each.is_stuck)
-            ranks = ranks or self._job_ranks(communicator, stuck.missing)
+                ranks = self._ranks_of_processes(absent)
+                return finding._replace(kind=Kind.OTHER_ORDER, ranks=ranks, certain=False)
+            ranks = self._ranks_of_processes(process for process in absent if not process.is_stuck)
+            ranks = ranks or self._global_ranks(communicator, stuck.missing)
             if absent and not stuck.unseen:
-                return found._replace(ranks=ranks)
-            return found._replace(kind=Kind.NO_TRACE, ranks=ranks, certain=False)
-        if stuck.at is InitProgress.MAPPED:
+                return finding._replace(ranks=ranks, certain=self.are_complete)
+            return finding._replace(kind=Kind.NO_TRACE, ranks=ranks, certain=False)
+        if stuck.step is InitProgress.MAPPED:
             kind = Kind.STUCK_CONNECTING
         else:
             kind = Kind.NEVER_RETURNED if stuck.ahead or is_done_anywhere else Kind.NOBODY_RETURNED
         # While others have gone on, the rank's last lines may only have stayed in a buffer.
-        certain = self.is_whole and not is_done_anywhere
-        ranks = self._job_ranks(communicator, pending or stuck.ranks)
-        return found._replace(kind=kind, ranks=ranks, certain=certain)
+        certain = self.are_complete and not is_done_anywhere
+        ranks = self._global_ranks(communicator, pending or stuck.ranks)
+        return finding._replace(kind=kind, ranks=ranks, certain=certain)
 
-    def _job_ranks(self, communicator: Communicator, ranks: Iterable[int]) -> frozenset[int]:
-        """Return those of a communicator's ranks whose number in the job is known, by that."""
+    def _global_ranks(self, communicator: Communicator, ranks: Iterable[int]) -> frozenset[int]:
+        """Translate ranks of `communicator` to global ranks, leaving out those that are unknown."""
         if communicator.nranks == self.nranks and not communicator.is_child:
             return frozenset(ranks)
-        processes = processes_of(communicator)
-        return self._of_processes(processes[rank] for rank in ranks if rank in processes)
+        processes = communicator.processes_by_rank()
+        return self._ranks_of_processes(processes[rank] for rank in ranks if rank in processes)
 
-    def _of_processes(self, processes: Iterable[Process]) -> frozenset[int]:
-        return frozenset(rank for each in processes for rank in self._ranks_of.get(each, ()))
-
-
-def _name(communicator: Communicator, trouble: Trouble) -> str:
-    return (
-        f"communicator {communicator.comm_id or trouble.communicator} ({communicator.nranks} ranks)"
-    )
+    def _ranks_of_processes(self, processes: Iterable[Process]) -> frozenset[int]:
+        return frozenset().union(
+            *(self._ranks_by_process.get(process, ()) for process in processes)
+        )

@@ -14,6 +14,7 @@ from emucoll.harness.spec.user_text import quoted
 PICKLE_BEGINNINGS = tuple(pickle.PROTO + bytes((protocol,)) for protocol in range(2, 6))
 PICKLE_BEGINNINGS += (b"(dp0\n", b"}q\0")  # of a dict in the protocols 0 and 1
 _MAX_GROWTH, _SPARE_BYTES = 64, 256 << 20
+"""Decoding may take this many bytes of memory for each byte of the file, plus a fixed amount."""
 
 
 class _PlainUnpickler(pickle.Unpickler):
@@ -26,8 +27,9 @@ class _PlainUnpickler(pickle.Unpickler):
 
 @contextmanager
 def memory_bounded_by(size: int) -> Iterator[None]:
-    """Let the block fail with MemoryError if it takes far more than a file of `size` bytes can
-    need. One wrong index in a pickle asks for gigabytes.
+    """Lower the process's limit of address space within the block, so that it fails with
+    MemoryError if it takes far more than decoding `size` bytes can need. One wrong index in a
+    pickle can ask for gigabytes.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_AS)
     pages = int(Path("/proc/self/statm").read_bytes().split()[0])
@@ -48,5 +50,5 @@ def load_plain(data: bytes) -> object:
         return _PlainUnpickler(io.BytesIO(data)).load()
     except UsageError:
         raise
-    except Exception as error:  # pickle's documentation promises no list of them
+    except Exception as error:  # a broken pickle can raise nearly any exception
         raise UsageError(f"a torn or broken pickle: {str(error) or type(error).__name__}") from None

@@ -1,12 +1,17 @@
-"""Weighs what logs, dumps, RAS and timeouts say, and gives one verdict."""
+"""Weighs the findings of logs, dumps, RAS and timeouts, and chooses the verdict and the
+culprits.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 
-from emucoll.harness.diagnosis.diagnose.common_cause import by_groups, by_hosts
-from emucoll.harness.diagnosis.diagnose.findings import COLLECT, Finding, Kind
+from emucoll.harness.diagnosis.diagnose.common_cause import (
+    describe_common_group,
+    describe_common_hosts,
+)
+from emucoll.harness.diagnosis.diagnose.findings import COLLECT_ADVICE, Finding, Kind
 from emucoll.harness.diagnosis.diagnose.flight_recorder import DEFAULT_GROUP, MAX_RANKS
-from emucoll.harness.diagnosis.diagnose.loader import Sources
+from emucoll.harness.diagnosis.diagnose.loader import JobFiles
 from emucoll.harness.diagnosis.diagnose.schema import Culprit, DiagnoseResult
 from emucoll.harness.diagnosis.diagnose.stuck_collectives import Collectives
 from emucoll.harness.diagnosis.diagnose.stuck_initializations import Initializations
@@ -16,7 +21,7 @@ from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 
 MAX_EVIDENCE = 3
 """The most sentences for one culprit, and the most files that a warning names."""
-_ORDER = {kind: number for number, kind in enumerate(Kind)}
+_KIND_ORDER = {kind: number for number, kind in enumerate(Kind)}
 
 
 def diagnose(
@@ -24,43 +29,41 @@ def diagnose(
 ) -> DiagnoseResult:
     """Diagnose the job that left these files. Raises UsageError for one that does not exist."""
     with pause_gc():
-        return _Diagnosis(Sources(names, progress)).result()
+        return _Diagnosis(JobFiles(names, progress)).result()
 
 
 class _Diagnosis:
     """The diagnosis of one job."""
 
-    def __init__(self, sources: Sources) -> None:
-        self._sources, self._dumps, self._logs = sources, sources.dumps, sources.logs.finish()
-        self._inits = Initializations(self._logs, sources.cut, sources.began)
-        listed = (max(group.members, default=-1) for group in self._dumps.groups.values())
-        in_dumps = 1 + max((*listed, *self._dumps.by_rank), default=-1)
-        sizes = in_dumps, self._inits.nranks, sources.ras.nranks, sources.timeouts.nranks
+    def __init__(self, files: JobFiles) -> None:
+        self._files, self._dumps, self._logs = files, files.dumps, files.logs.finish()
+        self._inits = Initializations(self._logs, files.truncated_logs, files.start_times)
+        # Each source may have seen only a part of the job, so the largest size counts.
+        last_members = (max(group.members, default=-1) for group in self._dumps.groups.values())
+        in_dumps = 1 + max((*last_members, *self._dumps.by_rank), default=-1)
+        sizes = in_dumps, self._inits.nranks, files.ras.nranks, files.timeouts.nranks
         self._nranks = min(MAX_RANKS, max(sizes))
-        self._host_of = {rank: gpu[0] for gpu, rank in sources.ras.rank_of.items()}
-        self._host_of |= {rank: each.host for rank, each in self._inits.processes.items()}
-        self._seen = self._inits.processes.keys() | self._dumps.by_rank.keys()
-        self._unseen = frozenset(range(self._nranks)) - self._seen
-        self._initializing = self._inits.waiting()
+        self._host_by_rank = {rank: gpu.node for gpu, rank in files.ras.rank_by_gpu.items()}
+        processes = self._inits.processes
+        self._host_by_rank |= {rank: process.host for rank, process in processes.items()}
+        self._seen = processes.keys() | self._dumps.by_rank.keys()
+        self._may_be_mixed = self._inits.has_other_jobs or len(self._logs.versions) > 1
+        self._initializing = self._inits.waiting_ranks()
         self._collectives = Collectives(self._dumps, self._nranks, self._initializing)
 
     def result(self) -> DiagnoseResult:
-        """Return the document."""
-        read = self._sources.read
-        result = DiagnoseResult(
-            ok=True,
-            nranks=self._nranks or None,
-            read=read,
-            warnings=list(self._warnings()),
-            next=COLLECT,
-        )
-        if all(each.kind == "other" or each.why for each in read):
-            names = "; ".join(
-                f"{each.file}{f': {each.why}' * bool(each.why)}" for each in read[:MAX_EVIDENCE]
-            )
-            what = "no NCCL log, flight-recorder dump, RAS status or PyTorch timeout could be read"
-            what += f"; {len(self._sources.empty)} files are empty" * bool(self._sources.empty)
-            result.ok, result.error = False, RunError(what=what, evidence=names, next=COLLECT)
+        """Return the verdict, or why the files allow none."""
+        read = self._files.read
+        result = DiagnoseResult(ok=True, nranks=self._nranks or None, read=read)
+        result.warnings, result.next = list(self._warnings()), COLLECT_ADVICE
+        if all(file.kind == "other" or file.why for file in read):
+            names = [f"{file.file}: {file.why}" if file.why else file.file for file in read]
+            text = "no NCCL log, flight-recorder dump, RAS status or PyTorch timeout could be read"
+            if self._files.empty_files:
+                text += f"; {len(self._files.empty_files)} files are empty"
+            evidence = "; ".join(names[:MAX_EVIDENCE])
+            result.ok = False
+            result.error = RunError(what=text, evidence=evidence, next=COLLECT_ADVICE)
         elif self._dumps.misnamed is not None:
             result.summary = f"I can't tell whose the dumps are: {self._dumps.misnamed}"
             result.next = "let the name of each dump end in its rank in the job, counted from 0"
@@ -70,49 +73,58 @@ class _Diagnosis:
         elif findings := self._findings():
             self._blame(result, findings)
         else:
-            self._acquit(result)
+            self._conclude_without_findings(result)
         return result
 
     def _sign_of_mixed_jobs(self) -> str | None:
-        worlds = (each for each in self._dumps.groups.values() if each.description == DEFAULT_GROUP)
-        sizes = sorted({len(each.members) for each in worlds} - {0})
+        """Return evidence that the files are of several jobs, or None if there is none."""
+        groups = self._dumps.groups.values()
+        worlds = (group for group in groups if group.description == DEFAULT_GROUP)
+        sizes = sorted({len(world.members) for world in worlds if world.members})
         if len(sizes) > 1:
             return f"dumps have {' and '.join(map(str, sizes[:MAX_EVIDENCE]))} ranks"
-        for source, nranks in (("logs", self._inits.nranks), ("RAS", self._sources.ras.nranks)):
+        for source, nranks in (("logs", self._inits.nranks), ("RAS", self._files.ras.nranks)):
             if sizes and nranks > sizes[0]:
                 return f"dumps have {sizes[0]} ranks, {source} {nranks}"
-        return self._dumps.clash
+        return self._dumps.conflict
 
     def _findings(self) -> list[Finding]:
-        """Return what all sources say: causes before symptoms, and then the oldest first."""
-        sources = self._sources
-        initializing, collectives = self._initializing, self._collectives
-        of_logs, of_dumps = self._inits.findings(collectives.stuck_in), collectives.findings()
-        if initializing and not self._inits.is_whole:  # who never came may be initializing, too
-            of_dumps = [each._replace(certain=False) for each in of_dumps]
-        if self._inits.nranks < self._nranks:  # their largest communicator is only a group
-            of_logs = (each._replace(ranks=frozenset(), certain=False) for each in of_logs)
-            of_dumps = self._doubt_who_may_be_initializing(of_dumps)
-        of_ras = sources.ras.findings()
-        if sources.ras.nranks < self._nranks:  # it has seen a part of the job, or another one
-            of_ras = (each._replace(certain=False) for each in of_ras)
-        findings = [*of_logs, *of_dumps, *of_ras, *sources.timeouts.findings(self._nranks)]
-        kinds = {each.kind for each in findings}
-        has_timed_out = Kind.TIMED_OUT in kinds
-        missing_counts = sources.timeouts.missing_counts
-        for index, each in enumerate(findings):
-            is_symptom = each.kind is Kind.NOBODY_RETURNED and kinds & {Kind.DIED, Kind.FAILED}
-            if is_symptom or self._dumps.unknown_versions or self._may_be_mixed():
-                findings[index] = each._replace(certain=False)
-            elif each.kind is Kind.NO_DUMP and has_timed_out:
-                findings[index] = each._replace(kind=Kind.NO_TRACE)
-            elif each.kind is Kind.NO_TRACE and len(each.ranks) in missing_counts:
-                findings[index] = each._replace(kind=Kind.NEVER_CAME, certain=True)
-        return sorted(findings, key=lambda each: (_ORDER[each.kind], each.since or "~"))
+        """Return the findings of all sources, with their certainty adjusted to what the other
+        sources show. Causes precede symptoms, and then the oldest comes first.
+        """
+        ras, timeouts = self._files.ras, self._files.timeouts
+        from_logs = list(self._inits.findings(self._collectives.stuck_in))
+        from_dumps, from_ras = self._collectives.findings(), list(ras.findings())
+        if self._initializing and not self._inits.are_complete:
+            from_dumps = _uncertain(from_dumps)  # a missing rank may be initializing, too
+        if self._inits.nranks < self._nranks:  # the logs show only subgroups
+            from_logs = [finding._replace(ranks=frozenset()) for finding in _uncertain(from_logs)]
+            from_dumps = self._doubt_ranks_that_may_be_initializing(from_dumps)
+        if ras.nranks < self._nranks:  # RAS has seen a part of the job, or another job
+            from_ras = _uncertain(from_ras)
+        findings = [*from_logs, *from_dumps, *from_ras, *timeouts.findings(self._nranks)]
+        kinds, missing_counts = {finding.kind for finding in findings}, timeouts.missing_counts
+        for index, finding in enumerate(findings):
+            is_symptom = finding.kind is Kind.NOBODY_RETURNED and kinds & {Kind.DIED, Kind.FAILED}
+            if is_symptom or self._dumps.unknown_versions or self._may_be_mixed:
+                findings[index] = finding._replace(certain=False)
+            elif finding.kind is Kind.NO_DUMP and Kind.TIMED_OUT in kinds:
+                # A timeout proves that the others were waiting.
+                findings[index] = finding._replace(kind=Kind.NO_TRACE)
+            elif finding.kind is Kind.NO_TRACE and len(finding.ranks) in missing_counts:
+                # The store has missed exactly as many ranks, so their files were not just lost.
+                findings[index] = finding._replace(kind=Kind.NEVER_CAME, certain=True)
+        # "~" sorts after every time stamp.
+        return sorted(
+            findings, key=lambda finding: (_KIND_ORDER[finding.kind], finding.since or "~")
+        )
 
-    def _doubt_who_may_be_initializing(self, findings: list[Finding]) -> list[Finding]:
-        """Return the findings of dumps where no log tells who waits in an initialization."""
-        absent = (each.ranks for each in findings if each.kind is Kind.NEVER_CAME)
+    def _doubt_ranks_that_may_be_initializing(self, findings: list[Finding]) -> list[Finding]:
+        """Return the dumps' findings, made uncertain if several ranks that never came share a
+        process group without any call. Some may only be waiting in its initialization, which no
+        dump shows.
+        """
+        absent = (finding.ranks for finding in findings if finding.kind is Kind.NEVER_CAME)
         if (group := self._collectives.unused_group_among(frozenset().union(*absent))) is None:
             return findings
         advice = (
@@ -120,141 +132,152 @@ class _Diagnosis:
             f"shows: give NCCL's logs too, or {Kind.NEVER_CAME.advice}"
         )
         return [
-            each._replace(certain=False, advice=advice) if each.kind is Kind.NEVER_CAME else each
-            for each in findings
+            finding._replace(certain=False, advice=advice)
+            if finding.kind is Kind.NEVER_CAME
+            else finding
+            for finding in findings
         ]
 
-    def _may_be_mixed(self) -> bool:
-        return self._inits.has_other_jobs or len(self._logs.versions) > 1
-
     def _blame(self, result: DiagnoseResult, findings: list[Finding]) -> None:
-        """Name those who certainly hold the job up; if there are none, the likeliest."""
-        relevant = [each for each in findings if each.kind is not Kind.LATE] or findings
-        blamed = [each for each in relevant if each.certain]
-        blamed = blamed or [each for each in relevant if each.kind is relevant[0].kind]
-        named: set[int] = set()
-        for kind, alike in groupby(blamed, key=lambda each: each.kind):
-            # A group in which nobody returns is a symptom if one of its ranks is named already.
-            own = [each for each in alike if named.isdisjoint(each.ranks)]
-            if own:
-                ranks = frozenset().union(*(each.ranks for each in own))
-                others = [
-                    each
-                    for each in relevant
-                    if each.kind is not kind and (each.ranks <= ranks or each.ranks > ranks)
-                ]
-                timed = next(
-                    (each for each in (*own, *others) if each.since and each.ranks), own[0]
-                )
-                result.culprits.append(
-                    self._culprit(
-                        own[0]._replace(ranks=ranks, phase=timed.phase, since=timed.since)
-                    )
-                )
-                result.evidence += _evidence(own) + _evidence(others)[:1]
-                named |= ranks
-        self._conclude(result, blamed[0], named)
-        of_ras = {rank for each in findings if each.kind is Kind.BEHIND for rank in each.ranks}
-        if blamed[0].certain and of_ras - named:
+        """Fill in the culprits, evidence and verdict from `findings`, which are sorted by kind. All
+        certain findings are used; without any, those of the first kind.
+        """
+        # Late ranks matter only if nothing blocks the job.
+        relevant = [finding for finding in findings if finding.kind is not Kind.LATE] or findings
+        chosen = [finding for finding in relevant if finding.certain]
+        chosen = chosen or [finding for finding in relevant if finding.kind is relevant[0].kind]
+        blamed: set[int] = set()
+        for kind, same_kind in groupby(chosen, key=lambda finding: finding.kind):
+            # A finding is only a symptom if one of its ranks is already blamed for a cause.
+            primary = [finding for finding in same_kind if blamed.isdisjoint(finding.ranks)]
+            if not primary:
+                continue
+            ranks = frozenset().union(*(finding.ranks for finding in primary))
+            supporting = [
+                other
+                for other in relevant
+                if other.kind is not kind and (other.ranks <= ranks or other.ranks >= ranks)
+            ]
+            related = (*primary, *supporting)
+            with_time = (finding for finding in related if finding.since and finding.ranks)
+            timed = next(with_time, primary[0])
+            merged = primary[0]._replace(ranks=ranks, phase=timed.phase, since=timed.since)
+            result.culprits.append(self._make_culprit(merged))
+            result.evidence += _first_evidence(primary) + _first_evidence(supporting)[:1]
+            blamed |= ranks
+        self._set_verdict(result, chosen[0], blamed)
+        lagging = (finding.ranks for finding in findings if finding.kind is Kind.BEHIND)
+        behind = frozenset().union(*lagging)
+        if chosen[0].certain and behind - blamed:
             result.evidence.append(
-                f"RAS counts fewer collectives for {format_ranks(of_ras - named)}, as it does "
+                f"RAS counts fewer collectives for {format_ranks(behind - blamed)}, as it does "
                 "for ranks that only wait"
             )
 
-    def _conclude(self, result: DiagnoseResult, found: Finding, named: set[int]) -> None:
-        """Give the verdict, and say so if the files do not determine the ranks."""
-        first, worst = result.culprits[0], found.kind
-        result.verdict = "late" if worst is Kind.LATE else "hang"
-        result.summary, result.next = first.what, found.advice or worst.advice
-        if worst in (Kind.NO_TRACE, Kind.NO_DUMP) and 2 * len(self._seen) < self._nranks:
+    def _set_verdict(self, result: DiagnoseResult, worst: Finding, blamed: set[int]) -> None:
+        """Set the verdict, summary and advice from the `worst` finding, which gave the first
+        culprit. The summary admits it if the files do not settle the answer. `blamed` has the ranks
+        of all culprits.
+        """
+        culprit, kind = result.culprits[0], worst.kind
+        result.verdict = "late" if kind is Kind.LATE else "hang"
+        result.summary, result.next = culprit.what, worst.advice or kind.advice
+        # Unrelated ranks without a trace may just be files that were not collected.
+        are_scattered = kind is Kind.NO_TRACE and len(culprit.ranks) > 1 and not culprit.group
+        unseen = set(range(self._nranks)) - self._seen - blamed
+        if kind in (Kind.NO_TRACE, Kind.NO_DUMP) and len(self._seen) < self._nranks / 2:
             result.verdict, result.culprits = "unknown", []
-            result.summary, result.next = f"I can't tell: {self._coverage()}", COLLECT
-        elif worst in (Kind.BEHIND, Kind.NO_DUMP) and not any(self._sources.timeouts.findings(0)):
-            result.verdict = "unknown"
-            result.summary = f"I can't tell whether it hangs; {first.what}"
-        elif not first.ranks or (
-            worst is Kind.NO_TRACE and len(first.ranks) > 1 and not first.group
-        ):
-            result.summary = f"I can't tell which rank it is; {first.what}"
-        elif not first.certain and (
-            self._unseen - named or any(each.unread for each in result.read)
-        ):
-            result.summary = f"I can't tell, as files are missing or torn; perhaps {first.what}"
-            result.next = f"give the whole files; next time {COLLECT}"
+            result.summary, result.next = f"I can't tell: {self._coverage_text()}", COLLECT_ADVICE
+        elif kind in (Kind.BEHIND, Kind.NO_DUMP) and not any(self._files.timeouts.findings(0)):
+            result.verdict = "unknown"  # without a timeout, the job may be running or have ended
+            result.summary = f"I can't tell whether it hangs; {culprit.what}"
+        elif not culprit.ranks or are_scattered:
+            result.summary = f"I can't tell which rank it is; {culprit.what}"
+        elif not culprit.certain and (unseen or any(file.unread for file in result.read)):
+            result.summary = f"I can't tell, as files are missing or torn; perhaps {culprit.what}"
+            result.next = f"give the whole files; next time {COLLECT_ADVICE}"
 
-    def _culprit(self, found: Finding) -> Culprit:
-        ranks, group = found.ranks, None
+    def _make_culprit(self, finding: Finding) -> Culprit:
+        """Return the culprit for a finding, with what its ranks have in common, or with the process
+        of a single rank.
+        """
+        ranks, group = finding.ranks, None
         if len(ranks) == self._nranks:
             group = "the whole job"
         elif len(ranks) > 1:
-            names = (
-                by_hosts(ranks, self._host_of, self._nranks),
-                by_groups(ranks, self._dumps.groups.values())
-                or next((name for name, members in self._inits.groups() if members == ranks), None),
-            )
+            hosts = describe_common_hosts(ranks, self._host_by_rank, self._nranks)
+            process_group = describe_common_group(ranks, self._dumps.groups.values())
+            communicators = (name for name, members in self._inits.groups() if members == ranks)
+            names = hosts, process_group or next(communicators, None)
             group = "; ".join(filter(None, names)) or None
-        process = self._inits.processes.get(min(ranks)) if len(ranks) == 1 else None
-        where = group or (process and f"process {process.host}:{process.pid}")
-        who = f"{format_ranks(ranks)}{f' ({where})' * bool(where)}: " if ranks else ""
+        subject = format_ranks(ranks)
+        if group:
+            subject += f" ({group})"
+        elif len(ranks) == 1 and (process := self._inits.processes.get(min(ranks))):
+            subject += f" (process {process.host}:{process.pid})"
         return Culprit(
             ranks=sorted(ranks),
             group=group,
-            phase=found.phase,
-            kind=found.kind.code,
-            what=who + found.kind.text if ranks else found.evidence,
-            certain=found.certain,
-            since=found.since,
+            phase=finding.phase,
+            kind=finding.kind.code,
+            what=f"{subject}: {finding.kind.text}" if ranks else finding.evidence,
+            certain=finding.certain,
+            since=finding.since,
         )
 
-    def _acquit(self, result: DiagnoseResult) -> None:
-        """Give the verdict where nobody is blamed: healthy only if the files would show a hang."""
+    def _conclude_without_findings(self, result: DiagnoseResult) -> None:
+        """Set the verdict if no rank is suspected: healthy only if the files would have shown a
+        hang, and otherwise unknown, with the reason.
+        """
         has_calls = any(dump.calls for dump in self._dumps.by_rank.values())
-        is_up = any(
-            each.nranks and each.seen > each.incomplete for each in self._logs.communicators
-        )
-        complaints = [each for each in self._logs.troubles if each.communicator is None]
-        result.evidence = [f"NCCL's logs: {each.what}" for each in complaints[:MAX_EVIDENCE]]
-        if errors := self._sources.ras.unexplained:
+        communicators = self._logs.communicators
+        has_inits = any(comm.nranks and comm.seen > comm.incomplete for comm in communicators)
+        warnings = [trouble for trouble in self._logs.troubles if trouble.communicator is None]
+        result.evidence = [f"NCCL's logs: {trouble.what}" for trouble in warnings[:MAX_EVIDENCE]]
+        if errors := self._files.ras.unexplained_errors:
             result.summary = (
                 f"I can't tell: RAS says {errors}, and the lines with ranks are missing"
             )
             result.next = "give the whole output of ncclras -v"
-        elif self._sources.ras.is_read and not self._seen:
+        elif self._files.ras.is_read and not self._seen:
             result.summary = "I can't tell: RAS names no rank, but it also says OK while all wait"
-        elif any(file.folded for file in self._logs.files):
+        elif self._logs.folded:
             result.summary = "I can't tell: Ray has left out lines that resemble others"
             result.next = "set RAY_DEDUP_LOGS=0 in the driver's environment"
-        elif fatal := next((each for each in complaints if each.kind == "warning"), None):
-            result.summary, result.next = f"I can't tell whether it hangs; {fatal.what}", fatal.next
+        elif warning := next((trouble for trouble in warnings if trouble.kind == "warning"), None):
+            result.summary = f"I can't tell whether it hangs; {warning.what}"
+            result.next = warning.next
         elif self._dumps.unknown_versions:
             result.summary = "I can't tell: nobody is seen waiting, in dumps of an unknown format"
-        elif not (has_calls or is_up):
+        elif not (has_calls or has_inits):
             result.summary = "I can't tell: the files show no whole initialization or collective"
         elif 2 * len(self._seen) <= self._nranks:
-            result.summary = f"I can't tell: {self._coverage()}"
+            result.summary = f"I can't tell: {self._coverage_text()}"
         else:
-            what = " and ".join(["initialization"] * is_up + ["collective"] * has_calls)
-            result.verdict, result.summary = "healthy", f"every {what} in these files has ended"
-            result.next = None if has_calls else f"to see a hang in a later collective, {COLLECT}"
+            checked = {"initialization": has_inits, "collective": has_calls}
+            kinds = " and ".join(name for name, is_seen in checked.items() if is_seen)
+            result.verdict, result.summary = "healthy", f"every {kinds} in these files has ended"
+            advice = f"to see a hang in a later collective, {COLLECT_ADVICE}"
+            result.next = None if has_calls else advice
 
-    def _coverage(self) -> str:
+    def _coverage_text(self) -> str:
         return f"logs and dumps show {len(self._seen):,} of {self._nranks:,} ranks"
 
     def _warnings(self) -> Iterator[RunWarning]:
-        """Yield what is missing, and what could not be read."""
-        unread = [each for each in self._sources.read if each.why]
-        unread.sort(key=lambda each: "torn" in (each.why or ""))  # refusals are named first
-        for each in unread[:MAX_EVIDENCE]:
-            yield RunWarning(code="unread", text=f"{each.file}: {each.why}")
+        """Yield warnings about files that are unreadable, missing, stale or of another job."""
+        unread = [file for file in self._files.read if file.why]
+        unread.sort(key=lambda file: "torn" in (file.why or ""))  # torn files come last
+        for file in unread[:MAX_EVIDENCE]:
+            yield RunWarning(code="unread", text=f"{file.file}: {file.why}")
         if (more := len(unread) - MAX_EVIDENCE) > 0:
             yield RunWarning(code="unread", text=f"{more:,} more files; --json names them")
-        for what, seen in (("dump", self._dumps.by_rank), ("Init line", self._inits.processes)):
+        for source, seen in (("dump", self._dumps.by_rank), ("Init line", self._inits.processes)):
             if seen and (missing := set(range(self._nranks)) - seen.keys()):
-                yield RunWarning(code="missing", text=f"no {what} of {format_ranks(missing)}")
+                yield RunWarning(code="missing", text=f"no {source} of {format_ranks(missing)}")
         if stale := self._collectives.stale:
             text = f"left out, as older than the others' or of another job: {format_ranks(stale)}"
             yield RunWarning(code="stale", text=f"dumps {text}")
-        if empty := self._sources.empty:
+        if empty := self._files.empty_files:
             yield RunWarning(code="empty", text=f"empty files: {len(empty):,}, such as {empty[0]}")
         if versions := sorted(self._dumps.unknown_versions):
             text = (
@@ -268,7 +291,7 @@ class _Diagnosis:
                 "within theirs, and nothing is certain; give the files of one job"
             )
             yield RunWarning(code="mixed-jobs", text=text)
-        elif self._may_be_mixed():
+        elif self._may_be_mixed:
             releases = ", ".join(list(self._logs.versions)[:MAX_EVIDENCE])
             text = (
                 f"the logs are of the releases {releases}, so nothing is certain: give the files "
@@ -277,7 +300,13 @@ class _Diagnosis:
             yield RunWarning(code="mixed-jobs", text=text)
 
 
-def _evidence(findings: list[Finding]) -> list[str]:
-    sentences = list(dict.fromkeys(each.evidence for each in findings))
-    more = len(sentences) - MAX_EVIDENCE
-    return sentences[:MAX_EVIDENCE] + [f"and {more:,} more like these"] * (more > 0)
+def _first_evidence(findings: list[Finding]) -> list[str]:
+    """Return the first `MAX_EVIDENCE` distinct sentences of evidence, and a count of the rest."""
+    sentences = list(dict.fromkeys(finding.evidence for finding in findings))
+    if (more := len(sentences) - MAX_EVIDENCE) > 0:
+        return [*sentences[:MAX_EVIDENCE], f"and {more:,} more like these"]
+    return sentences
+
+
+def _uncertain(findings: list[Finding]) -> list[Finding]:
+    return [finding._replace(certain=False) for finding in findings]

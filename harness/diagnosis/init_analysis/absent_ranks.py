@@ -7,11 +7,12 @@ communicators in the same order, the missing processes are those that have begun
 waiting ones, provided that there are not too many of them.
 
 A process is reported only if it has begun fewer communicators than the ones that wait, or if it is
-stuck in another one. This module does not depend on log lines or sentences.
+stuck in another one.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, Process
 
@@ -22,7 +23,7 @@ class AbsentProcesses:
 
     processes: list[Process]
     """Processes that are in the logs, but not in this initialization."""
-    rank_of: Mapping[int, Process] = field(default_factory=dict)
+    by_rank: Mapping[int, Process] = field(default_factory=dict)
     """The missing ranks whose process is known, with this process."""
 
 
@@ -30,99 +31,82 @@ class ProcessIndex:
     """All processes in the logs, by how many communicators they have begun."""
 
     def __init__(self, processes: Iterable[Process]) -> None:
-        self._by_begun: dict[int, list[Process]] = {}
+        self._by_init_count: dict[int, list[Process]] = {}
         for process in processes:
-            self._by_begun.setdefault(len(_communicators_of(process)), []).append(process)
+            self._by_init_count.setdefault(len(_begun_communicators(process)), []).append(process)
 
     def absent_from(self, communicator: Communicator) -> AbsentProcesses:
         """Return the processes in the logs that should be in `communicator` and are not."""
-        nranks = communicator.nranks
-        if nranks is None or len(communicator.members) == nranks:
+        missing = communicator.missing_ranks()
+        if not missing:
             return AbsentProcesses([])
-        missing = set(range(nranks)) - communicator.members.keys()
-        present = processes_of(communicator)
-        place = min(
-            (_communicators_of(each).index(communicator) for each in set(present.values())),
-            default=0,
-        )
-        known = _find_missing_by_distance(communicator, present, missing)
-        if known and all(
-            each.is_stuck or len(_communicators_of(each)) <= place for each in known.values()
+        present = set(communicator.processes_by_rank().values())
+        positions = (_begun_communicators(process).index(communicator) for process in present)
+        earlier_inits = min(positions, default=0)
+        by_rank = _find_missing_by_stride(communicator, missing)
+        if by_rank and all(
+            process.is_stuck or len(_begun_communicators(process)) <= earlier_inits
+            for process in by_rank.values()
         ):
-            return AbsentProcesses(list(dict.fromkeys(known.values())), known)
-        behind = self._processes_behind(set(present.values()), place, nranks)
+            return AbsentProcesses(list(dict.fromkeys(by_rank.values())), by_rank)
+        behind = self._processes_behind(present, earlier_inits, communicator.nranks or 0)
         if not 0 < len(behind) <= len(missing):
             return AbsentProcesses([])
-        return AbsentProcesses(
-            behind, dict(zip(missing, behind, strict=True)) if len(missing) == 1 else {}
-        )
+        # With several missing ranks, it is unknown which process is which.
+        return AbsentProcesses(behind, {min(missing): behind[0]} if len(missing) == 1 else {})
 
-    def _processes_behind(self, processes: set[Process], place: int, at_most: int) -> list[Process]:
-        """Return the processes that have begun at most `place` communicators, which is how many
-        `processes` had begun before the one that they are in. Return none if there are more than
-        `at_most`, since that would mean nothing.
+    def _processes_behind(
+        self, present: set[Process], earlier_inits: int, limit: int
+    ) -> list[Process]:
+        """Return the processes that have begun at most `earlier_inits` communicators, and so have
+        not reached the one in which the `present` processes wait. Return none if there are more
+        than `limit`: they cannot all belong to it.
         """
-        names = {(process.host, process.pid) for process in processes}
-        unique = len(names) == len(processes)
-        behind = [group for begun, group in self._by_begun.items() if begun <= place]
-        if sum(map(len, behind)) > at_most:
+        groups = [group for count, group in self._by_init_count.items() if count <= earlier_inits]
+        if sum(map(len, groups)) > limit:
             return []
+        # A present process may appear again in another file; its name shows that, if unique.
+        names = {(process.host, process.pid) for process in present}
+        excluded = names if len(names) == len(present) else set()
         return [
-            process
-            for group in behind
-            for process in group
-            # The same process may also appear in another file, with other lines.
-            if not (unique and (process.host, process.pid) in names)
+            process for process in chain(*groups) if (process.host, process.pid) not in excluded
         ]
 
 
-def _communicators_of(process: Process) -> Sequence[Communicator]:
+def _begun_communicators(process: Process) -> Sequence[Communicator]:
     """Return the communicators that a process has begun, in order."""
-    found = (member.communicator for member in process.members)
-    return list(
-        dict.fromkeys(
-            communicator
-            for communicator in found
-            if communicator is not None and communicator.members
-        )
-    )
+    distinct = dict.fromkeys(member.communicator for member in process.members)
+    return [communicator for communicator in distinct if communicator and communicator.members]
 
 
-def processes_of(communicator: Communicator) -> dict[int, Process]:
-    """Return the processes of a communicator by rank."""
-    members = communicator.members.values()
-    return {member.rank: member.process for member in members if member.process is not None}
-
-
-def _find_missing_by_distance(
-    communicator: Communicator, present: dict[int, Process], missing: set[int]
-) -> dict[int, Process]:
-    """Return the processes of the missing ranks. They are found in the latest earlier communicator
-    in which all processes that are `present` stand at equal distances. Return none if there is no
-    such communicator.
+def _find_missing_by_stride(communicator: Communicator, missing: set[int]) -> dict[int, Process]:
+    """Return the processes of the `missing` ranks, by extrapolation from the latest earlier
+    communicator in which the present ranks are evenly spaced. For example, if ranks 0 and 1 are
+    ranks 3 and 11 of the world, rank 2 is its rank 19. Return none if there is no such
+    communicator.
     """
+    present = communicator.processes_by_rank()
     if not present:
         return {}
     first, last = min(present), max(present)
-    earlier = _communicators_of(present[first])
-    for other in reversed(earlier[: earlier.index(communicator)]):
-        ranks_in_other = {rank: _rank_in(other, process) for rank, process in present.items()}
-        begin, end = ranks_in_other[first], ranks_in_other[last]
-        if begin is None or end is None:
+    begun = _begun_communicators(present[first])
+    for earlier in reversed(begun[: begun.index(communicator)]):
+        earlier_rank = {rank: _rank_in(earlier, process) for rank, process in present.items()}
+        start, end = earlier_rank[first], earlier_rank[last]
+        if start is None or end is None:
             continue
-        if first == last:  # a single rank has no distance to others
-            step, rest = int(other.nranks == communicator.nranks), 0
+        if first == last:  # one rank shows no stride; assume 1 if the sizes are equal
+            stride = 1 if earlier.nranks == communicator.nranks else 0
         else:
-            step, rest = divmod(end - begin, last - first)
-        if rest or not step:
+            stride = (end - start) // (last - first)
+        offset = start - stride * first
+        if not stride or any(earlier_rank[rank] != offset + stride * rank for rank in present):
             continue
-        if any(place != begin + step * (rank - first) for rank, place in ranks_in_other.items()):
-            continue
-        places = {rank: begin + step * (rank - first) for rank in sorted(missing)}
-        members = {rank: other.members.get(place) for rank, place in places.items()}
-        found = {rank: m.process for rank, m in members.items() if m is not None and m.process}
-        if found:
-            return found
+        members = {rank: earlier.members.get(offset + stride * rank) for rank in sorted(missing)}
+        known = {rank: member for rank, member in members.items() if member is not None}
+        absent = {rank: member.process for rank, member in known.items() if member.process}
+        if absent:
+            return absent
     return {}
 
 

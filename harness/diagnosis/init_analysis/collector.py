@@ -8,10 +8,10 @@ import msgspec
 
 from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex
 from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, Process
-from emucoll.harness.diagnosis.init_analysis.match_ranks import InitLog
+from emucoll.harness.diagnosis.init_analysis.match_ranks import RankMatcher
 from emucoll.harness.diagnosis.init_analysis.nccl_warnings import format_warnings
-from emucoll.harness.diagnosis.init_analysis.phases import describe
-from emucoll.harness.diagnosis.init_analysis.problems import troubles_of
+from emucoll.harness.diagnosis.init_analysis.phases import describe_communicators
+from emucoll.harness.diagnosis.init_analysis.problems import find_troubles
 from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogFile, Trouble
 from emucoll.harness.diagnosis.nccl_logs.parser import LogReader
 
@@ -30,9 +30,11 @@ class Logs:
     """The number of thread names that threads of several processes have."""
     left_out: list[str] = field(default_factory=list)
     """Files of directories that could not be read, with the reason."""
-    joined: list[Communicator] = field(default_factory=list)
+    matched: list[Communicator] = field(default_factory=list)
     """The communicators with all their ranks, in the order of `communicators`."""
     processes: list[Process] = field(default_factory=list)
+    folded: bool = False
+    """True if Ray's log deduplication has left out lines, so that missing lines prove nothing."""
     first_sources: dict[Path, int] = field(default_factory=dict)
     """The index in `files` at which each path begins. An archive has many."""
 
@@ -41,9 +43,8 @@ class LogCollector:
     """Reads a job's logs one after another, for `compare` and `diagnose`."""
 
     def __init__(self) -> None:
-        """Begin without a log."""
         self.files: list[LogFile] = []
-        self._log = InitLog()
+        self._matcher = RankMatcher()
 
     def add(self, name: str, lines: Iterable[str]) -> LogFile:
         """Read one log, and return how many lines of each kind it has."""
@@ -51,27 +52,28 @@ class LogCollector:
         for line in lines:
             reader.feed(line)
         for record in reader.records():
-            self._log.add(len(self.files), record)
+            self._matcher.add(len(self.files), record)
         self.files.append(LogFile(name=name, **msgspec.to_builtins(reader.counts)))
         return self.files[-1]
 
     def finish(self) -> Logs:
-        """Return what the logs tell together."""
-        log = self._log
-        joined = log.finish()
-        process_index = ProcessIndex(log.processes)
+        """Match the ranks of all logs into communicators, and analyse these."""
+        matcher = self._matcher
+        matched = matcher.finish()
+        process_index = ProcessIndex(matcher.processes)
         folded = any(file.folded for file in self.files)
-        communicators = describe(joined, process_index, folded)
-        findings = format_warnings(log.complaints)
-        if (more := log.complaint_count - sum(each.times for each in log.complaints)) > 0:
+        communicators = describe_communicators(matched, process_index, folded)
+        findings = format_warnings(matcher.warnings)
+        if (more := matcher.warning_count - sum(warning.times for warning in matcher.warnings)) > 0:
             findings.append(f"{more} more WARN lines")
         return Logs(
             files=self.files,
             communicators=communicators,
-            versions=log.versions(),
-            troubles=troubles_of(joined, communicators, log.complaints, process_index, folded),
+            versions=matcher.versions(),
+            troubles=find_troubles(matched, communicators, matcher.warnings, process_index, folded),
             findings=findings,
-            shared_threads=log.shared_threads,
-            joined=joined,
-            processes=log.processes,
+            shared_threads=matcher.shared_threads,
+            matched=matched,
+            processes=matcher.processes,
+            folded=folded,
         )

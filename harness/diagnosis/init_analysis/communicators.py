@@ -1,7 +1,6 @@
-"""The data that a job's logs are combined into: processes, their ranks, and communicators.
+"""The data into which a job's logs are combined: processes, their ranks, and communicators.
 
-`emucoll.harness.diagnosis.init_analysis.match_ranks` builds this data, and the modules that judge
-it only read it.
+`match_ranks` builds it; the other modules only read it.
 """
 
 from dataclasses import dataclass, field
@@ -11,21 +10,21 @@ from typing import TypeAlias
 from emucoll.harness.diagnosis.nccl_logs.records import BootstrapTimings, InitTimings, Warn
 
 Key: TypeAlias = tuple[object, ...]
-"""What identifies a communicator; `InitLog._key` builds it."""
+"""What identifies a communicator; `RankMatcher._communicator_key` builds it."""
 ProcessName: TypeAlias = tuple[int, str, str, int]
 """What identifies a process: the source of its lines, the launcher's tag, the host and the process
 id. The source is needed since two nodes may have the same host name, and processes on them the same
 id.
 """
+UNNAMED = "unnamed"
+"""The first element of the key of a communicator that no log line identifies."""
 
 
 class InitProgress(IntEnum):
     """How far an initialization has come, in NCCL's order."""
 
     BEGUN = 0
-    """There is a line Init START. In releases that print Bootstrap timings, there is no such line
-    yet.
-    """
+    """The rank has printed Init START, and no Bootstrap timings yet."""
     BOOTSTRAPPED = 1
     """All ranks have met: the first AllGather is done."""
     MAPPED = 2
@@ -84,18 +83,17 @@ class Member:
 
     @property
     def is_pending(self) -> bool:
-        """True if the initialization started, and no line says that it ended."""
+        """True if the initialization started, and no line shows that it ended."""
         return self.started and not self.done
 
     @property
-    def reach(self) -> InitProgress:
-        """How far the initialization came, by the rank's own lines."""
+    def progress(self) -> InitProgress:
+        """How far the initialization came, according to the rank's own lines."""
         if self.done:
             return InitProgress.DONE
-        return max(
-            self.last_step,
-            InitProgress.BEGUN if self.bootstrap is None else InitProgress.BOOTSTRAPPED,
-        )
+        if self.bootstrap is None:
+            return self.last_step
+        return max(self.last_step, InitProgress.BOOTSTRAPPED)
 
 
 @dataclass(slots=True, eq=False)
@@ -113,7 +111,7 @@ class Process:
     """
     members: list[Member] = field(default_factory=list)
     """The process's ranks in the order in which it began their initializations."""
-    complaints: list[Warn] = field(default_factory=list)
+    warnings: list[Warn] = field(default_factory=list)
     """The first few warnings of this process."""
 
     @property
@@ -149,8 +147,26 @@ class Communicator:
 
     @property
     def named(self) -> bool:
-        """True if a line says which communicator this is."""
-        return self.key[0] != "unnamed"
+        """True if a log line identifies the communicator, by its commId or its parent."""
+        return self.key[0] != UNNAMED
+
+    @property
+    def is_done_anywhere(self) -> bool:
+        """True if at least one rank has completed the initialization."""
+        return any(member.done for member in self.members.values())
+
+    def missing_ranks(self) -> set[int]:
+        """Return the ranks that no process in the logs claims."""
+        return set(range(self.nranks or 0)) - self.members.keys()
+
+    def processes_by_rank(self) -> dict[int, Process]:
+        """Return the process of each rank that is in the logs."""
+        return {rank: member.process for rank, member in self.members.items() if member.process}
+
+    def bootstrap_timings(self) -> dict[int, BootstrapTimings]:
+        """Return the Bootstrap timings by rank, except those whose line was torn."""
+        by_rank = {rank: member.bootstrap for rank, member in self.members.items()}
+        return {rank: timings for rank, timings in by_rank.items() if timings and timings.intact}
 
 
 @dataclass(slots=True)

@@ -11,13 +11,15 @@ one communicator of its size lacks its rank (`Member.adopted`). A line that is i
 once. If a rank comes again, the job was restarted, and the rank belongs to another generation of
 the communicator.
 
-This module does not depend on log lines, files or statistics. It needs a few hundred bytes of
-memory for each rank of each communicator.
+This takes a few hundred bytes of memory for each rank of each communicator.
 """
 
+from collections import Counter
 from dataclasses import dataclass
+from itertools import chain, pairwise, starmap
 
 from emucoll.harness.diagnosis.init_analysis.communicators import (
+    UNNAMED,
     Communicator,
     InitProgress,
     Key,
@@ -34,6 +36,7 @@ from emucoll.harness.diagnosis.nccl_logs.records import (
     ProcessSeen,
     Record,
     StepReached,
+    Timings,
     Topology,
     Version,
     Warn,
@@ -43,6 +46,7 @@ MAX_WARNINGS = 100
 """The highest number of different warnings that are kept; further ones are only counted."""
 _MAX_PROCESS_WARNINGS = 4
 """The highest number of warnings that are kept for each process."""
+_PROGRESS_BY_STEP = {"connecting": InitProgress.MAPPED, "connected": InitProgress.CONNECTED}
 
 
 @dataclass(slots=True)
@@ -51,7 +55,7 @@ class _Thread:
 
     current: Member | None = None
     """The initialization that the thread is in, or was in last."""
-    waiting: BootstrapTimings | None = None
+    unassigned: BootstrapTimings | None = None
     """Bootstrap timings whose Init START was lost. The next Init COMPLETE shows which rank they
     belong to.
     """
@@ -61,24 +65,24 @@ class _Thread:
     """
 
 
-class InitLog:
+class RankMatcher:
     """Combines the records of all sources. Call `add` for the records of each source in their
     order, then `finish` once.
     """
 
     def __init__(self) -> None:
-        self.complaint_count = 0
+        self.warning_count = 0
         """The number of all warnings."""
-        self._complaints: dict[str, LoggedWarning] = {}
-        self._groups: dict[Key, list[Communicator]] = {}
+        self._warnings: dict[str, LoggedWarning] = {}
+        self._generations: dict[Key, list[Communicator]] = {}
         """The generations of each communicator."""
         self._threads: dict[tuple[int, Origin], _Thread] = {}
         self._processes: dict[ProcessName, Process] = {}
-        self._loose_versions: dict[str, int] = {}
+        self._bare_versions: Counter[str] = Counter()
         """The numbers of version lines that name no process, by version."""
         self._strays: list[tuple[Origin, BootstrapTimings]] = []
         """Bootstrap timings that could be assigned to no rank, with their threads."""
-        self._records = 0
+        self._record_count = 0
         """The number of records so far."""
         self.shared_threads = 0
         """The number of thread names that threads of several processes have; known after
@@ -86,9 +90,9 @@ class InitLog:
         """
 
     @property
-    def complaints(self) -> list[LoggedWarning]:
+    def warnings(self) -> list[LoggedWarning]:
         """The warnings in their order, each text once."""
-        return list(self._complaints.values())
+        return list(self._warnings.values())
 
     @property
     def processes(self) -> list[Process]:
@@ -96,8 +100,8 @@ class InitLog:
         return list(self._processes.values())
 
     def add(self, source: int, record: Record) -> None:
-        """Add one record. `source` is any number that identifies the source."""
-        self._records += 1
+        """Add one record. `source` is the number of the log that it comes from."""
+        self._record_count += 1
         match record:
             case InitLine():
                 self._add_init_line(source, record)
@@ -107,22 +111,13 @@ class InitLog:
                 self._add_bootstrap_timings(source, record)
             case Topology():
                 member = self._process(source, record.origin).by_address.get(record.comm)
-                if (
-                    member is not None
-                    and member.communicator is not None
-                    and member.rank == record.rank
-                ):
+                if member and member.communicator and member.rank == record.rank:
                     member.communicator.nodes.add(record.nodes)
                     member.last_step = max(member.last_step, InitProgress.MAPPED)
             case StepReached():
                 member = self._thread(source, record.origin).current
                 if member is not None and member.is_pending:
-                    step = (
-                        InitProgress.MAPPED
-                        if record.step == "connecting"
-                        else InitProgress.CONNECTED
-                    )
-                    member.last_step = max(member.last_step, step)
+                    member.last_step = max(member.last_step, _PROGRESS_BY_STEP[record.step])
             case ProcessSeen():
                 self._process(source, record.origin)
             case Version():
@@ -131,37 +126,39 @@ class InitLog:
                 self._add_warning(source, record)
 
     def finish(self) -> list[Communicator]:
-        """Return all communicators: those that a line names first, and otherwise in the order of
-        the logs.
+        """Return all communicators in the order of the logs, except that identified ones precede
+        unidentified ones, and parents precede splits.
         """
         for (_, origin), thread in self._threads.items():
             self.shared_threads += thread.shared
-            if thread.waiting is not None:
-                self._strays.append((origin, thread.waiting))
+            self._give_up_unassigned(origin, thread)
         self._threads.clear()
         self._adopt_unnamed_members()
-        for group in self._groups.values():
-            _merge_false_restarts(group)
-        found = [each for group in self._groups.values() for each in group if each.members]
+        communicators = []
+        for generations in self._generations.values():
+            _merge_false_restarts(generations)
+            communicators += [generation for generation in generations if generation.members]
+        communicators.sort(key=lambda communicator: (not communicator.named, communicator.is_child))
         if self._strays:
-            found.append(self._collect_strays())
-        return sorted(found, key=lambda each: (each.nranks is None, not each.named, each.is_child))
+            communicators.append(self._collect_strays())
+        return communicators
 
     def versions(self) -> dict[str, int]:
         """Return how many processes reported each version."""
-        seen: dict[str, int] = {}
-        for process in self._processes.values():
-            if process.version is not None:
-                seen[process.version] = seen.get(process.version, 0) + 1
+        counts = Counter(process.version for process in self._processes.values() if process.version)
         # Up to NCCL 2.22, rank 0 prints the version to stdout without a header, and again to its
         # own file. Only versions that no process reported are added here.
-        seen |= {name: n for name, n in self._loose_versions.items() if name not in seen}
-        kept: dict[str, int] = {}
-        for name in sorted(seen, key=lambda each: -seen[each]):
+        for version, count in self._bare_versions.items():
+            counts.setdefault(version, count)
+        merged: dict[str, int] = {}
+        for version, count in counts.most_common():
             # A torn line may end within the version, or continue with text of another line.
-            alike = next((k for k in kept if k.startswith(name) or name.startswith(k)), name)
-            kept[alike] = kept.get(alike, 0) + seen[name]
-        return kept
+            similar = (
+                name for name in merged if name.startswith(version) or version.startswith(name)
+            )
+            name = next(similar, version)
+            merged[name] = merged.get(name, 0) + count
+        return merged
 
     # -- records
 
@@ -169,7 +166,7 @@ class InitLog:
         """Count a version line for its process, or separately if it names no process."""
         name = f"{record.library} {record.version}"
         if record.origin is None:
-            self._loose_versions[name] = self._loose_versions.get(name, 0) + 1
+            self._bare_versions[name] += 1
         else:
             self._process(source, record.origin).version = name
 
@@ -179,95 +176,85 @@ class InitLog:
         """
         if record.level == "DIAG" and record.text.startswith(("[OK]", "[INFO]")):
             return
-        self.complaint_count += 1 + record.more
+        self.warning_count += 1 + record.more
         process = self._process(source, record.origin)
-        if len(process.complaints) < _MAX_PROCESS_WARNINGS:
-            process.complaints.append(record)
-        after = bool(process.members) and all(member.done for member in process.members)
-        if (known := self._complaints.get(record.text)) is not None:
+        if len(process.warnings) < _MAX_PROCESS_WARNINGS:
+            process.warnings.append(record)
+        after_init = bool(process.members) and all(member.done for member in process.members)
+        if (known := self._warnings.get(record.text)) is not None:
             known.times += 1
-            known.after_init = known.after_init and after
-        elif len(self._complaints) < MAX_WARNINGS:
-            self._complaints[record.text] = LoggedWarning(record, after)
+            known.after_init = known.after_init and after_init
+        elif len(self._warnings) < MAX_WARNINGS:
+            self._warnings[record.text] = LoggedWarning(record, after_init)
 
     def _add_init_line(self, source: int, line: InitLine) -> None:
         """Add an Init START or COMPLETE, and make its initialization the thread's current one."""
         if line.rank >= line.nranks:
             return
         thread = self._thread(source, line.origin)
-        member = self._member(source, line)
+        member = self._find_or_create_member(source, line)
+        previous, thread.current = thread.current, member
+        # Another initialization of this thread that has not ended, if there is one.
+        unfinished = previous if previous and previous is not member and not previous.done else None
         if line.stage == "START":
-            self._orphan_pending_timings(line.origin, thread)
-            before = thread.current
-            if (
-                before is not None
-                and before is not member
-                and before.communicator is member.communicator
-            ):
+            self._give_up_unassigned(line.origin, thread)
+            if unfinished and unfinished.communicator is member.communicator:
                 # A single thread cannot begin a second rank of a communicator before the first one
                 # is done, so several threads must have this name.
-                thread.shared = thread.shared or not before.done
+                thread.shared = True
             if not member.started:
-                member.started, member.began = True, (source, self._records)
+                member.started, member.began = True, (source, self._record_count)
         elif line.stage == "COMPLETE":
             member.completed = True
-            before = thread.current
-            open_before = before is not None and before is not member and not before.done
-            if before is not None and open_before and not member.started:
+            if unfinished and not member.started:
                 # Lines between the two initializations are lost. So the Bootstrap timings of the
                 # first one may belong to the second, and are assigned to neither.
-                thread.waiting = None
-                if before.bootstrap is not None:
-                    self._strays.append((line.origin, before.bootstrap))
-                    before.bootstrap = None
-            # Only the START of this initialization was lost, so the waiting timings belong to it.
-            if thread.waiting is not None and member.bootstrap is None and not member.started:
-                member.bootstrap, thread.waiting = thread.waiting, None
-        thread.current = member
+                thread.unassigned = None
+                if unfinished.bootstrap is not None:
+                    self._strays.append((line.origin, unfinished.bootstrap))
+                    unfinished.bootstrap = None
+            elif thread.unassigned is not None and member.bootstrap is None and not member.started:
+                # Only the START of this initialization was lost, so these timings belong to it.
+                member.bootstrap, thread.unassigned = thread.unassigned, None
 
-    def _add_init_timings(self, source: int, times: InitTimings) -> None:
+    def _add_init_timings(self, source: int, timings: InitTimings) -> None:
         """Add Init timings to the thread's current initialization. If they do not fit it, find
         another one of the same process, or create one.
         """
-        if times.rank >= times.nranks:
+        if timings.rank >= timings.nranks:
             return
-        thread = self._thread(source, times.origin)
+        thread = self._thread(source, timings.origin)
         member = thread.current
-        same = member is not None and (member.rank, member.nranks) == (times.rank, times.nranks)
-        if member is None or not same or not _are_timings_compatible(member.init, times):
-            member = self._find_member_in_process(source, times) or self._member_from_timings(
-                source, times
-            )
-            thread.current = member
-        if member.init is None or not member.init.whole:
-            member.init = times
-        member.function = member.function or times.function
-        if thread.waiting is not None and member.bootstrap is None:
-            member.bootstrap, thread.waiting = thread.waiting, None
+        is_same_rank = member and (member.rank, member.nranks) == (timings.rank, timings.nranks)
+        if not (member and is_same_rank and _are_timings_compatible(member.init, timings)):
+            member = thread.current = self._member_for_timings(source, timings)
+        if member.init is None or not member.init.intact:
+            member.init = timings
+        member.function = member.function or timings.function
+        if thread.unassigned is not None and member.bootstrap is None:
+            member.bootstrap, thread.unassigned = thread.unassigned, None
 
-    def _add_bootstrap_timings(self, source: int, times: BootstrapTimings) -> None:
+    def _add_bootstrap_timings(self, source: int, timings: BootstrapTimings) -> None:
         """Add Bootstrap timings to the thread's current initialization. If that is impossible, keep
         them until a later line shows which rank they belong to.
         """
-        thread = self._thread(source, times.origin)
+        thread = self._thread(source, timings.origin)
         member = thread.current
         if thread.shared:
-            self._strays.append((times.origin, times))
+            self._strays.append((timings.origin, timings))
             return
         if member is not None and member.bootstrap is not None:
-            if member.bootstrap == times:
+            if member.bootstrap == timings:
                 return  # the log has the same line twice
-            if not member.bootstrap.whole and _are_timings_compatible(member.bootstrap, times):
-                member.bootstrap = times
+            if not member.bootstrap.intact and _are_timings_compatible(member.bootstrap, timings):
+                member.bootstrap = timings
                 return
         if member is not None and member.bootstrap is None and not member.done:
-            member.bootstrap = times
+            member.bootstrap = timings
             return
-        if thread.waiting is not None and _are_timings_compatible(thread.waiting, times):
-            thread.waiting = times
-            return
-        self._orphan_pending_timings(times.origin, thread)
-        thread.waiting = times
+        if not _are_timings_compatible(thread.unassigned, timings):
+            self._give_up_unassigned(timings.origin, thread)
+        thread.unassigned = timings
 
     # -- threads, processes and communicators
 
@@ -282,38 +269,31 @@ class InitLog:
             process = self._processes[name] = Process(origin.host, origin.pid, source=source)
         return process
 
-    def _orphan_pending_timings(self, origin: Origin, thread: _Thread) -> None:
-        """Note that the thread's waiting Bootstrap timings belong to no known rank."""
-        if thread.waiting is not None:
-            self._strays.append((origin, thread.waiting))
-            thread.waiting = None
+    def _give_up_unassigned(self, origin: Origin, thread: _Thread) -> None:
+        """Move the thread's unassigned Bootstrap timings to the strays, which belong to no known
+        rank.
+        """
+        if thread.unassigned is not None:
+            self._strays.append((origin, thread.unassigned))
+            thread.unassigned = None
 
-    def _member(self, source: int, line: InitLine) -> Member:
+    def _find_or_create_member(self, source: int, line: InitLine) -> Member:
         """Return the initialization that an Init line belongs to, creating it where necessary."""
         process = self._process(source, line.origin)
         known = process.by_address.get(line.comm)
         if known is not None and not _may_belong_to(known, line):
             known = None  # an earlier communicator had the same address
-        # A torn line says nothing new about a known communicator. Nor does COMPLETE after START,
+        # A torn line cannot identify a known communicator anew. Nor can COMPLETE after START,
         # and it even has another form than START if the communicator was grown.
-        says_nothing_new = line.stage is None or (
-            line.stage == "COMPLETE" and known and known.started
-        )
-        if known is not None and says_nothing_new:
+        if known and (line.stage is None or (line.stage == "COMPLETE" and known.started)):
             return self._update(known, line)
-        key = self._key(process, line)
-        communicator = None if known is None else known.communicator
-        if (
-            known is not None
-            and communicator is not None
-            and key is not None
-            and not communicator.named
-        ):
+        key = self._communicator_key(process, line)
+        if key and known and known.communicator and not known.communicator.named:
             # The initialization began with a torn line, and only this line names its communicator.
-            del communicator.members[known.rank]
+            del known.communicator.members[known.rank]
             return self._assign(known, key, process, line)
         member = Member(rank=line.rank, nranks=line.nranks)
-        return self._assign(member, key or ("unnamed", line.nranks), process, line)
+        return self._assign(member, key or (UNNAMED, line.nranks), process, line)
 
     def _assign(self, member: Member, key: Key, process: Process, line: InitLine) -> Member:
         """Assign an initialization to the communicator with this key, and return it. If that
@@ -331,75 +311,71 @@ class InitLog:
         if line.parent is not None:
             parent = process.by_address.get(line.parent)
             communicator.is_child = True
-            communicator.parent = communicator.parent or (
-                None if parent is None else parent.communicator
-            )
+            if communicator.parent is None and parent is not None:
+                communicator.parent = parent.communicator
             communicator.color, communicator.child_count = line.color, line.child_count
         if process.by_address.get(line.comm) is not member:
             process.by_address[line.comm] = member
             _record_init_start(process, member)
         return member
 
-    def _key(self, process: Process, line: InitLine) -> Key | None:
-        """Return what identifies the communicator of an Init line, or None if the line does not say
-        it.
+    def _communicator_key(self, process: Process, line: InitLine) -> Key | None:
+        """Return what identifies the communicator of an Init line on all ranks: its commId, or for
+        a split its parent, number and color. Return None if the line has neither.
         """
         if line.parent is None:
             return None if line.comm_id is None else ("id", line.comm_id, line.nranks)
-        count = line.child_count
+        split_number = line.child_count
         parent = process.by_address.get(line.parent)
         communicator = None if parent is None else parent.communicator
-        if parent is not None and count is None:
+        if parent is not None and split_number is None:  # NCCL 2.23 does not print it
             if line.comm not in parent.children:
                 parent.children.append(line.comm)
-            count = parent.children.index(line.comm)
-        above = None if communicator is None else (communicator.key, communicator.generation)
-        return ("child", above, count, line.color, line.nranks)
+            split_number = parent.children.index(line.comm)
+        parent_key = None if communicator is None else (communicator.key, communicator.generation)
+        return ("child", parent_key, split_number, line.color, line.nranks)
 
     def _find_generation(self, key: Key, member: Member) -> Communicator:
         """Return the communicator's first generation in which this rank is missing, or which
         already has this very initialization. Create a generation if there is none.
         """
-        group = self._groups.setdefault(key, [])
-        for each in group:
-            existing = each.members.get(member.rank)
+        generations = self._generations.setdefault(key, [])
+        for generation in generations:
+            existing = generation.members.get(member.rank)
             if existing is None or _is_same(existing, member):
-                return each
-        group.append(Communicator(key=key, nranks=member.nranks, generation=len(group)))
-        return group[-1]
+                return generation
+        generations.append(Communicator(key=key, nranks=member.nranks, generation=len(generations)))
+        return generations[-1]
 
     def _update(self, member: Member, line: InitLine) -> Member:
-        """Add what an Init line says to an initialization."""
+        """Copy the process, function and devices of an Init line into `member`, and return it."""
         member.host, member.pid, member.comm = line.origin.host, line.origin.pid, line.comm
         member.function = line.function or member.function
         member.cuda_dev = member.cuda_dev if line.cuda_dev is None else line.cuda_dev
         member.nvml_dev = member.nvml_dev if line.nvml_dev is None else line.nvml_dev
         return member
 
-    def _find_member_in_process(self, source: int, times: InitTimings) -> Member | None:
-        """Return the only initialization of this process that these timings can belong to,
-        whichever thread wrote them, or None.
+    def _member_for_timings(self, source: int, timings: InitTimings) -> Member:
+        """Return the only initialization of the process that still lacks these Init timings,
+        whichever thread began it. If there is not exactly one, create a member of an unnamed
+        communicator.
         """
-        members = self._process(source, times.origin).by_address.values()
-        fitting = [
-            member
-            for member in members
-            if (member.rank, member.nranks) == (times.rank, times.nranks) and member.init is None
+        process, rank, nranks = self._process(source, timings.origin), timings.rank, timings.nranks
+        untimed = (member for member in process.by_address.values() if member.init is None)
+        candidates = [
+            member for member in untimed if (member.rank, member.nranks) == (rank, nranks)
         ]
-        return fitting[0] if len(fitting) == 1 else None
-
-    def _member_from_timings(self, source: int, times: InitTimings) -> Member:
-        """Return an initialization of which only the timings are known."""
-        key = ("unnamed", times.nranks)
-        member = Member(rank=times.rank, nranks=times.nranks, function=times.function)
-        member.host, member.pid, member.init = times.origin.host, times.origin.pid, times
-        for each in self._groups.get(key, ()):  # the same line may be in two files
-            existing = each.members.get(times.rank)
-            if existing is not None and existing.init == times:
+        if len(candidates) == 1:
+            return candidates[0]
+        key = (UNNAMED, nranks)
+        for generation in self._generations.get(key, ()):  # the same line may be in two files
+            existing = generation.members.get(rank)
+            if existing is not None and existing.init == timings:
                 return existing
+        member = Member(rank, nranks, process.host, process.pid, init=timings)
         member.communicator = self._find_generation(key, member)
-        member.communicator.members[member.rank] = member
-        _record_init_start(self._process(source, times.origin), member)
+        member.communicator.members[rank] = member
+        _record_init_start(process, member)
         return member
 
     # -- at the end
@@ -408,26 +384,27 @@ class InitLog:
         """Assign initializations without a named communicator to the only communicator that they
         can belong to, if there is exactly one.
         """
-        sizes: dict[int, list[Communicator]] = {}
-        for group in self._groups.values():
-            for each in group:
-                if each.named and each.nranks is not None:
-                    sizes.setdefault(each.nranks, []).append(each)
-        for key, group in self._groups.items():
-            named = sizes.get(group[0].nranks or 0, [])
-            if key[0] != "unnamed" or len(named) != 1:
+        named_by_size: dict[int | None, list[Communicator]] = {}
+        for communicator in chain.from_iterable(self._generations.values()):
+            if communicator.named:
+                named_by_size.setdefault(communicator.nranks, []).append(communicator)
+        for generations in self._generations.values():
+            named = named_by_size.get(generations[0].nranks, [])
+            if generations[0].named or len(named) != 1:
                 continue
-            for rank in dict.fromkeys(rank for each in group for rank in each.members):
-                homes = [each for each in group if rank in each.members]
-                if len(homes) == 1 and _adopt_member(named[0], homes[0].members[rank]):
-                    del homes[0].members[rank]
+            # A rank that occurs in several unnamed generations is ambiguous.
+            occurrences = Counter(rank for unnamed in generations for rank in unnamed.members)
+            for unnamed in generations:
+                for rank, member in list(unnamed.members.items()):
+                    if occurrences[rank] == 1 and _adopt_member(named[0], member):
+                        del unnamed.members[rank]
 
     def _collect_strays(self) -> Communicator:
         """Return a communicator with all Bootstrap timings that could be assigned to no rank."""
-        communicator = Communicator(key=("unnamed",), nranks=None)
-        for number, (origin, times) in enumerate(self._strays):
+        communicator = Communicator(key=(UNNAMED,), nranks=None)
+        for number, (origin, timings) in enumerate(self._strays):
             member = Member(rank=number, nranks=0, host=origin.host, pid=origin.pid)
-            member.bootstrap, member.communicator = times, communicator
+            member.bootstrap, member.communicator = timings, communicator
             communicator.members[number] = member
         return communicator
 
@@ -444,24 +421,23 @@ def _may_belong_to(known: Member, line: InitLine) -> bool:
     """
     if (known.rank, known.nranks) != (line.rank, line.nranks):
         return False
-    existing = None if known.communicator is None else known.communicator.comm_id
-    return existing is None or line.comm_id is None or existing == line.comm_id
+    comm_id = None if known.communicator is None else known.communicator.comm_id
+    return comm_id is None or line.comm_id is None or comm_id == line.comm_id
 
 
 def _is_same(existing: Member, member: Member) -> bool:
-    """Return whether both are the same initialization of the same process."""
-    if existing.comm is None or member.comm is None:
-        return False
-    return (existing.host, existing.pid, existing.comm) == (member.host, member.pid, member.comm)
+    """Return whether both are the same initialization: equal host, process and address."""
+    same_process = (existing.host, existing.pid) == (member.host, member.pid)
+    return same_process and existing.comm is not None and existing.comm == member.comm
 
 
 def _merge_false_restarts(generations: list[Communicator]) -> None:
-    """Undo the division into generations where there was no restart. Ranks come again if a job is
-    restarted with the same commId; otherwise several processes claim the same rank at the same
-    time.
+    """Merge the generations of one commId into the first, unless the job was really restarted. A
+    rank that then occurs twice was claimed by several processes at once, and is recorded in
+    `rivals`.
     """
     communicator, *others = generations
-    if communicator.comm_id is None or not others or any(map(_is_restart, generations, others)):
+    if communicator.comm_id is None or any(starmap(_is_restart, pairwise(generations))):
         return
     for other in others:
         for rank, member in other.members.items():
@@ -480,10 +456,11 @@ def _is_restart(before: Communicator, after: Communicator) -> bool:
     ranks as the first, and begins after all of them have begun; a single rank is not enough to
     tell.
     """
-    first, second = before.members.values(), after.members.values()
-    if any(member.done for member in (*first, *second)):
+    if before.is_done_anywhere or after.is_done_anywhere:
         return True
-    sources = {member.began[0] for member in (*first, *second)}
+    first, second = before.members.values(), after.members.values()
+    # The order of two lines is known only within one log.
+    sources = {source for source, _ in (member.began for member in (*first, *second))}
     return (
         len(first) > 1
         and len(sources) == 1
@@ -501,27 +478,21 @@ def _adopt_member(communicator: Communicator, member: Member) -> bool:
         communicator.members[member.rank] = member
         member.communicator, member.adopted = communicator, True
         return True
-    if not _has_missing_timings(existing, member):
+    same_process = (existing.host, existing.pid) == (member.host, member.pid)
+    has_only_timings = member.comm is None
+    if not (same_process and has_only_timings and existing.init is None):
         return False
     existing.init, existing.adopted = member.init, True
     existing.bootstrap = existing.bootstrap or member.bootstrap
     return True
 
 
-def _has_missing_timings(existing: Member, member: Member) -> bool:
-    """Return whether `member` has the timings that `existing`, of the same process, lacks."""
-    same = (existing.host, existing.pid) == (member.host, member.pid)
-    return same and existing.init is None and member.comm is None
-
-
-def _are_timings_compatible(
-    existing: InitTimings | BootstrapTimings | None, times: InitTimings | BootstrapTimings
-) -> bool:
-    """Return whether `times` can be the complete form of the torn timings in `existing`, or are the
-    same line again.
+def _are_timings_compatible(existing: Timings | None, timings: Timings) -> bool:
+    """Return whether `timings` can be the complete form of the torn timings in `existing`, or are
+    the same line again.
     """
-    if existing is None or existing == times:
+    if existing is None or existing == timings:
         return True
-    if existing.whole or (existing.total is not None and existing.total != times.total):
+    if existing.intact or (existing.total is not None and existing.total != timings.total):
         return False
-    return existing.parts.items() <= times.parts.items()
+    return existing.parts.items() <= timings.parts.items()

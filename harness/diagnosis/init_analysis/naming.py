@@ -1,10 +1,10 @@
 """Formats ranks, processes and hosts for sentences: by name if they are few, otherwise as ranges
 and counts.
-
-This module does not depend on what the sentences say.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+
+from emucoll.harness.diagnosis.init_analysis.communicators import Process
 
 _MAX_RANGES = 6
 """The highest number of ranges that a text names; further ranges are only counted."""
@@ -12,15 +12,15 @@ _MAX_NAMED = 4
 """The most processes, or hosts, that a text names one by one; more are counted."""
 
 
-def rank_ranges(ranks: Sequence[int]) -> list[list[int]]:
-    """Combine sorted ranks into ranges of consecutive ranks, each as [first, last]."""
-    runs: list[list[int]] = []
-    for rank in ranks:
-        if runs and runs[-1][1] == rank - 1:
-            runs[-1][1] = rank
+def rank_ranges(ranks: Iterable[int]) -> list[list[int]]:
+    """Sort ranks, and combine them into ranges of consecutive ranks, each as [first, last]."""
+    ranges: list[list[int]] = []
+    for rank in sorted(ranks):
+        if ranges and ranges[-1][1] == rank - 1:
+            ranges[-1][1] = rank
         else:
-            runs.append([rank, rank])
-    return runs
+            ranges.append([rank, rank])
+    return ranges
 
 
 def format_ranges(ranges: Sequence[Sequence[int]]) -> str:
@@ -30,24 +30,28 @@ def format_ranges(ranges: Sequence[Sequence[int]]) -> str:
     return ", ".join(words) + (f" and {more} more ranges" if more > 0 else "")
 
 
-def format_ranks(ranks: Iterable[int]) -> str:
+def format_ranks(ranks: Collection[int]) -> str:
     """Return ranks as text for a sentence, such as `rank 2`, `ranks 0, 1 and 3` or `ranks 0 to 5
     and 8`.
     """
-    ordered = sorted(ranks)
     words: list[str] = []
-    for low, high in rank_ranges(ordered):
+    for low, high in rank_ranges(ranks):
         words += [f"{low} to {high}"] if high > low + 1 else map(str, range(low, high + 1))
     if len(words) > _MAX_RANGES:
         words = [*words[:_MAX_RANGES], f"{len(words) - _MAX_RANGES} more ranges"]
-    return f"rank{'s' if len(ordered) > 1 else ''} {join_words(words)}"
+    return f"rank{'s' if len(ranks) > 1 else ''} {join_words(words)}"
 
 
-def format_processes(processes: Iterable[tuple[str, int]]) -> str:
-    """Return pairs of host and process id as text for a sentence, such as `process n1:32` or `8
-    processes on gpu-07`.
+def format_ranks_are(ranks: Collection[int]) -> str:
+    """Return the beginning of a sentence, such as `rank 2 is` or `ranks 0 to 5 are`."""
+    return f"{format_ranks(ranks)} {'is' if len(ranks) == 1 else 'are'}"
+
+
+def format_processes(processes: Iterable[Process]) -> str:
+    """Return processes as text for a sentence, such as `process n1:32` or `8 processes on host
+    gpu-07`.
     """
-    named = list(dict.fromkeys(processes))
+    named = list(dict.fromkeys((process.host, process.pid) for process in processes))
     if len(named) <= _MAX_NAMED:
         words = [f"{host or 'pid'}:{pid}" for host, pid in named]
         return f"process{'es' if len(words) > 1 else ''} {join_words(words)}"

@@ -7,16 +7,22 @@ not distributed over the parts.
 
 Only complete lines are used. Ranks without one are counted, but are not part of the statistics.
 Shares are relative to the mean total, so that the shares of one level add up to the part that is
-explained. This module does not depend on log lines, files or the emulated run.
+explained.
 """
 
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 
 import numpy as np
 
 from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex
 from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, InitProgress, Member
-from emucoll.harness.diagnosis.init_analysis.naming import format_ranges, format_ranks, rank_ranges
+from emucoll.harness.diagnosis.init_analysis.naming import (
+    format_ranges,
+    format_ranks_are,
+    rank_ranges,
+)
 from emucoll.harness.diagnosis.init_analysis.schema import LateGroup, LogCommunicator, LogPhase
 from emucoll.harness.diagnosis.init_analysis.stragglers import find_late_ranks
 from emucoll.harness.diagnosis.init_analysis.unfinished import (
@@ -39,9 +45,11 @@ _MAX_RANGES = 1000
 """The highest number of ranges of ranks in the result."""
 _MAX_LATE_SENTENCES = 8
 """The highest number of groups of late ranks that get a sentence of their own."""
+_PhaseTimes = tuple[str, dict[int, float], dict[int, float]]
+"""The name of a phase, its seconds by rank, and the seconds of the enclosing phase by rank."""
 
 
-def describe(
+def describe_communicators(
     communicators: Sequence[Communicator],
     process_index: ProcessIndex | None = None,
     folded: bool = False,
@@ -49,33 +57,40 @@ def describe(
     """Return a description of each communicator in the given order; its index is its position.
 
     `process_index` has the processes in the logs, some of which may be missing in a communicator.
-    `folded` says that lines were left out of the logs because they resemble others; missing lines
+    `folded` means that lines were left out of the logs because they resemble others; missing lines
     then show nothing.
     """
-    index = {id(each): number for number, each in enumerate(communicators)}
-    return [_describe(each, index, process_index, folded) for each in communicators]
+    indices = {communicator: index for index, communicator in enumerate(communicators)}
+    return [
+        _describe_communicator(communicator, indices, process_index, folded)
+        for communicator in communicators
+    ]
 
 
-def _describe(
+def _describe_communicator(
     communicator: Communicator,
-    index: dict[int, int],
+    indices: Mapping[Communicator, int],
     process_index: ProcessIndex | None,
     folded: bool,
 ) -> LogCommunicator:
-    """Return the description of one communicator. `index` has the position of each communicator by
-    its `id`.
+    """Return the statistics and findings of one communicator. `indices` has the position of every
+    communicator in the result; for the other arguments see `describe_communicators`.
     """
-    members = communicator.members
-    nranks = communicator.nranks
-    phases = phases_of(members)
+    members, nranks = communicator.members, communicator.nranks
+    phases = [
+        _phase_statistics(name, seconds, totals, ranks_are_known=nranks is not None)
+        for name, seconds, totals in _phase_times(communicator)
+        if seconds
+    ]
     late_ranks = find_late_ranks(communicator)
     unseen = [] if nranks is None else _missing_rank_ranges(sorted(members), nranks)
     stuck = None if folded else find_stuck_ranks(communicator, process_index)
-    pending = [] if stuck is None else sorted((*stuck.ranks, *stuck.ahead))
-    totals = {rank: m.init.total for rank, m in members.items() if m.init and m.init.total}
+    pending = [] if stuck is None else [*stuck.ranks, *stuck.ahead]
+    inits = {rank: member.init for rank, member in members.items() if member.init}
+    totals = {rank: init.total for rank, init in inits.items() if init.total}
     hosts = {member.host for member in members.values()} - {""}
     nodes = next(iter(communicator.nodes)) if len(communicator.nodes) == 1 else None
-    functions = sorted({member.function for member in members.values() if member.function})
+    functions = (member.function for member in members.values() if member.function)
     findings = [
         *_largest_phases_text(phases),
         *_unexplained_text(phases),
@@ -85,14 +100,14 @@ def _describe(
         *_incomplete_text(stuck, communicator),
         *_host_texts(communicator, nodes, hosts),
         *_device_text(members.values()),
-        *_assignment_texts(communicator, phases),
+        *_caveat_texts(communicator, phases),
     ]
     return LogCommunicator(
-        index=index[id(communicator)],
+        index=indices[communicator],
         comm_id=communicator.comm_id,
-        function=functions[0] if functions else None,
+        function=min(functions, default=None),
         nranks=nranks,
-        parent=None if communicator.parent is None else index.get(id(communicator.parent)),
+        parent=None if communicator.parent is None else indices.get(communicator.parent),
         is_split=communicator.is_child,
         color=communicator.color,
         child_count=communicator.child_count,
@@ -116,133 +131,109 @@ def _describe(
 # -- statistics
 
 
-def phases_of(members: dict[int, Member]) -> list[LogPhase]:
-    """Return the statistics of NCCL's timers over the ranks with complete lines."""
-    inits = {rank: m.init for rank, m in members.items() if m.init is not None}
-    totals = {rank: init.total for rank, init in inits.items() if init.total is not None}
-    names = dict.fromkeys(
-        (*NCCL_INIT_PHASES, *(name for init in inits.values() for name in init.parts))
-    )
-    names.pop("rest", None)
-    phases = []
-    for name in (*names, "rest"):
-        times = {rank: i.parts[name] for rank, i in inits.items() if i.whole and name in i.parts}
-        phases += _phase_statistics(name, None, times, totals, _has_known_ranks(members))
-        if name == "bootstrap":
-            phases += _bootstrap_phases(members)
-    return phases + _phase_statistics(TOTAL, None, totals, {}, _has_known_ranks(members))
-
-
-def _bootstrap_phases(members: dict[int, Member]) -> list[LogPhase]:
-    """Return the statistics of the timers within bootstrap."""
-    lines = {
-        rank: member.bootstrap
-        for rank, member in members.items()
-        if member.bootstrap is not None and member.bootstrap.whole
-    }
-    totals = {rank: line.total for rank, line in lines.items() if line.total is not None}
-    ranked = _has_known_ranks(members)
-    phases = _phase_statistics(BOOTSTRAP_TOTAL, "bootstrap", totals, {}, ranked)
-    extra = (name for line in lines.values() for name in line.parts)
-    for name in dict.fromkeys((*BOOTSTRAP_PARTS, *extra)):
-        times = {rank: line.parts[name] for rank, line in lines.items() if name in line.parts}
-        phases += _phase_statistics(f"bootstrap.{name}", "bootstrap", times, totals, ranked)
-    gaps = {
-        rank: max(0.0, total - sum(lines[rank].parts.values())) for rank, total in totals.items()
-    }
-    return phases + _phase_statistics(UNEXPLAINED, "bootstrap", gaps, totals, ranked)
-
-
-def _has_known_ranks(members: dict[int, Member]) -> bool:
-    """Return whether the members' numbers are their ranks. Otherwise they only follow the order of
-    the lines.
+def _phase_times(communicator: Communicator) -> Iterator[_PhaseTimes]:
+    """Yield each phase in NCCL's order: its name, its durations, and the totals to which its share
+    is relative. Timers that later releases may add are included.
     """
-    return all(member.nranks for member in members.values())
+    inits = {rank: member.init for rank, member in communicator.members.items() if member.init}
+    totals = {rank: init.total for rank, init in inits.items() if init.total is not None}
+    intact = {rank: init.parts for rank, init in inits.items() if init.intact}
+    logged_names = (name for init in inits.values() for name in init.parts if name != "rest")
+    for name in dict.fromkeys((*NCCL_INIT_PHASES, *logged_names, "rest")):
+        yield name, {rank: parts[name] for rank, parts in intact.items() if name in parts}, totals
+        if name == "bootstrap":
+            yield from _bootstrap_phase_times(communicator)
+    yield TOTAL, totals, {}
+
+
+def _bootstrap_phase_times(communicator: Communicator) -> Iterator[_PhaseTimes]:
+    """Yield each phase within the bootstrap: its name, its durations, and the totals to which its
+    share is relative.
+    """
+    timings = communicator.bootstrap_timings()
+    totals = {rank: line.total for rank, line in timings.items() if line.total is not None}
+    yield BOOTSTRAP_TOTAL, totals, {}
+    logged_names = (name for line in timings.values() for name in line.parts)
+    for name in dict.fromkeys((*BOOTSTRAP_PARTS, *logged_names)):
+        seconds = {rank: line.parts[name] for rank, line in timings.items() if name in line.parts}
+        yield f"bootstrap.{name}", seconds, totals
+    gaps = {rank: max(0.0, totals[rank] - sum(timings[rank].parts.values())) for rank in totals}
+    yield UNEXPLAINED, gaps, totals
 
 
 def _phase_statistics(
-    name: str,
-    within: str | None,
-    times: dict[int, float],
-    totals: dict[int, float],
-    ranked: bool,
-) -> list[LogPhase]:
-    """Return the statistics of one phase as a list, which is empty if no rank has the phase.
-    `totals` has the times that shares are relative to.
+    name: str, seconds: dict[int, float], totals: dict[int, float], ranks_are_known: bool
+) -> LogPhase:
+    """Return the statistics of a phase from its `seconds` by rank. Shares are relative to `totals`.
+    Without `ranks_are_known`, the keys only number the lines of the log.
     """
-    if not times:
-        return []
-    values = np.fromiter(times.values(), np.float64)
+    values = np.fromiter(seconds.values(), np.float64)
     # Ten times as fast as np.quantile, and a job has thousands of small communicators.
     last = len(values) - 1
     p50, p99 = np.interp((0.5 * last, 0.99 * last), np.arange(len(values)), np.sort(values))
-    whole = sum(totals[rank] for rank in times if rank in totals)
-    shares = [times[rank] / totals[rank] for rank in times if totals.get(rank)]
-    return [
-        LogPhase(
-            name=name,
-            within=within,
-            ranks=len(times),
-            mean_s=float(values.mean()),
-            p50_s=float(p50),
-            p99_s=float(p99),
-            max_s=float(values.max()),
-            max_rank=max(times, key=lambda rank: times[rank]) if ranked else None,
-            share=float(values.sum()) / whole if whole else None,
-            share_min=min(shares, default=None),
-            share_max=max(shares, default=None),
-        )
-    ]
+    sum_of_totals = sum(totals[rank] for rank in seconds if rank in totals)
+    shares = [seconds[rank] / totals[rank] for rank in seconds if totals.get(rank)]
+    return LogPhase(
+        name=name,
+        within="bootstrap" if name.startswith("bootstrap.") else None,
+        ranks=len(seconds),
+        mean_s=float(values.mean()),
+        p50_s=float(p50),
+        p99_s=float(p99),
+        max_s=float(values.max()),
+        max_rank=max(seconds, key=lambda rank: seconds[rank]) if ranks_are_known else None,
+        share=float(values.sum()) / sum_of_totals if sum_of_totals else None,
+        share_min=min(shares, default=None),
+        share_max=max(shares, default=None),
+    )
 
 
 # -- sentences
 
 
-def _largest_phases_text(phases: Sequence[LogPhase]) -> list[str]:
-    """Return a sentence about the fewest phases that make up half of Init."""
+def _largest_phases_text(phases: Sequence[LogPhase]) -> Iterator[str]:
+    """Yield a sentence about the fewest phases that make up half of the initialization."""
     total = next((phase for phase in phases if phase.name == TOTAL), None)
-    parts = [
-        phase for phase in phases if phase.within is None and phase.share and phase is not total
-    ]
+    parts = [phase for phase in phases if phase.within is None and phase.share]
     if total is None or not parts:
-        return []
+        return
     parts.sort(key=lambda phase: -(phase.share or 0.0))
-    named: list[LogPhase] = []
-    while parts and sum(phase.share or 0.0 for phase in named) < 0.5:
-        named.append(parts.pop(0))
-    each = " and ".join(f"{phase.name} {phase.mean_s:.3f} s, {_percent(phase)}" for phase in named)
-    text = f"largest phase{'s' if len(named) > 1 else ''} of Init ({total.mean_s:.3f} s): {each}"
-    if named[0].ranks < total.ranks:
-        text += f" (parts of {named[0].ranks} of {total.ranks} ranks)"
-    if len(named) > 1:
-        text += f"; together {sum(phase.share or 0.0 for phase in named):.0%}"
-    return [text]
+    largest, share = [], 0.0
+    while parts and share < 0.5:
+        largest.append(parts.pop(0))
+        share += largest[-1].share or 0.0
+    text = f"largest phase{'s' if len(largest) > 1 else ''} of Init ({total.mean_s:.3f} s): "
+    texts = (f"{part.name} {part.mean_s:.3f} s, {_format_share(part)}" for part in largest)
+    text += " and ".join(texts)
+    if largest[0].ranks < total.ranks:
+        text += f" (parts of {largest[0].ranks} of {total.ranks} ranks)"
+    yield f"{text}; together {share:.0%}" if len(largest) > 1 else text
 
 
-def _percent(phase: LogPhase) -> str:
+def _format_share(phase: LogPhase) -> str:
     """Return the phase's share as text, followed by its range over the ranks."""
     low, high = f"{phase.share_min or 0.0:.0%}", f"{phase.share_max or 0.0:.0%}"
     by_rank = "" if low == high else f" ({low} to {high} by rank)"
     return f"{phase.share or 0.0:.0%}{by_rank}"
 
 
-def _unexplained_text(phases: Iterable[LogPhase]) -> list[str]:
-    """Return a sentence about the part of bootstrap that no timer covers, if it is large."""
+def _unexplained_text(phases: Iterable[LogPhase]) -> Iterator[str]:
+    """Yield a sentence about the part of the bootstrap that no timer covers, if it is large."""
     for phase in phases:
         if phase.name == UNEXPLAINED and (phase.share or 0.0) >= _MIN_SHARE_TO_MENTION:
-            return [
-                f"no timer covers {phase.mean_s:.3f} s of bootstrap, {_percent(phase)}: connecting "
-                "to the next rank, accepting from the one before, RAS and proxy set-up show in its "
-                "total only"
-            ]
-    return []
+            yield (
+                f"no timer covers {phase.mean_s:.3f} s of bootstrap, {_format_share(phase)}: "
+                "connecting to the next rank, accepting from the one before, RAS and proxy set-up "
+                "show in its total only"
+            )
 
 
 def _late_texts(groups: Sequence[LateGroup]) -> list[str]:
     """Return sentences about late ranks."""
     sentences = [f"{group.text}: {group.evidence}" for group in groups[:_MAX_LATE_SENTENCES]]
     if len(groups) > _MAX_LATE_SENTENCES:
-        more = sorted(run for group in groups[_MAX_LATE_SENTENCES:] for run in group.ranks)
+        others = groups[_MAX_LATE_SENTENCES:]
+        more = sorted(rank_range for group in others for rank_range in group.ranks)
         sentences.append(f"more ranks came late: {format_ranges(more)}")
     return sentences
 
@@ -250,8 +241,8 @@ def _late_texts(groups: Sequence[LateGroup]) -> list[str]:
 def _unseen_text(
     communicator: Communicator, gaps: list[list[int]], stuck: StuckRanks | None, folded: bool
 ) -> list[str]:
-    """Return a sentence about ranks that have no lines in the logs, as a list that is empty if
-    there is nothing to say.
+    """Return at most one sentence about the ranks that have no line in the logs, which `gaps` has
+    as ranges. `folded` means that Ray has deduplicated the logs.
     """
     seen, nranks = len(communicator.members), communicator.nranks
     if nranks is None:
@@ -259,8 +250,9 @@ def _unseen_text(
             f"{seen} Bootstrap lines whose rank no line tells: their threads wrote no Init line "
             "that could say it (NCCL_DEBUG_SUBSYS without INIT, or a part of a log)"
         ]
-    nobody_unseen = stuck is not None and (communicator.rivals or not stuck.unseen)
-    if seen == nranks or nobody_unseen:
+    # Missing ranks are explained if their processes took another rank, or never began.
+    are_explained = stuck is not None and (communicator.rivals or not stuck.unseen)
+    if seen == nranks or are_explained:
         return []
     text = f"{nranks - seen} of {nranks} ranks are unseen ({format_ranges(gaps)}): "
     if folded:
@@ -272,94 +264,77 @@ def _incomplete_text(stuck: StuckRanks | None, communicator: Communicator) -> li
     """Return a sentence about ranks that did not complete their initialization."""
     if stuck is None:
         return []
-    pending = sorted((*stuck.ranks, *stuck.ahead))
+    pending = [*stuck.ranks, *stuck.ahead]
     text = (
         f"{len(pending)} of {len(communicator.members)} ranks that started did not complete in "
         f"these logs ({format_ranges(rank_ranges(pending))})"
     )
-    if stuck.at is not InitProgress.BEGUN:
-        are = "is" if len(stuck.ranks) == 1 else "are"
-        return [f"{text}: {format_ranks(stuck.ranks)} {are} {STUCK_AT_TEXTS[stuck.at]}"]
-    if stuck.missing:
+    if stuck.step is not InitProgress.BEGUN:
+        text += f": {format_ranks_are(stuck.ranks)} {STUCK_AT_TEXTS[stuck.step]}"
+    elif stuck.missing:
         others = "the unseen ones" if stuck.unseen else "those that never began"
         text += f"; none of them has left the bootstrap, so they may wait for {others}"
     return [text]
 
 
-def _host_texts(communicator: Communicator, nodes: int | None, hosts: set[str]) -> list[str]:
-    """Return sentences about unusual numbers or orders of nodes and hosts."""
-    found = []
+def _host_texts(communicator: Communicator, nodes: int | None, hosts: set[str]) -> Iterator[str]:
+    """Yield sentences about an unusual number or order of hosts. `nodes` is the number that NCCL
+    reports, and `hosts` are the names in the log lines.
+    """
     members = communicator.members
     if len(communicator.nodes) > 1:
         counts = ", ".join(map(str, sorted(communicator.nodes)))
-        found.append(f"ranks disagree on the number of nodes: {counts}")
-    if nodes is not None and nodes > len(hosts) and len(members) == communicator.nranks and hosts:
-        found.append(
-            f"NCCL counts {nodes} nodes, the lines name {len(hosts)} "
-            f"host{'s' if len(hosts) > 1 else ''}: nodes share a host name"
-        )
-    order = [members[rank].host for rank in sorted(members) if members[rank].host]
-    blocks = [host for at, host in enumerate(order) if at == 0 or order[at - 1] != host]
-    if len(blocks) > len(set(blocks)):
-        found.append(
+        yield f"ranks disagree on the number of nodes: {counts}"
+    if nodes is not None and nodes > len(hosts) > 0 and len(members) == communicator.nranks:
+        named = f"{len(hosts)} host{'s' if len(hosts) > 1 else ''}"
+        yield f"NCCL counts {nodes} nodes, the lines name {named}: nodes share a host name"
+    ring = [members[rank].host for rank in sorted(members) if members[rank].host]
+    blocks = [host for host, _ in groupby(ring)]  # one for each run of ranks on the same host
+    if len(blocks) > len(hosts):
+        yield (
             f"ranks of a host are not neighbours: along the ring the host name changes "
-            f"{len(blocks) - 1} times among {len(order)} ranks of {len(hosts)} hosts"
+            f"{len(blocks) - 1} times among {len(ring)} ranks of {len(hosts)} hosts"
         )
     elif blocks != sorted(blocks, key=_natural_key):
-        found.append("rank order is not the order of host names")
-    return found
+        yield "rank order is not the order of host names"
 
 
 def _natural_key(host: str) -> list[tuple[int, str]]:
     """Return a key that sorts host names by their numbers, so that n9 comes before n10."""
-    digits, words = "", []
-    for character in f"{host}.":
-        if character.isdigit():
-            digits += character
-            continue
-        if digits:
-            words.append((int(digits), ""))
-            digits = ""
-        words.append((-1, character))
-    return words
+    tokens = re.findall(r"\d+|\D", f"{host}.")
+    return [(int(token), "") if token.isdigit() else (-1, token) for token in tokens]
 
 
-def _device_text(members: Iterable[Member]) -> list[str]:
-    """Return a sentence if CUDA's device numbers differ from those of the driver."""
-    differ = [
-        m.rank for m in members if None not in (m.nvml_dev, m.cuda_dev) and m.nvml_dev != m.cuda_dev
-    ]
-    if not differ:
-        return []
-    return [
-        f"cudaDev and nvmlDev differ at {len(differ)} ranks "
-        f"({format_ranges(rank_ranges(sorted(differ)))}): CUDA_VISIBLE_DEVICES renumbers their GPUs"
-    ]
+def _device_text(members: Iterable[Member]) -> Iterator[str]:
+    """Yield a sentence if CUDA's device numbers differ from those of the driver (NVML)."""
+    known = (member for member in members if None not in (member.nvml_dev, member.cuda_dev))
+    if ranks := [member.rank for member in known if member.nvml_dev != member.cuda_dev]:
+        yield (
+            f"cudaDev and nvmlDev differ at {len(ranks)} ranks "
+            f"({format_ranges(rank_ranges(ranks))}): CUDA_VISIBLE_DEVICES renumbers their GPUs"
+        )
 
 
-def _assignment_texts(communicator: Communicator, phases: Iterable[LogPhase]) -> list[str]:
-    """Return sentences about lines that could be assigned only indirectly, and about the rest of a
-    split.
+def _caveat_texts(communicator: Communicator, phases: Iterable[LogPhase]) -> Iterator[str]:
+    """Yield caveats about the statistics: ranks that were matched only indirectly, and a large
+    phase `rest` in a communicator that was split from another.
     """
-    found = []
-    adopted = sorted(rank for rank, m in communicator.members.items() if m.adopted)
-    if adopted:
-        found.append(
+    if adopted := [rank for rank, member in communicator.members.items() if member.adopted]:
+        yield (
             f"times of {len(adopted)} ranks ({format_ranges(rank_ranges(adopted))}) are in lines "
             "that name no communicator: counted here, the only one of this size that lacks them"
         )
     if not communicator.named and communicator.nranks is not None:
-        found.append(
+        yield (
             "no Init START or COMPLETE line says which communicator this is: its ranks were put "
             "together by nranks, in the order of the lines"
         )
     rest = next((phase for phase in phases if phase.name == "rest"), None)
     if communicator.is_child and rest is not None and (rest.share or 0.0) >= _MIN_SHARE_TO_MENTION:
-        found.append(
-            f"rest is {_percent(rest)} of a split: it holds the parent's AllGather, and "
-            "so the wait for the last rank to call"
+        yield (
+            f"rest is {_format_share(rest)} of a split: it holds the parent's AllGather, "
+            "and so the wait for the last rank to call"
         )
-    return found
 
 
 def _missing_rank_ranges(ranks: Sequence[int], nranks: int) -> list[list[int]]:

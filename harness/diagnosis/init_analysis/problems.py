@@ -1,36 +1,45 @@
-"""Finds what is wrong with a job from its logs, the worst first.
+"""Finds what is wrong with a job from its logs, the worst first: ranks that contradict each other,
+hangs, late ranks and NCCL's warnings.
 
-Each trouble has a sentence that begins with the ranks or processes concerned, and one that says
-what to do. This module does not depend on log lines or on how the troubles are shown.
+Each trouble has a sentence that begins with the ranks or processes concerned, and one with advice.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import get_args
 
-import msgspec
+from msgspec.structs import replace
 
-from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex, processes_of
-from emucoll.harness.diagnosis.init_analysis.communicators import Communicator, LoggedWarning
-from emucoll.harness.diagnosis.init_analysis.hangs import (
-    MAX_LISTED,
-    UNKNOWN_WARNING_ADVICE,
-    explain_hang,
-    hosts_and_pids,
-    make_trouble,
+from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex
+from emucoll.harness.diagnosis.init_analysis.communicators import (
+    Communicator,
+    InitProgress,
+    LoggedWarning,
+    Process,
 )
 from emucoll.harness.diagnosis.init_analysis.naming import (
     format_processes,
     format_ranks,
+    format_ranks_are,
     join_words,
+    rank_ranges,
 )
-from emucoll.harness.diagnosis.init_analysis.nccl_warnings import Relevance, meaning_of
+from emucoll.harness.diagnosis.init_analysis.nccl_warnings import (
+    Relevance,
+    explain_warning,
+    interpret_warning,
+    most_relevant_warning,
+)
 from emucoll.harness.diagnosis.init_analysis.schema import (
-    LateGroup,
     LogCommunicator,
     Trouble,
     TroubleKind,
 )
-from emucoll.harness.diagnosis.init_analysis.unfinished import find_stuck_ranks
+from emucoll.harness.diagnosis.init_analysis.unfinished import (
+    STUCK_AT_TEXTS,
+    StuckRanks,
+    find_stuck_ranks,
+)
+from emucoll.harness.spec.releases import release_of
 
 MIN_LATE_SHARE = 0.1
 """Late ranks are reported as a trouble if their delay is at least this share of the slowest rank's
@@ -38,55 +47,70 @@ Init.
 """
 _SEVERITY_ORDER: tuple[TroubleKind, ...] = get_args(TroubleKind)
 """The kinds of troubles, the worst first."""
+MAX_LISTED = 1000
+"""The highest number of ranges of ranks, and of processes, that a trouble lists."""
+_PRINTS_BOOTSTRAP_SINCE = (2, 23)
+"""The first NCCL release that prints Bootstrap timings."""
+TRUNCATED_LOG_HINT = "; or its log is cut"
+_SLOW_GPU_SETUP_ADVICE = (
+    "see what slows the GPU's set-up there: a cold file system under the CUDA libraries, "
+    "or a busy GPU or CPU"
+)
+_LATE_START_ADVICE = (
+    "see when the late processes started, and what was done there before NCCL was called: "
+    "loading data, compiling, waiting for a file"
+)
 
 
-def troubles_of(
+def find_troubles(
     communicators: Sequence[Communicator],
-    described: Sequence[LogCommunicator],
-    complaints: Iterable[LoggedWarning],
+    descriptions: Sequence[LogCommunicator],
+    warnings: Iterable[LoggedWarning],
     process_index: ProcessIndex,
     folded: bool = False,
 ) -> list[Trouble]:
-    """Return the troubles of a job. `described` has the result's description of each of the
-    `communicators`, in the same order. `folded` says that lines were left out of the logs; missing
-    lines are then no sign of a hang.
+    """Return the troubles of a job, the worst first. `descriptions` are those of the
+    `communicators`, in the same order. `folded` means that Ray has deduplicated the logs, so that
+    missing lines are no sign of a hang.
     """
-    found: list[Trouble] = []
-    explained: set[int] = set()
-    for places in _find_size_mismatches(communicators):
-        explained.update(places)
-        differing = _size_mismatch_trouble([communicators[each] for each in places])
-        found.append(msgspec.structs.replace(differing, communicator=places[0]))
-    following = set()
+    troubles: list[Trouble] = []
+    mismatched: set[int] = set()
+    for indices in _find_size_mismatches(communicators):
+        mismatched.update(indices)
+        trouble = _size_mismatch_trouble([communicators[index] for index in indices])
+        troubles.append(replace(trouble, communicator=indices[0]))
+    secondary = set()  # these only wait for a process that is stuck in another communicator
     for index, communicator in enumerate(communicators):
-        if index in explained:
+        if index in mismatched:
             continue
-        if folded:
-            pass
-        elif communicator.rivals:
-            found.append(
-                _with_communicator(_duplicate_rank_trouble(communicator), communicators, index)
-            )
-        elif (stuck := find_stuck_ranks(communicator, process_index)) is not None:
-            found.append(
-                _with_communicator(explain_hang(communicator, stuck), communicators, index)
-            )
+        blocking = []
+        if not folded and communicator.rivals:
+            blocking.append(_duplicate_rank_trouble(communicator))
+        elif not folded and (stuck := find_stuck_ranks(communicator, process_index)):
+            blocking.append(_explain_hang(communicator, stuck))
             if any(process.is_stuck for process in stuck.absent.processes):
-                following.add(index)  # what these processes are stuck in is the actual problem
-        late = _late_rank_troubles(described[index])
-        found += [_with_communicator(each, communicators, index) for each in late]
-    reported = " ".join(each.what for each in found)
-    found += _warning_troubles(each for each in complaints if each.warn.text not in reported)
+                secondary.add(index)
+        comm_id = "" if communicator.comm_id is None else f" ({communicator.comm_id})"
+        prefix = f"communicator {index}{comm_id}: " if len(communicators) > 1 else ""
+        for trouble in (*blocking, *_late_rank_troubles(descriptions[index])):
+            troubles.append(replace(trouble, communicator=index, what=prefix + trouble.what))
+    reported = " ".join(trouble.what for trouble in troubles)
+    unreported = (warning for warning in warnings if warning.warn.text not in reported)
+    troubles += _warning_troubles(unreported)
     return sorted(
-        found, key=lambda each: (_SEVERITY_ORDER.index(each.kind), each.communicator in following)
+        troubles,
+        key=lambda trouble: (
+            _SEVERITY_ORDER.index(trouble.kind),
+            trouble.communicator in secondary,
+        ),
     )
 
 
-def summary_of(
+def summarize_troubles(
     troubles: Sequence[Trouble], communicators: Sequence[LogCommunicator], folded: bool = False
 ) -> str | None:
-    """Return the worst trouble as a sentence. Without troubles, return a sentence that says that
-    all went well, or None if the logs cannot tell.
+    """Return one sentence: the worst trouble, or that all went well. Return None if the logs are
+    inconclusive. `folded` means that Ray has deduplicated them.
     """
     if troubles:
         return troubles[0].what
@@ -95,12 +119,12 @@ def summary_of(
             "these logs cannot tell whether all ranks completed: Ray left out lines that resemble "
             "others; RAY_DEDUP_LOGS=0 keeps them"
         )
-    whole = [each for each in communicators if each.nranks is not None]
-    if not whole or any(each.incomplete for each in whole):
+    sized = [communicator for communicator in communicators if communicator.nranks is not None]
+    if not sized or any(communicator.incomplete for communicator in sized):
         return None
-    if len(whole) > 1:
-        return f"nothing is wrong: all ranks of {len(whole)} communicators completed"
-    (only,) = whole
+    if len(sized) > 1:
+        return f"nothing is wrong: all ranks of {len(sized)} communicators completed"
+    (only,) = sized
     if only.nranks == 1:
         return "nothing is wrong: the only rank completed its initialization"
     if not only.unseen:
@@ -111,136 +135,250 @@ def summary_of(
     )
 
 
-def _with_communicator(
-    found: Trouble, communicators: Sequence[Communicator], index: int
+def _make_trouble(
+    kind: TroubleKind,
+    ranks: Collection[int],
+    processes: Iterable[Process],
+    description: str,
+    advice: str,
 ) -> Trouble:
-    """Return the trouble with its communicator. The sentence names it if there are several."""
-    what = found.what
-    if len(communicators) > 1:
-        comm_id = communicators[index].comm_id
-        name = f"communicator {index}" + ("" if comm_id is None else f" ({comm_id})")
-        what = f"{name}: {what}"
-    return msgspec.structs.replace(found, communicator=index, what=what)
+    """Return a trouble that lists at most `MAX_LISTED` ranges of ranks and processes. The caller
+    adds its communicator.
+    """
+    return Trouble(
+        kind=kind,
+        ranks=rank_ranges(ranks)[:MAX_LISTED],
+        processes=[f"{process.host}:{process.pid}" for process in processes][:MAX_LISTED],
+        what=description,
+        next=advice,
+    )
 
 
 # -- contradictions between ranks
 
 
 def _find_size_mismatches(communicators: Sequence[Communicator]) -> list[list[int]]:
-    """Return groups of communicators that have the same commId, while their ranks disagree about
-    the number of ranks.
+    """Return the indices of unfinished communicators that share a commId but differ in their number
+    of ranks, in one list for each commId.
     """
     by_id: dict[str, list[int]] = {}
-    for index, each in enumerate(communicators):
-        if each.comm_id is not None and not any(m.done for m in each.members.values()):
-            by_id.setdefault(each.comm_id, []).append(index)
+    for index, communicator in enumerate(communicators):
+        if communicator.comm_id is not None and not communicator.is_done_anywhere:
+            by_id.setdefault(communicator.comm_id, []).append(index)
     return [
-        places
-        for places in by_id.values()
-        if len({communicators[each].nranks for each in places}) > 1
+        indices
+        for indices in by_id.values()
+        if len({communicators[index].nranks for index in indices}) > 1
     ]
 
 
 def _size_mismatch_trouble(sides: Sequence[Communicator]) -> Trouble:
-    """Return the trouble for ranks that disagree about the number of ranks."""
-    sizes = [
-        f"{format_processes(hosts_and_pids(processes_of(side).values()))} "
-        f"say{'s' if len(side.members) == 1 else ''} {side.nranks}"
-        for side in sides
-    ]
-    return make_trouble(
-        "sizes-differ",
-        [],
-        [process for side in sides for process in processes_of(side).values()],
-        f"processes of one communicator ({sides[0].comm_id}) disagree on how many ranks it has: "
-        f"{join_words(sizes)}",
+    """Return the trouble for processes that passed different numbers of ranks with one commId.
+    `sides` has a communicator for each number.
+    """
+    processes: list[Process] = []
+    claims = []
+    for side in sides:
+        claimants = side.processes_by_rank().values()
+        processes += claimants
+        verb = "says" if len(side.members) == 1 else "say"
+        claims.append(f"{format_processes(claimants)} {verb} {side.nranks}")
+    text = f"processes of one communicator ({sides[0].comm_id}) disagree on how many ranks it has"
+    advice = (
         "start all of them with one WORLD_SIZE (nodes × processes per node), and each job with a "
-        "port of its own",
+        "port of its own"
     )
+    return _make_trouble("sizes-differ", [], processes, f"{text}: {join_words(claims)}", advice)
 
 
 def _duplicate_rank_trouble(communicator: Communicator) -> Trouble:
     """Return the trouble for ranks that are claimed by several processes."""
-    members = communicator.members
-    claims = {
-        rank: [members[rank], *others] for rank, others in sorted(communicator.rivals.items())
-    }
-    processes = [each.process for claim in claims.values() for each in claim if each.process]
-    nobody = set(range(communicator.nranks or 0)) - members.keys()
-    if len(claims) == 1:
-        names = format_processes(hosts_and_pids(processes))
-        what = f"{names} say that they are {format_ranks(claims)}"
+    ranks = sorted(communicator.rivals)
+    processes: list[Process] = []
+    for rank in ranks:
+        claimants = (communicator.members[rank], *communicator.rivals[rank])
+        processes += [member.process for member in claimants if member.process]
+    if len(ranks) == 1:
+        text = f"{format_processes(processes)} say that they are {format_ranks(ranks)}"
     else:
-        what = f"{format_ranks(claims)} are each claimed by several processes"
-    if nobody:
-        what += f", and none is {format_ranks(nobody)}"
+        text = f"{format_ranks(ranks)} are each claimed by several processes"
+    if unclaimed := communicator.missing_ranks():
+        text += f", and none is {format_ranks(unclaimed)}"
         advice = "give each process a rank of its own: RANK, or what the launcher sets for it"
     else:
         advice = (
             "stop one of the jobs: it was launched twice, or again with the same NCCL_COMM_ID "
             "before the first one had ended"
         )
-    return make_trouble("rank-twice", list(claims), processes, what, advice)
+    return _make_trouble("rank-twice", ranks, processes, text, advice)
 
 
 # -- late ranks
 
 
-def _late_rank_troubles(communicator: LogCommunicator) -> list[Trouble]:
-    """Return a trouble for each group of late ranks that costs much time."""
-    totals = {phase.name: phase.max_s for phase in communicator.phases}
-    whole_s = totals.get("total") or totals.get("bootstrap.total") or 0.0
-    return [
-        Trouble(
-            kind="late",
-            ranks=group.ranks[:MAX_LISTED],
-            what=group.text,
-            next=_advice(group),
-        )
-        for group in communicator.late_groups
-        if group.late_s >= MIN_LATE_SHARE * whole_s
-    ]
+def _late_rank_troubles(communicator: LogCommunicator) -> Iterator[Trouble]:
+    """Yield a trouble for each group of late ranks whose delay is a large share of the
+    initialization.
+    """
+    longest_s = {phase.name: phase.max_s for phase in communicator.phases}
+    total_s = longest_s.get("total") or longest_s.get("bootstrap.total") or 0.0
+    for group in communicator.late_groups:
+        if group.late_s >= MIN_LATE_SHARE * total_s:
+            advice = _LATE_START_ADVICE if group.cause is None else _SLOW_GPU_SETUP_ADVICE
+            yield Trouble(kind="late", ranks=group.ranks[:MAX_LISTED], what=group.text, next=advice)
 
 
-def _advice(group: LateGroup) -> str:
-    """Return what to do about a group of late ranks."""
-    if group.cause is not None:
-        return (
-            "see what slows the GPU's set-up there: a cold file system under the CUDA libraries, "
-            "or a busy GPU or CPU"
-        )
+# -- NCCL's warnings
+
+
+def _warning_troubles(warnings: Iterable[LoggedWarning]) -> Iterator[Trouble]:
+    """Yield a trouble for each warning of NCCL that names a cause or an unexpected client. Those
+    that only report the failure of another rank are left out.
+    """
+    for warning in warnings:
+        meaning, origin = interpret_warning(warning.warn), warning.warn.origin
+        process = f"{origin.host or 'pid'}:{origin.pid}"
+        if meaning.relevance is Relevance.UNEXPECTED_CLIENT:
+            text = f"process {process}: {meaning.explanation}"
+            yield Trouble(kind="stranger", processes=[process], what=text, next=meaning.advice)
+        elif meaning.relevance is Relevance.CAUSE:
+            text = f"process {process}: {explain_warning(warning.warn)}"
+            if warning.after_init:
+                text += "; its initializations were complete"
+            yield Trouble(kind="warning", processes=[process], what=text, next=meaning.advice)
+
+
+# -- hangs
+
+
+def _explain_hang(communicator: Communicator, stuck: StuckRanks) -> Trouble:
+    """Explain why the `stuck` ranks of `communicator` did not complete their initialization, by the
+    first that applies: a process failed, a process never joined, ranks are not in the logs, or all
+    are there and stuck at one step.
+    """
     return (
-        "see when the late processes started, and what was done there before NCCL was called: "
-        "loading data, compiling, waiting for a file"
+        _explain_by_failure(communicator, stuck)
+        or _explain_by_absent_process(stuck)
+        or _explain_by_unseen_ranks(stuck)
+        or _explain_by_step(communicator, stuck)
     )
 
 
-# -- what NCCL complains of
-
-
-def _warning_troubles(complaints: Iterable[LoggedWarning]) -> list[Trouble]:
-    """Return a trouble for each warning of NCCL that names a cause or a stranger's connection.
-    Those that only report the failure of another rank are left out.
+def _explain_by_failure(communicator: Communicator, stuck: StuckRanks) -> Trouble | None:
+    """Return a trouble for the first absent or stuck process whose warnings name the cause of a
+    failure, or None if there is none.
     """
-    found = []
-    for complaint in complaints:
-        warn = complaint.warn
-        meaning = meaning_of(warn)
-        if meaning.weight not in (Relevance.CAUSE, Relevance.STRANGER):
+    present = communicator.processes_by_rank()
+    involved = dict(stuck.absent.by_rank)
+    involved |= {rank: present[rank] for rank in (*stuck.ranks, *stuck.ahead) if rank in present}
+    for process in dict.fromkeys((*stuck.absent.processes, *involved.values())):
+        warn = most_relevant_warning(process.warnings)
+        if warn is None or (meaning := interpret_warning(warn)).relevance is not Relevance.CAUSE:
             continue
-        process = f"{warn.origin.host or 'pid'}:{warn.origin.pid}"
-        if meaning.weight is Relevance.STRANGER:
-            what = f"process {process}: {meaning.what}"
-        else:
-            what = f"process {process}: {warn.text}"
-            what += "" if meaning.what is None else f" [{meaning.what}]"
-            what += "; its initializations were complete" if complaint.after_init else ""
-        found.append(
-            Trouble(
-                kind="stranger" if meaning.weight is Relevance.STRANGER else "warning",
-                processes=[process],
-                what=what,
-                next=meaning.next or UNKNOWN_WARNING_ADVICE,
-            )
+        failed = [rank for rank in involved if involved[rank] is process]
+        name = format_processes([process])
+        subject = f"{format_ranks(failed)} ({name})" if failed else name
+        text = f"{subject} failed: {explain_warning(warn)}"
+        if waiting := involved.keys() - set(failed):
+            text += f"; {_format_ranks_wait(waiting)} for it"
+        return _make_trouble("failed", failed, [process], text, meaning.advice)
+    return None
+
+
+def _explain_by_absent_process(stuck: StuckRanks) -> Trouble | None:
+    """Return the trouble if processes that are in the logs never joined, else None."""
+    processes = stuck.absent.processes
+    if not processes:
+        return None
+    ranks = sorted(stuck.absent.by_rank) or stuck.missing
+    pronoun = "it" if len(processes) == 1 else "them"
+    absence, advice = "never began this initialization", _stack_advice(processes[0])
+    if all(process.is_stuck for process in processes):
+        absence += f", being stuck in {'another one' if len(processes) == 1 else 'others'}"
+        advice = "look there first: all processes must make their communicators in the same order"
+    text = f"{format_ranks_are(ranks)} missing: {format_processes(processes)} {absence}"
+    text += f"; {_format_ranks_wait([*stuck.ranks, *stuck.ahead])} for {pronoun}"
+    return _make_trouble("hang", ranks, processes, text, advice)
+
+
+def _explain_by_unseen_ranks(stuck: StuckRanks) -> Trouble | None:
+    """Return the trouble if ranks have no lines in the logs while no rank has left the bootstrap,
+    else None.
+    """
+    if stuck.step is not InitProgress.BEGUN or not stuck.unseen:
+        return None
+    waiting = _format_ranks_wait(stuck.ranks)
+    text = f"{format_ranks_are(stuck.unseen)} not in these logs, and {waiting} until all have begun"
+    advice = (
+        f"give the log of {format_ranks(stuck.unseen)} too; where there is none, the process never "
+        "started or died before it called NCCL: its launcher's log says why"
+    )
+    return _make_trouble("hang", stuck.unseen, [], text, advice)
+
+
+def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
+    """Return a trouble that only names the step at which the ranks are stuck. This is the fallback
+    if no process has failed or is missing.
+    """
+    ranks, members = stuck.ranks, communicator.members
+    processes = list(dict.fromkeys(filter(None, (members[rank].process for rank in ranks))))
+    is_past_bootstrap = stuck.step is not InitProgress.BEGUN
+    if is_past_bootstrap:
+        text = f"{format_ranks_are(ranks)} {STUCK_AT_TEXTS[stuck.step]}"
+    elif _prints_bootstrap(communicator):
+        text = f"all {len(ranks)} ranks began, and none is past the bootstrap"
+    else:
+        text = f"{format_ranks(ranks)} began this initialization and did not complete it"
+    if stuck.ahead:
+        text += f"; {_format_ranks_wait(stuck.ahead)} for {'it' if len(ranks) == 1 else 'them'}"
+    advice = _advice_for_step(communicator, stuck.step, processes)
+    # A rank that is past the bootstrap has printed its timings if others have.
+    with_timings = {rank for rank, member in members.items() if member.bootstrap}
+    if is_past_bootstrap and with_timings and not with_timings.issuperset(ranks):
+        advice = f"the log lacks lines that came before: give the whole one; else {advice}"
+    elif not advice.endswith(TRUNCATED_LOG_HINT):
+        advice += TRUNCATED_LOG_HINT
+    return _make_trouble("hang", ranks, processes, text, advice)
+
+
+def _advice_for_step(
+    communicator: Communicator, step: InitProgress, processes: list[Process]
+) -> str:
+    """Return what to do about ranks that are stuck at this step."""
+    hosts = {member.host for member in communicator.members.values()}
+    if step is InitProgress.BEGUN and len(hosts) > 1:
+        return (
+            "see whether these hosts reach each other over the interface that the lines "
+            "`Bootstrap: Using` name; NCCL_SOCKET_IFNAME chooses another"
         )
-    return found
+    if step is InitProgress.MAPPED and (len(hosts) > 1 or max(communicator.nodes, default=1) > 1):
+        return (
+            "see whether their hosts reach each other over the network that the lines `NET/` name; "
+            "NCCL_IB_HCA and NCCL_SOCKET_IFNAME choose another"
+        )
+    if step is InitProgress.MAPPED:
+        return (
+            "on one host GPUs connect directly or by shared memory: try NCCL_P2P_DISABLE=1, and "
+            "see whether /dev/shm has room"
+        )
+    if not processes:
+        return "see where these processes are: py-spy dump --pid PID"
+    return _stack_advice(processes[0])
+
+
+def _stack_advice(process: Process) -> str:
+    on_host = f" on {process.host}" if process.host else ""
+    return f"see where it is: `py-spy dump --pid {process.pid}`{on_host}{TRUNCATED_LOG_HINT}"
+
+
+def _format_ranks_wait(ranks: Collection[int]) -> str:
+    """Return `rank 3 waits` or `ranks 3 and 4 wait`."""
+    return f"{format_ranks(ranks)} wait{'s' if len(ranks) == 1 else ''}"
+
+
+def _prints_bootstrap(communicator: Communicator) -> bool:
+    """Return whether the ranks' NCCL releases print a line when a rank has left the bootstrap."""
+    if communicator.is_child:
+        return False
+    versions = {process.version or "" for process in communicator.processes_by_rank().values()}
+    return any(release_of(version)[:2] >= _PRINTS_BOOTSTRAP_SINCE for version in versions)

@@ -9,8 +9,7 @@ the same time form a group, for example because their host was late.
 
 A rank is reported only if a line is evidence for it. A rank that is not in the logs is called
 unseen, never failed. Differences that the rounding of the log's numbers can explain do not count.
-If `recv` is long for most ranks, the root is slow and no rank is late. This module does not depend
-on log lines or on how the result is shown.
+If `recv` is long for most ranks, the root is slow and no rank is late.
 """
 
 from bisect import bisect_left
@@ -75,41 +74,32 @@ def find_late_ranks(communicator: Communicator) -> LateRanks:
     """Return the ranks that came late to the bootstrap of `communicator`. The result is empty if no
     line shows any.
     """
-    nranks = communicator.nranks
+    nranks, members = communicator.nranks, communicator.members
     if nranks is None or nranks < 2:
         return LateRanks([], [], [])
-    members = communicator.members
-    recvs = {
-        rank: member.bootstrap.parts["recv"]
-        for rank, member in members.items()
-        if member.bootstrap is not None and member.bootstrap.whole
-    }
-    durations = {
-        rank: duration
-        for rank in members
-        if (duration := _bootstrap_time(members[rank])) is not None
-    }
-    waiting = {rank: recv for rank, recv in recvs.items() if _is_long(recv, durations.get(rank))}
+    recvs = {rank: line.parts["recv"] for rank, line in communicator.bootstrap_timings().items()}
+    times = {rank: _bootstrap_time(member) for rank, member in members.items()}
+    durations = {rank: time for rank, time in times.items() if time is not None}
+    long_recvs = {rank: recv for rank, recv in recvs.items() if _is_long(recv, durations[rank])}
     notes = []
     late: dict[int, LateRank] = {}
-    if len(waiting) > 1 and len(waiting) > len(recvs) / 2:
+    if len(long_recvs) > max(1, len(recvs) / 2):
         notes.append(
-            f"recv is long at {len(waiting)} of {len(recvs)} ranks: the root, or the way to it, is "
-            "slow; no single rank is late by it"
+            f"recv is long at {len(long_recvs)} of {len(recvs)} ranks: the root, or the way to it, "
+            "is slow; no single rank is late by it"
         )
     else:
-        late |= _late_by_recv(waiting, recvs, durations, nranks)
+        late |= _late_by_recv(long_recvs, recvs, durations, nranks)
     late |= _late_by_duration(members, durations, late)
     if not late and not notes:
-        notes += _note_on_ring(communicator, nranks)
+        notes += _note_on_ring(communicator)
     totals = [member.init.total or 0.0 for member in members.values() if member.init is not None]
-    least_s = MIN_DELAY_SHARE * max(totals, default=0.0)
-    worth = [each for each in late.values() if each.late_s >= least_s]
-    order = sorted(worth, key=lambda each: (-each.late_s, each.rank))
-    groups = [
-        _describe_group(members, durations, group, late) for group in _split_into_groups(order)
-    ]
-    return LateRanks(order, groups, notes)
+    threshold_s = MIN_DELAY_SHARE * max(totals, default=0.0)
+    stragglers = [straggler for straggler in late.values() if straggler.late_s >= threshold_s]
+    stragglers.sort(key=lambda straggler: (-straggler.late_s, straggler.rank))
+    waves = _split_into_groups(stragglers)
+    groups = [_describe_group(members, durations, wave, late) for wave in waves]
+    return LateRanks(stragglers, groups, notes)
 
 
 def _bootstrap_time(member: Member) -> BootstrapTime | None:
@@ -118,35 +108,31 @@ def _bootstrap_time(member: Member) -> BootstrapTime | None:
     """
     if member.bootstrap is not None and member.bootstrap.total is not None:
         return BootstrapTime(member.bootstrap.total, BOOTSTRAP_RESOLUTION_S)
-    if (
-        member.init is None
-        or not member.init.whole
-        or member.communicator is None
-        or member.communicator.is_child
-    ):
+    init, communicator = member.init, member.communicator
+    if init is None or not init.intact or communicator is None or communicator.is_child:
         return None
-    seconds = member.init.parts.get("bootstrap")
-    return None if seconds is None else BootstrapTime(seconds, INIT_RESOLUTION_S)
+    return BootstrapTime(init.parts["bootstrap"], INIT_RESOLUTION_S)
 
 
-def _is_long(wait_s: float, duration: BootstrapTime | None) -> bool:
-    """Return whether a wait took a large part of the bootstrap, whose `duration` is None if it is
-    not known.
-    """
-    return duration is not None and wait_s >= max(MIN_DELAY_S, LONG_WAIT_SHARE * duration.seconds)
+def _is_long(wait_s: float, bootstrap: BootstrapTime) -> bool:
+    """Return whether a wait is worth reporting, and took a large part of the bootstrap."""
+    return wait_s >= max(MIN_DELAY_S, LONG_WAIT_SHARE * bootstrap.seconds)
 
 
 def _late_by_recv(
-    waiting: dict[int, float],
+    long_recvs: dict[int, float],
     recvs: dict[int, float],
     durations: dict[int, BootstrapTime],
     nranks: int,
 ) -> dict[int, LateRank]:
-    """Return the late ranks that a long `recv` of the rank before them shows."""
+    """Return the ranks that made their predecessor in the ring wait: in `recv`, a rank waits until
+    rank + 1 has checked in at the root. `recvs` has the seconds of that phase by rank, `long_recvs`
+    the long ones, and `durations` those of the whole bootstrap.
+    """
     late = {}
     ordered = sorted(recvs.values())
     longest_s = max((duration.seconds for duration in durations.values()), default=0.0)
-    for rank, recv in waiting.items():
+    for rank, recv in long_recvs.items():
         usual_s = _median_without(ordered, recv)
         if usual_s is not None and recv < LONG_RECV_FACTOR * usual_s:
             continue
@@ -167,21 +153,23 @@ def _late_by_recv(
 
 def _median_without(ordered: Sequence[float], value: float) -> float | None:
     """Return the median of the sorted values without one occurrence of `value`, or None if nothing
-    is left. This takes constant time, since it is needed for each of many ranks.
+    is left. The list is not copied, since this is called for each of many ranks.
     """
-    left = len(ordered) - 1
-    if not left:
+    count = len(ordered) - 1
+    if not count:
         return None
-    gone = bisect_left(ordered, value)
-    low, high = (ordered[at + (at >= gone)] for at in ((left - 1) // 2, left // 2))
+    removed = bisect_left(ordered, value)
+    middle = (count - 1) // 2, count // 2
+    low, high = (ordered[index if index < removed else index + 1] for index in middle)
     return (low + high) / 2
 
 
 def _late_by_duration(
     members: Mapping[int, Member], durations: dict[int, BootstrapTime], known: dict[int, LateRank]
 ) -> dict[int, LateRank]:
-    """Return the late ranks that a shorter bootstrap than that of others shows. Ranks in `known`
-    keep their evidence.
+    """Return the ranks whose bootstrap was much shorter than the longest one: all ranks leave it
+    together, so these entered late. The evidence of ranks that are already `known` to be late is
+    kept.
     """
     if len(durations) < 2:
         return {}
@@ -192,9 +180,8 @@ def _late_by_duration(
         late_s = longest_duration.seconds - duration.seconds
         if _is_long(late_s - longest_duration.rounding_s - duration.rounding_s, longest_duration):
             behind[rank] = late_s
-    if len(behind) > len(durations) / 2 and not _have_waited(
-        members, durations.keys() - behind.keys()
-    ):
+    early = durations.keys() - behind.keys()
+    if len(behind) > len(early) and not _have_waited(members, early):
         return {}
     late = {}
     for rank, late_s in behind.items():
@@ -212,9 +199,10 @@ def _have_waited(members: Mapping[int, Member], early: Collection[int]) -> bool:
     """Return whether the few ranks with a longer bootstrap spent it waiting for others. Otherwise
     something else may have slowed them, and no rank was late.
     """
-    lines = [line for rank in early if (line := members[rank].bootstrap) is not None and line.whole]
+    timings = (members[rank].bootstrap for rank in early)
+    lines = [line for line in timings if line is not None and line.intact]
     if not lines:
-        return len(early) > 1
+        return len(early) > 1  # without timers, one slow rank alone is no evidence
     return any(
         max(line.parts["recv"], line.parts["ring"]) >= LONG_WAIT_SHARE * (line.total or 0.0)
         for line in lines
@@ -224,16 +212,17 @@ def _have_waited(members: Mapping[int, Member], early: Collection[int]) -> bool:
 # -- groups
 
 
-def _split_into_groups(late: Iterable[LateRank]) -> list[list[LateRank]]:
-    """Return `late`, which is sorted by delay, divided into groups where the gap to the next rank
-    is long.
+def _split_into_groups(stragglers: Iterable[LateRank]) -> list[list[LateRank]]:
+    """Divide `stragglers`, which are sorted with the latest first, into groups that arrived without
+    a long gap between them.
     """
     groups: list[list[LateRank]] = []
-    for each in late:
-        if groups and groups[-1][-1].late_s - each.late_s <= MAX_GAP_SHARE * groups[-1][0].late_s:
-            groups[-1].append(each)
+    for straggler in stragglers:
+        group = groups[-1] if groups else []
+        if group and group[-1].late_s - straggler.late_s <= MAX_GAP_SHARE * group[0].late_s:
+            group.append(straggler)
         else:
-            groups.append([each])
+            groups.append([straggler])
     return groups
 
 
@@ -241,27 +230,31 @@ def _describe_group(
     members: Mapping[int, Member],
     durations: Mapping[int, BootstrapTime],
     group: list[LateRank],
-    late: Collection[int],
+    all_late: Collection[int],
 ) -> LateGroup:
-    """Return the description of one group of late ranks."""
-    first, last = group[-1].late_s, group[0].late_s
-    ranks = sorted(each.rank for each in group)
-    unseen = sorted(each.rank for each in group if not each.seen)
+    """Describe a `group` of ranks that arrived at about the same time, sorted with the latest
+    first. `all_late` has the late ranks of all groups.
+    """
+    first_s, last_s = group[-1].late_s, group[0].late_s
+    ranks = sorted(straggler.rank for straggler in group)
+    unseen = sorted(straggler.rank for straggler in group if not straggler.seen)
     if len(group) == 1:
-        when = f"came late by about {last:.3f} s"
+        when = f"came late by about {last_s:.3f} s"
     else:
-        how = "together" if last - first <= TOGETHER_SHARE * last else "one after another"
-        about = f"{last:.3f}" if last - first < MIN_DELAY_S else f"{first:.3f} to {last:.3f}"
+        how = "together" if last_s - first_s <= TOGETHER_SHARE * last_s else "one after another"
+        is_same_time = last_s - first_s < MIN_DELAY_S
+        about = f"{last_s:.3f}" if is_same_time else f"{first_s:.3f} to {last_s:.3f}"
         when = f"came late {how}, by about {about} s"
-    cause = _cause(members, ranks, [rank for rank in members if rank not in late], last)
+    punctual = [rank for rank in members if rank not in all_late]
+    cause = _slow_phases_text(members, ranks, punctual, last_s)
     since = "" if cause is None else f", since {cause}"
     return LateGroup(
         ranks=rank_ranges(ranks),
         unseen_ranks=rank_ranges(unseen),
-        late_s=last,
+        late_s=last_s,
         text=f"{_ranks_text(members, ranks, unseen)} {when}{since}",
         cause=cause,
-        evidence=group[0].text if len(group) == 1 else _evidence(durations, group),
+        evidence=group[0].text if len(group) == 1 else _group_evidence(durations, group),
     )
 
 
@@ -271,23 +264,23 @@ def _ranks_text(members: Mapping[int, Member], ranks: Sequence[int], unseen: Seq
     """
     if len(unseen) == len(ranks):
         return f"{format_ranks(ranks)}, which these logs do not show,"
-    inside = set(ranks)
+    in_group = set(ranks)
     hosts = sorted({members[rank].host for rank in ranks if rank in members})
-    others = {member.host for rank, member in members.items() if rank not in inside}
+    other_hosts = {member.host for rank, member in members.items() if rank not in in_group}
     notes = []
-    if len(ranks) > 1 and all(hosts) and others.isdisjoint(hosts):
+    if len(ranks) > 1 and all(hosts) and other_hosts.isdisjoint(hosts):
         notes.append(f"all of {format_hosts(hosts)}")
     if unseen:
         notes.append(f"these logs do not show {format_ranks(unseen)}")
     return format_ranks(ranks) + (f" ({'; '.join(notes)})" if notes else "")
 
 
-def _evidence(durations: Mapping[int, BootstrapTime], group: Iterable[LateRank]) -> str:
+def _group_evidence(durations: Mapping[int, BootstrapTime], group: Iterable[LateRank]) -> str:
     """Return the times that show that several ranks were late."""
     longest = max(durations, key=lambda rank: durations[rank])
-    times = [durations[each.rank].seconds for each in group if each.rank in durations]
+    times = [durations[late.rank].seconds for late in group if late.rank in durations]
     if not times:
-        return "; ".join(each.text for each in list(group)[:2])
+        return "; ".join(late.text for late in list(group)[:2])
     low, high = f"{min(times):.3f}", f"{max(times):.3f}"
     return (
         f"their bootstrap took {low if low == high else f'{low} to {high}'} s, that of rank "
@@ -295,23 +288,24 @@ def _evidence(durations: Mapping[int, BootstrapTime], group: Iterable[LateRank])
     )
 
 
-def _cause(
+def _slow_phases_text(
     members: Mapping[int, Member], late: Collection[int], others: Collection[int], late_s: float
 ) -> str | None:
     """Return which phases before the bootstrap took the late ranks longer than the others, or None
     if these explain less than half of the delay.
     """
-    longer = {}
+    extra_s = {}
     for name in PHASES_BEFORE_BOOTSTRAP:
-        theirs, usual = _phase_times(members, late, name), _phase_times(members, others, name)
-        if theirs and usual:
-            longer[name] = median(theirs) - median(usual)
-    named = {name: more for name, more in longer.items() if more > 2 * INIT_RESOLUTION_S}
-    if sum(named.values()) < LONG_WAIT_SHARE * late_s:
+        late_times = _phase_times(members, late, name)
+        usual_times = _phase_times(members, others, name)
+        if late_times and usual_times:
+            extra_s[name] = median(late_times) - median(usual_times)
+    slow = {name: seconds for name, seconds in extra_s.items() if seconds > 2 * INIT_RESOLUTION_S}
+    if sum(slow.values()) < LONG_WAIT_SHARE * late_s:
         return None
-    whose = "its" if len(late) == 1 else "their"
-    phases = f"{join_words(list(named))} phase{'s' if len(named) > 1 else ''}"
-    return f"{whose} {phases} took {sum(named.values()):.2f} s longer"
+    pronoun = "its" if len(late) == 1 else "their"
+    phases = f"{join_words(list(slow))} phase{'s' if len(slow) > 1 else ''}"
+    return f"{pronoun} {phases} took {sum(slow.values()):.2f} s longer"
 
 
 def _phase_times(members: Mapping[int, Member], ranks: Iterable[int], name: str) -> list[float]:
@@ -323,21 +317,17 @@ def _phase_times(members: Mapping[int, Member], ranks: Iterable[int], name: str)
 # -- where nobody can be named
 
 
-def _note_on_ring(communicator: Communicator, nranks: int) -> list[str]:
+def _note_on_ring(communicator: Communicator) -> list[str]:
     """Return a sentence if all ranks in the logs waited in the first AllGather, possibly for a rank
     that the logs do not show.
     """
-    lines = [
-        member.bootstrap
-        for member in communicator.members.values()
-        if member.bootstrap is not None and member.bootstrap.whole
-    ]
-    if not lines or len(communicator.members) == nranks:
+    lines = communicator.bootstrap_timings().values()
+    if not lines or len(communicator.members) == communicator.nranks:
         return []
-    ring = median(line.parts["ring"] for line in lines)
-    if ring < max(MIN_DELAY_S, LONG_WAIT_SHARE * median(line.total or 0.0 for line in lines)):
+    ring_s = median(line.parts["ring"] for line in lines)
+    if ring_s < max(MIN_DELAY_S, LONG_WAIT_SHARE * median(line.total or 0.0 for line in lines)):
         return []
     return [
-        f"the ranks that are seen waited {ring:.3f} s in ring, the first AllGather, and none of "
+        f"the ranks that are seen waited {ring_s:.3f} s in ring, the first AllGather, and none of "
         "them for its neighbour's check-in: a rank that these logs do not show may have come late"
     ]

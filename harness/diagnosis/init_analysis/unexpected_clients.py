@@ -6,7 +6,7 @@ programs are recognized by how their protocol begins: clients for HTTP, TLS and 
 of load balancers, and scanners.
 """
 
-from dataclasses import dataclass
+import re
 
 from emucoll.wire.nccl import DEFAULT_COMM_MAGIC
 from emucoll.wire.tcpstore import validate
@@ -15,59 +15,41 @@ MAGIC_BYTES = 8
 """The size of NCCL's magic number in bytes."""
 
 
-@dataclass(frozen=True, slots=True)
-class Stranger:
-    """A connection to one of NCCL's sockets that does not come from a rank of this communicator."""
-
-    what: str
-    """The protocol or text that was received."""
-    sender: str
-    """The kind of program that sends such data."""
-
-
-_HTTP_METHODS = (
-    "GET ",
-    "HEAD ",
-    "POST ",
-    "PUT ",
-    "DELETE ",
-    "OPTIONS ",
-    "PATCH ",
-    "TRACE ",
-    "CONNECT ",
-)
-_PROTOCOL_PREFIXES = (
-    (b"PRI * HT", Stranger("an HTTP/2 connection", "a gRPC client, or a proxy")),
-    (b"\x16\x03", Stranger("a TLS handshake", "an HTTPS client, or a proxy of a service mesh")),
-    (b"SSH-", Stranger("an SSH client", "a scanner, or ssh with a wrong port")),
-    (b"PROXY ", Stranger("a PROXY header", "a load balancer, or its health check")),
-    (b"\r\n\r\n\0\r\nQ", Stranger("a PROXY header", "a load balancer, or its health check")),
-    (validate()[:5], Stranger("a client of PyTorch's TCPStore", "a rank with a wrong MASTER_PORT")),
-    (b"\xff\0\0\0\0\0\0", Stranger("a ZeroMQ peer", "another program, with a wrong port")),
-    (b"*1\r\n$", Stranger("a Redis client", "a program with a wrong port, or a scanner")),
-    (b"\0\0\0\x08\x04\xd2", Stranger("a PostgreSQL client", "a program with a wrong port")),
-    (b"\x03\0\0", Stranger("a remote desktop client", "a scanner")),
-    (b"EHLO", Stranger("a mail client", "a scanner")),
-    (b"\r\n", Stranger("an empty line", "a scanner")),
-)
-"""The first bytes of protocols, and which programs send them."""
+_HTTP_REQUEST = re.compile(r"(?:GET|HEAD|POST|PUT|DELETE|OPTIONS|PATCH|TRACE|CONNECT) ")
+_PROTOCOL_PREFIXES = {
+    b"PRI * HT": ("an HTTP/2 connection", "a gRPC client, or a proxy"),
+    b"\x16\x03": ("a TLS handshake", "an HTTPS client, or a proxy of a service mesh"),
+    b"SSH-": ("an SSH client", "a scanner, or ssh with a wrong port"),
+    b"PROXY ": ("a PROXY header", "a load balancer, or its health check"),
+    b"\r\n\r\n\0\r\nQ": ("a PROXY header", "a load balancer, or its health check"),
+    validate()[:5]: ("a client of PyTorch's TCPStore", "a rank with a wrong MASTER_PORT"),
+    b"\xff\0\0\0\0\0\0": ("a ZeroMQ peer", "another program, with a wrong port"),
+    b"*1\r\n$": ("a Redis client", "a program with a wrong port, or a scanner"),
+    b"\0\0\0\x08\x04\xd2": ("a PostgreSQL client", "a program with a wrong port"),
+    b"\x03\0\0": ("a remote desktop client", "a scanner"),
+    b"EHLO": ("a mail client", "a scanner"),
+    b"\r\n": ("an empty line", "a scanner"),
+}
+"""The protocol and its likely sender, by the first bytes of a connection."""
 
 
-def identify_stranger(magic: int) -> Stranger:
-    """Return what sent `magic`, the number that NCCL read from the first bytes of a connection."""
-    begin = magic.to_bytes(MAGIC_BYTES, "little")
-    text = begin.decode("latin-1")
-    shown = "".join(c if c.isascii() and c.isprintable() else "·" for c in text)
-    if text.startswith(_HTTP_METHODS):
+def identify_client(magic: int) -> tuple[str, str]:
+    """Return a description of what arrived, and of its likely sender. `magic` is the number that
+    NCCL read from the first bytes of the connection.
+    """
+    first_bytes = magic.to_bytes(MAGIC_BYTES, "little")
+    text = first_bytes.decode("latin-1")
+    shown = "".join(char if char.isascii() and char.isprintable() else "·" for char in text)
+    if _HTTP_REQUEST.match(text):
         sender = "a client that takes the port for a web server: a health check, or a scanner"
         if text.startswith("GET /met"):
             sender = "a scraper of metrics, such as Prometheus"
-        return Stranger(f'an HTTP request ("{shown}…")', sender)
-    for head, stranger in _PROTOCOL_PREFIXES:
-        if begin.startswith(head):
-            return stranger
+        return f'an HTTP request ("{shown}…")', sender
+    for prefix, client in _PROTOCOL_PREFIXES.items():
+        if first_bytes.startswith(prefix):
+            return client
     if "·" not in shown:
-        return Stranger(f'text ("{shown}…")', "a program that takes the port for another one's")
+        return f'text ("{shown}…")', "a program that takes the port for another one's"
     if magic == DEFAULT_COMM_MAGIC:
-        return Stranger("a rank with NCCL_COMM_ID", "a job, or part of this one, that has it set")
-    return Stranger("a rank of another communicator", "an older or another job on the same port")
+        return "a rank with NCCL_COMM_ID", "a job, or part of this one, that has it set"
+    return "a rank of another communicator", "an older or another job on the same port"

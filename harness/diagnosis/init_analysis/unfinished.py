@@ -25,8 +25,8 @@ STUCK_AT_TEXTS = {
 class StuckRanks:
     """The ranks of a communicator that began its initialization and did not complete it."""
 
-    at: InitProgress
-    """The step at which the ranks are stuck that came least far."""
+    step: InitProgress
+    """The step at which the least advanced ranks are stuck."""
     ranks: Sequence[int]
     """The ranks that are stuck at this step."""
     ahead: Sequence[int]
@@ -49,19 +49,18 @@ def find_stuck_ranks(
     pending = sorted(rank for rank, member in members.items() if member.is_pending)
     if not pending:
         return None
-    at_least = min(InitProgress.MAPPED, max(member.reach for member in members.values()))
-    reach = {rank: max(at_least, members[rank].reach) for rank in pending}
-    last = min(reach.values())
-    absent = (
-        AbsentProcesses([]) if process_index is None else process_index.absent_from(communicator)
-    )
-    missing = sorted(set(range(communicator.nranks or 0)) - members.keys())
+    # Up to MAPPED each step needs all ranks, so one rank's progress proves that of all.
+    proven = min(InitProgress.MAPPED, max(member.progress for member in members.values()))
+    progress = {rank: max(proven, members[rank].progress) for rank in pending}
+    step = min(progress.values())
+    absent = process_index.absent_from(communicator) if process_index else AbsentProcesses([])
+    missing = sorted(communicator.missing_ranks())
     all_known = len(absent.processes) == len(missing)
     return StuckRanks(
-        at=last,
-        ranks=[rank for rank in pending if reach[rank] == last],
-        ahead=[rank for rank in pending if reach[rank] > last],
+        step=step,
+        ranks=[rank for rank in pending if progress[rank] == step],
+        ahead=[rank for rank in pending if progress[rank] > step],
         absent=absent,
         missing=missing,
-        unseen=[] if all_known else [rank for rank in missing if rank not in absent.rank_of],
+        unseen=[] if all_known else [rank for rank in missing if rank not in absent.by_rank],
     )

@@ -1,5 +1,5 @@
-"""Draws the lab's jobs: a layout, a script, a fault and whom it strikes, and damage to
-the files.
+"""Samples the lab's jobs: a parallel layout, a script of steps, a fault and its ranks, and damage
+to the files.
 """
 
 import random
@@ -24,25 +24,27 @@ RANKS_UNIT = 64
 DAMAGED_SHARE = 0.1
 _ITERATIONS = 3
 _BARRIER, _WORLD_INIT, _GROUP_INITS, _COLLECTIVES = range(1), range(1, 2), range(2, 5), range(5, 17)
-"""The parts of the script."""
-_ANY = ("rank", "rank", "two ranks", "host", "rack", "dimension")
+"""The indices of the steps in each part of the script."""
+_ANY_VICTIMS = ("rank", "rank", "two ranks", "host", "rack", "dimension")
 
 
 class _Recipe(NamedTuple):
+    """A kind of job: its fault, and the steps and the shapes of victims to choose from."""
+
     fault: FaultKind
     steps: range
     victims: tuple[str, ...]
 
 
 HANGS = {
-    "never-started": _Recipe("never-started", _WORLD_INIT, _ANY),
-    "store-timeout": _Recipe("never-started", _BARRIER, _ANY),
-    "never-initialized": _Recipe("never-came", _WORLD_INIT, _ANY),
+    "never-started": _Recipe("never-started", _WORLD_INIT, _ANY_VICTIMS),
+    "store-timeout": _Recipe("never-started", _BARRIER, _ANY_VICTIMS),
+    "never-initialized": _Recipe("never-came", _WORLD_INIT, _ANY_VICTIMS),
     "one-communicator": _Recipe("never-came", _GROUP_INITS, ("rank",)),
     "rank-twice": _Recipe("rank-twice", _WORLD_INIT, ("rank",)),
     "stuck-connecting": _Recipe("stuck-connecting", range(1, 5), ("host", "group")),
-    "never-came": _Recipe("never-came", _COLLECTIVES, _ANY),
-    "died": _Recipe("died", _COLLECTIVES, _ANY),
+    "never-came": _Recipe("never-came", _COLLECTIVES, _ANY_VICTIMS),
+    "died": _Recipe("died", _COLLECTIVES, _ANY_VICTIMS),
     "other-collective": _Recipe("other-collective", _COLLECTIVES, ("rank",)),
     "other-size": _Recipe("other-size", _COLLECTIVES, ("rank",)),
     "other-dtype": _Recipe("other-dtype", _COLLECTIVES, ("rank",)),
@@ -52,71 +54,84 @@ HANGS = {
 """Seeds take these in turn. Their number is odd, so that each meets every size."""
 HEALTHY = {
     "healthy": None,
-    "late-to-initialize": _Recipe("late", _WORLD_INIT, _ANY),
-    "late-to-a-collective": _Recipe("late", _COLLECTIVES, _ANY),
+    "late-to-initialize": _Recipe("late", _WORLD_INIT, _ANY_VICTIMS),
+    "late-to-a-collective": _Recipe("late", _COLLECTIVES, _ANY_VICTIMS),
 }
 
 
-def size_of(seed: int, sizes: Sequence[int]) -> int:
-    """Return a job's ranks. Each size comes half as often as the one before, so that sizes which
-    double take equal shares of the time.
+def job_size(seed: int, sizes: Sequence[int]) -> int:
+    """Return the number of ranks for the job with this seed. Each size occurs half as often as the
+    one before, so that sizes which double take equal shares of the time.
     """
-    return sizes[min((seed & -seed).bit_length(), len(sizes)) - 1]
+    lowest_set_bit = (seed & -seed).bit_length()  # 1 for every second seed, 2 for every fourth, …
+    return sizes[min(lowest_set_bit, len(sizes)) - 1]
 
 
-def draw_job(set_name: str, seed: int, nranks: int) -> tuple[Scene, Answer]:
-    """Return a job that has run until nothing moves any more."""
+def sample_job(set_name: str, seed: int, nranks: int) -> tuple[Scene, Answer]:
+    """Simulate the job with this seed until it ends or hangs. Return its final state, and the
+    answer that a detector should give.
+    """
     identity = f"{set_name} {seed} {nranks}"
-    draws, scene = random.Random(identity), Scene(HostMap(nranks, RANKS_PER_HOST), identity)
+    rng, snapshot = random.Random(identity), Scene(HostMap(nranks, RANKS_PER_HOST), identity)
     recipes = list((HEALTHY if set_name == "healthy" else HANGS).items())
     name, recipe = recipes[seed % len(recipes)]
-    steps, fault = _draw_script(scene, draws), None
+    steps, fault = _sample_script(snapshot, rng), None
     answer = Answer(verdict="healthy", what=name, ranks=[], nranks=nranks)
     if recipe is not None:
-        at, is_late = draws.choice(recipe.steps), recipe.fault == "late"
-        ranks = _draw_victims(draws.choice(recipe.victims), scene, steps[at], draws)
-        fault = Fault(recipe.fault, at, frozenset(ranks), is_late * draws.uniform(5, 300))
+        step, is_late = rng.choice(recipe.steps), recipe.fault == "late"
+        ranks = _sample_victims(rng.choice(recipe.victims), snapshot, steps[step], rng)
+        delay_s = rng.uniform(5, 300)  # sampled even if unused, so that seeds keep their jobs
+        fault = Fault(recipe.fault, step, frozenset(ranks), delay_s if is_late else 0.0)
         answer.verdict = "late" if is_late else "hang"
-        answer.ranks = sorted(rank - (recipe.fault == "rank-twice") for rank in ranks)
-    Player(scene, draws, ahead=draws.randrange(4)).play(steps, fault)
-    return scene, answer
+        # With "rank-twice" a victim claims the rank before its own, and that one is the answer.
+        answer.ranks = sorted(rank - 1 if recipe.fault == "rank-twice" else rank for rank in ranks)
+    Player(snapshot, rng, ahead=rng.randrange(4)).play(steps, fault)
+    return snapshot, answer
 
 
-def _draw_script(scene: Scene, draws: random.Random) -> list[Step]:
-    """Return the steps of a job with three dimensions. Some of its groups may have two ranks."""
-    tensor, pipeline, n = draws.choice((4, 8)), draws.choice((2, 4)), len(scene.processes)
+def _sample_script(snapshot: Scene, rng: random.Random) -> list[Step]:
+    """Add tensor-, data- and pipeline-parallel groups to `snapshot`, and return the job's steps: a
+    store barrier, the initializations, and some training iterations.
+    """
+    tensor, pipeline, nranks = rng.choice((4, 8)), rng.choice((2, 4)), len(snapshot.processes)
     tp, dp, pp = (
-        [scene.add_group(f"mesh_{kind.name}", kind.members(index)) for index in range(kind.count)]
-        for kind in grid_of({"tp": tensor, "dp": n // tensor // pipeline, "pp": pipeline})
+        [
+            snapshot.add_group(f"mesh_{kind.name}", kind.members(index))
+            for index in range(kind.count)
+        ]
+        for kind in grid_of({"tp": tensor, "dp": nranks // tensor // pipeline, "pp": pipeline})
     )
-    world = [scene.world]
+    world = [snapshot.world]
     iteration = [
         Step(dp, "_all_gather_base", 1 << 16),
         Step(tp, "all_reduce", 1 << 20),
-        Step(dp, "_reduce_scatter_base", n << 10),
+        Step(dp, "_reduce_scatter_base", nranks << 10),
         Step(world, "all_reduce", 1),
     ]
     inits = [Step(groups, INIT) for groups in (world, tp, dp, pp)]
     return [Step(world, STORE_BARRIER), *inits, *iteration * _ITERATIONS]
 
 
-def _draw_victims(shape: str, scene: Scene, step: Step, draws: random.Random) -> Sequence[int]:
-    n = len(scene.processes)
+def _sample_victims(shape: str, snapshot: Scene, step: Step, rng: random.Random) -> Sequence[int]:
+    """Return random ranks of the given shape: single ranks, a group that takes part in `step`, any
+    subgroup ("dimension"), a host or a rack.
+    """
+    nranks = len(snapshot.processes)
     if shape in ("rank", "two ranks"):
-        return draws.sample(range(1, n), 1 if shape == "rank" else 2)
+        return rng.sample(range(1, nranks), 1 if shape == "rank" else 2)
     if shape in ("group", "dimension"):
-        return draws.choice(step.groups if shape == "group" else scene.groups[1:]).members
+        return rng.choice(step.groups if shape == "group" else snapshot.groups[1:]).members
     size = RANKS_PER_HOST * (HOSTS_PER_RACK if shape == "rack" else 1)
-    first = draws.randrange(0, n, size)
+    first = rng.randrange(0, nranks, size)
     return range(first, first + size)
 
 
-def damaged(files: Iterable[tuple[str, bytes]], seed: int) -> Iterator[tuple[str, bytes]]:
+def damage_files(files: Iterable[tuple[str, bytes]], seed: int) -> Iterator[tuple[str, bytes]]:
     """Yield the files with DAMAGED_SHARE of them lost, cut at any byte, or cut after a line."""
-    draws = random.Random(f"damage {seed}")
+    rng = random.Random(f"damage {seed}")
     for name, content in files:
-        if draws.random() >= DAMAGED_SHARE:
+        if rng.random() >= DAMAGED_SHARE:
             yield name, content
-        elif draws.random() < 0.5:
-            kept = content[: int(draws.random() * len(content))]
-            yield name, draws.choice((kept, kept[: kept.rfind(b"\n") + 1]))
+        elif rng.random() < 0.5:
+            kept = content[: int(rng.random() * len(content))]
+            yield name, rng.choice((kept, kept[: kept.rfind(b"\n") + 1]))

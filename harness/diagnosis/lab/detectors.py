@@ -1,4 +1,6 @@
-"""Asks a detector about a folder: emucoll's own, PyTorch's analyzer, or a user's command."""
+"""Runs a hang detector on a job's folder: emucoll's own, PyTorch's analyzer, or a user's
+command.
+"""
 
 import importlib
 import importlib.util
@@ -11,6 +13,7 @@ import signal
 import subprocess
 from contextlib import suppress
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 from typing import NamedTuple
 
 from emucoll.errors import HarnessError, UsageError
@@ -20,15 +23,17 @@ from emucoll.harness.runtime.artifacts.folder import DUMPS
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.spec.user_text import quoted
 
-OURS, TORCH = "emucoll", "torch"
+EMUCOLL, TORCH = "emucoll", "torch"
 _FOLDER = "{folder}"
-_BLAMED_BY_TORCH = re.compile(r"(?:missing ranks: \{|Culprit rank )(\d+(?:, \d+)*)")
-_DOUBTED_BY_TORCH = re.compile(r"missed FR dumps from ranks \(\{([\d, ]+)")
-_RANKS = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?(\?)?", re.ASCII)
+_BLAMED_BY_TORCH = re.compile(r"(?:missing ranks: \{|Culprit rank )(?P<ranks>\d+(?:, \d+)*)")
+_DOUBTED_BY_TORCH = re.compile(r"missed FR dumps from ranks \(\{(?P<ranks>[\d, ]+)")
+_RANKS = re.compile(r"(?P<first>\d{1,6})(?:-(?P<last>\d{1,6}))?(?P<doubt>\?)?", re.ASCII)
 
 
-class Opinion(NamedTuple):
-    """What a detector says of a job."""
+class Detection(NamedTuple):
+    """A detector's result: whether the job hangs, the ranks that it names, and those of which it is
+    certain.
+    """
 
     hangs: bool
     named: set[int]
@@ -39,43 +44,45 @@ def check_detector(detector: str) -> None:
     """Raise UsageError for a detector that cannot be started."""
     if detector == TORCH and importlib.util.find_spec("torch") is None:
         raise UsageError("--detector torch needs PyTorch here: pip install torch==2.13.0")
-    if detector in (OURS, TORCH):
+    if detector in (EMUCOLL, TORCH):
         return
     with suppress(ValueError, IndexError):  # an open quote, or no word
         if shutil.which(shlex.split(detector)[0]):
             return
     raise UsageError(
-        f"--detector {quoted(detector)}: expected {OURS}, {TORCH}, or a command that exists"
+        f"--detector {quoted(detector)}: expected {EMUCOLL}, {TORCH}, or a command that exists"
     )
 
 
-def ask(detector: str, folder: Path, timeout_s: float) -> Opinion:
-    """Return a detector's opinion. Raises HarnessError if it fails."""
+def run_detector(detector: str, folder: Path, timeout_s: float) -> Detection:
+    """Return a detector's result for the job in `folder`. `timeout_s` applies only to a user's
+    command. Raises HarnessError if the detector fails.
+    """
     if detector == TORCH:
-        return _ask_torch(folder)
-    if detector != OURS:
-        return _ask_command(detector, folder, timeout_s)
+        return _run_torch_analyzer(folder)
+    if detector != EMUCOLL:
+        return _run_command(detector, folder, timeout_s)
     result = diagnose([str(folder)])
     culprits = result.culprits if result.verdict == "hang" else []
-    return Opinion(
+    return Detection(
         result.verdict == "hang",
-        {rank for each in culprits for rank in each.ranks},
-        {rank for each in culprits if each.certain for rank in each.ranks},
+        {rank for culprit in culprits for rank in culprit.ranks},
+        {rank for culprit in culprits if culprit.certain for rank in culprit.ranks},
     )
 
 
-def _ask_torch(folder: Path) -> Opinion:
-    """Take the ranks that `fr_trace --allow-incomplete-ranks` calls missing or culprits. It runs
-    what a pickle names, so it gets no dump but those that the lab has just written.
+def _run_torch_analyzer(folder: Path) -> Detection:
+    """Run `fr_trace --allow-incomplete-ranks`, and take from its log the ranks that it calls
+    missing or culprits. It unpickles without restriction, so give it only dumps that the lab wrote.
     """
-    told: list[logging.LogRecord] = []
+    records: list[logging.LogRecord] = []
     logger = logging.getLogger("Flight Recorder")
 
-    def keep(record: logging.LogRecord) -> bool:
-        told.append(record)
+    def capture(record: logging.LogRecord) -> bool:
+        records.append(record)
         return False
 
-    logger.addFilter(keep)
+    logger.addFilter(capture)
     try:
         with pause_gc():  # the analyzer turns it off for good
             analyzer = importlib.import_module("torch.distributed.flight_recorder.fr_trace")
@@ -83,37 +90,35 @@ def _ask_torch(folder: Path) -> Opinion:
             arguments = analyzer.JobConfig().parse_args(words)
             details, version = analyzer.read_dir(arguments)
             analyzer.build_db(details, arguments, version)
-    except Exception as error:  # it has no errors of its own
+    except Exception as error:  # the analyzer has no exception type of its own
         raise HarnessError(f"{type(error).__name__}: {error}") from None
     finally:
-        logger.removeFilter(keep)
-    certain = _ranks_in(told, _BLAMED_BY_TORCH)
-    named = certain | _ranks_in(told, _DOUBTED_BY_TORCH)
-    return Opinion(bool(named), named, certain)
+        logger.removeFilter(capture)
+    certain = _logged_ranks(records, _BLAMED_BY_TORCH)
+    named = certain | _logged_ranks(records, _DOUBTED_BY_TORCH)
+    return Detection(bool(named), named, certain)
 
 
-def _ranks_in(records: list[logging.LogRecord], pattern: re.Pattern[str]) -> set[int]:
-    found = (text for each in records for text in pattern.findall(each.getMessage()))
-    return {int(rank) for text in found for rank in text.split(",")}
+def _logged_ranks(records: list[logging.LogRecord], pattern: re.Pattern[str]) -> set[int]:
+    """Return the ranks in the comma-separated lists that `pattern` captures in the messages."""
+    lists = (text for record in records for text in pattern.findall(record.getMessage()))
+    return {int(rank) for text in lists for rank in text.split(",")}
 
 
-def _ask_command(command: str, folder: Path, timeout_s: float) -> Opinion:
-    """Run a command whose last line has ranks as in `3 8-15 20?`; `?` marks a doubt."""
-    words = shlex.split(command) + [_FOLDER] * (_FOLDER not in command)
-    words = [word.replace(_FOLDER, str(folder)) for word in words]
-    pipe = subprocess.PIPE
+def _run_command(command: str, folder: Path, timeout_s: float) -> Detection:
+    """Run a user's detector, and parse the last line of its output. The folder replaces `{folder}`
+    in the command, or else is appended.
+    """
+    words = [word.replace(_FOLDER, str(folder)) for word in shlex.split(command)]
+    if _FOLDER not in command:
+        words.append(str(folder))
     try:
         with subprocess.Popen(
-            words,
-            stdin=subprocess.DEVNULL,
-            stdout=pipe,
-            stderr=pipe,
-            errors="replace",
-            process_group=0,
+            words, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, errors="replace", process_group=0
         ) as process:
             try:
                 out, err = process.communicate(timeout=timeout_s)
-            finally:
+            finally:  # kill the whole process group, so that no child of the detector survives
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
     except subprocess.TimeoutExpired:
@@ -123,12 +128,17 @@ def _ask_command(command: str, folder: Path, timeout_s: float) -> Opinion:
     line = out.strip().rpartition("\n")[2]
     if process.returncode and not line:
         raise HarnessError(f"exit code {process.returncode}: {err.strip()[-200:]}")
+    return _parse_ranks(line)
+
+
+def _parse_ranks(line: str) -> Detection:
+    """Parse a detector's output such as `3 8-15 20?`, in which `?` marks an uncertain rank."""
     named: set[int] = set()
     certain: set[int] = set()
     for word in re.findall(r"[^\s,;\[\]]+", line):
         if (match := _RANKS.fullmatch(word)) is None:
             raise HarnessError(f"printed {quoted(line)}: expected ranks, as in 3 8-15 20?")
-        ranks = range(int(match[1]), int(match[2] or match[1]) + 1)
+        ranks = range(int(match["first"]), int(match["last"] or match["first"]) + 1)
         named.update(ranks)
-        certain.update(() if match[3] else ranks)
-    return Opinion(bool(named), named, certain)
+        certain.update(() if match["doubt"] else ranks)
+    return Detection(bool(named), named, certain)

@@ -1,4 +1,4 @@
-"""The document emucoll.lab/1: what each detector said of each job, and its scores."""
+"""The JSON schema emucoll.lab/1: each detector's result on each job, and its scores."""
 
 from typing import ClassVar, Literal, TypeAlias
 
@@ -19,7 +19,7 @@ class LabSpec(msgspec.Struct, frozen=True, kw_only=True):
     seeds: int = 100
     """The number of jobs in each set."""
     seed: int = 1
-    """That of the first job."""
+    """The seed of the first job."""
     n: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048, 4096)
     sets: tuple[str, ...] = SETS
     detectors: tuple[str, ...] = ("emucoll",)

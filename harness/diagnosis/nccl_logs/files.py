@@ -31,15 +31,15 @@ MAX_LINE_CHARACTERS = 2**20
 bytes, but another program's text without a line end may stand in front of them.
 """
 _UTF16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-"""The byte order marks of UTF-16."""
 _CHUNK_BYTES = 2**16
 """The number of bytes that are read at once. For more, malloc maps new pages at every read."""
-_FIRST_BYTES = 4096
-"""The number of bytes by which the kind of a content is told."""
+_SNIFF_BYTES = 4096
+"""The number of bytes from which the type of a file is detected."""
 _MAX_LAYERS = 3
 """How many layers of compression and archives are unpacked: enough for a compressed file in a
 compressed archive.
 """
+_TAR_MAGIC_OFFSET = 257
 
 _Stream: TypeAlias = "io.BufferedReader[Any]"
 
@@ -71,20 +71,19 @@ class Content:
     """An unpacked file, or a member of an archive. It can be read once."""
 
     def __init__(self, name: str, stream: _Stream) -> None:
-        """Look at the first bytes."""
         self.name, self._stream = name, stream
-        self.begin = stream.peek(_FIRST_BYTES)[:_FIRST_BYTES]
-        self._encoding = _detect_encoding(self.begin[:512])
+        self.first_bytes = stream.peek(_SNIFF_BYTES)[:_SNIFF_BYTES]
+        self._encoding = _detect_encoding(self.first_bytes[:512])
         self.ends_within_line = False
         """Known once all lines were read."""
 
     @property
     def first_text(self) -> str:
         """The first bytes as text."""
-        return self.begin.decode(self._encoding, errors="replace")
+        return self.first_bytes.decode(self._encoding, errors="replace")
 
     def read(self, limit: int) -> bytes:
-        """Return all bytes. Raises UsageError, also if there are more than `limit`."""
+        """Return all bytes. Raises UsageError if they cannot be read, or exceed `limit`."""
         data = bytearray()
         with _reading(self.name):
             while chunk := self._stream.read1(_CHUNK_BYTES):
@@ -98,41 +97,45 @@ class Content:
         bars use it. Raises UsageError.
         """
         decoder = codecs.getincrementaldecoder(self._encoding)(errors="replace")
-        rest = ""
+        unfinished = ""
         with _reading(self.name):
             while chunk := self._stream.read1(_CHUNK_BYTES):
-                text = rest + decoder.decode(chunk)
+                text = unfinished + decoder.decode(chunk)
                 if "\r" in text:
-                    held = text.endswith("\r")  # the \n of a \r\n may come next
-                    text = text[: len(text) - held].replace("\r\n", "\n").replace("\r", "\n")
-                    text += "\r" * held
-                *lines, rest = text.split("\n")
+                    # A final \r is held back, since the \n of a \r\n may be in the next chunk.
+                    held = "\r" if text.endswith("\r") else ""
+                    text = text.removesuffix("\r").replace("\r\n", "\n").replace("\r", "\n") + held
+                *lines, unfinished = text.split("\n")
                 yield from lines
-                if len(rest) > MAX_LINE_CHARACTERS:
-                    yield rest
-                    rest = ""
-        if rest:
-            self.ends_within_line = not rest.endswith("\r")
-            yield rest.removesuffix("\r")
+                if len(unfinished) > MAX_LINE_CHARACTERS:
+                    yield unfinished
+                    unfinished = ""
+        if unfinished:
+            self.ends_within_line = not unfinished.endswith("\r")
+            yield unfinished.removesuffix("\r")
 
 
-def files_in(path: Path) -> list[Path]:
-    """Return the file itself, or all files below a directory but hidden ones. Raises UsageError."""
+def list_files(path: Path) -> list[Path]:
+    """Return the file itself, or all files below a directory except hidden ones. Raises UsageError
+    if there are none.
+    """
     if not path.is_dir():
         return [path]
-    found = []
-    for folder, folders, names in os.walk(path):
-        folders[:] = (name for name in folders if not name.startswith("."))
-        found += [os.path.join(folder, name) for name in names if not name.startswith(".")]
-    found = sorted(filter(os.path.isfile, found), key=lambda name: name.split(os.sep))
-    if not found:
+    files = []
+    for folder, subfolders, names in os.walk(path):
+        subfolders[:] = (name for name in subfolders if not name.startswith("."))
+        files += [os.path.join(folder, name) for name in names if not name.startswith(".")]
+    files = sorted(filter(os.path.isfile, files), key=lambda name: name.split(os.sep))
+    if not files:
         raise UsageError(f"the directory {str(path)!r} holds no file")
-    return list(map(Path, found))
+    return list(map(Path, files))
 
 
-def contents_of(path: Path) -> Iterator[Content]:
-    """Yield what a file holds. Each has to be read before the next one. Raises UsageError."""
-    with _reading(str(path)), path.open("rb", _FIRST_BYTES) as file:
+def unpack_file(path: Path) -> Iterator[Content]:
+    """Yield the file's content, or each member if it is an archive. They share one stream, so read
+    each before taking the next. Raises UsageError.
+    """
+    with _reading(str(path)), path.open("rb", _SNIFF_BYTES) as file:
         yield from _logs_in_stream(str(path), cast(_Stream, file), _MAX_LAYERS)
 
 
@@ -151,23 +154,24 @@ def _logs_in_stream(name: str, stream: _Stream, layers: int) -> Iterator[Content
     """Yield each log in a stream. At most `layers` further layers of compression and archives are
     unpacked.
     """
-    begin = stream.peek(512)[:512]
+    header = stream.peek(tarfile.BLOCKSIZE)
     for magic, command in _UNPACK_COMMANDS.items():
-        if begin.startswith(magic):
+        if header.startswith(magic):
             raise UsageError(f"{name!r} is packed in a way that needs another program: {command}")
-    if layers:
-        for magic, unpacked in _UNPACKERS.items():
-            if begin.startswith(magic):
-                inside = io.BufferedReader(_SizeLimitedStream(unpacked(stream), name), _CHUNK_BYTES)
-                yield from _logs_in_stream(name, inside, layers - 1)
-                return
-        if begin.startswith(b"PK\x03\x04"):
-            yield from _logs_in_zip(name, stream, layers - 1)
-            return
-        if begin[257:262] == b"ustar":
-            yield from _logs_in_tar(name, stream, layers - 1)
-            return
-    yield Content(name, stream)
+    decompress = next((_UNPACKERS[magic] for magic in _UNPACKERS if header.startswith(magic)), None)
+    if layers and decompress is not None:
+        yield from _logs_in_stream(name, _limit_size(decompress(stream), name), layers - 1)
+    elif layers and header.startswith(b"PK\x03\x04"):
+        yield from _logs_in_zip(name, stream, layers - 1)
+    elif layers and header.startswith(b"ustar", _TAR_MAGIC_OFFSET):
+        yield from _logs_in_tar(name, stream, layers - 1)
+    else:
+        yield Content(name, stream)
+
+
+def _limit_size(file: io.BufferedIOBase, name: str) -> _Stream:
+    """Return a buffered reader of `file` that raises UsageError after `MAX_UNPACKED_BYTES`."""
+    return io.BufferedReader(_SizeLimitedStream(file, name), _CHUNK_BYTES)
 
 
 def _logs_in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
@@ -178,18 +182,16 @@ def _logs_in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
         for member in archive.infolist():
             if member.is_dir() or _is_hidden(member.filename):
                 continue
-            where = f"{name}:{member.filename}"
-            if member.flag_bits & 1:
-                raise UsageError(f"{where!r} is encrypted: unzip it")
+            member_name = f"{name}:{member.filename}"
+            if member.flag_bits & 1:  # the zip format's flag for encryption
+                raise UsageError(f"{member_name!r} is encrypted: unzip it")
             try:
                 file = archive.open(member)
             except NotImplementedError as error:
-                raise UsageError(f"{where!r} cannot be unpacked: {error}") from error
+                raise UsageError(f"{member_name!r} cannot be unpacked: {error}") from error
             with file:
-                inside = io.BufferedReader(
-                    _SizeLimitedStream(cast(io.BufferedIOBase, file), where), _CHUNK_BYTES
-                )
-                yield from _logs_in_stream(where, inside, layers)
+                unpacked = _limit_size(cast(io.BufferedIOBase, file), member_name)
+                yield from _logs_in_stream(member_name, unpacked, layers)
 
 
 def _logs_in_tar(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
@@ -214,7 +216,7 @@ class _SizeLimitedStream(io.RawIOBase):
 
     def __init__(self, file: io.BufferedIOBase, name: str) -> None:
         super().__init__()
-        self._file, self._name, self._left = file, name, MAX_UNPACKED_BYTES
+        self._file, self._name, self._bytes_left = file, name, MAX_UNPACKED_BYTES
 
     def readable(self) -> bool:
         return True
@@ -224,8 +226,8 @@ class _SizeLimitedStream(io.RawIOBase):
             data = self._file.read1(len(cast(memoryview, buffer)))
         except EOFError:  # the file is cut off or still being written: use what is there
             return 0
-        self._left -= len(data)
-        if self._left < 0:
+        self._bytes_left -= len(data)
+        if self._bytes_left < 0:
             raise UsageError(
                 f"{self._name!r} holds more than {MAX_UNPACKED_BYTES // 2**30} GiB\nunpack it, and "
                 "give the folder"
@@ -234,12 +236,12 @@ class _SizeLimitedStream(io.RawIOBase):
         return len(data)
 
 
-def _detect_encoding(begin: bytes) -> str:
+def _detect_encoding(first_bytes: bytes) -> str:
     """Return the encoding of a text by its first bytes. UTF-16, which PowerShell's `>` writes, has
     a zero in nearly every second byte of a log.
     """
-    for first, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
-        zeros, others = begin[first::2], begin[1 - first :: 2]
-        if others and zeros.count(0) > len(zeros) / 2 and not others.count(0):
-            return "utf-16" if begin.startswith(_UTF16_BOMS) else encoding
+    even, odd = first_bytes[::2], first_bytes[1::2]
+    for high, low, encoding in ((odd, even, "utf-16-le"), (even, odd, "utf-16-be")):
+        if low and high.count(0) > len(high) / 2 and 0 not in low:
+            return "utf-16" if first_bytes.startswith(_UTF16_BOMS) else encoding
     return "utf-8-sig"

@@ -7,20 +7,20 @@ taken from the libraries' sources.
 A number is read only if the text that has to follow it is there, so that a number that was cut off
 is never taken for a complete one. Unknown fields are skipped, since later releases may add some. If
 text of another line is found within a line, the line counts as torn.
-
-This module does not depend on where lines begin, who wrote them or how torn ones are joined.
 """
 
 import re
+from typing import NamedTuple
 
 from emucoll.harness.diagnosis.nccl_logs.records import (
     BOOTSTRAP_PARTS,
     INIT_PARTS,
     BootstrapTimings,
     InitLine,
+    InitRecord,
     InitTimings,
     Origin,
-    TimedLine,
+    Timings,
     Topology,
     Version,
 )
@@ -34,15 +34,13 @@ BOOTSTRAP_ROUNDING_S = 0.00001
 
 TIMINGS_PREFIXES = ("Init ", "Bootstrap ")
 """The beginnings of lines with timings; no other lines of NCCL begin like this."""
-KNOWN_PARTS = {"Init": {*INIT_PARTS, "alloc"}, "Boot": set(BOOTSTRAP_PARTS)}
-"""The names of the parts of a timings line, by the first four letters of the line."""
 
-_VERSION = re.compile(r"([NR]CCL) version ?:? ?(\d+\.\d+\.\d+[\w.+-]*)")
+_VERSION = re.compile(r"(?P<library>[NR]CCL) version ?:? ?(?P<version>\d+\.\d+\.\d+[\w.+-]*)")
 _COMM = re.compile(
     r"(?:commDesc: (?P<description>.{0,200}?) |(?:\[Rank \d+\] )?(?:(?P<function>p?nccl\w+) )?)"
     r"comm (?P<comm>0x[0-9a-f]+) rank (?P<rank>\d{1,10}) nranks (?P<nranks>\d{1,10}) "
 )
-_STAGE = re.compile(r" ?- Init (START|COMPLETE)")
+_STAGE = re.compile(r" ?- Init (?P<stage>START|COMPLETE)")
 _NON_INIT_SUFFIX = re.compile(r" - (?!I)[A-Z]")
 """Matches the end of lines about Abort, Destroy and Finalize, which otherwise look like Init
 lines.
@@ -50,17 +48,11 @@ lines.
 _BARE_VERSION = re.compile(r"NCCL version \d+\.\d+\.\d+\+cuda\d+\.\d+")
 _BARE_INIT = re.compile(r"comm 0x[0-9a-f]+ rank \d+ nranks \d+ .{0,400}- Init (?:START|COMPLETE)")
 _FIELDS = {
-    "cudaDev": re.compile(r"-?\d{1,19}"),
-    "nvmlDev": re.compile(r"-?\d{1,19}"),
+    **dict.fromkeys(("cudaDev", "nvmlDev", "color", "key"), re.compile(r"-?\d{1,19}")),
+    **dict.fromkeys(("splitCount", "childCount", "localSize", "used"), re.compile(r"\d{1,19}")),
     "busId": re.compile(r"[0-9a-f]{1,20}"),
     "commId": re.compile(r"0x[0-9a-f]{1,18}"),
     "parent": re.compile(r"0x[0-9a-f]{1,18}|\(nil\)"),
-    "splitCount": re.compile(r"\d{1,19}"),
-    "childCount": re.compile(r"\d{1,19}"),
-    "color": re.compile(r"-?\d{1,19}"),
-    "key": re.compile(r"-?\d{1,19}"),
-    "localSize": re.compile(r"\d{1,19}"),
-    "used": re.compile(r"\d{1,19}"),
 }
 """The fields that may stand between `nranks` and the stage in an Init line, and the form of their
 values.
@@ -74,52 +66,80 @@ _UNKNOWN_FIELD = re.compile(r"[A-Za-z0-9_.+-]{1,40}|[A-Za-z]\w{0,39}(?::|=[\w.+-
 _FIELD_NAMES = (*_FIELDS, "comm", "rank", "nranks")
 """All known names of fields."""
 _TOPOLOGY = re.compile(
-    r"(?:commDesc: .{0,200}? )?"
-    r"comm (0x[0-9a-f]+) rank (\d{1,10}) nRanks (\d{1,10}) nNodes (\d{1,10}) "
+    r"(?:commDesc: .{0,200}? )?comm (?P<comm>0x[0-9a-f]+) rank (?P<rank>\d{1,10}) "
+    r"nRanks (?P<nranks>\d{1,10}) nNodes (?P<nodes>\d{1,10}) "
 )
-_INIT = re.compile(r"Init timings(?: - (?P<function>\w+))?: rank (?P<rank>\d{1,10}) ")
-_INIT_NRANKS = re.compile(r"nranks (\d{1,10}) ")
 _INTEGER_PART = r"-?(?:0|[1-9]\d{0,11})"
 """The digits of a number in front of its decimal point."""
-_INIT_TOTAL = re.compile(rf"total ({_INTEGER_PART}\.\d\d) \(")
-_INIT_PART = re.compile(rf"([a-z_]+) ({_INTEGER_PART}\.\d\d)(, |\))")
-_BOOTSTRAP = re.compile(r"Bootstrap timings ")
-_BEFORE_TOTAL = re.compile(rf"{_INIT.pattern}{_INIT_NRANKS.pattern}|{_BOOTSTRAP.pattern}")
-_BOOTSTRAP_TOTAL = re.compile(rf"total ({_INTEGER_PART}\.\d{{6}}) \(")
-_BOOTSTRAP_PART = re.compile(rf"([a-z_]+) ({_INTEGER_PART}\.\d{{6}})(, |\))")
+
+
+class TimingsFormat(NamedTuple):
+    """The syntax of `Init timings` or of `Bootstrap timings`: a preamble, a total, and parts in
+    parentheses.
+    """
+
+    preamble: re.Pattern[str]
+    total: re.Pattern[str]
+    part: re.Pattern[str]
+    known_parts: frozenset[str]
+    blank_counts: tuple[int, ...]
+    """The numbers of blanks that a complete line can have."""
+
+
+INIT_FORMAT = TimingsFormat(
+    re.compile(
+        r"Init timings(?: - (?P<function>\w+))?: rank (?P<rank>\d{1,10}) "
+        r"nranks (?P<nranks>\d{1,10}) "
+    ),
+    re.compile(rf"total (?P<seconds>{_INTEGER_PART}\.\d\d) \("),
+    re.compile(rf"(?P<name>[a-z_]+) (?P<seconds>{_INTEGER_PART}\.\d\d)(?P<end>, |\))"),
+    frozenset((*INIT_PARTS, "alloc")),
+    blank_counts=(25, 23, 21),  # two fewer without the function's name, and without `alloc`
+)
+BOOTSTRAP_FORMAT = TimingsFormat(
+    re.compile(r"Bootstrap timings "),
+    re.compile(rf"total (?P<seconds>{_INTEGER_PART}\.\d{{6}}) \("),
+    re.compile(rf"(?P<name>[a-z_]+) (?P<seconds>{_INTEGER_PART}\.\d{{6}})(?P<end>, |\))"),
+    frozenset(BOOTSTRAP_PARTS),
+    blank_counts=(13,),
+)
+
+
+def timings_format(text: str) -> TimingsFormat:
+    """Return the format of a text that begins with one of `TIMINGS_PREFIXES`."""
+    return INIT_FORMAT if text.startswith("Init") else BOOTSTRAP_FORMAT
 
 
 def parse_version(origin: Origin | None, text: str) -> Version | None:
     """Return the version that `text` begins with, or None."""
-    match = _VERSION.match(text)
-    if match is None:
+    if (match := _VERSION.match(text)) is None:
         return None
-    return Version(origin, "RCCL" if match[1] == "RCCL" else "NCCL", match[2].rstrip(".-"))
+    version = match["version"].rstrip(".-")
+    return Version(origin, "RCCL" if match["library"] == "RCCL" else "NCCL", version)
 
 
-def parse(origin: Origin, text: str) -> TimedLine | None:
-    """Return what NCCL's text says, or None if it has none of the known forms. If the line was
-    torn, the record has only what is complete.
+def parse(origin: Origin, text: str) -> InitRecord | None:
+    """Parse the text that follows `NCCL INFO`; return None if it has none of the known forms. If
+    the line was torn, the record has only the fields that are complete.
     """
-    if text.startswith("Init timings"):
-        return _parse_init_timings(origin, text)
-    if text.startswith("Bootstrap timings"):
-        return _parse_bootstrap_timings(origin, text)
+    if text.startswith(("Init timings", "Bootstrap timings")):
+        return _parse_timings(origin, text)
     if "comm 0x" not in text:
         return None
-    if (nodes := _TOPOLOGY.match(text)) is not None:
-        return Topology(origin, nodes[1], int(nodes[2]), int(nodes[3]), int(nodes[4]))
+    if (match := _TOPOLOGY.match(text)) is not None:
+        rank, nranks, nodes = map(int, match.group("rank", "nranks", "nodes"))
+        return Topology(origin, match["comm"], rank, nranks, nodes)
     return _parse_init_line(origin, text)
 
 
-def is_complete(record: TimedLine) -> bool:
+def is_complete(record: InitRecord) -> bool:
     """Return whether the text that the record was read from was complete."""
     if isinstance(record, InitLine):
         return record.stage is not None
-    return isinstance(record, Topology) or record.whole
+    return isinstance(record, Topology) or record.intact
 
 
-def is_consistent(record: TimedLine, rounding_s: float = INIT_ROUNDING_S) -> bool:
+def is_consistent(record: InitRecord, rounding_s: float = INIT_ROUNDING_S) -> bool:
     """Return whether the timings in a record are consistent. Init's parts must add up to the total
     within `rounding_s`. Bootstrap's parts must not exceed their total, but need not reach it.
     """
@@ -130,29 +150,21 @@ def is_consistent(record: TimedLine, rounding_s: float = INIT_ROUNDING_S) -> boo
     return True
 
 
-def part_bounds(text: str) -> list[int]:
-    """Return the position in a timings line where its parts begin, followed by the position where
-    each complete part ends. Return an empty list if the total is not complete.
+def end_of_complete_parts(text: str) -> int | None:
+    """Return the position in a torn timings line after its last complete part, or after its total
+    if no part is complete. Return None if even the total is incomplete.
     """
-    begin = _BEFORE_TOTAL.match(text)
-    if begin is None:
-        return []
-    total = (_INIT_TOTAL if text.startswith("Init") else _BOOTSTRAP_TOTAL).match(text, begin.end())
-    if total is None:
-        return []
-    form = part_pattern(text)
-    found, missing = [total.end()], set(KNOWN_PARTS[text[:4]])
-    while (part := form.match(text, found[-1])) is not None and part[1] in missing:
-        found.append(part.end())
-        missing.remove(part[1])
-        if part[3] == ")":
+    form = timings_format(text)
+    preamble = form.preamble.match(text)
+    if preamble is None or (total := form.total.match(text, preamble.end())) is None:
+        return None
+    end, expected = total.end(), set(form.known_parts)
+    while (part := form.part.match(text, end)) is not None and part["name"] in expected:
+        end = part.end()
+        expected.remove(part["name"])
+        if part["end"] == ")":
             break
-    return found
-
-
-def part_pattern(text: str) -> re.Pattern[str]:
-    """Return the pattern for one part of the timings line that `text` begins with."""
-    return _INIT_PART if text.startswith("Init") else _BOOTSTRAP_PART
+    return end
 
 
 # -- Init START and COMPLETE
@@ -162,58 +174,54 @@ def _parse_init_line(origin: Origin, text: str) -> InitLine | None:
     """Return the record for an Init START or COMPLETE, or None if the text is neither. If the text
     was torn, the record has no stage.
     """
-    begin = _COMM.match(text)
-    if begin is None:
+    comm = _COMM.match(text)
+    if comm is None:
         return None
-    stage = _STAGE.search(text, begin.end() - 1)
-    middle = text[begin.end() : stage.start() if stage else len(text)]
-    fields = _parse_fields(middle)
-    if fields is None or not (
-        fields.keys() >= _REQUIRED_FIELDS and fields.keys() & _TRAILING_FIELDS
-    ):
+    stage = _STAGE.search(text, comm.end() - 1)
+    middle = text[comm.end() : stage.start() if stage else len(text)]
+    fields = _parse_fields(middle) or {}
+    if not (fields.keys() >= _REQUIRED_FIELDS and fields.keys() & _TRAILING_FIELDS):
         # Other text is within the line, or fields are missing: its end belongs to another line.
         stage = None
     if stage is None:
         if _NON_INIT_SUFFIX.search(text):
             return None
-        fields = None
-    fields = fields or {}
-    count = fields.get("childCount", fields.get("splitCount"))
+        fields = {}
     return InitLine(
         origin=origin,
-        stage=None if stage is None else "START" if stage[1] == "START" else "COMPLETE",
-        function=begin["function"],
-        comm=begin["comm"],
-        rank=int(begin["rank"]),
-        nranks=int(begin["nranks"]),
+        stage=None if stage is None else "START" if stage["stage"] == "START" else "COMPLETE",
+        function=comm["function"],
+        comm=comm["comm"],
+        rank=int(comm["rank"]),
+        nranks=int(comm["nranks"]),
         comm_id=fields.get("commId"),
-        cuda_dev=_integer(fields.get("cudaDev")),
-        nvml_dev=_integer(fields.get("nvmlDev")),
+        cuda_dev=_optional_int(fields.get("cudaDev")),
+        nvml_dev=_optional_int(fields.get("nvmlDev")),
         parent=fields.get("parent"),
-        child_count=_integer(count),
-        color=_integer(fields.get("color")),
-        key=_integer(fields.get("key")),
-        description=begin["description"],
+        child_count=_optional_int(fields.get("childCount", fields.get("splitCount"))),
+        color=_optional_int(fields.get("color")),
+        key=_optional_int(fields.get("key")),
+        description=comm["description"],
     )
 
 
-def _parse_fields(middle: str) -> dict[str, str] | None:
+def _parse_fields(text: str) -> dict[str, str] | None:
     """Return the known fields in a text such as `cudaDev 0 nvmlDev 0 …` by name. Return None if
     text of another line stands within it: a field occurs twice, a value has a wrong form, or a word
     is made of two halves.
     """
-    found: dict[str, str] = {}
-    words = iter(middle.split())
+    fields: dict[str, str] = {}
+    words = iter(text.split())
     for name in words:
-        if (form := _FIELDS.get(name)) is None:
+        if (pattern := _FIELDS.get(name)) is None:
             if _UNKNOWN_FIELD.fullmatch(name) is None or _is_spliced_word(name):
                 return None
             continue
         value = next(words, "")
-        if name in found or form.fullmatch(value) is None:
+        if name in fields or pattern.fullmatch(value) is None:
             return None
-        found[name] = value
-    return found
+        fields[name] = value
+    return fields
 
 
 def _is_spliced_word(word: str) -> bool:
@@ -227,66 +235,47 @@ def _is_spliced_word(word: str) -> bool:
     )
 
 
-def _integer(text: str | None) -> int | None:
+def _optional_int(text: str | None) -> int | None:
     return None if text is None else int(text)
 
 
 # -- timings
 
 
-def _parse_init_timings(origin: Origin, text: str) -> InitTimings | None:
-    """Return the record for `Init timings`, or None if the text is torn before the number of
-    ranks.
+def _parse_timings(origin: Origin, text: str) -> Timings | None:
+    """Parse `Init timings` or `Bootstrap timings` as far as the text is complete. Return None if it
+    is torn before the word `total`.
     """
-    begin = _INIT.match(text)
-    if begin is None or (nranks := _INIT_NRANKS.match(text, begin.end())) is None:
+    form = timings_format(text)
+    if (preamble := form.preamble.match(text)) is None:
         return None
-    total, parts, ended = _parse_times(text, nranks.end(), _INIT_TOTAL, _INIT_PART)
-    whole = ended and all(name in parts for name in INIT_PARTS)
-    return InitTimings(
-        origin, begin["function"], int(begin["rank"]), int(nranks[1]), total, parts, whole
-    )
-
-
-def _parse_bootstrap_timings(origin: Origin, text: str) -> BootstrapTimings | None:
-    """Return the record for `Bootstrap timings`, or None if the text has another form."""
-    begin = _BOOTSTRAP.match(text)
-    if begin is None:
-        return None
-    total, parts, ended = _parse_times(text, begin.end(), _BOOTSTRAP_TOTAL, _BOOTSTRAP_PART)
-    whole = ended and all(name in parts for name in BOOTSTRAP_PARTS)
-    return BootstrapTimings(origin, total, parts, whole)
-
-
-def _parse_times(
-    text: str, start: int, total_form: re.Pattern[str], form: re.Pattern[str]
-) -> tuple[float | None, dict[str, float], bool]:
-    """Return the total, the parts that are complete, and whether the closing parenthesis was
-    reached.
-    """
-    total = total_form.match(text, start)
-    if total is None:
-        return None, {}, False
+    total_s, is_closed = None, False
     parts: dict[str, float] = {}
-    at = total.end()
-    while (part := form.match(text, at)) is not None:
-        if part[1] in parts:
-            break  # no part occurs twice in a line, so this one belongs to another
-        parts[part[1]] = float(part[2])
-        if part[3] == ")":
-            return float(total[1]), parts, True
-        at = part.end()
-    return float(total[1]), parts, False
+    if (total := form.total.match(text, preamble.end())) is not None:
+        total_s, position = float(total["seconds"]), total.end()
+        while not is_closed and (part := form.part.match(text, position)) is not None:
+            name, seconds, end = part.groups()
+            if name in parts:
+                break  # no part occurs twice in a line, so this one belongs to another
+            parts[name] = float(seconds)
+            position, is_closed = part.end(), end == ")"
+    if form is BOOTSTRAP_FORMAT:
+        intact = is_closed and all(name in parts for name in BOOTSTRAP_PARTS)
+        return BootstrapTimings(origin, total_s, parts, intact)
+    intact = is_closed and all(name in parts for name in INIT_PARTS)
+    rank, nranks = int(preamble["rank"]), int(preamble["nranks"])
+    return InitTimings(origin, preamble["function"], rank, nranks, total_s, parts, intact)
 
 
 # -- lines without a header, which was lost or never there
 
 
 def parse_bare_version(text: str) -> Version | None:
-    """Return the version in a line without a header: `text` is this line, or ends with it."""
-    return parse_version(None, text) or (
-        None if (match := _BARE_VERSION.search(text)) is None else parse_version(None, match[0])
-    )
+    """Return the version in a line without a header, at its beginning or behind other text."""
+    if (version := parse_version(None, text)) is not None:
+        return version
+    match = _BARE_VERSION.search(text)
+    return None if match is None else parse_version(None, match[0])
 
 
 def parse_bare_init_line(origin: Origin, text: str) -> InitLine | None:

@@ -1,12 +1,8 @@
-"""Reads the lines that NCCL writes with NCCL_DEBUG=INFO, and returns the records of one source.
+"""Parses one log that NCCL wrote with NCCL_DEBUG=INFO into records.
 
-Each line's text is parsed at once. Who wrote it, and whether the newest line comes first, is known
-only after the last line (`settled_records`). Until then the records are kept: a few for each rank's
-initialization.
-
-A record says only what is in the log, and its origin is a thread that existed. This module does not
-depend on files, communicators or the meaning of times;
-`emucoll.harness.diagnosis.init_analysis.match_ranks` combines the records.
+The text of each line is parsed at once. Which thread wrote it, and whether the newest line comes
+first, is known only after the last line (see `complete_records`). Until then the records are kept:
+a few for each rank's initialization.
 """
 
 import re
@@ -16,7 +12,6 @@ from typing import Literal
 from msgspec.structs import replace
 
 from emucoll.harness.diagnosis.nccl_logs.complete_records import (
-    UNKNOWN_ORIGIN,
     WEIGHT_DOUBTFUL,
     WEIGHT_JOINED,
     resolve_records,
@@ -30,20 +25,28 @@ from emucoll.harness.diagnosis.nccl_logs.messages import (
     parse_bare_version,
     parse_version,
 )
-from emucoll.harness.diagnosis.nccl_logs.prefixes import Header, Spelling, headers_in, without_tags
+from emucoll.harness.diagnosis.nccl_logs.prefixes import (
+    Header,
+    Spelling,
+    find_headers,
+    without_tags,
+)
 from emucoll.harness.diagnosis.nccl_logs.records import (
+    UNKNOWN_ORIGIN,
     BootstrapTimings,
     InitLine,
+    InitRecord,
     InitTimings,
     LineCounts,
+    Origin,
     ProcessSeen,
     Record,
     StepReached,
-    TimedLine,
+    Timings,
     Topology,
     Warn,
 )
-from emucoll.harness.diagnosis.nccl_logs.threads import Writer, new_writer
+from emucoll.harness.diagnosis.nccl_logs.threads import Writer
 from emucoll.harness.diagnosis.nccl_logs.torn_lines import Head, TornLines
 from emucoll.harness.diagnosis.nccl_logs.wrapped_lines import LineUnwrapper
 
@@ -57,41 +60,40 @@ _COPY_PASTE_FIXES = str.maketrans(
 )
 """Undoes how browsers and editors change blanks and dashes."""
 _INFO = " NCCL INFO "
-_RAY_REPEAT_NOTE = re.compile(r"\[repeated (\d{1,9})x across cluster\]")
+_RAY_REPEAT_NOTE = re.compile(r"\[repeated (?P<count>\d{1,9})x across cluster\]")
 """Matches Ray's note that it printed only one of several lines that differ in numbers alone."""
-_BARE_HEADER = re.compile(r"NCCL INFO (.*)")
+_BARE_HEADER = re.compile(r"NCCL INFO (?P<text>.*)")
 """Matches a header that has lost the host and the process."""
 
 
 @dataclass(slots=True)
 class LogReader:
-    """Reads the lines of one source one after the other. A source is a file, or another stream of
-    lines.
-    """
+    """Parses the lines of one log. Call `feed` for each line, and then `records` once."""
 
     counts: LineCounts = field(default_factory=LineCounts)
     _records: list[Record | None] = field(default_factory=list)
-    """The records in the order of the lines. None stands for a torn line that says nothing, unless
-    its end is found later.
+    """The records in the order of the lines. None is the placeholder of a torn line that has no
+    usable field yet; it is filled if the line's end is found.
     """
     _writers: dict[Spelling, Writer] = field(default_factory=dict)
-    _writer_by_beginning: dict[str, Writer] = field(default_factory=dict)
+    _writer_by_prefix: dict[str, Writer] = field(default_factory=dict)
     """The writers of lines by their beginning up to `NCCL INFO`, if nothing stands in front of the
     host.
     """
     _last_prefixed: tuple[str, Writer] | None = None
-    """The last beginning with text in front of the host. Time stamps make too many to keep all."""
+    """The last prefix that had text in front of the host, and its writer. With time stamps there
+    are too many such prefixes to keep all.
+    """
     _torn: TornLines = field(default_factory=TornLines)
-    _unwrapping: LineUnwrapper = field(default_factory=LineUnwrapper)
+    _unwrapper: LineUnwrapper = field(default_factory=LineUnwrapper)
     _unsure: dict[int, int] = field(default_factory=dict)
     """The positions of Init records that may consist of two halves, and how much their commId
     counts.
     """
-    _line: int = 0
+    _line_number: int = 0
     """The number of the current line. A wrapped line counts once."""
-    _warnings: int = 0
-    """The number of warnings so far."""
-    _last_warning: int = -1
+    _warning_count: int = 0
+    _last_warning_index: int = -1
     """The position of the last warning that was kept."""
     _mangled: bool = False
     """True if lines were torn, or written into one another."""
@@ -103,108 +105,109 @@ class LogReader:
         line = line.rstrip("\r\n")
         for part in line.split("\r") if "\r" in line else (line,):
             self.counts.lines += 1
-            for whole in self._unwrapping.feed(part):
-                self._read(whole)
+            for unwrapped in self._unwrapper.feed(part):
+                self._read_line(unwrapped)
 
     def records(self) -> list[Record]:
         """Return the records of all lines, the oldest first. Call this once, after the last
         line.
         """
-        for line in self._unwrapping.flush():
-            self._read(line)
-        if self._warnings > MAX_WARNINGS:
-            last = self._records[self._last_warning]
+        for line in self._unwrapper.flush():
+            self._read_line(line)
+        if (dropped_warnings := self._warning_count - MAX_WARNINGS) > 0:
+            last = self._records[self._last_warning_index]
             if isinstance(last, Warn):
-                more = self._warnings - MAX_WARNINGS
-                self._records[self._last_warning] = replace(last, more=more)
+                self._records[self._last_warning_index] = replace(last, more=dropped_warnings)
         writers = list(self._writers.values())
-        settled = resolve_records(self._records, writers, self._unsure, self._mangled)
-        self.counts.damaged += settled.left_out
+        records, dropped = resolve_records(self._records, writers, self._unsure, self._mangled)
+        self.counts.damaged += dropped
         self._records, self._writers = [], {}
-        return settled.records
+        return records
 
-    def _read(self, line: str) -> None:
+    def _read_line(self, line: str) -> None:
         """Read a line that is no longer wrapped. It may have several headers, or none."""
-        self._line += 1
-        at = line.find(_INFO)
-        if at > 0 and (known := self._known_writer(line, line[:at])) is not None:
-            text = line[at + len(_INFO) :]
+        self._line_number += 1
+        # Fast path: most lines are plain ASCII with one header, and begin like an earlier line.
+        prefix_end = line.find(_INFO)
+        if prefix_end > 0 and (writer := self._cached_writer(line, line[:prefix_end])) is not None:
+            text = line[prefix_end + len(_INFO) :]
             if "NCCL " not in text and "\x1b" not in text and text.isascii():
-                self._read_known_beginning(known, text)
+                self.counts.nccl_lines += 1
+                writer.lines += 1
+                self._read_info(writer, text, own_text=text)
                 return
-        named = "CCL" in line or "- Init " in line or "[FATAL ERROR]" in line
-        if not (named or self._torn.heads or self._torn.doubted):
+        may_be_nccl = "CCL" in line or "- Init " in line or "[FATAL ERROR]" in line
+        if not (may_be_nccl or self._torn.heads or self._torn.doubtful):
             return
         if not line.isascii():
             line = line.translate(_COPY_PASTE_FIXES)
         if "\x1b" in line:
             line = _ANSI_ESCAPES.sub("", line)
-        before, headers = headers_in(line) if named else (line, [])
+        leading_text, headers = find_headers(line) if may_be_nccl else (line, [])
         if not headers:
-            self._read_without_header(line, named)
+            self._read_without_header(line, may_be_nccl)
             return
         self.counts.nccl_lines += len(headers)
         self._mangled = self._mangled or len(headers) > 1
-        if (folded := _RAY_REPEAT_NOTE.search(headers[-1].text)) is not None:
-            self.counts.folded += int(folded[1]) - 1
-        self._join_tail(before)
+        if (ray_note := _RAY_REPEAT_NOTE.search(headers[-1].text)) is not None:
+            self.counts.folded += int(ray_note["count"]) - 1
+        self._join_tail(leading_text)  # text in front of the host may be the end of a torn line
         for header in headers:
             self._read_with_header(header)
-        if at > 0 and len(headers) == 1:
+        if prefix_end > 0 and len(headers) == 1:  # remember the prefix for the fast path
             writer = self._writers[headers[0].spelling]
-            if not before:
-                self._writer_by_beginning[line[:at]] = writer
+            if not leading_text:
+                self._writer_by_prefix[line[:prefix_end]] = writer
             elif headers[0].level == "INFO":
-                self._last_prefixed = line[:at], writer
+                self._last_prefixed = line[:prefix_end], writer
 
-    def _known_writer(self, line: str, beginning: str) -> Writer | None:
-        """Return the writer of a line that begins like an earlier one. Text in front of the host
-        may be a torn line's tail, or show that Ray has added a note.
+    def _cached_writer(self, line: str, prefix: str) -> Writer | None:
+        """Return the writer of an earlier line with the same `prefix` in front of `NCCL INFO`, or
+        None if `line` needs a full search for headers.
         """
-        if self._last_prefixed is None or self._last_prefixed[0] != beginning:
-            return self._writer_by_beginning.get(beginning)
-        is_plain = not (self._torn.heads or self._torn.doubted or "[repeated " in line)
-        return self._last_prefixed[1] if is_plain else None
-
-    def _read_known_beginning(self, writer: Writer, text: str) -> None:
-        """Read a line that begins like an earlier one. Most lines do, and need no search for a
-        header.
-        """
-        self.counts.nccl_lines += 1
-        writer.lines += 1
-        self._read_info(writer, text, own=text)
+        if self._last_prefixed is not None:
+            last_prefix, writer = self._last_prefixed
+            if prefix == last_prefix:
+                # Text in front of the host may be a torn line's tail, or come with a note of Ray.
+                needs_search = self._torn.heads or self._torn.doubtful or "[repeated " in line
+                return None if needs_search else writer
+        return self._writer_by_prefix.get(prefix)
 
     def _read_with_header(self, header: Header) -> None:
         """Read NCCL's text after one header."""
         writer = self._writers.get(header.spelling)
         if writer is None:
-            writer = self._writers[header.spelling] = new_writer(header.spelling)
+            name = header.spelling
+            origin = Origin(name.tag, name.host, name.pid, name.tid)
+            writer = self._writers[name] = Writer(name, origin)
             self._records.append(ProcessSeen(writer.origin))
         writer.lines += 1
         if header.level == "INFO":
             self._read_info(writer, header.text, header.own_text)
         elif header.level != "OTHER":
-            self._warnings += 1
-            if self._warnings <= MAX_WARNINGS:
-                self._last_warning = len(self._records)
+            self._warning_count += 1
+            if self._warning_count <= MAX_WARNINGS:
+                self._last_warning_index = len(self._records)
                 text = header.text.strip()
                 self._records.append(Warn(writer.origin, header.where, text, header.level))
 
-    def _read_without_header(self, line: str, named: bool) -> None:
+    def _read_without_header(self, line: str, may_be_nccl: bool) -> None:
         """Read a line that has no complete header: a version, an Init line that lost its beginning,
         or a piece of a torn line.
         """
         text = without_tags(line)
-        if named and (version := parse_bare_version(text)) is not None:
+        if may_be_nccl and (version := parse_bare_version(text)) is not None:
             self.counts.nccl_lines += 1
             self._records.append(version)
-        elif named and self._read_bare_init_line(text):
+        elif may_be_nccl and self._read_bare_init_line(text):
             return
-        elif named and (cut := _BARE_HEADER.search(text)) is not None:
+        elif may_be_nccl and (header := _BARE_HEADER.search(text)) is not None:
             self._mangled = True
-            record = parse(UNKNOWN_ORIGIN, cut[1])
-            if cut[1].startswith(TIMINGS_PREFIXES) if record is None else not is_complete(record):
-                self._torn.add(Head(UNKNOWN_ORIGIN, cut[1], self._line, -1, record))
+            record = parse(UNKNOWN_ORIGIN, header["text"])
+            if _is_torn(header["text"], record):
+                # It yields no record, but its tail must not be joined to another head.
+                head = Head(UNKNOWN_ORIGIN, header["text"], self._line_number, None, record)
+                self._torn.add(head)
         else:
             self._join_tail(text)
 
@@ -219,14 +222,14 @@ class LogReader:
             self._records.append(line)
         return line is not None
 
-    def _read_info(self, writer: Writer, text: str, own: str) -> None:
-        """Read NCCL's text. `own` is the part of `text` that surely belongs to this line; after it,
-        the host's name of the next line may have begun.
+    def _read_info(self, writer: Writer, text: str, own_text: str) -> None:
+        """Parse the text after `NCCL INFO`. `own_text` is the part of `text` that certainly belongs
+        to this line; the rest may be the host name of a line that was written into it.
         """
         if text.startswith(("Channel ", "Connected all")) and "- Init " not in text:
             self._add_step(writer, text)
             return
-        if (version := parse_version(writer.origin, own)) is not None:
+        if (version := parse_version(writer.origin, own_text)) is not None:
             self._records.append(version)
             return
         record = parse(writer.origin, text)
@@ -234,18 +237,18 @@ class LogReader:
             return
         if isinstance(record, Topology):
             self._records.append(record)
-        elif record is None or not is_complete(record):
-            if record is not None or text.startswith(TIMINGS_PREFIXES):
-                self.counts.torn += 1
-                self._mangled = True
-                self._keep_torn(writer, text, record)
+        elif _is_torn(text, record):
+            self.counts.torn += 1
+            self._keep_torn(writer, text, record)
         elif isinstance(record, InitLine):
             self._add_init_line(writer, record)
-        else:
+        elif record is not None:
             self._add_timings(writer, text, record)
 
     def _add_step(self, writer: Writer, text: str) -> None:
-        """Record a step of an initialization once, since there is a line for every channel."""
+        """Record that a thread is connecting or has connected, once: NCCL prints a line for every
+        channel.
+        """
         step: Literal["connecting", "connected"] = "connected"
         if text.startswith("Channel"):
             # Lines about channels without `via` only list a ring.
@@ -257,10 +260,12 @@ class LogReader:
             self._records.append(StepReached(writer.origin, step))
 
     def _add_init_line(self, writer: Writer, line: InitLine) -> None:
-        """Add a complete Init START or COMPLETE. It is not sure if a torn Init line is near."""
+        """Add a complete Init START or COMPLETE. Shortly after a torn Init line its commId is
+        doubtful, since it may be the end of that line.
+        """
         self._count(line)
-        torn = self._torn.heads_near(self._line)
-        sure = all(head.text.startswith(TIMINGS_PREFIXES) for head in torn)
+        nearby_heads = self._torn.heads_near(self._line_number)
+        sure = all(head.text.startswith(TIMINGS_PREFIXES) for head in nearby_heads)
         if not sure:
             self._unsure[len(self._records)] = WEIGHT_DOUBTFUL
         if line.stage == "START":
@@ -268,55 +273,60 @@ class LogReader:
         writer.record_claim(line, sure)
         self._records.append(line)
 
-    def _add_timings(self, writer: Writer, text: str, line: InitTimings | BootstrapTimings) -> None:
-        """Add a timings line that looks complete. If it may consist of two halves, keep only what
-        surely belongs to it.
+    def _add_timings(self, writer: Writer, text: str, timings: Timings) -> None:
+        """Add a timings line that looks complete. If it may be spliced from two lines, keep only
+        the fields that certainly belong to it.
         """
-        self._count(line)
-        consistent = is_consistent(line)
-        rivals = self._torn.competing_heads(line, text, self._line) if consistent else []
+        self._count(timings)
+        consistent = is_consistent(timings)
+        rivals = self._torn.competing_heads(timings, text, self._line_number) if consistent else []
         if consistent and not rivals:
-            self._records.append(line)
+            self._records.append(timings)
             return
         self.counts.damaged += 1
-        self._mangled = True
-        with_total = consistent and all(_has_total(head.record) for head in rivals)
-        own = replace(line, total=line.total if with_total else None, parts={}, whole=False)
+        # If every rival was torn after its own total, this total cannot be theirs.
+        keeps_total = consistent and all(
+            isinstance(head.record, Timings) and head.record.total is not None for head in rivals
+        )
+        total = timings.total if keeps_total else None
+        trimmed = replace(timings, total=total, parts={}, intact=False)
         # Even without numbers, Init timings show that the rank has finished.
-        says_something = with_total or isinstance(own, InitTimings)
-        self._keep_torn(writer, text, own if says_something else None, doubted=True)
+        is_useful = keeps_total or isinstance(timings, InitTimings)
+        self._keep_torn(writer, text, trimmed if is_useful else None, doubtful=True)
 
     def _keep_torn(
-        self, writer: Writer, text: str, own: TimedLine | None, *, doubted: bool = False
+        self, writer: Writer, text: str, partial: InitRecord | None, *, doubtful: bool = False
     ) -> None:
-        """Keep `own`, the part of a torn line that surely belongs to it, until the line's end is
-        found.
+        """Add the `partial` record of a torn line, which is replaced if the line's end is found. A
+        `doubtful` line looks complete, but may end with the tail of another one.
         """
-        if isinstance(own, InitLine):
-            writer.record_claim(own, sure=False)
-        place = len(self._records)
-        self._records.append(own)
-        self._torn.add(Head(writer.origin, text, self._line, place, own), doubted)
+        self._mangled = True
+        if isinstance(partial, InitLine):
+            writer.record_claim(partial, sure=False)
+        head = Head(writer.origin, text, self._line_number, len(self._records), partial)
+        self._records.append(partial)
+        self._torn.add(head, doubtful)
 
     def _join_tail(self, text: str) -> None:
         """Join `text` to the torn line that it ends, if there is one."""
         if (joined := self._torn.join(text)) is None:
             return
         head, record = joined
-        if head.place >= 0:
+        if head.record_index is not None:
             self.counts.rejoined += 1
             self._count(record)
-            self._records[head.place] = record
-            self._unsure[head.place] = WEIGHT_JOINED
+            self._records[head.record_index] = record
+            self._unsure[head.record_index] = WEIGHT_JOINED
 
-    def _count(self, record: TimedLine) -> None:
-        """Count a record by its kind."""
+    def _count(self, record: InitRecord) -> None:
         counts = self.counts
         counts.init_lines += isinstance(record, InitLine)
         counts.init_timings += isinstance(record, InitTimings)
         counts.bootstrap_timings += isinstance(record, BootstrapTimings)
 
 
-def _has_total(record: TimedLine | None) -> bool:
-    """Return whether the record has timings with a total."""
-    return isinstance(record, InitTimings | BootstrapTimings) and record.total is not None
+def _is_torn(text: str, record: InitRecord | None) -> bool:
+    """Return whether `text`, which parsed as `record`, is the beginning of a known kind of line
+    whose end is missing.
+    """
+    return text.startswith(TIMINGS_PREFIXES) if record is None else not is_complete(record)

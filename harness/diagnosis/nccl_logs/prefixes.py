@@ -4,7 +4,7 @@ it.
 NCCL writes `HOST:PID:TID [DEVICE] NCCL INFO text`. In front of that stands what a launcher, a log
 collector or NCCL itself adds (the name of a pod, a rank, a time), and any text that another program
 wrote without ending its line. So a name that is found here is only a spelling; which process it
-means can be told only from all lines of a source (`log_writers`).
+means can be determined only from all lines of a log (see `threads`).
 """
 
 import re
@@ -83,47 +83,40 @@ class Header(msgspec.Struct, frozen=True, gc=False):
     where: str | None
     """The file and line in NCCL's source, which warnings name."""
     text: str
-    own: int
-    """The number of characters of `text` that surely belong to it. After them, the host's name of
-    the next header may have begun.
+    own_text: str
+    """`text` without its last word if another header follows, since that word may be the next
+    header's host name.
     """
 
-    @property
-    def own_text(self) -> str:
-        """The text without the part that may be the host's name of the next header."""
-        return self.text[: self.own]
 
-
-def headers_in(line: str) -> tuple[str, list[Header]]:
+def find_headers(line: str) -> tuple[str, list[Header]]:
     """Return the text in front of the first header's host, and all headers in order. A line has
     several if another one was written into it before it ended.
     """
-    found = [match for match in _HEADER.finditer(line) if _is_header(match)]
-    if not found:
+    matches = [match for match in _HEADER.finditer(line) if _is_header(match)]
+    if not matches:
         return line, []
     headers = []
-    before, host = _split_off_host(line[: found[0].start()])
-    tag, rest = _extract_tags(before[:_MAX_PREFIX_LENGTH])
-    for match, following in zip(found, [*found[1:], None], strict=True):
+    leading_text, host = _split_off_host(line[: matches[0].start()])
+    tag, rest = _extract_tags(leading_text[:_MAX_PREFIX_LENGTH])
+    for match, following in zip(matches, [*matches[1:], None], strict=True):
         text = line[match.end() : len(line) if following is None else following.start()]
         own_text, next_host = (text, "") if following is None else _split_off_host(text)
         spelling = Spelling(tag, rest, host, int(match["pid"]), int(match["tid"] or 0))
         level = "FATAL" if match["fatal"] else _LEVELS[match["level"]]
-        headers.append(Header(spelling, level, match["where"], text, len(own_text)))
+        headers.append(Header(spelling, level, match["where"], text, own_text))
         if following is not None:
             # A launcher's label in front of a line applies to everything in this line.
-            tag = own_tag[0].strip(": ") if (own_tag := _TAG_BEFORE.search(own_text)) else tag
+            tag = next_tag[0].strip(": ") if (next_tag := _TAG_BEFORE.search(own_text)) else tag
             host, rest = next_host, ""
-    return before, headers
+    return leading_text, headers
 
 
 def without_tags(line: str) -> str:
     """Return a line without what launchers and log collectors put in front of it. A blank that
     belongs to the line itself is kept, since the end of a torn line may begin with one.
     """
-    while (
-        match := _TAG.match(line) or _TIME.match(line) or _LOGGER_DECORATION.match(line)
-    ) is not None:
+    while match := _TAG.match(line) or _TIME.match(line) or _LOGGER_DECORATION.match(line):
         line = line[match.end() :].lstrip(":|>").removeprefix(" ")
     return line
 
@@ -135,25 +128,26 @@ def _is_header(match: re.Match[str]) -> bool:
     if match["fatal"]:
         return match["tid"] is not None
     level = match["level"]
-    if level not in _LEVELS or (match["tid"] is None) != (level == "DIAG"):
+    needs_tid = level != "DIAG"
+    if level not in _LEVELS or (match["tid"] is not None) != needs_tid:
         return False
     return match["device"] is not None or level in _LEVELS_WITHOUT_DEVICE
 
 
-def _split_off_host(before: str) -> tuple[str, str]:
+def _split_off_host(text: str) -> tuple[str, str]:
     """Split the text in front of a process id into what precedes the host's name, and this name. A
     time that is directly followed by the name is no part of it.
     """
-    near = before[-_MAX_HOST_LENGTH:]
-    host = near[len(near.rstrip(_HOST_CHARACTERS)) :]
-    if host[:1].isdigit():
-        near = before[-_MAX_HOST_LENGTH - len("2026-01-01 00:00:") :]
-        start = len(near) - len(host)
-        for time in _TIME.finditer(near):
-            if time.start() <= start < time.end() < len(near):
-                host = near[time.end() :]
+    window = text[-_MAX_HOST_LENGTH:]
+    host = window[len(window.rstrip(_HOST_CHARACTERS)) :]
+    if host[:1].isdigit():  # it may begin with the seconds of a time stamp
+        window = text[-_MAX_HOST_LENGTH - len("2026-01-01 00:00:") :]
+        host_start = len(window) - len(host)
+        for stamp in _TIME.finditer(window):
+            if stamp.start() <= host_start < stamp.end() < len(window):
+                host = window[stamp.end() :]
     host = host.lstrip("._-")
-    return before[: len(before) - len(host)], host
+    return text[: len(text) - len(host)], host
 
 
 @lru_cache(1024)

@@ -1,8 +1,7 @@
-"""The records that lines of an NCCL log are read into. The modules that read lines produce them,
-and the modules that judge a job only know these records.
+"""The records into which the lines of an NCCL log are parsed. The analysis sees only these.
 
-A record says only what is in the log. Its origin is the thread that wrote the line: each thread has
-only one origin, even if its host's name was torn or joined to other text in some lines.
+A record holds only what is in the log. Its origin is the thread that wrote the line: a thread has a
+single origin, even if its host name was torn or joined to other text in some lines.
 """
 
 from dataclasses import dataclass
@@ -31,6 +30,10 @@ class Origin(msgspec.Struct, frozen=True, gc=False):
     pid: int
     tid: int
     """The thread id; 0 where a line names no thread."""
+
+
+UNKNOWN_ORIGIN = Origin("", "", 0, 0)
+"""Stands for the thread of a line whose beginning was lost."""
 
 
 class Version(msgspec.Struct, frozen=True, gc=False):
@@ -90,7 +93,7 @@ class InitTimings(msgspec.Struct, frozen=True, gc=False):
     """The whole duration; None if the line was torn before it."""
     parts: dict[str, float]
     """The durations by name; incomplete if the line was torn."""
-    whole: bool = True
+    intact: bool = True
     """False if the line was torn."""
 
 
@@ -104,7 +107,7 @@ class BootstrapTimings(msgspec.Struct, frozen=True, gc=False):
     """The whole duration; None if the line was torn before it."""
     parts: dict[str, float]
     """The durations by name; incomplete if the line was torn."""
-    whole: bool = True
+    intact: bool = True
     """False if the line was torn."""
 
 
@@ -126,9 +129,7 @@ class Warn(msgspec.Struct, frozen=True, gc=False):
 
 
 class ProcessSeen(msgspec.Struct, frozen=True, gc=False):
-    """Stands for the first line of a process, whatever it says: it shows that the process
-    exists.
-    """
+    """Marks the first line of a process, of whatever kind: it proves that the process exists."""
 
     origin: Origin
 
@@ -142,8 +143,10 @@ class StepReached(msgspec.Struct, frozen=True, gc=False):
     step: Literal["connecting", "connected"]
 
 
-TimedLine: TypeAlias = InitLine | Topology | InitTimings | BootstrapTimings
-Record: TypeAlias = Version | TimedLine | Warn | ProcessSeen | StepReached
+Timings: TypeAlias = InitTimings | BootstrapTimings
+InitRecord: TypeAlias = InitLine | Topology | Timings
+"""A record with the numbers of an initialization."""
+Record: TypeAlias = Version | InitRecord | Warn | ProcessSeen | StepReached
 
 
 @dataclass(slots=True)
@@ -161,8 +164,8 @@ class LineCounts:
     rejoined: int = 0
     """Torn lines whose end was found and joined to them."""
     damaged: int = 0
-    """Lines with timings that were left out: their parts contradict their total, they may belong to
-    another line, or nothing says which thread wrote them.
+    """Timings lines that were dropped: their parts contradict their total, they may belong to
+    another line, or their thread is unknown.
     """
     folded: int = 0
-    """Lines that Ray left out because they resemble others."""
+    """Lines that Ray's log deduplication left out."""

@@ -16,7 +16,7 @@ number of spellings.
 """
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import TypeAlias
@@ -37,7 +37,7 @@ RankKey: TypeAlias = tuple[str, int, int]
 
 @dataclass(slots=True, eq=False)
 class Writer:
-    """One spelling of a thread, and what the lines with this spelling say."""
+    """One spelling of a thread's name, and statistics of the lines that have it."""
 
     spelling: Spelling
     origin: Origin
@@ -46,7 +46,7 @@ class Writer:
     """The number of lines with this spelling."""
     claims: Claims = field(default_factory=dict)
     """The ranks that these lines claim."""
-    seats: dict[RankKey, int] = field(default_factory=dict)
+    lines_by_rank: dict[RankKey, int] = field(default_factory=dict)
     """The number of lines for each communicator and rank."""
     step: str | None = None
     """The last step of the current initialization."""
@@ -55,81 +55,74 @@ class Writer:
         """Add what an Init line claims. `sure` is False if its commId may come from another
         line.
         """
-        seat = (line.comm, line.rank, line.nranks)
-        self.seats[seat] = self.seats.get(seat, 0) + 1
+        rank_key = (line.comm, line.rank, line.nranks)
+        self.lines_by_rank[rank_key] = self.lines_by_rank.get(rank_key, 0) + 1
         if sure and line.comm_id is not None:
             self.claims.setdefault(line.comm_id, set()).add(line.rank)
-
-
-def new_writer(spelling: Spelling) -> Writer:
-    """Return a writer for a new spelling."""
-    origin = Origin(spelling.tag, spelling.host, spelling.pid, spelling.tid)
-    return Writer(spelling, origin)
 
 
 class ThreadResolver:
     """Assigns each spelling of a source to the thread that it means."""
 
     def __init__(self, writers: Sequence[Writer], mangled: bool) -> None:
-        """`mangled` says that lines of this source were torn, or written into one another."""
-        self._owner: dict[int, Origin | None] = {}
-        """The thread by the id of a writer's origin; None if it cannot be told."""
-        self._lines: dict[tuple[str, str, int], int] = defaultdict(int)
+        """`mangled` means that lines of this log were torn or interleaved."""
+        self._thread_by_origin: dict[int, Origin | None] = {}
+        """The thread by the `id` of a writer's origin; None if it is ambiguous. Origins of
+        different writers can be equal, so they cannot be keys themselves.
+        """
+        self._lines: Counter[tuple[str, str, int]] = Counter()
         """The number of lines of each process."""
-        self._holder: dict[RankKey, Origin | None] = {}
-        """The thread that has each communicator and rank; None if it cannot be told."""
-        names = _HostNames(writers, mangled)
-        alike: dict[tuple[int, int], list[Writer]] = defaultdict(list)
-        for each in writers:
-            alike[each.spelling.pid, each.spelling.tid].append(each)
-        for group in alike.values():
-            self._resolve_writers(group, names)
-        for each in writers:
-            if (owner := self._owner[id(each.origin)]) is not None:
-                self._lines[owner.tag, owner.host, owner.pid] += each.lines
-        self._assign_ranks(writers)
+        host_names = _HostNames(writers, mangled)
+        by_ids: dict[tuple[int, int], list[Writer]] = defaultdict(list)
+        for writer in writers:
+            by_ids[writer.spelling.pid, writer.spelling.tid].append(writer)
+        for same_ids in by_ids.values():
+            self._resolve_writers(same_ids, host_names)
+        # A thread's name may precede the end of another thread's line, so ranks go by vote.
+        votes: dict[RankKey, Counter[Origin]] = defaultdict(Counter)
+        for writer in writers:
+            if (thread := self.thread_of(writer.origin)) is not None:
+                self._lines[thread.tag, thread.host, thread.pid] += writer.lines
+                for rank_key, lines in writer.lines_by_rank.items():
+                    votes[rank_key][thread] += lines
+        self._thread_by_rank = {rank_key: _sole_winner(vote) for rank_key, vote in votes.items()}
 
     def thread_of(self, origin: Origin) -> Origin | None:
-        """Return the thread that a writer's origin means, or None if that cannot be told."""
-        return self._owner[id(origin)]
+        """Return the thread that a writer's origin stands for, or None if that is ambiguous."""
+        return self._thread_by_origin[id(origin)]
 
     def thread_of_rank(self, line: InitLine) -> Origin | None:
         """Return the thread that wrote most lines about this line's rank, or None if several wrote
         equally many.
         """
-        return self._holder.get((line.comm, line.rank, line.nranks))
+        return self._thread_by_rank.get((line.comm, line.rank, line.nranks))
 
     def is_rare(self, origin: Origin) -> bool:
         """Return whether there are so few lines of this process that it may never have existed."""
         return self._lines[origin.tag, origin.host, origin.pid] <= MAX_ACCIDENTAL_LINES
 
-    def _resolve_writers(self, alike: Sequence[Writer], names: "_HostNames") -> None:
+    def _resolve_writers(self, same_ids: Sequence[Writer], host_names: "_HostNames") -> None:
         """Assign writers with equal process and thread ids to threads, by host and tag."""
-        hosts = _by_host(alike) if len(alike) > 1 else {}
+        hosts = _group_by_host(same_ids) if len(same_ids) > 1 else {}
         endings = _HostSuffixIndex(hosts)
-        same_host: dict[str | None, list[Writer]] = defaultdict(list)
-        for each in alike:
-            same_host[names.resolve_host(each.spelling.host, hosts, endings)].append(each)
-        for host, writers in same_host.items():
-            for each, tag in zip(writers, _resolve_tags(writers), strict=True):
-                owner = None
+        by_host: dict[str | None, list[Writer]] = defaultdict(list)
+        for writer in same_ids:
+            by_host[host_names.resolve_host(writer.spelling.host, hosts, endings)].append(writer)
+        for host, writers in by_host.items():
+            for writer, tag in zip(writers, _resolve_tags(writers), strict=True):
+                thread = None
                 if host is not None and tag is not None:
-                    owner = Origin(tag, host, each.spelling.pid, each.spelling.tid)
-                self._owner[id(each.origin)] = each.origin if owner == each.origin else owner
+                    thread = Origin(tag, host, writer.spelling.pid, writer.spelling.tid)
+                if thread == writer.origin:
+                    thread = writer.origin  # the same object, so that records need not be copied
+                self._thread_by_origin[id(writer.origin)] = thread
 
-    def _assign_ranks(self, writers: Iterable[Writer]) -> None:
-        """Find the thread that has each rank. A vote is needed, since a thread's name may stand in
-        front of the end of another thread's line.
-        """
-        votes: dict[RankKey, dict[Origin, int]] = defaultdict(lambda: defaultdict(int))
-        for each in writers:
-            if (owner := self._owner[id(each.origin)]) is not None:
-                for seat, lines in each.seats.items():
-                    votes[seat][owner] += lines
-        for seat, by_owner in votes.items():
-            most = max(by_owner.values())
-            holders = [owner for owner, lines in by_owner.items() if lines == most]
-            self._holder[seat] = holders[0] if len(holders) == 1 else None
+
+def _sole_winner(votes: Mapping[Origin, int]) -> Origin | None:
+    """Return the thread with the most votes, or None in a tie."""
+    most = max(votes.values())
+    winners = [thread for thread, count in votes.items() if count == most]
+    return winners[0] if len(winners) == 1 else None
 
 
 # -- hosts
@@ -145,20 +138,20 @@ class _Host:
     claims: Claims = field(default_factory=dict)
 
 
-def _by_host(writers: Iterable[Writer]) -> dict[str, _Host]:
+def _group_by_host(writers: Iterable[Writer]) -> dict[str, _Host]:
     """Combine the writers that name the same host."""
     hosts: dict[str, _Host] = {}
-    for each in writers:
-        host = hosts.setdefault(each.spelling.host, _Host())
-        host.lines += each.lines
-        for comm_id, ranks in each.claims.items():
+    for writer in writers:
+        host = hosts.setdefault(writer.spelling.host, _Host())
+        host.lines += writer.lines
+        for comm_id, ranks in writer.claims.items():
             host.claims.setdefault(comm_id, set()).update(ranks)
     return hosts
 
 
-def _have_conflict(one: Claims, other: Claims) -> bool:
+def _have_conflict(first: Claims, second: Claims) -> bool:
     """Return whether two sets of claims have different ranks in the same communicator."""
-    return any(other[comm_id].isdisjoint(one[comm_id]) for comm_id in one if comm_id in other)
+    return any(second[comm_id].isdisjoint(first[comm_id]) for comm_id in first if comm_id in second)
 
 
 class _HostNames:
@@ -166,40 +159,45 @@ class _HostNames:
 
     def __init__(self, writers: Iterable[Writer], mangled: bool) -> None:
         self._mangled = mangled
-        self._lines: dict[str, int] = defaultdict(int)
-        for each in writers:
-            self._lines[each.spelling.host] += each.lines
-        self._shapes = {
+        self._lines: Counter[str] = Counter()
+        for writer in writers:
+            self._lines[writer.spelling.host] += writer.lines
+        self._name_patterns = {
             _mask_numbers(name)
             for name, lines in self._lines.items()
             if lines > MAX_ACCIDENTAL_LINES
         }
 
     def resolve_host(
-        self, name: str, alike: Mapping[str, _Host], endings: "_HostSuffixIndex"
+        self, name: str, hosts: Mapping[str, _Host], endings: "_HostSuffixIndex"
     ) -> str | None:
-        """Return the host that `name` stands for, or None if it may be several. `alike` has the
-        hosts that threads with equal ids name, if there are several.
+        """Return the real host for which the possibly garbled `name` stands, or None if several are
+        possible. `hosts` has the names in lines with the same process and thread ids; it is empty
+        if there is only one such spelling.
         """
-        rare = self._lines[name] <= MAX_ACCIDENTAL_LINES
+        is_rare = self._lines[name] <= MAX_ACCIDENTAL_LINES
+        # First case: the name is a real one with another program's text glued to its front.
         for ending in (name[start:] for start in range(1, len(name))):
-            if ending in alike:  # the name of this thread's host, preceded by other text
-                one, other = alike[name], alike[ending]
-                enough = other.lines >= one.lines * (1 if rare else MIN_LINE_COUNT_RATIO)
-                if enough and not _have_conflict(one.claims, other.claims):
+            if ending in hosts:
+                glued, real = hosts[name], hosts[ending]
+                is_frequent = real.lines >= glued.lines * (1 if is_rare else MIN_LINE_COUNT_RATIO)
+                if is_frequent and not _have_conflict(glued.claims, real.claims):
                     return ending
-            elif rare and self._lines.get(ending, 0) > MIN_LINE_COUNT_RATIO * MAX_ACCIDENTAL_LINES:
+            elif is_rare and self._lines[ending] > MIN_LINE_COUNT_RATIO * MAX_ACCIDENTAL_LINES:
                 return ending
-        if not rare or name not in alike or _mask_numbers(name) in self._shapes:
+        if not is_rare or name not in hosts or _mask_numbers(name) in self._name_patterns:
             return name
-        left = [
+        # Second case: the name is what a tear left of a real one.
+        candidates = [
             host
             for host in endings.best_matches(name)
             # Even without torn lines, the first line of a file may have lost its beginning.
             if (self._mangled or host.endswith(name))
-            and not _have_conflict(alike[name].claims, alike[host].claims)
+            and not _have_conflict(hosts[name].claims, hosts[host].claims)
         ]
-        return name if not left else left[0] if len(left) == 1 else None
+        if len(candidates) > 1:
+            return None
+        return candidates[0] if candidates else name
 
 
 def _mask_numbers(name: str) -> str:
@@ -213,7 +211,7 @@ class _HostSuffixIndex:
     """The hosts with many lines, by the last characters of their names."""
 
     def __init__(self, hosts: Mapping[str, _Host]) -> None:
-        self._hosts = hosts
+        self._hosts = [name for name, host in hosts.items() if host.lines > MAX_ACCIDENTAL_LINES]
         self._by_ending: dict[str, list[str]] | None = None
 
     def best_matches(self, name: str) -> list[str]:
@@ -223,19 +221,19 @@ class _HostSuffixIndex:
         """
         if self._by_ending is None:
             self._by_ending = defaultdict(list)
-            for host, known in self._hosts.items():
-                for start in range(len(host) + 1) if known.lines > MAX_ACCIDENTAL_LINES else ():
+            for host in self._hosts:
+                for start in range(len(host) + 1):
                     if len(same_ending := self._by_ending[host[start:]]) < 2:
                         same_ending.append(host)
         endings = (name[start:] for start in range(len(name) + 1))
-        return next((self._by_ending[each] for each in endings if each in self._by_ending), [])
+        return next((self._by_ending[end] for end in endings if end in self._by_ending), [])
 
 
 # -- tags
 
 
 def _resolve_tags(writers: Sequence[Writer]) -> list[str | None]:
-    """Return the launcher's label for the process of each writer, or None if it cannot be told. All
+    """Return the launcher's label for the process of each writer, or None if it is ambiguous. All
     writers have the same host and equal ids.
 
     Text in front of a line that has no known form counts as a label only if it is needed to tell
@@ -243,10 +241,10 @@ def _resolve_tags(writers: Sequence[Writer]) -> list[str | None]:
     """
     if len(writers) == 1:
         return [writers[0].spelling.tag]
-    tags = _resolve_names([(each.spelling.tag, each.lines) for each in writers])
-    rests = [(each.spelling.rest, each.lines) for each in writers]
+    tags = _resolve_names([(writer.spelling.tag, writer.lines) for writer in writers])
     if not _has_conflict_within_tag(writers, tags):
         return tags
+    rests = [(writer.spelling.rest, writer.lines) for writer in writers]
     return [
         None if tag is None or rest is None else f"{tag} {rest}".strip()
         for tag, rest in zip(tags, _resolve_names(rests), strict=True)
@@ -257,11 +255,11 @@ def _has_conflict_within_tag(writers: Sequence[Writer], tags: Sequence[str | Non
     """Return whether lines with the same tag, but with different other text in front of them, claim
     different ranks of one communicator.
     """
-    seen: dict[tuple[str | None, str], tuple[str, set[int]]] = {}
-    for each, tag in zip(writers, tags, strict=True):
-        rest = each.spelling.rest
-        for comm_id, ranks in each.claims.items():
-            other_rest, other_ranks = seen.setdefault((tag, comm_id), (rest, ranks))
+    first_claims: dict[tuple[str | None, str], tuple[str, set[int]]] = {}
+    for writer, tag in zip(writers, tags, strict=True):
+        rest = writer.spelling.rest
+        for comm_id, ranks in writer.claims.items():
+            other_rest, other_ranks = first_claims.setdefault((tag, comm_id), (rest, ranks))
             if other_rest != rest and other_ranks.isdisjoint(ranks):
                 return True
     return False
@@ -290,5 +288,5 @@ def _leading_name(text: str, names: Set[str]) -> str | None:
     if names == {""}:
         return ""
     words = text.split(" ")
-    begins = (" ".join(words[:count]) for count in range(len(words) - 1, 0, -1))
-    return next((each for each in begins if each in names), text)
+    prefixes = (" ".join(words[:count]) for count in range(len(words) - 1, 0, -1))
+    return next((prefix for prefix in prefixes if prefix in names), text)

@@ -15,20 +15,23 @@ No number is ever assigned to the wrong line. Memory is limited by `MAX_HEADS`.
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import product
 
 from emucoll.harness.diagnosis.nccl_logs.messages import (
-    KNOWN_PARTS,
+    BOOTSTRAP_ROUNDING_S,
+    INIT_ROUNDING_S,
     TIMINGS_PREFIXES,
+    end_of_complete_parts,
     is_complete,
     is_consistent,
     parse,
-    part_bounds,
+    timings_format,
 )
 from emucoll.harness.diagnosis.nccl_logs.records import (
-    BootstrapTimings,
+    InitRecord,
     InitTimings,
     Origin,
-    TimedLine,
+    Timings,
 )
 
 NEAR_LINES = 64
@@ -53,16 +56,12 @@ _TAIL = re.compile(
     r"|.{0,300}?- Init (?:START|COMPLETE)"
 )
 """Matches what can be the end of a line of any known form."""
-_BLANK_COUNTS = {"Init": (25, 23, 21), "Boot": (13,)}
-"""The numbers of blanks in a timings line, by its first four letters. A line without a function's
-name has two fewer, and so has one without `alloc`.
-"""
 _PREAMBLE = re.compile(
     r"(?:Init timings(?: - \w+)?: (?:rank \d+ (?:nranks \d+ (?:total )?)?)?"
     r"|Bootstrap (?:timings (?:total )?)?)?"
 )
 """Matches the beginning of a timings line, up to the total."""
-_PARTIAL_NUMBER = re.compile(r"[a-z_]* ?(-?\d*(?:\.\d{0,6})?)")
+_PARTIAL_NUMBER = re.compile(r"[a-z_]* ?(?P<number>-?\d*(?:\.\d{0,6})?)")
 """Matches the name of a part and the beginning of its number."""
 
 
@@ -72,11 +71,10 @@ class Head:
 
     origin: Origin
     text: str
-    line: int
-    """The line's number in the source."""
-    place: int
-    """The position of the line's record among the records of the source; -1 if it has none."""
-    record: TimedLine | None
+    line_number: int
+    record_index: int | None
+    """The position of the line's record among the records of the log; None if it has none."""
+    record: InitRecord | None
     """What was read from the complete part of the text."""
 
 
@@ -86,133 +84,138 @@ class TornLines:
 
     heads: list[Head] = field(default_factory=list)
     """Heads that wait for their tails."""
-    doubted: list[Head] = field(default_factory=list)
+    doubtful: list[Head] = field(default_factory=list)
     """Lines that look complete, but may be a head with another line's tail."""
-    joins: bool = True
+    can_join: bool = True
     """False once heads were dropped; tails are then no longer joined."""
 
-    def add(self, head: Head, doubted: bool = False) -> None:
-        """Let `head` wait for its tail. With `doubted`, it is a line that looks complete."""
-        heads = self.doubted if doubted else self.heads
+    def add(self, head: Head, doubtful: bool = False) -> None:
+        """Let `head` wait for its tail. With `doubtful`, it is a line that looks complete."""
+        heads = self.doubtful if doubtful else self.heads
         heads.append(head)
         if len(heads) > MAX_HEADS:
             # A tail may belong to the head that is dropped here, so joining is no longer safe.
             del heads[0]
-            self.joins = False
+            self.can_join = False
 
-    def heads_near(self, line: int) -> list[Head]:
-        """Return the heads shortly before line number `line`."""
-        return [head for head in self.heads if head.line >= line - NEAR_LINES]
+    def heads_near(self, line_number: int) -> list[Head]:
+        """Return the heads that are at most `NEAR_LINES` before this line."""
+        return [head for head in self.heads if head.line_number >= line_number - NEAR_LINES]
 
-    def competing_heads(
-        self, record: InitTimings | BootstrapTimings, text: str, line: int
-    ) -> list[Head]:
-        """Return the heads that the end of this timings line may belong to. If there are any, the
-        line may consist of two halves.
+    def competing_heads(self, timings: Timings, text: str, line_number: int) -> list[Head]:
+        """Return the nearby torn lines to which the end of the timings line `text` could belong. If
+        there are any, `text` may be spliced from two lines.
         """
-        sure = self.joins and record.parts.keys() <= KNOWN_PARTS[text[:4]]
+        form = timings_format(text)
+        can_rule_out = self.can_join and timings.parts.keys() <= form.known_parts
         return [
             head
-            for head in self.heads_near(line)
-            if head.text[:4] == text[:4]
-            and head.text.startswith(TIMINGS_PREFIXES)
-            and not (sure and not _may_continue_head(head, record))
+            for head in self.heads_near(line_number)
+            if head.text.startswith(TIMINGS_PREFIXES)
+            and timings_format(head.text) is form
+            and (not can_rule_out or _may_continue_head(head, timings))
         ]
 
-    def join(self, tail: str) -> tuple[Head, TimedLine] | None:
+    def join(self, tail: str) -> tuple[Head, InitRecord] | None:
         """Return the head that `tail` belongs to and the record of the joined line, or None if
         there is no such head or more than one.
         """
-        if not self.joins or not (self.heads or self.doubted):
+        if not self.can_join or not (self.heads or self.doubtful):
             return None
         if (match := _TAIL.match(tail)) is None:
             return None
         tail = match[0]
-        heads = [(head, _count_own_characters(head.text)) for head in self.heads]
-        heads += [(head, 0) for head in self.doubted]
+        heads = [(head, _certain_length(head.text)) for head in self.heads]
+        heads += [(head, 0) for head in self.doubtful]
         fitting = [
             (head, record)
-            for head, own in heads
-            for begin in _candidate_prefixes(head.text, tail, own)
-            if (record := _parse_joined_line(head.origin, begin + tail)) is not None
+            for head, min_length in heads
+            for prefix in _candidate_prefixes(head.text, tail, min_length)
+            if (record := _parse_joined_line(head.origin, prefix + tail)) is not None
         ]
         if len(fitting) != 1 or not is_consistent(fitting[0][1], JOINED_ROUNDING_S):
             return None
         head, record = fitting[0]
-        if "(" in tail and any(head is each for each in self.doubted):
+        if "(" in tail and any(head is other for other in self.doubtful):
             return None  # such a head has no number that could contradict a wrong tail
-        self.heads = [each for each in self.heads if each is not head]
-        self.doubted = [each for each in self.doubted if each is not head]
+        self.heads = [other for other in self.heads if other is not head]
+        self.doubtful = [other for other in self.doubtful if other is not head]
         return head, record
 
 
-def _candidate_prefixes(text: str, tail: str, own: int) -> Iterator[str]:
-    """Yield the possible beginnings of a torn line that `tail` may continue, since text of another
-    line may stand at its end. Its first `own` characters surely belong to it.
+def _candidate_prefixes(text: str, tail: str, min_length: int) -> Iterator[str]:
+    """Yield the prefixes of the torn line `text` that `tail` could continue. The exact cut is
+    unknown, since text of another line may follow it; it is not before `min_length`.
     """
-    form = text[:4] if text.startswith(TIMINGS_PREFIXES) else None
-    if (form is None) != tail.endswith(("START", "COMPLETE")):
+    is_timings_head = text.startswith(TIMINGS_PREFIXES)
+    if tail.endswith(("START", "COMPLETE")):
+        if not is_timings_head:
+            yield text
         return
-    if form is None:
-        yield text
+    if not is_timings_head:
         return
-    blanks = [blank.start() for blank in re.finditer(" ", text[:_MAX_CUT_SEARCH_LENGTH])]
-    blanks = [*blanks, len(text)]
-    for count in _BLANK_COUNTS[form]:
-        before = count - tail.count(" ")
-        if 0 < before < len(blanks):
-            start = blanks[before - 1] + 1
-            for end in range(max(start, own), min(blanks[before], start + _MAX_WORD_LENGTH) + 1):
-                yield text[:end]
+    word_ends = [blank.start() for blank in re.finditer(" ", text[:_MAX_CUT_SEARCH_LENGTH])]
+    word_ends.append(len(text))
+    # A complete line has a known number of blanks, so the tail shows in which word the cut is.
+    for blank_count in timings_format(text).blank_counts:
+        cut_word = blank_count - tail.count(" ")
+        if 0 < cut_word < len(word_ends):
+            start = word_ends[cut_word - 1] + 1
+            end = min(word_ends[cut_word], start + _MAX_WORD_LENGTH)
+            for cut in range(max(start, min_length), end + 1):
+                yield text[:cut]
 
 
-def _count_own_characters(text: str) -> int:
+def _certain_length(text: str) -> int:
     """Return how many characters of a torn timings line are surely complete. A blank at their end
     is not counted, since it may belong to another text.
     """
-    begun = _PREAMBLE.match(text)
-    end = (part_bounds(text) or [0 if begun is None else begun.end()])[-1]
+    preamble = _PREAMBLE.match(text)
+    end = end_of_complete_parts(text) or (0 if preamble is None else preamble.end())
     return len(text[:end].rstrip(" "))
 
 
-def _parse_joined_line(origin: Origin, text: str) -> TimedLine | None:
+def _parse_joined_line(origin: Origin, text: str) -> InitRecord | None:
     """Return the record of a joined line, or None if it is not a line as NCCL writes it. Unknown
-    names of parts are refused, since a name that was cut looks like one.
+    names of parts are rejected, since a name that was cut looks like one.
     """
     record = parse(origin, text)
     if record is None or not is_complete(record) or not is_consistent(record):
         return None
-    if isinstance(record, InitTimings | BootstrapTimings):
-        return record if record.parts.keys() <= KNOWN_PARTS[text[:4]] else None
+    if isinstance(record, Timings):
+        return record if record.parts.keys() <= timings_format(text).known_parts else None
     return record
 
 
-def _may_continue_head(head: Head, record: InitTimings | BootstrapTimings) -> bool:
-    """Return whether the end of `record`'s line, which looks complete, could continue `head`."""
-    cut_record = head.record
-    if not isinstance(cut_record, InitTimings | BootstrapTimings) or cut_record.total is None:
-        return True  # all its numbers may have ended up in the other line
-    names = list(record.parts)
-    count = len(cut_record.parts)
-    if names[:count] != list(cut_record.parts) or count >= len(names):
-        return False
-    after = sum(record.parts[name] for name in names[count + 1 :])
-    missing = cut_record.total - sum(cut_record.parts.values()) - after
-    begun = _PARTIAL_NUMBER.match(head.text, part_bounds(head.text)[-1])
-    digits = 2 if isinstance(record, InitTimings) else 6
-    complete = f"{record.parts[names[count]]:.{digits}f}"
-    for value in _spliced_numbers("" if begun is None else begun[1], complete, digits):
-        if abs(missing - value) <= 0.05 if digits == 2 else value - missing <= 0.00001:
-            return True
-    return False
-
-
-def _spliced_numbers(begun: str, complete: str, digits: int) -> Iterator[float]:
-    """Yield the numbers that begin like `begun` and end like `complete`, with this many
-    decimals.
+def _may_continue_head(head: Head, timings: Timings) -> bool:
+    """Return whether the last parts of `timings`, whose line looks complete, could instead be the
+    missing end of the torn line `head`: whether they would fit its total.
     """
-    for end in range(len(begun) + 1):
-        for start in range(len(complete)):
-            text = begun[:end] + complete[start:]
-            if re.fullmatch(rf"-?(?:0|[1-9]\d*)\.\d{{{digits}}}", text):
-                yield float(text)
+    torn = head.record
+    if not isinstance(torn, Timings) or torn.total is None:
+        return True  # all its numbers may have ended up in the other line
+    names, complete_count = list(timings.parts), len(torn.parts)
+    if names[:complete_count] != list(torn.parts) or complete_count >= len(names):
+        return False
+    cut_part, *later_parts = names[complete_count:]
+    later_s = sum(timings.parts[name] for name in later_parts)
+    missing_s = torn.total - sum(torn.parts.values()) - later_s
+    partial = _PARTIAL_NUMBER.match(head.text, end_of_complete_parts(head.text) or 0)
+    first_digits = "" if partial is None else partial["number"]
+    if isinstance(timings, InitTimings):
+        candidates = _spliced_numbers(first_digits, timings.parts[cut_part], decimals=2)
+        return any(abs(missing_s - seconds) <= INIT_ROUNDING_S for seconds in candidates)
+    # The parts of a bootstrap need not reach its total.
+    candidates = _spliced_numbers(first_digits, timings.parts[cut_part], decimals=6)
+    return any(seconds - missing_s <= BOOTSTRAP_ROUNDING_S for seconds in candidates)
+
+
+def _spliced_numbers(first_digits: str, other: float, decimals: int) -> Iterator[float]:
+    """Yield each well-formed number that consists of a prefix of `first_digits` and a suffix of
+    `other`, printed with `decimals` decimals.
+    """
+    other_digits = f"{other:.{decimals}f}"
+    for end, start in product(range(len(first_digits) + 1), range(len(other_digits))):
+        text = first_digits[:end] + other_digits[start:]
+        if re.fullmatch(rf"-?(?:0|[1-9]\d*)\.\d{{{decimals}}}", text):
+            yield float(text)

@@ -1,1 +1,3 @@
-"""What a real job would leave behind: logs, dumps and RAS status, with the answer beside them."""
+"""Writes the files of a real job (NCCL logs, flight-recorder dumps, RAS status) for a simulated
+one, with the known answer beside them.
+"""

@@ -11,39 +11,40 @@ MAX_LISTED_RANKS = 4096
 
 
 @lru_cache(maxsize=1024)
-def _config(group: Group) -> dict[str, str]:
+def _group_config(group: Group) -> dict[str, str]:
     listed = list(group.members) if len(group.members) <= MAX_LISTED_RANKS else []
     return {"name": group.name, "desc": group.description, "ranks": str(listed)}
 
 
-def dump_of(process: Process, scene: Scene) -> bytes:
-    """Return the pickle of a process."""
-    groups = list(dict.fromkeys((scene.world, *(init.group for init in process.inits))))
+def render_dump(process: Process, snapshot: Scene) -> bytes:
+    """Return the pickled flight-recorder dump of a process."""
+    groups = list(dict.fromkeys((snapshot.world, *(init.group for init in process.inits))))
     status = {}
-    for number, group in enumerate(groups):
+    for index, group in enumerate(groups):
         calls = [call for call in process.calls if call.group is group]
         completed = [call.number for call in calls if call.completed_s is not None]
-        status[str(number)] = {
+        status[str(index)] = {
             "last_enqueued_collective": calls[-1].number if calls else -1,
             "last_started_collective": -1,
             "last_completed_collective": max(completed, default=-1),
         }
     content = {
         "version": "2.10",
-        "comm_lib_version": scene.version,
-        "pg_config": {group.name: _config(group) for group in groups},
+        "comm_lib_version": snapshot.version,
+        "pg_config": {group.name: _group_config(group) for group in groups},
         "pg_status": status,
         "entries": [
-            _entry(call, number, groups.index(call.group))
-            for number, call in enumerate(process.calls)
+            _dump_entry(call, index, groups.index(call.group))
+            for index, call in enumerate(process.calls)
         ],
     }
     return pickle.dumps(content, protocol=2)
 
 
-def _entry(call: Call, record_id: int, pg_id: int) -> dict[str, object]:
+def _dump_entry(call: Call, record_id: int, pg_id: int) -> dict[str, object]:
+    """Return the flight recorder's entry for one call, with PyTorch's keys."""
     size, completed_s = len(call.group.members), call.completed_s
-    outputs = {
+    output_elements = {
         "_all_gather_base": call.elements * size,
         "_reduce_scatter_base": call.elements // size,
     }
@@ -57,14 +58,14 @@ def _entry(call: Call, record_id: int, pg_id: int) -> dict[str, object]:
         "p2p_seq_id": 0,
         "op_id": call.number,
         "profiling_name": f"nccl:{call.operation}",
-        "time_created_ns": _nanoseconds(call.created_s),
+        "time_created_ns": _epoch_ns(call.created_s),
         "input_sizes": [[call.elements]],
         "input_dtypes": [call.dtype],
-        "output_sizes": [[outputs.get(call.operation, call.elements)]],
+        "output_sizes": [[output_elements.get(call.operation, call.elements)]],
         "output_dtypes": [call.dtype],
         "state": "scheduled" if completed_s is None else "completed",
         "time_discovered_started_ns": None,
-        "time_discovered_completed_ns": None if completed_s is None else _nanoseconds(completed_s),
+        "time_discovered_completed_ns": None if completed_s is None else _epoch_ns(completed_s),
         "retired": completed_s is not None,
         "timeout_ms": 600_000,
         "is_p2p": False,
@@ -72,5 +73,5 @@ def _entry(call: Call, record_id: int, pg_id: int) -> dict[str, object]:
     }
 
 
-def _nanoseconds(since_start_s: float) -> int:
+def _epoch_ns(since_start_s: float) -> int:
     return EPOCH_S * 10**9 + round(since_start_s * 1e9)

@@ -1,4 +1,4 @@
-"""Writes a scene's files into a folder."""
+"""Writes the logs, dumps and RAS status of a job's snapshot into a folder."""
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.runtime.artifacts.flight_recorder import DUMP_PREFIX, dump_of
+from emucoll.harness.runtime.artifacts.flight_recorder import DUMP_PREFIX, render_dump
 from emucoll.harness.runtime.artifacts.nccl_logs import LogWriter
 from emucoll.harness.runtime.artifacts.ras import RasWriter
 from emucoll.harness.runtime.artifacts.snapshot import Answer, Scene
@@ -14,16 +14,16 @@ from emucoll.harness.runtime.artifacts.snapshot import Answer, Scene
 ANSWER_FILE, LOGS, DUMPS = "answer.json", "logs", "dumps"
 
 
-def files_of(scene: Scene) -> Iterator[tuple[str, bytes]]:
+def render_files(snapshot: Scene) -> Iterator[tuple[str, bytes]]:
     """Yield the name and content of each file. A dead process has a log, but no dump."""
-    logs, ras = LogWriter(scene), RasWriter(scene)
-    for process, place in zip(scene.processes, scene.places, strict=True):
+    logs, ras = LogWriter(snapshot), RasWriter(snapshot)
+    for process, place in zip(snapshot.processes, snapshot.places, strict=True):
         if process.state != "never-started":
-            yield f"{LOGS}/nccl.{place.host}.{place.pid}", logs.log_of(process).encode()
+            yield f"{LOGS}/nccl.{place.host}.{place.pid}", logs.render_log(process).encode()
         if process.state == "alive":
-            yield f"{DUMPS}/{DUMP_PREFIX}{process.rank}", dump_of(process, scene)
-    errors = (f"[rank{each.rank}]: {each.error}\n" for each in scene.processes if each.error)
-    if text := "".join(errors):
+            yield f"{DUMPS}/{DUMP_PREFIX}{process.rank}", render_dump(process, snapshot)
+    failed = (process for process in snapshot.processes if process.error)
+    if text := "".join(f"[rank{process.rank}]: {process.error}\n" for process in failed):
         yield "stderr.log", text.encode()
     yield "ras.txt", ras.as_text().encode()
     yield "ras.json", ras.as_json()
@@ -57,7 +57,9 @@ def write_files(folder: Path, files: Iterable[tuple[str, bytes]]) -> None:
         raise UsageError(f"cannot write to {str(folder)!r}: {error.strerror}") from None
 
 
-def leave(folder: str, scene: Scene, answer: Answer) -> None:
-    """Write a scene's files, and the answer beside them. Raises UsageError."""
-    write_files(Path(folder), files_of(scene))
+def leave(folder: str, snapshot: Scene, answer: Answer) -> None:
+    """Write the files of a job's snapshot into `folder`, and the answer beside them. Raises
+    UsageError.
+    """
+    write_files(Path(folder), render_files(snapshot))
     write_files(Path(folder), [answer_file(answer)])

@@ -14,63 +14,67 @@ _FUNCTION = "ncclCommInitRankConfig"
 
 @lru_cache(maxsize=1024)
 def format_stamp(since_start_s: int) -> str:
-    """Return a moment of the job as a date and time."""
+    """Return a time since the job's start as a date and time."""
     return f"{datetime.fromtimestamp(EPOCH_S + since_start_s, UTC):%Y-%m-%d %H:%M:%S}"
 
 
 class LogWriter:
-    """The logs of a scene's processes."""
+    """Renders the NCCL logs of the processes in a snapshot."""
 
-    def __init__(self, scene: Scene) -> None:
+    def __init__(self, snapshot: Scene) -> None:
         """Count each group's ranks by host."""
-        self._scene = scene
+        self._snapshot = snapshot
         self._by_host = {
-            group: Counter(scene.places[rank].host for rank in group.members)
-            for group in scene.groups
+            group: Counter(snapshot.places[rank].host for rank in group.members)
+            for group in snapshot.groups
         }
 
-    def log_of(self, process: Process) -> str:
+    def render_log(self, process: Process) -> str:
         """Return the text of a process's NCCL_DEBUG_FILE."""
-        place = self._scene.places[process.rank]
+        place = self._snapshot.places[process.rank]
         lines = [
             (0.0, f"NCCL INFO Bootstrap: Using eth0:{place.address}<0>"),
-            (0.0, f"NCCL INFO NCCL version {self._scene.version}+cuda13.0"),
+            (0.0, f"NCCL INFO NCCL version {self._snapshot.version}+cuda13.0"),
         ]
         for number, init in enumerate(process.inits):
-            comm = f"comm {0x55D010000000 + (number << 20):#x} rank {init.position}"
-            lines += (
-                (at_s, f"NCCL INFO {text}") for at_s, text in self._init_lines(init, comm, place)
-            )
+            address = 0x55D010000000 + (number << 20)  # made up, and distinct within the process
+            comm = f"comm {address:#x} rank {init.position}"
+            for at_s, text in self._init_lines(init, comm, place):
+                lines.append((at_s, f"NCCL INFO {text}"))
         if process.warning is not None:
-            lines.append((lines[-1][0], f"init.cc:1 NCCL WARN {process.warning}"))
+            last_s, _ = lines[-1]
+            lines.append((last_s, f"init.cc:1 NCCL WARN {process.warning}"))
         origin = f"{place.host}:{place.pid}:{place.pid} [{place.device}]"
         return "".join(f"[{format_stamp(int(at_s))}] {origin} {text}\n" for at_s, text in lines)
 
     def _init_lines(self, init: Init, comm: str, place: Place) -> Iterator[tuple[float, str]]:
-        """Yield the lines of one initialization, each with its time."""
+        """Yield the time and text of each line that an initialization has printed so far. `comm` is
+        the text `comm ADDRESS rank N`.
+        """
         size, device, seconds = len(init.group.members), place.device, init.seconds
         by_host, total_s = self._by_host[init.group], seconds.get("total", 0.0)
-        met_s = init.began_s + seconds.get("bootstrap", 0.0)
-        head = (
+        bootstrap_end_s = init.began_s + seconds.get("bootstrap", 0.0)
+        init_text = (
             f"{_FUNCTION} {comm} nranks {size} cudaDev {device} nvmlDev {device} busId "
             f"{0x1B000 + (device << 16):x} commId {init.group.comm_id:#x}"
         )
-        yield init.began_s, f"{head} - Init START"
+        yield init.began_s, f"{init_text} - Init START"
         if init.reach >= Reach.BOOTSTRAPPED:
             parts = ", ".join(f"{name} {seconds.get(name, 0.0):.6f}" for name in BOOTSTRAP_PARTS)
-            yield met_s, f"Bootstrap timings total {met_s - init.began_s:.6f} ({parts})"
+            yield (
+                bootstrap_end_s,
+                f"Bootstrap timings total {bootstrap_end_s - init.began_s:.6f} ({parts})",
+            )
         if init.reach >= Reach.CONNECTING:
             local = f"localRanks {by_host[place.host]} localRank {device % by_host[place.host]}"
-            yield met_s, f"{comm} nRanks {size} nNodes {len(by_host)} {local} MNNVL 0"
+            yield bootstrap_end_s, f"{comm} nRanks {size} nNodes {len(by_host)} {local} MNNVL 0"
         if init.reach >= Reach.CONNECTED:
-            yield met_s, "Connected all rings, use ring PXN 0 GDR 1"
+            yield bootstrap_end_s, "Connected all rings, use ring PXN 0 GDR 1"
         if init.reach is Reach.DONE:
-            yield init.began_s + total_s, f"{head} - Init COMPLETE"
+            yield init.began_s + total_s, f"{init_text} - Init COMPLETE"
         if init.reach is Reach.DONE and seconds:
             parts = ", ".join(f"{name} {seconds.get(name, 0.0):.2f}" for name in _INIT_PARTS)
             rest_s = max(0.0, total_s - sum(seconds.get(name, 0.0) for name in _INIT_PARTS))
-            of = f"{_FUNCTION}: rank {init.position} nranks {size}"
-            yield (
-                init.began_s + total_s,
-                f"Init timings - {of} total {total_s:.2f} ({parts}, rest {rest_s:.2f})",
-            )
+            subject = f"{_FUNCTION}: rank {init.position} nranks {size}"
+            timings = f"total {total_s:.2f} ({parts}, rest {rest_s:.2f})"
+            yield init.began_s + total_s, f"Init timings - {subject} {timings}"

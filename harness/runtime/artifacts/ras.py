@@ -19,7 +19,9 @@ _COLLECTIVES = {
     "_reduce_scatter_base": "ReduceScatter",
     "all_reduce": "AllReduce",
 }
-_CUDA, _IN_PROGRESS, _ASKED_AFTER_S = 13000, 7, 600
+_Details = tuple[int, list[str], list[str]]
+"""A communicator's id, its lines about missing ranks, and those about differing counts."""
+_CUDA_VERSION, _NCCL_IN_PROGRESS, _QUERIED_AFTER_S = 13000, 7, 600
 
 
 class _Member(NamedTuple):
@@ -30,50 +32,50 @@ class _Member(NamedTuple):
     counts: dict[str, int]
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         place = self.place
         return f"GPU {place.device} managed by process {place.pid} on node {place.address}"
 
 
 class RasWriter:
-    """The status of a scene."""
+    """Renders the RAS status of a snapshot."""
 
-    def __init__(self, scene: Scene) -> None:
+    def __init__(self, snapshot: Scene) -> None:
         """Collect what each rank would answer."""
-        self._scene = scene
+        self._snapshot = snapshot
         self._members: defaultdict[Group, list[_Member]] = defaultdict(list)
-        for process, place in zip(scene.processes, scene.places, strict=True):
+        for process, place in zip(snapshot.processes, snapshot.places, strict=True):
             launched = Counter((call.group, call.operation) for call in process.calls)
-            for group, position, _, reach, _ in process.inits:
-                if reach > Reach.BEGUN:
-                    counts = {name: launched[group, each] for each, name in _COLLECTIVES.items()}
-                    is_dead = process.state == "dead"
-                    self._members[group].append(
-                        _Member(position, place, is_dead, reach is Reach.DONE, counts)
-                    )
+            for init in process.inits:
+                if init.reach > Reach.BEGUN:  # RAS knows a rank only after its bootstrap
+                    counts = {name: launched[init.group, op] for op, name in _COLLECTIVES.items()}
+                    is_dead, is_ready = process.state == "dead", init.reach is Reach.DONE
+                    member = _Member(init.position, place, is_dead, is_ready, counts)
+                    self._members[init.group].append(member)
 
     def as_json(self) -> bytes:
         """Return what `ncclras -f json` prints."""
         communicators = []
         for group, members in self._members.items():
-            ranks = [_rank_json(each) for each in members if not each.is_dead]
-            missing = [_rank_json(each) for each in members if each.is_dead]
-            communicators += [
-                {
-                    "hash": hex(group.comm_id),
-                    "secondary_hash": "0x0:0x0",
-                    "size": len(group.members),
-                    "ranks_count": len(ranks),
-                    "missing_ranks_count": len(missing),
-                    "ranks": ranks,
-                    "missing_ranks": missing,
-                }
-            ] * bool(ranks)
+            ranks = [_rank_json(member) for member in members if not member.is_dead]
+            missing = [_rank_json(member) for member in members if member.is_dead]
+            if not ranks:
+                continue  # nobody is left to report this communicator
+            communicator = {
+                "hash": hex(group.comm_id),
+                "secondary_hash": "0x0:0x0",
+                "size": len(group.members),
+                "ranks_count": len(ranks),
+                "missing_ranks_count": len(missing),
+                "ranks": ranks,
+                "missing_ranks": missing,
+            }
+            communicators.append(communicator)
         status = {
-            "nccl_version": self._scene.version,
-            "cuda_runtime_version": _CUDA,
-            "cuda_driver_version": _CUDA,
-            "timestamp": format_stamp(_ASKED_AFTER_S),
+            "nccl_version": self._snapshot.version,
+            "cuda_runtime_version": _CUDA_VERSION,
+            "cuda_driver_version": _CUDA_VERSION,
+            "timestamp": format_stamp(_QUERIED_AFTER_S),
             "communicators_count": len(communicators),
             "communicators": communicators,
             "ras": {"collection_time_sec": 0.0, "timeouts_count": 0},
@@ -82,20 +84,21 @@ class RasWriter:
 
     def as_text(self) -> str:
         """Return what `ncclras -v` prints."""
-        known = self._members.get(self._scene.world, [])
-        nodes, gpus = len({each.place.host for each in known}) or 1, len(known) or 1
+        world = self._members.get(self._snapshot.world, [])
+        nodes, gpus = len({member.place.host for member in world}) or 1, len(world) or 1
         rows, errors, warnings = self._communicator_lines()
-        if dead := [each.place for each in known if each.is_dead]:
-            are = " is" if len(dead) == 1 else "es are"
+        if dead := [member.place for member in world if member.is_dead]:
+            subject = f"{len(dead)} job {'process is' if len(dead) == 1 else 'processes are'}"
             errors[:0] = [
                 "DEAD",
-                f"  {len(dead)} job process{are} considered dead (unreachable via the RAS network)",
-                *(f"  Process {p.pid} on node {p.address} managing GPU {p.device}" for p in dead),
+                f"  {subject} considered dead (unreachable via the RAS network)",
+                *(f"  Process {pid} on node {ip} managing GPU {gpu}" for _, ip, pid, gpu in dead),
                 "",
             ]
         lines = [
-            f"NCCL version {self._scene.version} compiled with CUDA 13.0",
-            f"CUDA runtime version {_CUDA}, driver version {_CUDA}\n\nJob summary\n===========\n",
+            f"NCCL version {self._snapshot.version} compiled with CUDA 13.0",
+            f"CUDA runtime version {_CUDA_VERSION}, driver version {_CUDA_VERSION}",
+            "\nJob summary\n===========\n",
             "  Nodes  Processes         GPUs  Processes     GPUs",
             "(total)   per node  per process    (total)  (total)",
             f"{nodes:7}  {gpus // nodes:9}  {1:11}  {gpus:9}  {gpus:7}",
@@ -108,72 +111,73 @@ class RasWriter:
         return "\n".join(lines)
 
     def _communicator_lines(self) -> tuple[list[str], list[str], list[str]]:
-        """Return the table's rows, each for like communicators, the errors, and the warnings."""
-        alike: defaultdict[tuple[int, int, str, str], list[tuple[int, list[str], list[str]]]] = (
-            defaultdict(list)
-        )
+        """Return the lines of three sections: the table, the errors and the warnings. Communicators
+        with the same size and state share a row of the table.
+        """
+        by_row: defaultdict[tuple[int, int, str, str], list[_Details]] = defaultdict(list)
         for group, members in self._members.items():
-            if alive := [each for each in members if not each.is_dead]:
-                missing = [f"  Rank {m.position} -- {m.where}" for m in members if m.is_dead]
-                differing = list(_mismatch_lines(alive))
-                marks = ",".join(["INCOMPLETE"] * bool(missing) + ["MISMATCH"] * bool(differing))
-                status = "RUNNING" if all(each.is_ready for each in alive) else "INIT"
-                key = len(group.members), len({each.place.host for each in alive}), status, marks
-                alike[key].append((group.comm_id, missing, differing))
+            if alive := [member for member in members if not member.is_dead]:
+                dead = (member for member in members if member.is_dead)
+                missing = [f"  Rank {member.position} -- {member.location}" for member in dead]
+                mismatches = list(_mismatch_lines(alive))
+                lines_by_problem = {"INCOMPLETE": missing, "MISMATCH": mismatches}
+                problems = ",".join(name for name, lines in lines_by_problem.items() if lines)
+                status = "RUNNING" if all(member.is_ready for member in alive) else "INIT"
+                nodes = len({member.place.host for member in alive})
+                key = len(group.members), nodes, status, problems
+                by_row[key].append((group.comm_id, missing, mismatches))
         rows, errors, warnings = [], [], []
-        for row, key in enumerate(sorted(alike, reverse=True)):
-            (size, nodes, status, marks), count = key, len(alike[key])
+        for row, key in enumerate(sorted(by_row, reverse=True)):
+            (size, nodes, status, problems), count = key, len(by_row[key])
             rows.append(
                 f"{row:5}{count:10}{nodes:10}{size // nodes:10}{size:10}{count * size:10}"
-                f"  {status:>8}  {marks or 'OK':>6}"
+                f"  {status:>8}  {problems or 'OK':>6}"
             )
-            for number, (comm_id, missing, differing) in enumerate(alike[key]):
-                head = f"#{row}-{number} ({comm_id:016x})"
+            for number, (comm_id, missing, mismatches) in enumerate(by_row[key]):
+                heading = f"#{row}-{number} ({comm_id:016x})"
                 if missing:
-                    ranks = f"{len(missing)} rank{'s' * (len(missing) > 1)}"
-                    errors += [
-                        f"{head} INCOMPLETE",
-                        f"  Missing communicator data from {ranks}",
-                        *missing,
-                        "",
-                    ]
-                if differing:
-                    warnings += [f"{head} MISMATCH", *differing]
+                    ranks = "1 rank" if len(missing) == 1 else f"{len(missing)} ranks"
+                    errors += [f"{heading} INCOMPLETE", f"  Missing communicator data from {ranks}"]
+                    errors += [*missing, ""]
+                if mismatches:
+                    warnings += [f"{heading} MISMATCH", *mismatches]
         return rows, errors, warnings
 
 
 def _rank_json(member: _Member) -> dict[str, object]:
+    """Return the JSON object with which RAS describes one rank of a communicator."""
     _, address, pid, device = member.place
-    rank = {
-        "rank": member.position,
-        "host": address,
-        "pid": pid,
-        "cuda_dev": device,
-        "nvml_dev": device,
-    }
+    rank = {"rank": member.position, "host": address, "pid": pid}
+    rank |= {"cuda_dev": device, "nvml_dev": device}
     if member.is_dead:
         return rank | {"status": {"unresponsive": True, "considered_dead": True}}
     flags = dict.fromkeys(("finalize_called", "destroy_flag", "abort_flag"), False)
-    status = {"init_state": 0 if member.is_ready else _IN_PROGRESS, "async_error": 0, **flags}
+    status = {"init_state": 0 if member.is_ready else _NCCL_IN_PROGRESS, "async_error": 0, **flags}
     return rank | {"status": status, "collective_counts": member.counts}
 
 
 def _mismatch_lines(members: list[_Member]) -> Iterator[str]:
-    """Yield a block for each collective whose counts differ. Only minorities are listed."""
+    """Yield RAS's lines for each collective that the members have launched different numbers of
+    times. As in RAS, only minorities are listed by rank.
+    """
     for name in _COLLECTIVES.values():
-        sides: defaultdict[int, list[_Member]] = defaultdict(list)
-        for each in members:
-            sides[each.counts[name]].append(each)
-        if len(sides) == 1:
+        by_count: defaultdict[int, list[_Member]] = defaultdict(list)
+        for member in members:
+            by_count[member.counts[name]].append(member)
+        if len(by_count) == 1:
             continue
         yield f"  Communicator ranks have different {name} operation counts"
-        for count in sorted(sides, key=lambda count: (len(sides[count]), count), reverse=True):
-            side = sides[count]
-            did = f"launched up to operation {count}" if count else "not launched any operations"
-            if len(side) == 1:
-                yield f"  Rank {side[0].position} has {did} -- {side[0].where}"
+        for count in sorted(
+            by_count, key=lambda count: (len(by_count[count]), count), reverse=True
+        ):
+            ranks = by_count[count]
+            launched = (
+                f"launched up to operation {count}" if count else "not launched any operations"
+            )
+            if len(ranks) == 1:
+                yield f"  Rank {ranks[0].position} has {launched} -- {ranks[0].location}"
                 continue
-            yield f"  {len(side)} ranks have {did}"
-            if 2 * len(side) < len(members):
-                yield from (f"  Rank {each.position} -- {each.where}" for each in side)
+            yield f"  {len(ranks)} ranks have {launched}"
+            if 2 * len(ranks) < len(members):
+                yield from (f"  Rank {member.position} -- {member.location}" for member in ranks)
         yield ""

@@ -1,8 +1,8 @@
-"""Plays a training job as a script of initializations and collectives, with one fault in it.
+"""Simulates a training job as a script of initializations and collectives, with one fault in it.
 
-A step ends in a group when all members have come to it alike; else those who came stay in it, and
-are missed in their next groups. So a hang spreads as in a real job. No byte moves, and durations
-are made up.
+A step ends in a group when all members have entered it with the same arguments. Otherwise those
+that entered stay in it, and are missing in their next groups, so a hang spreads as in a real job.
+No data moves, and durations are made up.
 """
 
 import random
@@ -39,66 +39,75 @@ class Fault(NamedTuple):
 
 
 class Player:
-    """Fills a scene's processes with what they do."""
+    """Runs a script, and records in a snapshot what each process has done."""
 
     def __init__(
-        self, scene: Scene, draws: random.Random, ahead: int = 0, first_number: int = 1
+        self, snapshot: Scene, rng: random.Random, ahead: int = 0, first_number: int = 1
     ) -> None:
-        """A rank enqueues `ahead` more collectives behind one that is stuck."""
-        self._processes, self._draws, self._ahead = scene.processes, draws, ahead
-        self._now_s = [0.0] * len(scene.processes)
-        self._stuck: dict[int, int] = {}
-        """How many more collectives each stuck rank enqueues."""
-        self._numbers = Counter(dict.fromkeys(scene.groups, first_number))
+        """A rank enqueues `ahead` more collectives behind one that is stuck, as its CPU runs ahead
+        of the GPU. `first_number` is the sequence number of each group's first collective.
+        """
+        self._processes, self._rng, self._ahead = snapshot.processes, rng, ahead
+        self._now_s = [0.0] * len(snapshot.processes)
+        self._stuck_budget: dict[int, int] = {}
+        """The stuck ranks, and how many more collectives each of them will enqueue."""
+        self._next_number = Counter(dict.fromkeys(snapshot.groups, first_number))
 
     def play(self, steps: Sequence[Step], fault: Fault | None) -> None:
-        """Play all steps."""
+        """Run all steps, and inject `fault` at its step."""
         for index, step in enumerate(steps):
             faults: dict[int, FaultKind] = {}
             if fault is not None and fault.step == index:
-                faults = self._strike(fault)
+                faults = self._inject(fault)
             for group in step.groups:
                 for rank in group.members:
-                    self._now_s[rank] += _COMPUTE_S + _JITTER_S * self._draws.random()
+                    self._now_s[rank] += _COMPUTE_S + _JITTER_S * self._rng.random()
                 if step.operation == INIT:
                     self._initialize(group, faults)
                 elif step.operation == STORE_BARRIER:
-                    self._meet_at_store(group)
+                    self._store_barrier(group)
                 else:
-                    self._call(group, step, faults)
+                    self._run_collective(group, step, faults)
 
-    def _strike(self, fault: Fault) -> dict[int, FaultKind]:
-        """Delay or stop the fault's ranks. Return the kind by rank."""
+    def _inject(self, fault: Fault) -> dict[int, FaultKind]:
+        """Delay or stop the fault's ranks, and return the kind of fault by rank."""
         for rank in fault.ranks:
             self._now_s[rank] += fault.late_s
             if fault.kind in ("never-started", "died"):
                 self._processes[rank].state = "dead" if fault.kind == "died" else "never-started"
             if fault.kind in ("never-started", "died", "never-came"):
-                self._stuck[rank] = 0
+                self._stuck_budget[rank] = 0
         return dict.fromkeys(fault.ranks, fault.kind)
 
-    def _meet_at_store(self, group: Group) -> None:
-        came = [rank for rank in group.members if rank not in self._stuck]
-        for rank in came if len(came) < len(group.members) else ():
-            self._stuck[rank] = 0
+    def _store_barrier(self, group: Group) -> None:
+        """Run PyTorch's store barrier: if a rank is missing, all others time out."""
+        arrived = [rank for rank in group.members if rank not in self._stuck_budget]
+        if len(arrived) == len(group.members):
+            return
+        for rank in arrived:
+            self._stuck_budget[rank] = 0
             self._processes[rank].error = (
                 "torch.distributed.DistStoreError: Timed out initializing process group in store "
                 f"based barrier on rank {rank}, for key: store_based_barrier_key:{group.name} "
-                f"(world_size={len(group.members)}, num_workers_joined={len(came)}, "
+                f"(world_size={len(group.members)}, num_workers_joined={len(arrived)}, "
                 "timeout=0:10:00)"
             )
 
     def _initialize(self, group: Group, faults: dict[int, FaultKind]) -> None:
+        """Initialize the group's communicator, and record how far each rank gets. `faults` has the
+        faults of this step by rank.
+        """
         members, kinds = group.members, set(map(faults.get, group.members))
         began_s = [self._now_s[rank] for rank in members]
-        met_s = max(began_s) + _RING_S
+        bootstrap_end_s = max(began_s) + _RING_S
         reach = Reach.CONNECTED if "stuck-connecting" in kinds else Reach.DONE
-        if "rank-twice" in kinds or any(rank in self._stuck for rank in members):
+        if "rank-twice" in kinds or any(rank in self._stuck_budget for rank in members):
             reach = Reach.BEGUN
         for position, rank in enumerate(members):
-            if rank in self._stuck:
+            if rank in self._stuck_budget:
                 continue
-            bootstrap_s = met_s - began_s[position]
+            bootstrap_s = bootstrap_end_s - began_s[position]
+            # In `recv` a rank waits until the next one in the ring has checked in.
             recv_s = max(0.0, began_s[(position + 1) % len(members)] - began_s[position])
             seconds = {
                 "total": bootstrap_s + _CONNECT_S,
@@ -107,42 +116,45 @@ class Player:
                 "ring": bootstrap_s - recv_s,
                 "connections": _CONNECT_S,
             }
-            claimed = position - (faults.get(rank) == "rank-twice")
-            own = Reach.CONNECTING if faults.get(rank) == "stuck-connecting" else reach
-            self._processes[rank].inits.append(
-                Init(group, claimed, began_s[position], own, seconds)
-            )
-            self._now_s[rank] = met_s + _CONNECT_S
+            claimed_rank = position - 1 if faults.get(rank) == "rank-twice" else position
+            own_reach = Reach.CONNECTING if faults.get(rank) == "stuck-connecting" else reach
+            init = Init(group, claimed_rank, began_s[position], own_reach, seconds)
+            self._processes[rank].inits.append(init)
+            self._now_s[rank] = bootstrap_end_s + _CONNECT_S
             if reach is not Reach.DONE:
-                self._stuck[rank] = 0
+                self._stuck_budget[rank] = 0
 
-    def _call(self, group: Group, step: Step, faults: dict[int, FaultKind]) -> None:
+    def _run_collective(self, group: Group, step: Step, faults: dict[int, FaultKind]) -> None:
+        """Record one collective on each rank that still enqueues calls. It completes nowhere if a
+        member is stuck or calls it with other arguments. `faults` has the faults of this step by
+        rank.
+        """
         ends_s = max(self._now_s[rank] for rank in group.members) + _COLLECTIVE_S
         is_blocked = any(
-            rank in self._stuck or faults.get(rank, "").startswith("other")
+            rank in self._stuck_budget or faults.get(rank, "").startswith("other")
             for rank in group.members
         )
         for rank in group.members:
-            if self._stuck.get(rank) == 0:
+            if self._stuck_budget.get(rank) == 0:
                 continue
             kind, process = faults.get(rank), self._processes[rank]
             returns = not is_blocked and kind != "never-returned"
             call = Call(
-                group,
-                self._numbers[group],
-                "broadcast" if kind == "other-collective" else step.operation,
-                step.elements * (2 if kind == "other-size" else 1),
-                "Float" if kind == "other-dtype" else "BFloat16",
-                self._now_s[rank],
-                ends_s if returns else None,
+                group=group,
+                number=self._next_number[group],
+                operation="broadcast" if kind == "other-collective" else step.operation,
+                elements=step.elements * (2 if kind == "other-size" else 1),
+                dtype="Float" if kind == "other-dtype" else "BFloat16",
+                created_s=self._now_s[rank],
+                completed_s=ends_s if returns else None,
             )
             process.calls.append(call)
             if returns:
                 self._now_s[rank] = ends_s
             else:
-                self._stuck[rank] = self._stuck.get(rank, self._ahead + 1) - 1
+                self._stuck_budget[rank] = self._stuck_budget.get(rank, self._ahead + 1) - 1
                 process.error = process.error or _watchdog_message(call)
-        self._numbers[group] += 1
+        self._next_number[group] += 1
 
 
 def _watchdog_message(call: Call) -> str:

@@ -96,7 +96,9 @@ class Scene:
     """The processes and groups of a job."""
 
     def __init__(self, hosts: HostMap, identity: str, version: str = "2.30.7") -> None:
-        """`identity` makes the communicators' ids differ from other jobs'; `version` is NCCL's."""
+        """Give each rank of `hosts` a process with a made-up host name, address and pid. `identity`
+        makes the communicators' ids differ from other jobs'; `version` is NCCL's.
+        """
         self.hosts, self.version, self._identity = hosts, version, identity
         self.places = [
             Place(
@@ -116,5 +118,6 @@ class Scene:
         """Return a new group, named by its number as PyTorch does."""
         name = str(len(self.groups))
         digest = blake2b(f"{self._identity} {name}".encode(), digest_size=8).digest()
+        # The top bit gives every commId 16 hexadecimal digits.
         self.groups.append(Group(name, description, members, int.from_bytes(digest) | 1 << 63))
         return self.groups[-1]

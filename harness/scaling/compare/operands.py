@@ -1,9 +1,8 @@
-"""Finds out what the arguments of `emucoll compare` are. Their content decides, never their names.
+"""Classifies the arguments of `emucoll compare`, by their content and never by their names.
 
-A JSON document of emucoll is a result, and a directory with a result.json stands for that result.
-Any other file is text that may be an NCCL log (`log_files` reads it), and any other directory holds
-such files. An argument that cannot be read, or that cannot be compared, is a UsageError. This
-module compares nothing.
+A JSON file of emucoll is a result, and a directory with a result.json stands for that result. Any
+other file may be an NCCL log, and any other directory holds such files. An argument that cannot be
+read or compared is a UsageError.
 """
 
 import os
@@ -12,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from emucoll.errors import UsageError
-from emucoll.harness.diagnosis.nccl_logs.files import files_in
+from emucoll.harness.diagnosis.nccl_logs.files import list_files
 from emucoll.harness.results.codec import decode, from_json, schema_of
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import RESULT_FILE
@@ -80,19 +79,20 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
     run: RunResult | None = None
     run_name = None
     logs: dict[str, Path] = {}
-    found: set[Path] = set()
-    log_names, starts = [], []
+    in_directories: set[Path] = set()
+    log_names, logs_before = [], 0
     for number, name in enumerate(names):
         path = Path(name)
-        result = _result_in(path)
+        result = _load_result(path)
         if isinstance(result, SweepResult):
             raise UsageError(f"{name!r} is a sweep: it can be compared with another one or a run")
         if result is None:
             log_names.append(name)
-            starts.append(len(logs))
-            for file in files_in(path):
-                logs.setdefault(os.path.realpath(file), file)
-                found |= {file} - {path}
+            logs_before = len(logs)
+            for file in list_files(path):
+                logs.setdefault(os.path.realpath(file), file)  # each file counts once
+                if file != path:
+                    in_directories.add(file)
         elif number == 0:
             run, run_name = result, name
         else:
@@ -103,32 +103,34 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
             "compare RESULT LOG…, the logs being NCCL's with NCCL_DEBUG=INFO"
         )
     files = list(logs.values())
-    second = files[starts[1]] if len(names) == len(starts) == 2 and starts[1] < len(files) else None
-    return LogOperands(run, run_name, files, log_names, frozenset(found), second)
+    second = None
+    if len(names) == len(log_names) == 2:  # they may be two jobs
+        second = next(iter(files[logs_before:]), None)
+    return LogOperands(run, run_name, files, log_names, frozenset(in_directories), second)
 
 
 def runs_in(name: str) -> Runs | None:
     """Return the runs that an argument holds, or None if it holds no result."""
-    result = _result_in(Path(name))
+    result = _load_result(Path(name))
     if isinstance(result, SweepResult):
         return Runs(name, result.points, is_sweep=True)
     return None if result is None else Runs(name, [result], is_sweep=False)
 
 
-def _result_in(path: Path) -> RunResult | SweepResult | None:
+def _load_result(path: Path) -> RunResult | SweepResult | None:
     """Return the result that a file or directory holds, or None if it holds none."""
     try:
         file = path / RESULT_FILE if path.is_dir() else path
         if path.is_dir() and not file.exists() and (path / INDEX_FILE).exists():
-            what = f"{str(path)!r} is a sweep that has not ended"
-            raise UsageError(f"{what}\nthe same emucoll sweep with --resume ends it")
+            text = f"{str(path)!r} is a sweep that has not ended"
+            raise UsageError(f"{text}\nthe same emucoll sweep with --resume ends it")
         if not file.is_file() and (file is not path or file.exists()):
-            return None  # a pipe can be read only once, as a log
+            return None  # a directory of logs, or a pipe, which can be read only once
         with file.open("rb") as stream:
-            begin = stream.read(64).lstrip()
-            if not begin.startswith(b"{"):
+            start = stream.read(64).lstrip()
+            if not start.startswith(b"{"):
                 return None
-            data = begin + stream.read(MAX_RESULT_BYTES)
+            data = start + stream.read(MAX_RESULT_BYTES)
     except FileNotFoundError:
         raise UsageError(_missing_text(path)) from None
     except (OSError, ValueError) as error:
@@ -137,9 +139,9 @@ def _result_in(path: Path) -> RunResult | SweepResult | None:
     try:
         schema = schema_of(data)
     except UsageError:
-        if _DOCUMENT_START.match(data):
-            what = f"{str(path)!r} begins as a document of emucoll, and is cut or broken"
-            raise UsageError(what) from None
+        if _RESULT_START.match(data):
+            text = f"{str(path)!r} begins as a document of emucoll, and is cut or broken"
+            raise UsageError(text) from None
         return None  # a log may begin with a brace
     if schema not in (RunResult.schema, SweepResult.schema):
         raise UsageError(
@@ -152,8 +154,8 @@ def _result_in(path: Path) -> RunResult | SweepResult | None:
         raise UsageError(f"{str(file)!r}: {error}") from error
 
 
-_DOCUMENT_START = re.compile(rb'\{\s*"schema"\s*:\s*"emucoll\.')
-"""Matches the beginning of an emucoll document."""
+_RESULT_START = re.compile(rb'\{\s*"schema"\s*:\s*"emucoll\.')
+"""Matches the beginning of any JSON that emucoll writes."""
 
 
 def _missing_text(path: Path) -> str:

@@ -7,13 +7,11 @@ the run's bootstrap, and admission is outside it anyway. NCCL does not time conn
 accepting, so these stand beside the part of its bootstrap that none of its timers covers.
 
 The run is always the base and the job the candidate. The verdict is `noise` if the run was
-saturated, or if the log has too few decimals to tell. This module does not depend on files, log
-lines or how the rows are shown.
+saturated, or if the log has too few decimals to tell.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
 
 import msgspec
 
@@ -26,7 +24,7 @@ from emucoll.harness.diagnosis.nccl_logs.records import (
 )
 from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES
 from emucoll.harness.results.schema import Kind, Phase, RunResult
-from emucoll.harness.scaling.compare.schema import Row
+from emucoll.harness.scaling.compare.schema import Row, Verdict
 
 TOLERANCE = 1.25
 """Two means are the same if they differ by no more than this factor: a single run on each side
@@ -49,31 +47,34 @@ class _PhaseTime:
 
 
 def emulated_communicators(
-    result: RunResult, logs: Sequence[LogCommunicator]
+    result: RunResult, communicators: Sequence[LogCommunicator]
 ) -> list[LogCommunicator]:
     """Return the communicators that `result` emulates: those with as many ranks, with timings, and
     not split from another one.
     """
     return [
-        each for each in logs if each.nranks == result.nranks and each.phases and not each.is_split
+        comm
+        for comm in communicators
+        if comm.nranks == result.nranks and comm.phases and not comm.is_split
     ]
 
 
-def rows_of(result: RunResult, communicator: LogCommunicator) -> list[Row]:
+def compare_phases(result: RunResult, communicator: LogCommunicator) -> list[Row]:
     """Return one row for each phase in the log, in NCCL's order, with the run as the base and the
     job as the candidate.
     """
     emulated = _emulated_phase_times({phase.name: phase for phase in result.phases})
     names = {phase.name for phase in communicator.phases}
     rows = []
-    share = None
+    bootstrap_share = None
+    # If the log has the more precise Bootstrap timings, their total replaces Init's `bootstrap`.
     for phase in communicator.phases:
         if phase.name == "bootstrap" and BOOTSTRAP_TOTAL in names:
-            share = phase.share  # relative to Init; the more precise total below has no such share
+            bootstrap_share = phase.share  # its share of Init, which that total lacks
             continue
         row = _row(phase, emulated, bool(result.saturated))
         if phase.name == BOOTSTRAP_TOTAL:
-            row = msgspec.structs.replace(row, candidate_share=share)
+            row = msgspec.structs.replace(row, candidate_share=bootstrap_share)
         rows.append(msgspec.structs.replace(row, communicator=communicator.index))
     return rows
 
@@ -104,9 +105,7 @@ def _row(phase: LogPhase, emulated: dict[str, _PhaseTime], saturated: bool) -> R
     )
 
 
-def verdict(
-    base_s: float, candidate_s: float, resolution_s: float
-) -> Literal["same", "better", "worse", "noise"]:
+def verdict(base_s: float, candidate_s: float, resolution_s: float) -> Verdict:
     """Return whether the candidate is quicker (`better`) or slower (`worse`) than the base, or the
     same within `TOLERANCE`. Return `noise` if the difference may come from rounding.
     """
@@ -119,31 +118,34 @@ def verdict(
     return "worse" if candidate_s > base_s else "better"
 
 
-def _emulated_phase_times(run: dict[str, Phase]) -> dict[str, _PhaseTime]:
-    """Return the mean durations of the run's phases by NCCL's names for them."""
-    found: dict[str, _PhaseTime] = {}
-    means = {name: phase.mean_s for name, phase in run.items() if phase.mean_s is not None}
+def _emulated_phase_times(phases: dict[str, Phase]) -> dict[str, _PhaseTime]:
+    """Return the mean durations of a run's phases under NCCL's names for them. The barrier that
+    only emucoll has is subtracted from the bootstrap.
+    """
+    times: dict[str, _PhaseTime] = {}
+    means = {name: phase.mean_s for name, phase in phases.items() if phase.mean_s is not None}
     if "bootstrap" in means:
-        own = sum(means.get(name, 0.0) for name in EMUCOLL_ONLY_PHASES)
-        whole = max(0.0, means["bootstrap"] - own)
+        barrier_s = sum(means.get(name, 0.0) for name in EMUCOLL_ONLY_PHASES)
+        bootstrap_s = max(0.0, means["bootstrap"] - barrier_s)
         parts = {name: means[name] for name in _NCCL_TIMED_PHASES if name in means}
-        gap = max(0.0, whole - sum(parts.values()))
-        kind = run["bootstrap"].kind
-        found = {
-            name: _PhaseTime(seconds, _share(seconds, whole), run[name].kind)
+        unexplained_s = max(0.0, bootstrap_s - sum(parts.values()))
+        kind = phases["bootstrap"].kind
+        times = {
+            name: _PhaseTime(seconds, _share(seconds, bootstrap_s), phases[name].kind)
             for name, seconds in parts.items()
         }
-        found["bootstrap"] = _PhaseTime(whole, None, kind, "less the barrier" if own else None)
+        barrier_note = "less the barrier" if barrier_s else None
+        times["bootstrap"] = _PhaseTime(bootstrap_s, None, kind, barrier_note)
         note = "connect, accept"
         if "bootstrap.get_key" in means:
             note = "the store's part, connect, accept"
-        found[UNEXPLAINED] = _PhaseTime(gap, _share(gap, whole), kind, note)
+        share = _share(unexplained_s, bootstrap_s)
+        times[UNEXPLAINED] = _PhaseTime(unexplained_s, share, kind, note)
     if "allgathers" in means:  # otherwise `rest` is emucoll's own work, not NCCL's
         names = [name for name in ("allgathers", "rest") if name in means]
-        found |= {name: _PhaseTime(means[name], None, run[name].kind) for name in names}
-    return found
+        times |= {name: _PhaseTime(means[name], None, phases[name].kind) for name in names}
+    return times
 
 
-def _share(seconds: float, whole: float) -> float | None:
-    """Return `seconds` as a share of `whole`, or None if `whole` is 0."""
-    return seconds / whole if whole else None
+def _share(seconds: float, total_s: float) -> float | None:
+    return seconds / total_s if total_s else None

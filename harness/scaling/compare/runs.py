@@ -5,12 +5,12 @@ Runs are matched by what they run and by their number of ranks. If each side run
 the two are compared even if they differ, for example an old and a new formation.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Literal
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.environment import Environment, environment_differences
@@ -19,7 +19,7 @@ from emucoll.harness.results.metrics import Kind, Metric, metrics_of
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.scaling.compare.operands import Pair, Runs
 from emucoll.harness.scaling.compare.schema import CompareResult, Operand, Row
-from emucoll.harness.scaling.compare.significance import MIN_PAIRS, MIN_RUNS, difference
+from emucoll.harness.scaling.compare.significance import MIN_PAIRS, MIN_RUNS, compare_samples
 from emucoll.harness.spec.series import series_key, series_names
 
 _VERDICT_ORDER = {"worse": 0, "better": 1, "noise": 2, "same": 3}
@@ -29,6 +29,8 @@ SEED = 1
 
 _Metrics = Mapping[str, list[Metric]]
 """The values of one configuration by metric, with one entry for each repeat."""
+_Side = Mapping[tuple[str, int], _Metrics]
+"""The metrics of one side by configuration: the label of what was run, and the number of ranks."""
 
 
 def compare_runs(pair: Pair, force: bool) -> CompareResult:
@@ -36,21 +38,24 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
     even if the sides were measured on different machines. Raises UsageError if a side has no run
     that ended well.
     """
-    own = sides = [_metrics_by_configuration(each) for each in (pair.base, pair.candidate)]
-    if all(len({what for what, _ in side}) == 1 for side in sides):
-        configurations = {what: None for side in sides for what, _ in side}
-        name = " → ".join(configurations)
-        sides = [{(name, n): metrics for (_, n), metrics in side.items()} for side in sides]
+    sides = originals = [_metrics_by_configuration(runs) for runs in (pair.base, pair.candidate)]
+    if all(len({label for label, _ in side}) == 1 for side in sides):
+        # Each side runs only one thing, so compare the two under a common label.
+        name = " → ".join(dict.fromkeys(label for side in sides for label, _ in side))
+        sides = [
+            {(name, nranks): metrics for (_, nranks), metrics in side.items()} for side in sides
+        ]
     base, candidate = sides
     common = [key for key in base if key in candidate]
-    machines = [_environment(each) for each in (pair.base, pair.candidate)]
+    machines = _environment(pair.base), _environment(pair.candidate)
     machine_differences = environment_differences(*machines)
     kinds: set[Kind] = {"exact", "memory"}
     if force or not machine_differences:
         kinds |= {"cpu", "time"}
-    rows = [
-        row for key in common for row in _rows(key, base[key], candidate[key], kinds, pair.in_pairs)
-    ]
+    rows: list[Row] = []
+    for key in common:
+        rows += _compare_configuration(key, base[key], candidate[key], kinds, pair.in_pairs)
+    # Within a verdict, the ratio that is furthest from 1 comes first.
     rows.sort(
         key=lambda row: (_VERDICT_ORDER[row.verdict or "same"], -abs(np.log(row.ratio or 1.0)))
     )
@@ -61,7 +66,7 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
         environment=machines[1],
         seed=last.seed,
         ok=bool(common),
-        error=None if common else _no_common_runs_error(own),
+        error=None if common else _no_common_runs_error(originals),
         warnings=[
             *_warnings(pair, machine_differences, force, base, candidate),
             *_measured_apart_warning(pair, rows),
@@ -71,104 +76,85 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
             _operand("candidate", pair.candidate, pair.in_pairs),
         ],
         rows=rows,
-        saturated=any(bool(each.saturated) for each in pair.candidate.points),
+        saturated=any(bool(run.saturated) for run in pair.candidate.points),
     )
 
 
-def _metrics_by_configuration(runs: Runs) -> dict[tuple[str, int], _Metrics]:
+def _metrics_by_configuration(runs: Runs) -> _Side:
     """Return the metrics of all runs that ended well, by what was run and by number of ranks.
     Raises UsageError if there are none.
     """
-    well = [(each.spec, each) for each in runs.points if each.ok and each.spec is not None]
-    if not well:
+    succeeded = [(run.spec, run) for run in runs.points if run.ok and run.spec is not None]
+    if not succeeded:
         raise UsageError(f"{runs.name!r} has no run that ended well: there is nothing to compare")
-    names = series_names(tuple(spec for spec, _ in well))
-    found: dict[tuple[str, int], dict[str, list[Metric]]] = {}
-    for spec, result in well:
-        metrics = found.setdefault((names[series_key(spec)], spec.nranks), {})
+    names = series_names(tuple(spec for spec, _ in succeeded))
+    side: dict[tuple[str, int], dict[str, list[Metric]]] = {}
+    for spec, result in succeeded:
+        metrics = side.setdefault((names[series_key(spec)], spec.nranks), {})
         for name, metric in metrics_of(result).items():
             metrics.setdefault(name, []).append(metric)
-    return dict(found)
+    return side
 
 
-def _rows(
-    key: tuple[str, int],
-    base: _Metrics,
-    candidate: _Metrics,
-    kinds: set[Kind],
-    in_pairs: bool,
-) -> list[Row]:
-    """Return the rows for one configuration. `kinds` are the kinds of metrics that may be
-    compared.
+def _compare_configuration(
+    key: tuple[str, int], base: _Metrics, candidate: _Metrics, kinds: set[Kind], in_pairs: bool
+) -> Iterator[Row]:
+    """Yield a row for each metric of one configuration whose kind is in `kinds`. `in_pairs` means
+    that the repeats of both sides ran at the same time.
     """
-    what, n = key
-    draws = np.random.default_rng(SEED)
-    rows = []
-    for name in [*base, *(name for name in candidate if name not in base)]:
-        of_base, of_candidate = base.get(name), candidate.get(name)
-        metric = (of_base or of_candidate or [])[0]
-        if metric.kind not in kinds:
+    label, nranks = key
+    rng = np.random.default_rng(SEED)
+    for name, repeats in {**base, **candidate}.items():
+        first = base.get(name, repeats)[0]
+        if first.kind not in kinds:
             continue
-        row = Row(metric=name, of=what, nranks=n, unit=metric.unit)
-        if of_base is None or of_candidate is None:
-            side = "candidate" if of_base is None else "base"
-            rows.append(_one_sided_row(row, side, of_base or of_candidate or []))
-            continue
-        before, after = ([each.value for each in of] for of in (of_base, of_candidate))
-        found = difference(before, after, metric.kind, draws, in_pairs)
-        rows.append(msgspec.structs.replace(row, **asdict(found)))
-    return rows
-
-
-def _one_sided_row(row: Row, side: str, values: Sequence[Metric]) -> Row:
-    """Return the row for a metric that only one side has."""
-    value = float(np.median([each.value for each in values]))
-    note = f"the {side} alone has it"
-    return msgspec.structs.replace(row, **{side: value}, note=note, verdict="noise")
+        row = Row(metric=name, of=label, nranks=nranks, unit=first.unit)
+        values = [metric.value for metric in repeats]
+        if name in base and name in candidate:
+            base_values = [metric.value for metric in base[name]]
+            difference = compare_samples(base_values, values, first.kind, rng, in_pairs)
+            yield replace(row, **asdict(difference))
+        else:
+            side = "base" if name in base else "candidate"
+            median = {side: float(np.median(values))}
+            yield replace(row, **median, note=f"the {side} alone has it", verdict="noise")
 
 
 def _environment(runs: Runs) -> Environment | None:
     """Return the machine on which the runs were made, if it is known."""
-    return next((each.environment for each in runs.points if each.environment is not None), None)
+    return next((run.environment for run in runs.points if run.environment is not None), None)
 
 
 def _warnings(
-    pair: Pair,
-    machine_differences: Sequence[str],
-    force: bool,
-    *sides: Mapping[tuple[str, int], _Metrics],
+    pair: Pair, machine_differences: Sequence[str], force: bool, *sides: _Side
 ) -> list[RunWarning]:
-    """Return the warnings about the two sides. `machine_differences` says how their machines
+    """Return the warnings about the two sides. `machine_differences` describes how their machines
     differ, and `sides` are their metrics by configuration.
     """
     warnings = []
     if machine_differences:
-        what = "they are compared all the same" if force else "left out; --force compares them"
-        text = f"seconds are of two machines ({', '.join(machine_differences)}): {what}"
+        effect = "they are compared all the same" if force else "left out; --force compares them"
+        text = f"seconds are of two machines ({', '.join(machine_differences)}): {effect}"
         warnings.append(RunWarning(code="other-machine", text=text))
     needed = MIN_PAIRS if pair.in_pairs else MIN_RUNS
-    noisy = (
+    repeat_counts = (
         len(values)
         for side in sides
         for metrics in side.values()
         for values in metrics.values()
         if values[0].kind != "exact"
     )
-    if (fewest := min(noisy, default=needed)) < needed:
+    if (fewest := min(repeat_counts, default=needed)) < needed:
         text = (
             f"some were run {fewest} times: what has noise needs {needed} runs of each for a "
             f"verdict; --repeat {needed + 2}"
         )
         warnings.append(RunWarning(code="few-runs", text=text))
-    of_newer = (
-        warning
-        for side in (pair.base, pair.candidate)
-        for each in side.points
-        for warning in each.warnings
-        if warning.code == NOT_KNOWN
-    )
-    warnings += dict.fromkeys(of_newer)
-    if any(each.saturated for side in (pair.base, pair.candidate) for each in side.points):
+    runs = (*pair.base.points, *pair.candidate.points)
+    # Pass on, once each, the warnings about results that a newer emucoll has written.
+    run_warnings = (warning for run in runs for warning in run.warnings)
+    warnings += dict.fromkeys(warning for warning in run_warnings if warning.code == NOT_KNOWN)
+    if any(run.saturated for run in runs):
         text = (
             "some runs were saturated: their seconds are the sum of all ranks' work; CPU seconds "
             "and counts do not suffer"
@@ -191,23 +177,24 @@ def _measured_apart_warning(pair: Pair, rows: Sequence[Row]) -> list[RunWarning]
     return [RunWarning(code="apart", text=text)]
 
 
-def _no_common_runs_error(sides: Sequence[Mapping[tuple[str, int], _Metrics]]) -> RunError:
+def _no_common_runs_error(sides: Sequence[_Side]) -> RunError:
     """Return the error for two sides that have no configuration in common."""
-    configurations = [
-        "; ".join(f"{what} of {n} ranks" for what, n in list(side)[:4]) for side in sides
+    base, candidate = [
+        "; ".join(f"{label} of {nranks} ranks" for label, nranks in list(side)[:4])
+        for side in sides
     ]
     return RunError(
         what="the two have no run in common",
-        evidence=f"base: {configurations[0]}; candidate: {configurations[1]}",
+        evidence=f"base: {base}; candidate: {candidate}",
         next="run the same sizes of the same plan, or formation and AllGather",
     )
 
 
 def _operand(role: Literal["base", "candidate"], runs: Runs, is_revision: bool) -> Operand:
     """Return the description of one side."""
-    configurations = {each.spec.label for each in runs.points if each.spec is not None}
+    labels = {run.spec.label for run in runs.points if run.spec is not None}
     count = len(runs.points)
-    text = f"{count} run{'s' if count > 1 else ''}: {', '.join(sorted(configurations))}"
+    text = f"{count} run{'s' if count > 1 else ''}: {', '.join(sorted(labels))}"
     return Operand(
         role=role,
         kind="revision" if is_revision else "sweep" if runs.is_sweep else "run",

@@ -1,13 +1,15 @@
-"""The document of `emucoll compare` (emucoll.compare/1): two things side by side, and what the logs
-of real jobs show. This module only defines the data.
+"""The JSON schema of `emucoll compare` (emucoll.compare/1): two things side by side, and what the
+logs of real jobs show.
 """
 
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
 from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogFile, Trouble
 from emucoll.harness.results.schema import Document, Kind
+
+Verdict: TypeAlias = Literal["same", "better", "worse", "noise"]
 
 
 class Operand(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,7 +35,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     base: float | None = None
     candidate: float | None = None
     ratio: float | None = None
-    verdict: Literal["same", "better", "worse", "noise"] | None = None
+    verdict: Verdict | None = None
     base_share: float | None = None
     """The base's share of the whole that the phase is part of; only in comparisons with logs."""
     candidate_share: float | None = None

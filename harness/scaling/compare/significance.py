@@ -4,19 +4,18 @@ to matter, and statistically significant.
 Values without noise are compared directly. Any other metric is worse only if its median is higher
 by more than a threshold and if a test says that this is no chance (Mann-Whitney's test, or
 Wilcoxon's for runs that were made in pairs). It is the same only if the ratio's whole confidence
-interval is within the threshold. Otherwise it is too noisy to tell. Pure: the random generator is
-an argument.
+interval is within the threshold. Otherwise it is too noisy to tell.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 
 from emucoll.harness.results.metrics import Kind
+from emucoll.harness.scaling.compare.schema import Verdict
 
-Verdict: TypeAlias = Literal["same", "better", "worse", "noise"]
 MIN_RATIO: dict[Kind, float] = {"exact": 1.0, "cpu": 1.1, "memory": 1.05, "time": 1.15}
 """The lowest ratio that counts as a difference, by kind of metric."""
 SIGNIFICANCE_LEVEL = 0.05
@@ -33,6 +32,7 @@ _RESAMPLES = 2000
 """The number of random samples that a confidence interval is calculated from."""
 _INTERVAL_PERCENTILES = (2.5, 97.5)
 """The percentiles at the ends of a confidence interval."""
+_Floats: TypeAlias = "np.typing.NDArray[np.float64]"
 
 
 @dataclass(frozen=True)
@@ -54,72 +54,55 @@ class Difference:
     verdict: Verdict
 
 
-def difference(
+def compare_samples(
     base: Sequence[float],
     candidate: Sequence[float],
     kind: Kind,
-    draws: np.random.Generator,
+    rng: np.random.Generator,
     in_pairs: bool = False,
 ) -> Difference:
     """Compare the values of one metric. `base` and `candidate` have one value for each run, and
     neither is empty.
 
-    `in_pairs` says that values at the same index were measured at the same time, so that anything
+    `in_pairs` means that values at the same index were measured at the same time, so that anything
     that slowed the one slowed the other, too.
     """
     in_pairs = in_pairs and len(base) == len(candidate) and min(*base, *candidate) > 0
-    before, after = float(np.median(base)), float(np.median(candidate))
-    ratio = after / before if before else None
-    if len({*base}) == len({*candidate}) == 1 and (kind == "exact" or before == after):
-        if before == after:
-            return Difference(before, after, ratio, ratio, ratio, None, "same")
-        verdict: Verdict = "worse" if after > before else "better"
-        return Difference(before, after, ratio, ratio, ratio, None, verdict)
+    base_median, candidate_median = float(np.median(base)), float(np.median(candidate))
+    ratio = candidate_median / base_median if base_median else None
+    are_constant = len(set(base)) == len(set(candidate)) == 1
+    if are_constant and (kind == "exact" or base_median == candidate_median):
+        if base_median == candidate_median:
+            return Difference(base_median, candidate_median, ratio, ratio, ratio, None, "same")
+        verdict: Verdict = "worse" if candidate_median > base_median else "better"
+        return Difference(base_median, candidate_median, ratio, ratio, ratio, None, verdict)
     if ratio is None or min(len(base), len(candidate)) < (MIN_PAIRS if in_pairs else MIN_RUNS):
-        return Difference(before, after, ratio, None, None, None, "noise")
+        return Difference(base_median, candidate_median, ratio, None, None, None, "noise")
     if in_pairs:
         ratios = np.array(candidate) / np.array(base)
         ratio = float(np.median(ratios))
-        low, high = _interval_of_pairs(ratios, draws)
-        odds = _p_value_of_pairs(ratios)
+        resampled_ratios = _resample_medians(ratios, rng)
+        p_value = _p_value_of_pairs(ratios)
     else:
-        low, high = _interval(base, candidate, draws)
-        odds = _p_value(base, candidate)
+        base_medians = _resample_medians(np.array(base), rng)
+        with np.errstate(divide="ignore"):
+            resampled_ratios = _resample_medians(np.array(candidate), rng) / base_medians
+        p_value = _p_value(base, candidate)
+    low, high = map(float, np.percentile(resampled_ratios, _INTERVAL_PERCENTILES))
     threshold = MIN_RATIO[kind]
-    if odds < SIGNIFICANCE_LEVEL and not 1 / threshold <= ratio <= threshold:
+    if p_value < SIGNIFICANCE_LEVEL and not 1 / threshold <= ratio <= threshold:
         verdict = "worse" if ratio > 1 else "better"
     else:
         verdict = "same" if 1 / threshold <= low <= high <= threshold else "noise"
-    return Difference(before, after, ratio, low, high, odds, verdict)
+    return Difference(base_median, candidate_median, ratio, low, high, p_value, verdict)
 
 
-def _interval(
-    base: Sequence[float], candidate: Sequence[float], draws: np.random.Generator
-) -> tuple[float, float]:
-    """Return the confidence interval of the ratio of medians, by drawing random samples from the
-    runs (bootstrapping).
-    """
-    medians = [
-        np.median(draws.choice(np.array(each), (_RESAMPLES, len(each))), axis=1)
-        for each in (base, candidate)
-    ]
-    with np.errstate(divide="ignore"):
-        low, high = np.percentile(medians[1] / medians[0], _INTERVAL_PERCENTILES)
-    return float(low), float(high)
+def _resample_medians(values: _Floats, rng: np.random.Generator) -> _Floats:
+    """Return the medians of `_RESAMPLES` samples with replacement (the statistical bootstrap)."""
+    return np.asarray(np.median(rng.choice(values, (_RESAMPLES, len(values))), axis=1))
 
 
-def _interval_of_pairs(
-    ratios: "np.typing.NDArray[np.float64]", draws: np.random.Generator
-) -> tuple[float, float]:
-    """Return the confidence interval of the median ratio of pairs, by drawing random samples from
-    them.
-    """
-    medians = np.median(draws.choice(ratios, (_RESAMPLES, len(ratios))), axis=1)
-    low, high = np.percentile(medians, _INTERVAL_PERCENTILES)
-    return float(low), float(high)
-
-
-def _p_value_of_pairs(ratios: "np.typing.NDArray[np.float64]") -> float:
+def _p_value_of_pairs(ratios: _Floats) -> float:
     """Return the p-value of Wilcoxon's test for the ratios of pairs."""
     from scipy.stats import wilcoxon
 

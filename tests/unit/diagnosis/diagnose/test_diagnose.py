@@ -11,9 +11,9 @@ import pytest
 
 from emucoll.harness.diagnosis.diagnose.schema import DiagnoseResult
 from emucoll.harness.diagnosis.diagnose.verdict import diagnose
-from emucoll.harness.diagnosis.lab.cases import HANGS, draw_job
+from emucoll.harness.diagnosis.lab.cases import HANGS, sample_job
 from emucoll.harness.runtime.artifacts.flight_recorder import DUMP_PREFIX
-from emucoll.harness.runtime.artifacts.folder import files_of, write_files
+from emucoll.harness.runtime.artifacts.folder import render_files, write_files
 from emucoll.harness.runtime.artifacts.scripted_job import INIT, Fault, Player, Step
 from emucoll.harness.runtime.artifacts.snapshot import Scene
 from emucoll.hosts import HostMap
@@ -28,22 +28,25 @@ KINDS = {
 
 
 def blamed(*paths: Path) -> list[tuple[str, list[int], bool]]:
-    return [(each.kind, each.ranks, each.certain) for each in told(*paths).culprits]
+    return [
+        (culprit.kind, culprit.ranks, culprit.certain)
+        for culprit in diagnose_paths(*paths).culprits
+    ]
 
 
-def told(*paths: Path) -> DiagnoseResult:
+def diagnose_paths(*paths: Path) -> DiagnoseResult:
     return diagnose(list(map(str, paths)))
 
 
 def job(folder: Path, kind: str, step: int, ranks: object, late_s: float = 0) -> Path:
     """32 ranks, 4 a host. Steps 0 to 2 initialize; 3 to 5 are collectives of rows, columns, all."""
-    scene = Scene(HostMap(32, 4), folder.name)
-    rows = [scene.add_group("tp", range(first, first + 8)) for first in range(0, 32, 8)]
-    columns = [scene.add_group("dp", range(first, 32, 8)) for first in range(8)]
-    steps = [Step(each, INIT) for each in ([scene.world], rows, columns)]
-    steps += [Step(each, "all_reduce", 8) for each in (rows, columns, [scene.world])]
-    Player(scene, random.Random(1)).play(steps, Fault(kind, step, frozenset(ranks), late_s))
-    write_files(folder, files_of(scene))
+    snapshot = Scene(HostMap(32, 4), folder.name)
+    rows = [snapshot.add_group("tp", range(first, first + 8)) for first in range(0, 32, 8)]
+    columns = [snapshot.add_group("dp", range(first, 32, 8)) for first in range(8)]
+    steps = [Step(groups, INIT) for groups in ([snapshot.world], rows, columns)]
+    steps += [Step(groups, "all_reduce", 8) for groups in (rows, columns, [snapshot.world])]
+    Player(snapshot, random.Random(1)).play(steps, Fault(kind, step, frozenset(ranks), late_s))
+    write_files(folder, render_files(snapshot))
     return folder
 
 
@@ -53,16 +56,16 @@ def dumps(folder: Path, *ranks: list[dict], version: str = "2.10") -> Path:
     usual = {"process_group": ["0", ""], "collective_seq_id": 1, "state": "scheduled"}
     usual |= {"profiling_name": "nccl:all_reduce", "time_created_ns": 1}
     for rank, entries in enumerate(ranks):
-        content = {"entries": [usual | each for each in entries], "pg_config": config}
+        content = {"entries": [usual | entry for entry in entries], "pg_config": config}
         (folder / f"rank{rank}.json").write_text(json.dumps(content | {"version": version}))
     return folder
 
 
 @pytest.mark.parametrize(("seed", "name"), list(enumerate(HANGS)))
 def test_each_kind_is_told_apart(seed: int, name: str, tmp_path: Path) -> None:
-    scene, answer = draw_job("whole", seed, 64)
-    write_files(tmp_path, files_of(scene))
-    assert [each[:2] for each in blamed(tmp_path)] == [(KINDS.get(name, name), answer.ranks)]
+    snapshot, answer = sample_job("whole", seed, 64)
+    write_files(tmp_path, render_files(snapshot))
+    assert [culprit[:2] for culprit in blamed(tmp_path)] == [(KINDS.get(name, name), answer.ranks)]
 
 
 @pytest.mark.parametrize(
@@ -78,14 +81,14 @@ def test_each_kind_is_told_apart(seed: int, name: str, tmp_path: Path) -> None:
 def test_ranks_are_named_as_their_group(
     ranks: range, group: str, kind: str, tmp_path: Path
 ) -> None:
-    result = told(job(tmp_path, kind, 5, ranks, late_s=30))
+    result = diagnose_paths(job(tmp_path, kind, 5, ranks, late_s=30))
     (culprit,) = result.culprits
     assert (result.verdict == "late", culprit.ranks) == (kind == "late", list(ranks))
     assert culprit.group.startswith(group)
     assert culprit.since.startswith("2026-01-01 00:00:0")
 
 
-def test_who_only_waits_is_not_blamed(tmp_path: Path) -> None:
+def test_ranks_that_only_wait_are_not_blamed(tmp_path: Path) -> None:
     assert blamed(job(tmp_path / "a", "never-came", 3, [9]) / "dumps") == [
         ("never-came", [9], True)
     ]
@@ -97,7 +100,10 @@ def test_who_only_waits_is_not_blamed(tmp_path: Path) -> None:
 def test_ras_alone(file: str, tmp_path: Path) -> None:
     assert blamed(job(tmp_path / "a", "died", 3, [9]) / file) == [("died", [9], True)]
     assert blamed(job(tmp_path / "b", "never-came", 5, [9]) / file) == [("behind", [9], False)]
-    assert told(job(tmp_path / "c", "never-returned", 5, range(32)) / file).verdict == "unknown"
+    assert (
+        diagnose_paths(job(tmp_path / "c", "never-returned", 5, range(32)) / file).verdict
+        == "unknown"
+    )
 
 
 def test_a_count_of_the_store_makes_a_missing_log_certain(tmp_path: Path) -> None:
@@ -106,7 +112,7 @@ def test_a_count_of_the_store_makes_a_missing_log_certain(tmp_path: Path) -> Non
     message = "Timed out after 901 seconds waiting for clients. 31/32 clients joined.\n"
     (tmp_path / "err").write_text(message, encoding="utf-16")
     assert blamed(tmp_path) == [("never-came", [9], True)]
-    assert "can't tell which rank" in told(tmp_path / "err").summary
+    assert "can't tell which rank" in diagnose_paths(tmp_path / "err").summary
     min((tmp_path / "logs").iterdir()).unlink()
     shutil.rmtree(tmp_path / "dumps")
     assert blamed(tmp_path) == [("no-trace", [0, 9], False)]
@@ -114,22 +120,22 @@ def test_a_count_of_the_store_makes_a_missing_log_certain(tmp_path: Path) -> Non
 
 def test_one_rank_alone_and_two_jobs(tmp_path: Path) -> None:
     first, second = (job(tmp_path / name, "never-came", 0, [9]) for name in "ab")
-    alone = told(min((first / "logs").iterdir()))
+    alone = diagnose_paths(min((first / "logs").iterdir()))
     assert (alone.verdict, alone.culprits, "1 of 32 ranks" in alone.summary) == (
         "unknown",
         [],
         True,
     )
-    assert "mixed-jobs" in {each.code for each in told(first, second).warnings}
+    assert "mixed-jobs" in {warning.code for warning in diagnose_paths(first, second).warnings}
     early, late = (job(tmp_path / str(s), "late", 0, range(32), s) for s in (0, 999))
-    assert "several jobs" in told(early, late).summary
+    assert "several jobs" in diagnose_paths(early, late).summary
 
 
 def test_sends_batches_and_the_order_of_groups(tmp_path: Path) -> None:
     receive = {"profiling_name": "nccl:recv 0<-1", "is_p2p": True, "p2p_seq_id": 1}
     assert blamed(dumps(tmp_path, [receive], [])) == [("never-came", [1], False)]
     ended = receive | {"profiling_name": "nccl:coalesced", "state": "completed"}
-    assert told(dumps(tmp_path, [receive, ended], [])).verdict == "healthy"
+    assert diagnose_paths(dumps(tmp_path, [receive, ended], [])).verdict == "healthy"
     other = {"process_group": ["1", ""]}
     assert blamed(dumps(tmp_path, [{}], [{}], [other])) == [("other-order", [2], False)]
 
@@ -151,29 +157,32 @@ def test_the_rank_that_reports_no_timeout(tmp_path: Path) -> None:
 
 
 def test_dumps_alone_do_not_show_who_waits_in_an_initialization(tmp_path: Path) -> None:
-    scene, answer = draw_job("whole", 3, 64)
-    write_files(tmp_path, files_of(scene))
+    snapshot, answer = sample_job("whole", 3, 64)
+    write_files(tmp_path, render_files(snapshot))
     ((_, ranks, certain),) = blamed(tmp_path / "dumps")
     assert set(ranks) > set(answer.ranks) and not certain
-    assert "NCCL's logs" in told(tmp_path / "dumps").next
+    assert "NCCL's logs" in diagnose_paths(tmp_path / "dumps").next
 
 
 def test_sources_of_different_jobs(tmp_path: Path) -> None:
     small = job(tmp_path / "small", "died", 3, [9])
-    write_files(tmp_path / "large", files_of(draw_job("healthy", 0, 64)[0]))
-    assert "dumps have 32 ranks, logs 64" in told(small / "dumps", tmp_path / "large/logs").summary
+    write_files(tmp_path / "large", render_files(sample_job("healthy", 0, 64)[0]))
+    assert (
+        "dumps have 32 ranks, logs 64"
+        in diagnose_paths(small / "dumps", tmp_path / "large/logs").summary
+    )
     assert blamed(small / "ras.json", tmp_path / "large/dumps") == [("died", [9], False)]
     log = min((small / "logs").iterdir())
     log.write_text(log.read_text().replace("version 2.30.7", "version 2.27.7"))
     assert blamed(small) == [("died", [9], False)]
-    assert "mixed-jobs" in {each.code for each in told(small).warnings}
+    assert "mixed-jobs" in {warning.code for warning in diagnose_paths(small).warnings}
 
 
 def test_dumps_that_are_counted_from_one(tmp_path: Path) -> None:
     folder = job(tmp_path, "never-came", 3, [9]) / "dumps"
     for rank in reversed(range(32)):
         (folder / f"{DUMP_PREFIX}{rank}").rename(folder / f"{DUMP_PREFIX}{rank + 1}")
-    result = told(folder)
+    result = diagnose_paths(folder)
     assert (result.verdict, result.culprits) == ("unknown", [])
     assert "rank 32, in a job of 32 ranks" in result.summary
 
@@ -209,14 +218,14 @@ def test_watchdogs_that_name_different_calls(kind: str, tmp_path: Path) -> None:
     log = job(tmp_path, kind, 5, [9]) / "stderr.log"
     log.write_text(log.read_text().replace("]: ", "]:[E1225 10:10:00.1 ProcessGroupNCCL.cpp:6] "))
     assert blamed(log) == [(kind, [9], False)]
-    assert told(log).culprits[0].since == "600 s before 12-25 10:10:00"
+    assert diagnose_paths(log).culprits[0].since == "600 s before 12-25 10:10:00"
 
 
 AWAITS_ID = "is setting up NCCL communicator and retrieving ncclUniqueId from [0] via store by key"
 
 
 @pytest.mark.parametrize(
-    ("line", "ranks", "says"),
+    ("line", "ranks", "expected"),
     [
         (f"[rank5]: [5] {AWAITS_ID} '0'", [0], "never came"),
         (f"[rank5]: [1] {AWAITS_ID} '0'", [], "number in its process group"),
@@ -229,21 +238,21 @@ AWAITS_ID = "is setting up NCCL communicator and retrieving ncclUniqueId from [0
         ("Timed out after 9 seconds waiting for clients. 8/4 clients joined.", [], "started twice"),
     ],
 )
-def test_messages_of_the_store(line: str, ranks: list[int], says: str, tmp_path: Path) -> None:
+def test_messages_of_the_store(line: str, ranks: list[int], expected: str, tmp_path: Path) -> None:
     (tmp_path / "err").write_text(line + "\n")
-    result = told(tmp_path)
-    assert (result.culprits[0].ranks, says in result.summary) == (ranks, True)
+    result = diagnose_paths(tmp_path)
+    assert (result.culprits[0].ranks, expected in result.summary) == (ranks, True)
 
 
 def test_a_status_that_ends_after_its_table(tmp_path: Path) -> None:
     status = job(tmp_path, "died", 3, [9]) / "ras.txt"
     status.write_text(status.read_text().partition("Errors\n======")[0])
-    assert "INCOMPLETE" in told(status).summary
+    assert "INCOMPLETE" in diagnose_paths(status).summary
 
 
 def test_an_unknown_release(tmp_path: Path) -> None:
     assert blamed(dumps(tmp_path, [{}], [], version="3.0")) == [("never-came", [1], False)]
-    result = told(dumps(tmp_path, [{"state": 7}], [{"state": 7}], version="3.0"))
+    result = diagnose_paths(dumps(tmp_path, [{"state": 7}], [{"state": 7}], version="3.0"))
     assert not result.ok
     assert "format '3.0'" in result.error.evidence
 
@@ -257,10 +266,10 @@ def test_a_pickle_that_would_run_something(tmp_path: Path) -> None:
         (tmp_path / f"trace_{protocol}").write_bytes(
             pickle.dumps({"entries": MakesFolder()}, protocol)
         )
-    assert all("'posix.mkdir'" in each.why for each in told(tmp_path).read)
+    assert all("'posix.mkdir'" in file.why for file in diagnose_paths(tmp_path).read)
     assert not (tmp_path / "ran").exists()
 
 
 def test_a_pickle_that_asks_for_gigabytes(tmp_path: Path) -> None:
     (tmp_path / "trace_0").write_bytes(b"\x80\x02}r\x00\x00\x00\x08.")
-    assert "MemoryError" in told(tmp_path).read[0].why
+    assert "MemoryError" in diagnose_paths(tmp_path).read[0].why

@@ -59,7 +59,7 @@ class Job:
         chance = self.chance
         comm = f"0x{chance.randrange(2**40, 2**44):x}"
         parts = [chance.uniform(0, 0.001) for _ in range(4)] + [0.0]
-        waits = [round(each, 6) for each in (sum(parts) + chance.uniform(0, 0.001), *parts)]
+        waits = [round(seconds, 6) for seconds in (sum(parts) + chance.uniform(0, 0.001), *parts)]
         shares = [round(chance.uniform(0, 0.6), 2) for _ in range(8)]
         times = [round(sum(shares), 2), *shares]
         host, pid, _ = prefix.split(":")
@@ -114,18 +114,18 @@ def mangled(chance: random.Random, lines: Sequence[str]) -> str:
     return text + "\n".join(tails.values())
 
 
-def untruths(job: Job, text: str) -> list[str]:
+def false_claims(job: Job, text: str) -> list[str]:
     """What the text's log says and is not so."""
     said = []
     for communicator in log_of(text).finish():
         if communicator.comm_id is None:
             said.append(f"a communicator of {communicator.nranks} without a name")
             continue
-        said += _untruths(job, communicator)
+        said += _false_claims(job, communicator)
     return said
 
 
-def _untruths(job: Job, communicator: Communicator) -> list[str]:
+def _false_claims(job: Job, communicator: Communicator) -> list[str]:
     said = []
     ranks = {rank for name, rank in job.truth if name == communicator.comm_id}
     if communicator.nranks != len(ranks) or communicator.generation:
@@ -138,7 +138,7 @@ def _untruths(job: Job, communicator: Communicator) -> list[str]:
         for line, right in ((member.init, truth.times), (member.bootstrap, truth.waits)):
             if line is not None and line.total not in (None, right[0]):
                 said.append(f"rank {rank} of {communicator.comm_id} took {line.total}")
-            if line is not None and line.whole and tuple(line.parts.values()) != right[1:]:
+            if line is not None and line.intact and tuple(line.parts.values()) != right[1:]:
                 said.append(f"rank {rank} of {communicator.comm_id} has {line.parts}")
         if not member.done:
             said.append(f"rank {rank} of {communicator.comm_id} did not complete")

@@ -1,16 +1,16 @@
 """Logs of invented jobs, written in NCCL's forms, and what is made of them."""
 
 from emucoll.harness.diagnosis.init_analysis.absent_ranks import ProcessIndex
-from emucoll.harness.diagnosis.init_analysis.match_ranks import InitLog
-from emucoll.harness.diagnosis.init_analysis.phases import describe
-from emucoll.harness.diagnosis.init_analysis.problems import troubles_of
+from emucoll.harness.diagnosis.init_analysis.match_ranks import RankMatcher
+from emucoll.harness.diagnosis.init_analysis.phases import describe_communicators
+from emucoll.harness.diagnosis.init_analysis.problems import find_troubles
 from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogPhase, Trouble
 from emucoll.harness.diagnosis.nccl_logs.parser import LogReader
 
 
-def log_of(*sources: str) -> InitLog:
+def log_of(*sources: str) -> RankMatcher:
     """Each source a file's text."""
-    log = InitLog()
+    log = RankMatcher()
     for number, text in enumerate(sources):
         reader = LogReader()
         for line in text.split("\n"):
@@ -24,7 +24,7 @@ def described(*sources: str) -> list[LogCommunicator]:
     """The communicators in those texts."""
     log = log_of(*sources)
     found = log.finish()
-    return describe(found, ProcessIndex(log.processes))
+    return describe_communicators(found, ProcessIndex(log.processes))
 
 
 def troubles(*sources: str, folded: bool = False) -> list[Trouble]:
@@ -32,8 +32,12 @@ def troubles(*sources: str, folded: bool = False) -> list[Trouble]:
     log = log_of(*sources)
     found = log.finish()
     process_index = ProcessIndex(log.processes)
-    return troubles_of(
-        found, describe(found, process_index, folded), log.complaints, process_index, folded
+    return find_troubles(
+        found,
+        describe_communicators(found, process_index, folded),
+        log.warnings,
+        process_index,
+        folded,
     )
 
 
@@ -50,7 +54,7 @@ def topology(prefix: str, rank: int, nranks: int, nodes: int = 1, comm: str = ""
     )
 
 
-def the_one(*sources: str) -> LogCommunicator:
+def only_communicator(*sources: str) -> LogCommunicator:
     """The only communicator in those texts."""
     found = described(*sources)
     assert len(found) == 1, found
@@ -59,10 +63,10 @@ def the_one(*sources: str) -> LogCommunicator:
 
 def phase(communicator: LogCommunicator, name: str) -> LogPhase:
     """The phase called `name`."""
-    return next(each for each in communicator.phases if each.name == name)
+    return next(timer for timer in communicator.phases if timer.name == name)
 
 
-def says(communicator: LogCommunicator, *words: str) -> bool:
+def has_finding(communicator: LogCommunicator, *words: str) -> bool:
     """Does one finding hold all of `words`?"""
     return any(all(word in finding for word in words) for finding in communicator.findings)
 

@@ -7,12 +7,12 @@ from tests.unit.diagnosis.logs.logs import (
     bootstrap,
     complete,
     described,
+    has_finding,
     init,
     log_of,
+    only_communicator,
     phase,
-    says,
     start,
-    the_one,
 )
 
 
@@ -40,7 +40,7 @@ def late_peer() -> str:
 
 
 def test_the_late_rank_is_the_one_that_the_last_seen_rank_waited_for() -> None:
-    communicator = the_one(late_peer())
+    communicator = only_communicator(late_peer())
     assert (communicator.nranks, communicator.seen, communicator.unseen) == (24, 6, 18)
     assert communicator.unseen_ranks == [[6, 23]]
     assert communicator.incomplete == 0
@@ -51,9 +51,11 @@ def test_the_late_rank_is_the_one_that_the_last_seen_rank_waited_for() -> None:
     share = phase(communicator, "bootstrap")
     assert share.share_min == pytest.approx(0.70, abs=0.0005)
     assert share.share_max == pytest.approx(0.7132, abs=0.0005)
-    assert says(communicator, "largest phase of Init", "bootstrap")
-    assert says(communicator, "rank 6", "do not show", "rank 5 waited 0.951 s")
-    assert says(communicator, "18 of 24 ranks are unseen (6-23)", "does not say that they failed")
+    assert has_finding(communicator, "largest phase of Init", "bootstrap")
+    assert has_finding(communicator, "rank 6", "do not show", "rank 5 waited 0.951 s")
+    assert has_finding(
+        communicator, "18 of 24 ranks are unseen (6-23)", "does not say that they failed"
+    )
     assert communicator.nodes == 3
     assert communicator.slowest_rank == 5
 
@@ -63,7 +65,7 @@ def test_with_the_late_rank_in_another_file_its_own_line_agrees() -> None:
     text = start(p, 6, 24, "0xfe01") + bootstrap(
         p, "0.018402", "0.000060 0.000180 0.000700 0.015100 0.000000"
     )
-    communicator = the_one(late_peer(), text)
+    communicator = only_communicator(late_peer(), text)
     late = communicator.late[0]
     assert (late.rank, late.seen) == (6, True)
     assert late.late_s == pytest.approx(0.968222 - 0.018402)
@@ -73,7 +75,7 @@ def test_with_the_late_rank_in_another_file_its_own_line_agrees() -> None:
 def test_time_that_no_part_explains_is_shown_as_such() -> None:
     # one line alone: 0.000091 + 0.000420 + 1.204400 + 0.310200 + 0.020000 = 1.535111
     line = bootstrap("n9:5:6 [0]", "7.442300", "0.000091 0.000420 1.204400 0.310200 0.020000")
-    communicator = the_one(line)
+    communicator = only_communicator(line)
     assert (communicator.nranks, communicator.unseen) == (None, None)
     gap = phase(communicator, "bootstrap.unexplained")
     assert gap.mean_s == pytest.approx(5.907189)
@@ -82,8 +84,8 @@ def test_time_that_no_part_explains_is_shown_as_such() -> None:
     assert sum(part.share or 0 for part in parts) == pytest.approx(1)
     assert all((part.share or 0) >= 0 for part in communicator.phases)
     assert phase(communicator, "bootstrap.recv").share == pytest.approx(1.2044 / 7.4423)
-    assert says(communicator, "no timer covers 5.907 s")
-    assert says(communicator, "whose rank no line tells")
+    assert has_finding(communicator, "no timer covers 5.907 s")
+    assert has_finding(communicator, "whose rank no line tells")
 
 
 def two_machines() -> str:
@@ -106,13 +108,13 @@ def two_machines() -> str:
 
 
 def test_kernels_and_alloc_dominate_and_hosts_are_out_of_order() -> None:
-    communicator = the_one(two_machines())
+    communicator = only_communicator(two_machines())
     assert communicator.unseen == 0
     # 0.70/1.52 = 46.1 %, 0.60/1.52 = 39.5 %, together 85.5 %
-    assert says(communicator, "kernels 0.700 s, 46%", "alloc 0.600 s, 39%", "together 86%")
+    assert has_finding(communicator, "kernels 0.700 s, 46%", "alloc 0.600 s, 39%", "together 86%")
     assert phase(communicator, "alloc").share == pytest.approx(0.6 / 1.52)
-    assert says(communicator, "cudaDev and nvmlDev differ at 2 ranks (0, 2)")
-    assert says(communicator, "rank order is not the order of host names")
+    assert has_finding(communicator, "cudaDev and nvmlDev differ at 2 ranks (0, 2)")
+    assert has_finding(communicator, "rank order is not the order of host names")
     # rank 3: 0.058002 - 0.001750 = 0.056252 that no timer covers
     gap = phase(communicator, "bootstrap.unexplained")
     assert (gap.max_rank, gap.max_s) == (3, pytest.approx(0.056252))
@@ -136,15 +138,15 @@ def test_one_host_name_on_two_nodes_and_a_misuse_afterwards() -> None:
     assert [(late.rank, late.seen) for late in found.late] == [(1, True)]
     assert found.late[0].late_s == pytest.approx(2.60386)
     assert (found.nodes, found.host_names) == (2, 1)
-    assert says(found, "NCCL counts 2 nodes, the lines name 1 host", "share a host name")
+    assert has_finding(found, "NCCL counts 2 nodes, the lines name 1 host", "share a host name")
     log.finish()
-    (said,) = format_warnings(log.complaints)
+    (said,) = format_warnings(log.warnings)
     assert "misuse of the API" in said
     assert "after Init COMPLETE, so not a failure of initialization" in said
 
 
 def test_without_a_topology_line_nothing_is_said_of_nodes() -> None:
-    assert the_one(two_machines()).nodes is None
+    assert only_communicator(two_machines()).nodes is None
 
 
 def test_the_form_of_2_22_between_lines_of_other_programs() -> None:
@@ -156,31 +158,31 @@ def test_the_form_of_2_22_between_lines_of_other_programs() -> None:
         text += complete(p, rank, 8, "0x77").replace("ncclCommInitRankConfig", "ncclCommInitRank")
         text += '\nThread 3 "python" hit Breakpoint 1, main () at main.c:5\n'
         text += init(p, rank, 8, total, parts)
-    communicator = the_one(text)
+    communicator = only_communicator(text)
     assert (communicator.seen, communicator.unseen) == (8, 0)
-    names = [each.name for each in communicator.phases]
+    names = [timer.name for timer in communicator.phases]
     assert "alloc" not in names
-    assert all(each.ranks == 8 for each in communicator.phases)
+    assert all(timer.ranks == 8 for timer in communicator.phases)
     # 0.37/0.83 = 44.6 %, with topo 0.21/0.83 = 25.3 %: together 69.9 %
-    assert says(communicator, "kernels 0.370 s, 45%", "topo 0.210 s, 25%", "together 70%")
+    assert has_finding(communicator, "kernels 0.370 s, 45%", "topo 0.210 s, 25%", "together 70%")
     assert log_of(text).versions() == {"NCCL 2.22.3+cuda12.5": 1}
 
 
 def test_one_init_line_alone() -> None:
     line = init("dgx-3:1:2 [4]", 12, 32, "2.40", "0.31 0.52 1.08 0.02 0.18 0.03 0.24 0.02")
-    communicator = the_one(line)
+    communicator = only_communicator(line)
     assert (communicator.nranks, communicator.seen, communicator.named) == (32, 1, False)
     assert communicator.unseen_ranks == [[0, 11], [13, 31]]
     # 1.08/2.40 = 45 %, the largest; with alloc 0.52/2.40 = 21.7 %
-    assert says(communicator, "bootstrap 1.080 s, 45%", "alloc 0.520 s, 22%", "together 67%")
+    assert has_finding(communicator, "bootstrap 1.080 s, 45%", "alloc 0.520 s, 22%", "together 67%")
     assert (
         max(
-            (each for each in communicator.phases if each.share is not None),
-            key=lambda each: each.share or 0,
+            (timer for timer in communicator.phases if timer.share is not None),
+            key=lambda timer: timer.share or 0,
         ).name
         == "bootstrap"
     )
-    assert says(communicator, "no Init START or COMPLETE line")
+    assert has_finding(communicator, "no Init START or COMPLETE line")
 
 
 def test_a_bootstrap_of_less_than_a_millisecond_has_no_late_rank() -> None:
@@ -189,7 +191,7 @@ def test_a_bootstrap_of_less_than_a_millisecond_has_no_late_rank() -> None:
         p = f"solo:{20 + rank}:{30 + rank} [{rank}]"
         text += start(p, rank, 8, "0x51")
         text += bootstrap(p, f"0.0009{rank}0", f"0.000050 0.000110 0.0003{rank}0 0.000240 0.000000")
-    communicator = the_one(text)
+    communicator = only_communicator(text)
     assert communicator.late == []
     assert phase(communicator, "bootstrap.total").mean_s == pytest.approx(0.000935)
     assert communicator.incomplete == 8
@@ -205,9 +207,11 @@ def test_a_slow_root_makes_nobody_late() -> None:
             f"3.1{rank}0000",
             f"0.000050 0.000110 2.9{rank}0000 0.1 0.0".replace(" 0.1 0.0", " 0.100000 0.000000"),
         )
-    communicator = the_one(text)
+    communicator = only_communicator(text)
     assert communicator.late == []
-    assert says(communicator, "recv is long at 6 of 6 ranks", "the root, or the way to it, is slow")
+    assert has_finding(
+        communicator, "recv is long at 6 of 6 ranks", "the root, or the way to it, is slow"
+    )
 
 
 def test_a_late_rank_that_nobody_seen_waited_for_has_no_number() -> None:
@@ -216,6 +220,6 @@ def test_a_late_rank_that_nobody_seen_waited_for_has_no_number() -> None:
         p = f"n{rank}:20:30 [0]"
         text += start(p, rank, 9, "0x51")
         text += bootstrap(p, "4.001000", "0.000050 0.000110 0.000900 3.999000 0.000000")
-    communicator = the_one(text)
+    communicator = only_communicator(text)
     assert communicator.late == []
-    assert says(communicator, "waited 3.999 s in ring", "may have come late")
+    assert has_finding(communicator, "waited 3.999 s in ring", "may have come late")

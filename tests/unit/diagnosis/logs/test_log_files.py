@@ -12,7 +12,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.diagnosis.nccl_logs import files as log_files
-from emucoll.harness.diagnosis.nccl_logs.files import contents_of
+from emucoll.harness.diagnosis.nccl_logs.files import unpack_file
 from emucoll.harness.scaling.compare.logs import read_logs
 from emucoll.harness.scaling.compare.operands import LogOperands, classify_operands
 from tests.unit.diagnosis.logs.logs import complete
@@ -43,7 +43,8 @@ def in_tar(name: str, data: bytes, mode: str = "w:gz") -> bytes:
 def read(path: Path) -> dict[str, list[str]]:
     """The lines of each log, by its name within the folder."""
     return {
-        each.name.removeprefix(f"{path.parent}/"): list(each.lines()) for each in contents_of(path)
+        content.name.removeprefix(f"{path.parent}/"): list(content.lines())
+        for content in unpack_file(path)
     }
 
 
@@ -84,7 +85,7 @@ def test_a_packed_log_that_was_cut_has_what_is_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "expected"),
     [
         (b"(\xb5/\xfd" + b"\0" * 40, "zstd -d"),
         (b"7z\xbc\xaf\x27\x1c" + b"\0" * 40, "7z x"),
@@ -92,14 +93,14 @@ def test_a_packed_log_that_was_cut_has_what_is_there(tmp_path: Path) -> None:
         (b"\x1f\x8b" + b"\7" * 40, "broken"),
     ],
 )
-def test_what_cannot_be_unpacked_is_named(tmp_path: Path, data: bytes, says: str) -> None:
+def test_what_cannot_be_unpacked_is_named(tmp_path: Path, data: bytes, expected: str) -> None:
     path = tmp_path / "log"
     path.write_bytes(data)
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=expected):
         read(path)
 
 
-def test_a_small_file_cannot_hold_a_world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_unpacked_size_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_files, "MAX_UNPACKED_BYTES", 10**6)
     path = tmp_path / "log"
     path.write_bytes(gzip.compress(b"0\n" * 10**6))

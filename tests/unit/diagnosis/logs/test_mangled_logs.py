@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from emucoll.harness.diagnosis.init_analysis.phases import describe
+from emucoll.harness.diagnosis.init_analysis.phases import describe_communicators
 from emucoll.harness.diagnosis.nccl_logs import torn_lines
 from emucoll.harness.diagnosis.nccl_logs.parser import LogReader
 from emucoll.harness.diagnosis.nccl_logs.records import (
@@ -19,8 +19,15 @@ from emucoll.harness.diagnosis.nccl_logs.records import (
     Version,
     Warn,
 )
-from tests.unit.diagnosis.logs.jobs import Job, mangled, untruths
-from tests.unit.diagnosis.logs.logs import complete, described, init, log_of, start, the_one
+from tests.unit.diagnosis.logs.jobs import Job, false_claims, mangled
+from tests.unit.diagnosis.logs.logs import (
+    complete,
+    described,
+    init,
+    log_of,
+    only_communicator,
+    start,
+)
 
 TIMES = "0.20 0.10 0.30 0.01 0.05 0.01 0.02 0.01"
 
@@ -67,7 +74,7 @@ def _try(seeds: range) -> None:
         chance = random.Random(seed)
         jobs = Job(chance)
         text = mangled(chance, jobs.lines())
-        assert untruths(jobs, text) == [], f"seed {seed}"
+        assert false_claims(jobs, text) == [], f"seed {seed}"
 
 
 # -- whose line it is
@@ -135,20 +142,20 @@ def test_an_end_that_lost_all_that_stands_before_it_is_told_by_what_it_says() ->
     lines[4] = (
         "ab7:61:71 [0] NCCL IINFO 05-01 14:03 server is up\nNFO " + lines[4].split("INFO ")[1]
     )
-    found = the_one("\n".join(lines[:6]))
+    found = only_communicator("\n".join(lines[:6]))
     assert found.incomplete == 0
 
 
-def test_a_hang_is_one_in_a_mangled_log_too() -> None:
+def test_a_hang_is_found_in_a_mangled_log() -> None:
     lines = job("ab7:61:71 [0]", "ab8:62:72 [1]").splitlines()
     lines[2] = "step 4 loss 2.5" + lines[2]
     hanging = [
         line for line in lines if not ("62:72" in line and ("COMPL" in line or "tim" in line))
     ]
-    assert the_one("\n".join(hanging)).incomplete_ranks == [[1, 1]]
+    assert only_communicator("\n".join(hanging)).incomplete_ranks == [[1, 1]]
 
 
-def test_who_claims_another_rank_is_somebody_else() -> None:
+def test_lines_that_claim_different_ranks_are_of_different_processes() -> None:
     """Pods with equal ids; the name of one ends as the other's."""
     assert is_healthy(job("b7:1:7 [0]", "ab7:1:7 [0]"), ranks=2, hosts=2)
 
@@ -172,7 +179,7 @@ def test_lines_that_ray_folded_are_counted() -> None:
     assert reader.counts.init_lines == 1
 
 
-def test_what_a_browser_copies() -> None:
+def test_blanks_and_dashes_changed_by_a_browser_are_restored() -> None:
     text = job("ab7:61:71 [0]", "ab8:62:72 [1]").replace(" ", "\u00a0").replace(" - ", " \u2013 ")
     assert is_healthy(text, ranks=2, hosts=2)
 
@@ -207,14 +214,14 @@ def test_a_field_that_nobody_knows() -> None:
         ),
     ],
 )
-def test_complaints(line: str, level: str, where: str | None, tid: int) -> None:
+def test_levels_of_warnings(line: str, level: str, where: str | None, tid: int) -> None:
     *_, warn = records(line)
     assert warn == Warn(Origin("", "ab7", 61, tid), where, "a stranger", level)  # type: ignore[arg-type]
 
 
-def test_nobody_keeps_every_complaint() -> None:
+def test_the_number_of_kept_warnings_is_bounded() -> None:
     lines = [f"ab7:61:71 [0] a.cc:1 NCCL WARN number {number}" for number in range(1000)]
-    warns = [each for each in records("\n".join(lines)) if isinstance(each, Warn)]
+    warns = [record for record in records("\n".join(lines)) if isinstance(record, Warn)]
     assert len(warns) < 500
     assert sum(1 + warn.more for warn in warns) == 1000
 
@@ -232,7 +239,7 @@ def test_how_far_an_initialization_came() -> None:
     text += f"{prefix}Channel 00/02 : 0 1\n"
     text += f"{prefix}Channel 00/0 : 0[0] -> 1[0] via NET/IB/0\n" * 9
     text += f"{prefix}Connected all rings\n"
-    steps = [each.step for each in records(text) if isinstance(each, StepReached)]
+    steps = [record.step for record in records(text) if isinstance(record, StepReached)]
     assert steps == ["connecting", "connected"]
 
 
@@ -266,6 +273,8 @@ def test_time_grows_with_bytes_and_not_with_their_square() -> None:
     assert _growth(lambda size: job(*(f"pod-{pod}:1:7 [0]" for pod in range(size))), 40) < 9
 
 
-def test_described_twice_is_the_same() -> None:
+def test_duplicated_lines_change_nothing() -> None:
     text = job("ab7:61:71 [0]", "ab8:62:72 [1]")
-    assert describe(log_of(text).finish()) == describe(log_of(text + text).finish())
+    assert describe_communicators(log_of(text).finish()) == describe_communicators(
+        log_of(text + text).finish()
+    )

@@ -126,7 +126,7 @@ def test_splits_are_kept_apart_by_parent_count_and_color() -> None:
             )
     parent, *children = described(text)
     assert parent.nranks == 4 and not parent.is_split
-    assert sorted((each.child_count, each.color) for each in children) == [
+    assert sorted((child.child_count, child.color) for child in children) == [
         *((1, 0), (1, 1), (2, 0), (2, 1))
     ]
     for child in children:
@@ -161,14 +161,18 @@ def test_times_alone_belong_to_the_only_communicator_that_lacks_them() -> None:
     text = whole("n1:1:1 [0]", 0, 2, "0xc") + init("n1:2:2 [1]", 1, 2, "2.50", f"2.00 {PARTS[5:]}")
     (communicator,) = described(text)
     assert communicator.unseen == 0
-    assert any("lines that name no communicator" in each for each in communicator.findings)
+    assert any("lines that name no communicator" in finding for finding in communicator.findings)
 
 
 def test_times_alone_that_could_belong_to_two_communicators_stay_apart() -> None:
     text = whole("n1:1:1 [0]", 0, 2, "0xc", "0xa1") + whole("n1:1:1 [0]", 0, 2, "0xd", "0xa2")
     text += init("n1:2:2 [1]", 1, 2, "2.50", f"2.00 {PARTS[5:]}")
     found = described(text)
-    assert [(each.named, each.seen) for each in found] == [(True, 1), (True, 1), (False, 1)]
+    assert [(communicator.named, communicator.seen) for communicator in found] == [
+        (True, 1),
+        (True, 1),
+        (False, 1),
+    ]
 
 
 def test_a_start_that_was_lost() -> None:
@@ -185,7 +189,7 @@ def test_a_torn_complete_is_named_by_its_start() -> None:
     assert communicator.members[0].init is not None
 
 
-def test_a_rank_above_nranks_is_nobody() -> None:
+def test_a_rank_above_nranks_is_ignored() -> None:
     assert finished(whole("n1:1:1 [0]", 9, 2, "0xc").split("NCCL INFO Boot")[0]) == []
 
 
@@ -199,13 +203,13 @@ def test_who_hangs_in_the_bootstrap_may_wait_for_the_unseen() -> None:
     text = "".join(start(f"n{rank}:1:1 [0]", rank, 4, "0xc") for rank in (0, 1, 3))
     (communicator,) = described(text)
     assert communicator.incomplete_ranks == [[0, 1], [3, 3]]
-    assert any("they may wait for the unseen ones" in each for each in communicator.findings)
+    assert any("they may wait for the unseen ones" in finding for finding in communicator.findings)
 
 
 def test_warnings_are_bounded() -> None:
     lines = [f"n1:1:1 [0] a.cc:1 NCCL WARN number {i}" for i in range(MAX_WARNINGS + 5)]
     log = log_of("\n".join(lines))
-    assert (len(log.complaints), log.complaint_count) == (MAX_WARNINGS, MAX_WARNINGS + 5)
+    assert (len(log.warnings), log.warning_count) == (MAX_WARNINGS, MAX_WARNINGS + 5)
 
 
 @given(
@@ -223,7 +227,7 @@ def test_whatever_is_lost_no_rank_gets_another_ones_times(
     while threads:
         thread = chance.choice(threads)
         lines.append(thread.pop(0))
-        threads = [each for each in threads if each]
+        threads = [thread for thread in threads if thread]
     cut = dict(torn)
     kept = [
         line[: cut[number] % len(line)] if number in cut else line
@@ -235,7 +239,7 @@ def test_whatever_is_lost_no_rank_gets_another_ones_times(
             if communicator.nranks is None:
                 continue
             assert communicator.nranks == 8
-            if member.init is not None and member.init.whole:
+            if member.init is not None and member.init.intact:
                 assert member.init.parts["kernels"] == 1 + rank
-            if member.bootstrap is not None and member.bootstrap.whole:
+            if member.bootstrap is not None and member.bootstrap.intact:
                 assert member.bootstrap.total == float(f"1.008{rank:03}")

@@ -48,7 +48,9 @@ def counted(*lines: str) -> tuple[list[Record], LineCounts]:
     reader = LogReader()
     for line in lines:
         reader.feed(line)
-    return [each for each in reader.records() if not isinstance(each, ProcessSeen)], reader.counts
+    return [
+        record for record in reader.records() if not isinstance(record, ProcessSeen)
+    ], reader.counts
 
 
 def one(line: str) -> Record:
@@ -114,7 +116,7 @@ def test_init_timings_of_2_22_have_no_function_and_no_alloc() -> None:
         "allgathers 0.01, topo 0.25, graphs 0.05, connections 0.03, rest 0.01)"
     )
     assert isinstance(line, InitTimings)
-    assert (line.function, line.rank, line.nranks, line.total, line.whole) == (
+    assert (line.function, line.rank, line.nranks, line.total, line.intact) == (
         *(None, 11, 12, 0.94),
         True,
     )
@@ -139,7 +141,7 @@ def test_timings_of_later_versions() -> None:
 
 def test_rest_may_be_minus_zero() -> None:
     line = one(P + INIT.replace("rest 0.03", "rest -0.00"))
-    assert isinstance(line, InitTimings) and line.whole
+    assert isinstance(line, InitTimings) and line.intact
     assert line.parts["rest"] == 0
 
 
@@ -214,7 +216,7 @@ def test_a_host_that_a_launcher_cut_off() -> None:
         P + "Init timings - F: rank 99999999999999999999 nranks 8 total 1.00 (",
     ],
 )
-def test_what_is_none_of_these_gives_nothing(line: str) -> None:
+def test_unrelated_lines_give_no_records(line: str) -> None:
     assert read(line) == []
 
 
@@ -242,9 +244,9 @@ def test_another_process_writes_into_the_middle_of_a_line() -> None:
         INIT[72:],
     ]
     records, counts = counted(*lines)
-    joined, glued = (each for each in records if isinstance(each, InitTimings))
-    assert (glued.rank, glued.whole, glued.origin) == (6, True, Origin("", "node7", 311, 399))
-    assert (joined.rank, joined.whole, joined.origin.pid) == (5, True, 310)
+    joined, glued = (record for record in records if isinstance(record, InitTimings))
+    assert (glued.rank, glued.intact, glued.origin) == (6, True, Origin("", "node7", 311, 399))
+    assert (joined.rank, joined.intact, joined.origin.pid) == (5, True, 310)
     assert (counts.torn, counts.rejoined) == (1, 1)
 
 
@@ -258,12 +260,15 @@ def test_a_host_glued_to_a_number_is_known_again() -> None:
 def test_a_tail_that_two_heads_could_own_is_joined_to_neither() -> None:
     second = INIT.replace("rank 5", "rank 6")
     records = read(P + INIT[:80], P.replace("344", "345") + second[:80], INIT[80:])
-    assert [each.whole for each in records if isinstance(each, InitTimings)] == [False, False]
+    assert [record.intact for record in records if isinstance(record, InitTimings)] == [
+        False,
+        False,
+    ]
 
 
 def test_a_tail_whose_sum_does_not_agree_is_not_joined() -> None:
     records = read(P + INIT[:80], INIT[80:].replace("topo 0.33", "topo 0.93"))
-    assert [each.whole for each in records if isinstance(each, InitTimings)] == [False]
+    assert [record.intact for record in records if isinstance(record, InitTimings)] == [False]
 
 
 def test_near_a_tear_a_line_that_may_be_two_halves_keeps_its_total_alone() -> None:
@@ -272,7 +277,7 @@ def test_near_a_tear_a_line_that_may_be_two_halves_keeps_its_total_alone() -> No
     records, counts = counted(P + INIT[:80], P + six, INIT[80:])  # rank 5's, or rank 6's
     line = records[-1]
     assert isinstance(line, InitTimings)
-    assert (line.rank, line.total, line.parts, line.whole) == (6, 3.07, {}, False)
+    assert (line.rank, line.total, line.parts, line.intact) == (6, 3.07, {}, False)
     assert counts.damaged == 1
 
 
@@ -280,13 +285,13 @@ def test_near_a_tear_a_line_that_cannot_be_two_halves_is_whole() -> None:
     other = INIT.replace("rank 5", "rank 6").replace("total 3.07", "total 2.07")
     other = other.replace("alloc 0.52", "alloc 0.02").replace("kernels 1.11", "kernels 0.61")
     records = read(P + INIT[:80], P + other, INIT[80:])
-    assert [each.whole for each in records if isinstance(each, InitTimings)] == [True, True]
+    assert [record.intact for record in records if isinstance(record, InitTimings)] == [True, True]
 
 
 def test_far_from_a_tear_and_after_a_join_nothing_is_doubted() -> None:
     for between in ([""] * NEAR_LINES + [""], [INIT[80:]]):
         *_, line = read(P + INIT[:80], *between, P + INIT.replace("rank 5", "rank 6"))
-        assert isinstance(line, InitTimings) and line.whole
+        assert isinstance(line, InitTimings) and line.intact
 
 
 def test_near_a_torn_bootstrap_line_the_next_one_keeps_its_total_alone() -> None:
@@ -299,15 +304,15 @@ def test_two_ways_to_join_are_one_too_many() -> None:
     """The head may end before the 0, or behind it, where another line's tail already stands."""
     head = INIT[: INIT.index("0.52")] + "0x"
     records = read(P + head, INIT[INIT.index("0.52") + 1 :])
-    assert [each.whole for each in records if isinstance(each, InitTimings)] == [True]
+    assert [record.intact for record in records if isinstance(record, InitTimings)] == [True]
     records = read(P + head, "10" + INIT[INIT.index("0.52") + 1 :])
-    assert [each.whole for each in records if isinstance(each, InitTimings)] == [False]
+    assert [record.intact for record in records if isinstance(record, InitTimings)] == [False]
 
 
 def test_with_too_many_torn_heads_no_tail_is_joined() -> None:
     heads = [P + INIT[:80].replace("rank 5", f"rank {rank}") for rank in range(MAX_HEADS + 1)]
     records = read(*heads, P + INIT[:80], INIT[80:])
-    assert not any(each.whole for each in records if isinstance(each, InitTimings))
+    assert not any(record.intact for record in records if isinstance(record, InitTimings))
 
 
 def test_a_cut_number_is_no_number() -> None:
@@ -384,7 +389,7 @@ def facts(records: Iterable[Record]) -> set[str]:
         repr(record).replace("comm_id=None", "comm_id='0xabc'")
         for record in records
         if not isinstance(record, InitLine | InitTimings | BootstrapTimings)
-        or (record.stage is not None if isinstance(record, InitLine) else record.whole)
+        or (record.stage is not None if isinstance(record, InitLine) else record.intact)
     }
 
 
@@ -393,7 +398,7 @@ def facts(records: Iterable[Record]) -> set[str]:
 @given(
     st.lists(
         st.tuples(st.sampled_from(range(len(LINES))), st.integers(0, 300), st.integers(0, 9)),
-        unique_by=lambda each: each[0],
+        unique_by=lambda record: record[0],
     ),
     st.lists(st.tuples(st.integers(0, 40), st.sampled_from(FOREIGN)), max_size=5),
     st.booleans(),

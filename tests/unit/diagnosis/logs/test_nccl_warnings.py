@@ -5,10 +5,10 @@ import pytest
 from emucoll.harness.diagnosis.init_analysis.nccl_warnings import (
     Relevance,
     format_warnings,
-    meaning_of,
+    interpret_warning,
     most_relevant_warning,
 )
-from emucoll.harness.diagnosis.init_analysis.unexpected_clients import identify_stranger
+from emucoll.harness.diagnosis.init_analysis.unexpected_clients import identify_client
 from emucoll.harness.diagnosis.nccl_logs.records import Origin, Warn
 from emucoll.wire.nccl import DEFAULT_COMM_MAGIC
 from emucoll.wire.tcpstore import validate
@@ -18,7 +18,7 @@ SOMEBODY = Origin("", "n7", 12, 13)
 
 
 @pytest.mark.parametrize(
-    ("first", "says"),
+    ("first", "expected"),
     [
         (b"GET /metrics HTTP/1.1\r\n", 'an HTTP request ("GET /met…")'),
         (b"POST /v1/traces", 'an HTTP request ("POST /v1…")'),
@@ -33,8 +33,9 @@ SOMEBODY = Origin("", "n7", 12, 13)
         (bytes.fromhex("2a5f8c01d3e7b96a"), "a rank of another communicator"),
     ],
 )
-def test_who_a_stranger_is_by_its_first_bytes(first: bytes, says: str) -> None:
-    assert identify_stranger(int.from_bytes(first[:8], "little")).what.startswith(says)
+def test_an_unexpected_client_is_identified_by_its_first_bytes(first: bytes, expected: str) -> None:
+    protocol, _ = identify_client(int.from_bytes(first[:8], "little"))
+    assert protocol.startswith(expected)
 
 
 def test_a_scraper_at_a_socket_is_told_from_the_warning() -> None:
@@ -47,7 +48,7 @@ def test_a_scraper_at_a_socket_is_told_from_the_warning() -> None:
     )
     log = log_of(text)
     log.finish()
-    assert "a scraper of metrics" in format_warnings(log.complaints)[0]
+    assert "a scraper of metrics" in format_warnings(log.warnings)[0]
 
 
 def test_the_cause_is_said_before_what_follows_from_it() -> None:
@@ -64,14 +65,14 @@ def test_the_cause_is_said_before_what_follows_from_it() -> None:
 
 def test_levels_of_later_releases() -> None:
     fatal = Warn(SOMEBODY, None, "something that nobody knows", level="FATAL")
-    assert meaning_of(fatal).weight is Relevance.CAUSE
+    assert interpret_warning(fatal).relevance is Relevance.CAUSE
     log = log_of("")
     log.add(0, Warn(SOMEBODY, None, "[OK] all links are up", level="DIAG"))
     log.add(0, Warn(SOMEBODY, None, "[ERROR] link 3 is down", level="DIAG"))
     log.add(0, fatal)
     log.add(0, fatal)
     log.finish()
-    assert format_warnings(log.complaints) == [
+    assert format_warnings(log.warnings) == [
         "DIAG of n7:12: [ERROR] link 3 is down",
         "FATAL of n7:12 (2 times): something that nobody knows",
     ]

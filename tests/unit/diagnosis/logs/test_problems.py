@@ -5,8 +5,8 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from emucoll.harness.diagnosis.init_analysis.match_ranks import InitLog
-from emucoll.harness.diagnosis.init_analysis.problems import summary_of
+from emucoll.harness.diagnosis.init_analysis.match_ranks import RankMatcher
+from emucoll.harness.diagnosis.init_analysis.problems import summarize_troubles
 from emucoll.harness.diagnosis.init_analysis.unfinished import find_stuck_ranks
 from emucoll.harness.diagnosis.nccl_logs.records import InitLine, Origin, StepReached
 from emucoll.harness.scaling.compare.logs_report import render_compare
@@ -15,8 +15,8 @@ from tests.unit.diagnosis.logs.logs import (
     bootstrap,
     complete,
     described,
+    has_finding,
     init,
-    says,
     start,
     topology,
     troubles,
@@ -59,7 +59,7 @@ def test_a_process_that_was_there_before_and_never_began() -> None:
         "initialization; ranks 0 to 3 and 5 wait for it"
     )
     assert "py-spy dump --pid 404` on gpu0" in found.next
-    assert not says(described(text)[1], "give their files too")
+    assert not has_finding(described(text)[1], "give their files too")
 
 
 def test_a_missing_rank_of_a_group_is_told_by_the_steps_between_the_others() -> None:
@@ -110,7 +110,7 @@ def test_processes_that_make_their_communicators_in_different_orders() -> None:
     text = "".join(whole(rank, 2, "0xe1") for rank in range(2))
     text += start(process(0), 0, 2, "0xe2", "0xb0") + start(process(1), 1, 2, "0xe3", "0xb1")
     found = troubles(text)
-    assert ["being stuck in another one" in each.what for each in found] == [True, True]
+    assert ["being stuck in another one" in trouble.what for trouble in found] == [True, True]
     assert "in the same order" in found[0].next
 
 
@@ -152,7 +152,7 @@ def test_nobody_is_past_the_bootstrap_and_all_are_there() -> None:
 
 
 def test_who_has_connected_waits_for_those_that_connect() -> None:
-    log = InitLog()
+    log = RankMatcher()
     origins = [Origin("", "n", 50 + rank, 80 + rank) for rank in range(4)]
     for rank, origin in enumerate(origins):
         line = InitLine(
@@ -188,7 +188,7 @@ def test_several_processes_are_one_rank() -> None:
     )
     (communicator,) = described(text)
     assert (communicator.generation, communicator.seen) == (0, 1)
-    assert not says(communicator, "give their files too")
+    assert not has_finding(communicator, "give their files too")
 
 
 def test_a_job_that_was_launched_twice() -> None:
@@ -209,7 +209,7 @@ def test_a_second_attempt_with_the_same_id_is_a_restart() -> None:
         for attempt in range(2)
         for rank in range(2)
     )
-    assert [each.generation for each in described(text)] == [0, 1]
+    assert [communicator.generation for communicator in described(text)] == [0, 1]
     assert "rank-twice" not in {found.kind for found in troubles(text)}
 
 
@@ -248,7 +248,7 @@ def test_the_one_that_hangs_is_shown_first_of_many() -> None:
     text += whole(0, 2, "0xe99", "0xb990") + start(process(1), 1, 2, "0xe99", "0xb991")
     communicators = described(text)
     found = troubles(text)
-    summary = summary_of(found, communicators)
+    summary = summarize_troubles(found, communicators)
     result = CompareResult(ok=True, communicators=communicators, troubles=found, summary=summary)
     lines = render_compare(result).splitlines()
     assert lines[0].startswith("# communicator 12 (0xe99): rank 1 is past the bootstrap")
@@ -261,15 +261,15 @@ def test_the_one_that_hangs_is_shown_first_of_many() -> None:
 def test_a_job_without_fault_is_said_to_be_one() -> None:
     text = "".join(whole(rank, 3, "0xe1") for rank in range(3))
     assert troubles(text) == []
-    assert summary_of([], described(text)) == (
+    assert summarize_troubles([], described(text)) == (
         "nothing is wrong: all 3 ranks completed their initialization"
     )
-    assert summary_of([], described(start(process(0), 0, 2, "0xe1"))) is None
+    assert summarize_troubles([], described(start(process(0), 0, 2, "0xe1"))) is None
 
 
 @settings(max_examples=15)
 @given(st.integers(0, 2**32))
-def test_whatever_is_lost_something_can_be_said(seed: int) -> None:
+def test_logs_with_lost_lines_can_always_be_analysed(seed: int) -> None:
     """Nested groups, lines lost, repeated or in another file: who began is not called missing."""
     chance = random.Random(seed)
     lines = "".join(whole(rank, 8, "0xe1") for rank in range(8)).splitlines(keepends=True)
@@ -285,11 +285,15 @@ def test_whatever_is_lost_something_can_be_said(seed: int) -> None:
     found = troubles(*files)
     result = CompareResult(ok=True, communicators=communicators, troubles=found)
     assert render_compare(result)
-    for each in found:
-        assert each.communicator is None or each.communicator < len(communicators)
-        if each.kind == "hang" and "never began" in each.what and each.communicator is not None:
-            comm_id = communicators[each.communicator].comm_id
-            for name in each.processes:
+    for trouble in found:
+        assert trouble.communicator is None or trouble.communicator < len(communicators)
+        if (
+            trouble.kind == "hang"
+            and "never began" in trouble.what
+            and trouble.communicator is not None
+        ):
+            comm_id = communicators[trouble.communicator].comm_id
+            for name in trouble.processes:
                 begun = f"{name}:"
                 assert not any(
                     line.startswith(begun) and f"commId {comm_id} " in line

@@ -2,7 +2,15 @@
 
 import pytest
 
-from tests.unit.diagnosis.logs.logs import bootstrap, complete, init, says, start, the_one, troubles
+from tests.unit.diagnosis.logs.logs import (
+    bootstrap,
+    complete,
+    has_finding,
+    init,
+    only_communicator,
+    start,
+    troubles,
+)
 
 
 def job(arrivals: list[float], kernels: list[float] | None = None) -> str:
@@ -29,10 +37,10 @@ def job(arrivals: list[float], kernels: list[float] | None = None) -> str:
 def test_most_ranks_came_late_together() -> None:
     """Two hosts of three: many are late as one is."""
     text = job([0.0] * 4 + [7.0, 7.01, 7.02, 7.0, 7.01, 7.0, 7.0, 7.01])
-    communicator = the_one(text)
+    communicator = only_communicator(text)
     (group,) = communicator.late_groups
     assert group.ranks == [[4, 11]]
-    assert sorted(each.rank for each in communicator.late) == list(range(4, 12))
+    assert sorted(straggler.rank for straggler in communicator.late) == list(range(4, 12))
     assert group.text == (
         "ranks 4 to 11 (all of hosts host1 and host2) came late together, by about 7.000 to 7.020 s"
     )
@@ -41,14 +49,14 @@ def test_most_ranks_came_late_together() -> None:
 
 
 def test_ranks_that_came_at_different_times_are_different_groups() -> None:
-    communicator = the_one(job([0.0, 0.0, 0.0, 0.0, 0.0, 3.0, 8.0, 8.0]))
+    communicator = only_communicator(job([0.0, 0.0, 0.0, 0.0, 0.0, 3.0, 8.0, 8.0]))
     assert [group.ranks for group in communicator.late_groups] == [[[6, 7]]]
-    late = the_one(job([0.0, 0.0, 0.0, 0.0, 0.0, 6.0, 8.0, 8.0])).late_groups
+    late = only_communicator(job([0.0, 0.0, 0.0, 0.0, 0.0, 6.0, 8.0, 8.0])).late_groups
     assert [group.ranks for group in late] == [[[6, 7]], [[5, 5]]]
 
 
 def test_ranks_that_came_one_after_another_did_not_come_together() -> None:
-    communicator = the_one(job([0.1 * rank for rank in range(40)]))
+    communicator = only_communicator(job([0.1 * rank for rank in range(40)]))
     assert any("came late one after another" in group.text for group in communicator.late_groups)
 
 
@@ -59,13 +67,13 @@ def test_one_rank_that_took_long_by_itself_makes_nobody_late() -> None:
         p = f"n:{rank + 1}:{rank + 1} [0]"
         text += start(p, rank, 4, "0xf1")
         text += bootstrap(p, total, "0.000100 0.000100 0.000500 0.002000 0.000000")
-    assert the_one(text).late == []
+    assert only_communicator(text).late == []
 
 
 def test_the_phase_that_made_ranks_late_is_named() -> None:
     text = job([0.0, 1.5, 0.0, 0.0, 0.0, 0.0], [0.4, 1.9, 0.4, 0.4, 0.41, 0.4])
-    communicator = the_one(text)
-    assert says(
+    communicator = only_communicator(text)
+    assert has_finding(
         communicator, "rank 1 came late by about 1.5", "since its kernels phase took 1.50 s"
     )
     (found,) = troubles(text)
@@ -85,4 +93,4 @@ def test_what_rounding_explains_makes_nobody_late(short: str, late: list[int]) -
         text += complete(p, rank, 6, "0xf1")
         total = f"{0.07 + float(span):.2f}"
         text += init(p, rank, 6, total, f"0.01 0.01 {span} 0.01 0.02 0.00 0.02 0.00")
-    assert [each.rank for each in the_one(text).late] == late
+    assert [straggler.rank for straggler in only_communicator(text).late] == late

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from emucoll.harness.diagnosis.init_analysis.phases import describe
+from emucoll.harness.diagnosis.init_analysis.phases import describe_communicators
 from tests.unit.diagnosis.logs.logs import bootstrap, complete, init, log_of, phase, start
 
 Times = tuple[str, ...]
@@ -34,10 +34,10 @@ class Job:
         recv = max(0.0003, following - arrivals[rank]) + chance.uniform(0, 0.0003)
         send, gap = chance.uniform(0.0001, 0.0002), chance.uniform(0.0005, 0.001)
         ring = max(0.0001, total - recv - send - gap - 0.00005)
-        waits = tuple(f"{each:.6f}" for each in (total, 0.00005, send, recv, ring, 0.0))
+        waits = tuple(f"{seconds:.6f}" for seconds in (total, 0.00005, send, recv, ring, 0.0))
         kernels, alloc = chance.uniform(0.33, 0.36), chance.uniform(0.05, 0.2)
         parts = (kernels, alloc, total, 0.01, chance.uniform(0.1, 0.12), 0.02, 0.11, 0.01)
-        times = tuple(f"{each:.2f}" for each in (sum(parts), *parts))
+        times = tuple(f"{seconds:.2f}" for seconds in (sum(parts), *parts))
         self.bootstraps[rank], self.inits[rank] = waits, times
         prefix = f"node{rank % 2}:{100 + rank}:{200 + rank} [{rank}]"
         text = f"{prefix} NCCL INFO NCCL version 2.27.3+cuda12.9\n"
@@ -86,10 +86,10 @@ def test_no_rank_gets_another_ones_numbers(seed: int, at: str | None) -> None:
             continue
         assert communicator.nranks == job.nranks
         for rank, member in communicator.members.items():
-            if member.init is not None and member.init.whole:
+            if member.init is not None and member.init.intact:
                 times = (member.init.total, *member.init.parts.values())
                 assert times == tuple(map(float, job.inits[rank]))
-            if member.bootstrap is not None and member.bootstrap.whole:
+            if member.bootstrap is not None and member.bootstrap.intact:
                 waits = (member.bootstrap.total, *member.bootstrap.parts.values())
                 assert waits == tuple(map(float, job.bootstraps[rank]))
 
@@ -98,9 +98,9 @@ def test_no_rank_gets_another_ones_numbers(seed: int, at: str | None) -> None:
 def test_none_is_lost_where_none_is_torn_and_the_late_rank_is_found(seed: int) -> None:
     chance = random.Random(seed)
     job = Job(chance)
-    (found,) = describe(log_of("\n".join(job.lines(chance))).finish())
+    (found,) = describe_communicators(log_of("\n".join(job.lines(chance))).finish())
     assert (found.nranks, found.seen, found.incomplete) == (job.nranks, job.nranks, 0)
-    assert {each.ranks for each in found.phases} == {job.nranks}
+    assert {timer.ranks for timer in found.phases} == {job.nranks}
     assert [late.rank for late in found.late] == [job.late]
     assert found.late[0].late_s == pytest.approx(job.late_s, abs=0.005)
     assert phase(found, "total").max_s == max(float(times[0]) for times in job.inits.values())
@@ -111,5 +111,5 @@ def test_a_late_rank_is_named_without_its_file(seed: int) -> None:
     chance = random.Random(seed)
     job = Job(chance)
     files = ["\n".join(thread) for rank, thread in enumerate(job.threads) if rank != job.late]
-    (found,) = describe(log_of(*files).finish())
+    (found,) = describe_communicators(log_of(*files).finish())
     assert [(late.rank, late.seen) for late in found.late] == [(job.late, False)]

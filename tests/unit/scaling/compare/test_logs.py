@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.scaling.compare.logs import compare, plan_for
+from emucoll.harness.scaling.compare.logs import compare, nearest_plan
 from emucoll.harness.scaling.compare.operands import LogOperands
 from emucoll.harness.scaling.compare.schema import CompareResult
 from tests.unit.diagnosis.logs.logs import complete, start, version
@@ -22,11 +22,11 @@ from tests.unit.diagnosis.logs.logs import complete, start, version
     ],
 )
 def test_the_plan_of_the_nearest_release_is_advised(release: str, plan: str) -> None:
-    assert plan_for({release: 3, "NCCL 2.30.7": 1}) == plan
+    assert nearest_plan({release: 3, "NCCL 2.30.7": 1}) == plan
 
 
 def test_without_a_version_the_latest_plan_is_advised() -> None:
-    assert plan_for({}) == plan_for({"NCCL 2.99.1": 1})
+    assert nearest_plan({}) == nearest_plan({"NCCL 2.99.1": 1})
 
 
 def description(folder: Path, text: str) -> CompareResult:
@@ -48,10 +48,10 @@ def test_a_healthy_job_without_times_is_no_failure(tmp_path: Path) -> None:
     result = description(tmp_path, text)
     assert result.error is None
     assert result.summary == "nothing is wrong: the only rank completed its initialization"
-    (said,) = [each.text for each in result.warnings if each.code == "no-timings"]
+    (said,) = [warning.text for warning in result.warnings if warning.code == "no-timings"]
     assert "run the job with NCCL 2.23 or later" in said
     result = description(tmp_path, text.replace("NCCL version", "RCCL version"))
-    (said,) = [each.text for each in result.warnings if each.code == "no-timings"]
+    (said,) = [warning.text for warning in result.warnings if warning.code == "no-timings"]
     assert "run the job with RCCL 2.23 or later" in said
 
 

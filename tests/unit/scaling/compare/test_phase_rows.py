@@ -3,9 +3,13 @@
 import pytest
 
 from emucoll.harness.results.schema import Phase, RunResult
-from emucoll.harness.scaling.compare.phase_rows import emulated_communicators, rows_of, verdict
+from emucoll.harness.scaling.compare.phase_rows import (
+    compare_phases,
+    emulated_communicators,
+    verdict,
+)
 from emucoll.harness.scaling.compare.schema import Row
-from tests.unit.diagnosis.logs.logs import bootstrap, complete, init, start, the_one
+from tests.unit.diagnosis.logs.logs import bootstrap, complete, init, only_communicator, start
 
 
 def a_run(nranks: int = 2, saturated: bool = False, **more: float) -> RunResult:
@@ -45,7 +49,7 @@ def by_metric(rows: list[Row]) -> dict[str, Row]:
 
 
 def test_the_barrier_is_not_nccls_and_leaves_the_bootstrap() -> None:
-    rows = by_metric(rows_of(a_run(), the_one(a_job())))
+    rows = by_metric(compare_phases(a_run(), only_communicator(a_job())))
     whole = rows["bootstrap"]
     # 0.100 s less 0.020 s of barrier; the log's own line says 0.200 s, 20 % of Init
     assert whole.base == pytest.approx(0.080)
@@ -57,7 +61,7 @@ def test_the_barrier_is_not_nccls_and_leaves_the_bootstrap() -> None:
 
 
 def test_shares_of_bootstrap_stand_beside_its_seconds() -> None:
-    rows = by_metric(rows_of(a_run(), the_one(a_job())))
+    rows = by_metric(compare_phases(a_run(), only_communicator(a_job())))
     assert rows["bootstrap.recv"].base_share == pytest.approx(0.010 / 0.080)
     assert rows["bootstrap.recv"].candidate_share == pytest.approx(0.04 / 0.2)
     # connect and accept: 0.080 - 0.075; real: 0.200 - 0.165
@@ -70,16 +74,16 @@ def test_shares_of_bootstrap_stand_beside_its_seconds() -> None:
 
 
 def test_what_the_run_does_not_have_is_none_and_never_zero() -> None:
-    rows = by_metric(rows_of(a_run(), the_one(a_job())))
+    rows = by_metric(compare_phases(a_run(), only_communicator(a_job())))
     for name in ("kernels", "alloc", "topo", "graphs", "connections", "allgathers", "rest"):
         assert (rows[name].base, rows[name].ratio, rows[name].verdict) == (None, None, None)
-    plan = by_metric(rows_of(a_run(allgathers=0.05), the_one(a_job())))
+    plan = by_metric(compare_phases(a_run(allgathers=0.05), only_communicator(a_job())))
     assert plan["allgathers"].base == pytest.approx(0.05)
     assert plan["rest"].base == pytest.approx(0.007)
 
 
 def test_a_saturated_run_decides_nothing() -> None:
-    rows = rows_of(a_run(saturated=True), the_one(a_job()))
+    rows = compare_phases(a_run(saturated=True), only_communicator(a_job()))
     assert {row.verdict for row in rows if row.base is not None} == {"noise"}
 
 
@@ -90,13 +94,13 @@ def test_a_log_of_2_22_has_the_init_line_alone() -> None:
         + init(p, rank, 2, "1.00", "0.50 0.20 0.05 0.10 0.05 0.09 0.01")
         for rank in range(2)
     )
-    rows = by_metric(rows_of(a_run(), the_one(text)))
+    rows = by_metric(compare_phases(a_run(), only_communicator(text)))
     assert rows["bootstrap"].candidate == pytest.approx(0.2)
     assert "bootstrap.recv" not in rows
 
 
 def test_only_communicators_of_its_size_are_compared() -> None:
-    log = [the_one(a_job(2))]
+    log = [only_communicator(a_job(2))]
     assert emulated_communicators(a_run(2), log) == log
     assert emulated_communicators(a_run(3), log) == []
 

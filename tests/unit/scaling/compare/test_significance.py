@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from emucoll.harness.results.metrics import Kind
-from emucoll.harness.scaling.compare.significance import difference
+from emucoll.harness.scaling.compare.significance import compare_samples
 
 DRAWS = np.random.default_rng(7)
 
@@ -30,40 +30,40 @@ def noisy(middle: float, spread: float, count: int = 8) -> list[float]:
     ],
 )
 def test_verdicts(base: list[float], candidate: list[float], kind: Kind, verdict: str) -> None:
-    found = difference(base, candidate, kind, np.random.default_rng(1))
+    found = compare_samples(base, candidate, kind, np.random.default_rng(1))
     assert found.verdict == verdict, found
 
 
 def test_how_often_chance_is_taken_for_a_difference() -> None:
     """What does not differ is told apart in few cases, however noisy it is."""
-    draws = np.random.default_rng(3)
+    rng = np.random.default_rng(3)
     for spread in (0.03, 0.1, 0.3):
-        told = [
-            difference(
-                draws.lognormal(0, spread, 6).tolist(),
-                draws.lognormal(0, spread, 6).tolist(),
+        results = [
+            compare_samples(
+                rng.lognormal(0, spread, 6).tolist(),
+                rng.lognormal(0, spread, 6).tolist(),
                 "cpu",
-                draws,
+                rng,
             ).verdict
             for _ in range(300)
         ]
-        assert sum(each in ("worse", "better") for each in told) <= 0.05 * len(told)
+        assert sum(result in ("worse", "better") for result in results) <= 0.05 * len(results)
 
 
 def test_a_ratio_that_matters_is_found() -> None:
-    draws = np.random.default_rng(3)
-    told = [
-        difference(
-            draws.lognormal(0, 0.05, 6).tolist(),
-            draws.lognormal(np.log(1.25), 0.05, 6).tolist(),
+    rng = np.random.default_rng(3)
+    results = [
+        compare_samples(
+            rng.lognormal(0, 0.05, 6).tolist(),
+            rng.lognormal(np.log(1.25), 0.05, 6).tolist(),
             "cpu",
-            draws,
+            rng,
         )
         for _ in range(200)
     ]
-    assert sum(each.verdict == "worse" for each in told) >= 0.95 * len(told)
+    assert sum(result.verdict == "worse" for result in results) >= 0.95 * len(results)
     inside = sum(
-        each.low is not None and each.high is not None and each.low <= 1.25 <= each.high
-        for each in told
+        result.low is not None and result.high is not None and result.low <= 1.25 <= result.high
+        for result in results
     )
-    assert inside >= 0.85 * len(told)
+    assert inside >= 0.85 * len(results)
