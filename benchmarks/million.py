@@ -8,7 +8,7 @@ from emucoll.harness.runtime.launch.placement import Distribution, distribute
 from emucoll.harness.runtime.launch.probe import read_software
 from emucoll.harness.runtime.launch.report import distribution_lines
 from emucoll.harness.runtime.preflight.machine import Machine
-from emucoll.harness.runtime.rpc.host_messages import Facts
+from emucoll.harness.runtime.rpc.host_messages import HostFacts
 from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
@@ -18,7 +18,7 @@ USUAL_PORTS, ALL_PORTS = (32768, 60999), (1024, 65535)
 
 def assumed_host(
     number: int, ports: tuple[int, int] = USUAL_PORTS, addresses: int = 1, gib: int = 128
-) -> Facts:
+) -> HostFacts:
     """Return a host of 32 cores with systemd's limit of open files."""
     own = [f"10.0.{number}.{1 + each}" for each in range(addresses)]
     machine = Machine(
@@ -30,7 +30,7 @@ def assumed_host(
         port_high=ports[1],
         somaxconn=4096,
     )
-    return Facts(
+    return HostFacts(
         software=read_software([]),
         machine=machine,
         kernel_id=str(number),
@@ -41,7 +41,7 @@ def assumed_host(
     )
 
 
-def share_out(spec: Spec, hosts: list[Facts]) -> Distribution:
+def share_out(spec: Spec, hosts: list[HostFacts]) -> Distribution:
     """Return the layout of a spec on these hosts. Raises PreflightRefused."""
     demand = resource_demand(resolve(spec), hosts[0].machine)
     return distribute(demand, {f"n{number}": each for number, each in enumerate(hosts)}, "n0")

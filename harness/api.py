@@ -30,7 +30,7 @@ from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.compare.schema import CompareResult
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
-from emucoll.harness.spec.options.grids import specs_of
+from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.run import Spec
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def specs(**options: Option) -> list[Spec]:
         grid = specs(np=[64, 128], allgather=["ring", "bruck"], steps=2)
         assert len(grid) == 4
     """
-    return specs_of(options)
+    return expand_options(options)
 
 
 def spec(out: str | Path | None = None, **options: Option) -> Spec:
@@ -155,9 +155,9 @@ def law(metric: str, results: Sequence[RunResult]) -> Law:
         results = [run(size) for size in specs(np="4..64", formation="nccl-root", steps=1)]
         assert law("root.connections", results).law == "n"
     """
-    from emucoll.harness.scaling.sweep.run import law_of_runs
+    from emucoll.harness.scaling.sweep.run import fit_growth_of_runs
 
-    return law_of_runs(metric, results)
+    return fit_growth_of_runs(metric, results)
 
 
 def compare(base: Operand, candidate: Operand, force: bool = False) -> CompareResult:
@@ -178,13 +178,13 @@ def _load_runs(operand: Operand) -> "Runs":
     """Return the runs that an operand of `compare` stands for. Raises UsageError if its path holds
     neither a run nor a sweep.
     """
-    from emucoll.harness.scaling.compare.operands import Runs, runs_in
+    from emucoll.harness.scaling.compare.operands import Runs, load_runs
 
     if isinstance(operand, RunResult):
         return Runs("a run", [operand], is_sweep=False)
     if isinstance(operand, SweepResult):
         return Runs("a sweep", operand.points, is_sweep=True)
-    runs = runs_in(str(operand))
+    runs = load_runs(str(operand))
     if runs is None:
         raise UsageError(f"{str(operand)!r} holds no run and no sweep")
     return runs

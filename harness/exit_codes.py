@@ -20,7 +20,7 @@ INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """The signals after which a command cleans up and ends: Ctrl-C, `kill`, and a closed terminal."""
 
 
-def exit_code_of(error: EmucollError) -> int:
+def exit_code_for_error(error: EmucollError) -> int:
     """Return the exit code of a command that was ended by `error`."""
     if isinstance(error, UsageError):
         return USAGE

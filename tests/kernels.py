@@ -7,7 +7,7 @@ processes would all begin with the same work, of many seconds.
 import numpy as np
 
 from emucoll.harness.runtime.processes.compiled_loops import LOOPS, load_engine
-from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.projection import make_run_spec, make_setting
 from emucoll.harness.scaling.project.simulate import Task, simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
@@ -32,7 +32,11 @@ def use_all() -> None:
         compiled(work)
     for plan, n in PLAYED.items():
         spec, cluster = ProjectSpec(plan=(plan,), n=(n,), cluster=CLUSTER), find_cluster(CLUSTER, n)
-        simulate(Task(spec_of(plan, n, spec, cluster), setting_of(cluster, sequential_hosts(n, 8))))
+        simulate(
+            Task(
+                make_run_spec(plan, n, spec, cluster), make_setting(cluster, sequential_hosts(n, 8))
+            )
+        )
 
 
 if __name__ == "__main__":

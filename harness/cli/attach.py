@@ -6,8 +6,8 @@ import click
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.forkserver import start_fork_server
-from emucoll.harness.runtime.launch.host import take_part
-from emucoll.harness.runtime.rpc.join_token import Ticket, keys_from_environment
+from emucoll.harness.runtime.launch.host import run_host
+from emucoll.harness.runtime.rpc.join_token import JoinToken, keys_from_environment
 from emucoll.harness.spec.launch import ATTACH_TIMEOUT_S
 from emucoll.harness.spec.options.option import TIME, Option
 from emucoll.harness.spec.run import is_endpoint
@@ -35,11 +35,11 @@ def attach(controller: str, name: str | None, launch_timeout: float) -> None:
     """
     if not is_endpoint(controller) or not 0 < int(controller.rpartition(":")[2]) < 65536:
         raise UsageError(f"{controller!r}: expected the controller's HOST:PORT")
-    ticket = Ticket(
+    token = JoinToken(
         name=name or socket.gethostname(),
         controller=f"tcp://{controller}",
         credentials=keys_from_environment().credentials,
         connect_s=launch_timeout,
     )
     start_fork_server()
-    raise SystemExit(take_part(ticket))
+    raise SystemExit(run_host(token))

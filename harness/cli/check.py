@@ -18,7 +18,7 @@ from emucoll.harness.scaling.check.report import (
     render_check,
     render_check_markdown,
     render_junit,
-    summary,
+    summarize_verdicts,
 )
 from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.spec.launch import pop_launch
@@ -128,4 +128,6 @@ def _explain_verdict(result: CheckResult, baseline_file: Path) -> RunError:
             advice += ", and make the baseline anew with --update"
     else:
         advice = "run it again on a quieter machine, or --inconclusive pass|fail"
-    return RunError(what=summary(result), evidence=describe_gate(result.gates[0]), next=advice)
+    return RunError(
+        what=summarize_verdicts(result), evidence=describe_gate(result.gates[0]), next=advice
+    )

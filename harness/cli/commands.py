@@ -15,7 +15,7 @@ from emucoll.errors import EmucollError
 from emucoll.harness.cli.decorator import Command, failure_document
 from emucoll.harness.cli.forkserver import UnwindAfterFork
 from emucoll.harness.cli.output import finish, is_stdout_broken, write_stderr
-from emucoll.harness.exit_codes import USAGE, exit_code_of
+from emucoll.harness.exit_codes import USAGE, exit_code_for_error
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.results.schema import Document, RunResult, failure_result
 from emucoll.harness.runtime.processes.helper import defer_signals
@@ -104,7 +104,7 @@ def run_command() -> socket.socket:
         write_stderr(usage_text.getvalue())
         raise SystemExit(USAGE) from None
     except EmucollError as error:
-        fail(str(error), exit_code_of(error))
+        fail(str(error), exit_code_for_error(error))
     raise SystemExit
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.cli.output import finish, write_stderr
-from emucoll.harness.exit_codes import OK, exit_code_of
+from emucoll.harness.exit_codes import OK, exit_code_for_error
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.schema import (
@@ -164,7 +164,7 @@ def _run_and_exit(
         output = _report_failure(invocation, document, error.result)
     except (UsageError, HarnessError, Undecided) as error:
         reason = error_from_exception(error)
-        exit_code = exit_code_of(error)
+        exit_code = exit_code_for_error(error)
         failed = failure_result(reason.what, evidence=reason.evidence, exit_code=exit_code)
         output = _report_failure(invocation, document, failed)
     if output.stderr:

@@ -26,7 +26,7 @@ def diagnose(
 
     Exit codes: 0 a verdict, also of a hang; 2 usage, or nothing of a job; 4 it can't be told.
     """
-    from emucoll.harness.diagnosis.diagnose.report import render_diagnosis, render_markdown, rows_of
+    from emucoll.harness.diagnosis.diagnose.report import render_diagnosis, render_markdown
     from emucoll.harness.diagnosis.diagnose.verdict import diagnose as diagnose_files
     from emucoll.harness.results.storage import save_file
 
@@ -38,12 +38,9 @@ def diagnose(
     if markdown is not None:
         save_file(render_markdown(result).encode(), markdown)
     if html is not None:
-        from emucoll.harness.cli.html_report.build import render_page  # slow to import
-        from emucoll.harness.report.model import Section, Text
+        from emucoll.harness.diagnosis.diagnose.report import diagnosis_page
+        from emucoll.harness.report.html.page import render_html
 
-        (verdict, summary), *rows = rows_of(result)
-        blocks = [Text(summary, "lead"), *(Text(f"{label}: {text}") for label, text in rows)]
-        page = render_page("Who holds the job up", [Section("verdict", verdict, blocks)], [])
-        save_file(page.encode(), html)
+        save_file(render_html(diagnosis_page(result)).encode(), html)
     exit_code = UNDECIDED if result.verdict == "unknown" else OK
     return Output(result, render_diagnosis(result), exit_code)

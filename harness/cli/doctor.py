@@ -6,14 +6,14 @@ from typing import Any
 
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import OK, USAGE
+from emucoll.harness.report.terminal import join_blocks, wrap_comment
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit, RunWarning
 from emucoll.harness.runtime.doctor_report import render_doctor
-from emucoll.harness.runtime.preflight import choose_layout
+from emucoll.harness.runtime.preflight.limits import Limit as PreflightLimit
 from emucoll.harness.runtime.processes.event_loop import LOOP
-from emucoll.harness.runtime.report import join_blocks, wrap_comment
 from emucoll.harness.runtime.tcp.layout import deadline_warning, lay_out
-from emucoll.harness.runtime.validation import refuse_impossible, refuse_missing_worker
+from emucoll.harness.runtime.validation import check_killed_workers, validate_run
 from emucoll.harness.spec.options.run import SHARED_OPTIONS, make_spec
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
@@ -25,14 +25,14 @@ def doctor(invocation: Invocation, **options: Any) -> Output:
     spec = make_spec(options)
     invocation.known_fields = {"spec": spec}
     resolved = resolve(spec)
-    refuse_impossible(resolved)
+    validate_run(resolved)
     return _examine_this_machine(resolved) if spec.launch is None else _examine_hosts(resolved)
 
 
 def _examine_this_machine(resolved: Resolved) -> Output:
     """Compare a run with this machine's limits, and estimate its time, memory and traffic."""
     spec, layout = resolved.spec, lay_out(resolved)
-    refuse_missing_worker(spec, layout.workers)
+    check_killed_workers(spec, layout.workers)
     estimates, too_long = layout.estimates, deadline_warning(spec, layout)
     limits = [_to_result_limit(limit.name, limit) for limit in layout.limits]
     result = _make_result(spec, layout.fits, limits, [] if too_long is None else [too_long])
@@ -86,7 +86,7 @@ def _make_result(
     )
 
 
-def _to_result_limit(name: str, limit: choose_layout.Limit) -> Limit:
+def _to_result_limit(name: str, limit: PreflightLimit) -> Limit:
     """Convert a limit that preflight has checked to its form in the JSON document."""
     return Limit(
         name=name,

@@ -132,17 +132,17 @@ def ett(invocation: Invocation, **options: Any) -> Output:
     """
     # These take long to import, and --help does not need them.
     from emucoll.harness.resilience.ett.report import render_ett
-    from emucoll.harness.resilience.ett.training_time import calculate
+    from emucoll.harness.resilience.ett.training_time import calculate_ett
     from emucoll.harness.results.saving import lock_directory
-    from emucoll.harness.results.storage import PICTURE_FILE
+    from emucoll.harness.results.storage import ETT_CHART_FILE
 
     look_in_working_folder()  # for the user's own plans
     spec = make_ett_spec(options)
     invocation.known_fields = {"spec": spec, "seed": spec.seed}
     with lock_directory(spec.out):
-        result = calculate(spec)
+        result = calculate_ett(spec)
         add_remarks(result)
-        try_save_with_chart(result, spec.out, PICTURE_FILE)
+        try_save_with_chart(result, spec.out, ETT_CHART_FILE)
     return Output(result, render_ett(result), OK if result.ok else USAGE)
 
 

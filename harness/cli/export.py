@@ -10,7 +10,7 @@ from emucoll.harness.cli.output import emit
 from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import ExportedRank, ExportedServer, ExportResult
 from emucoll.harness.results.storage import check_file_writable, save_file, save_lines
-from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.options.option import COUNT, RANKS, SIZE, Option
 from emucoll.loading import find_schedule
 from emucoll.sim.goal import goal
@@ -90,7 +90,7 @@ def _export_goal(
             raise UsageError(f"{flag} is {value}: expected at least 1")
     allgather = "ring" if allgather is None else allgather
     record_bytes = 120 if record_bytes is None else record_bytes
-    refuse_unknown("AllGather", allgather)
+    check_known_name("AllGather", allgather)
     if as_json and out is None:
         raise UsageError("--json and the schedule both want stdout: add --out FILE")
     schedule = find_schedule(allgather)
@@ -120,12 +120,12 @@ def _export_perfetto(file: str, directory: str, ranks: tuple[int, ...] | None) -
     the notable ones. Raises UsageError.
     """
     from emucoll.harness.report.perfetto import build_trace
-    from emucoll.harness.results.analysis.notable_ranks import name_ranks
+    from emucoll.harness.results.analysis.notable_ranks import label_notable_ranks
     from emucoll.harness.results.saved_run import check_ranks_recorded, load_recorded
 
     run = load_recorded(directory)
     check_ranks_recorded(run, ranks or ())
-    names = name_ranks(run.ranks, run.totals, run.spec.ranks_per_host, ranks)
+    names = label_notable_ranks(run.ranks, run.totals, run.spec.ranks_per_host, ranks)
     check_file_writable(file, "--perfetto")
     trace = build_trace(run.result, run.recording, names)
     save_file(trace.data, file)

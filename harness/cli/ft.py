@@ -177,14 +177,14 @@ def run(
     simulated and compared.
     """
     # These take long to import, and --help does not need them.
-    from emucoll.harness.resilience.ft.artifacts import leave_job
-    from emucoll.harness.resilience.ft.choices import specs_of
+    from emucoll.harness.resilience.ft.artifacts import write_job_artifacts
     from emucoll.harness.resilience.ft.report import render_ft, render_short_ft
     from emucoll.harness.resilience.ft.run import run_job
+    from emucoll.harness.resilience.ft.spec import expand_choices
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
 
     look_in_working_folder()  # for the user's own policy
-    specs = specs_of(options)
+    specs = expand_choices(options)
     if len(specs) > 1:
         if leave is not None:
             raise UsageError("--leave writes the files of one job: give no lists")
@@ -203,7 +203,7 @@ def run(
         result, exit_code = run_job(replace(spec, out=out), invocation.progress)
     restore_out(result, spec.out)
     if leave is not None and (result.ok or result.failures):
-        leave_job(leave, spec, result)
+        write_job_artifacts(leave, spec, result)
     render = render_short_ft if invocation.wants_summary else render_ft
     return Output(result, render(result), exit_code)
 

@@ -10,7 +10,7 @@ import msgspec
 from emucoll.harness.cli.decorator import Invocation
 from emucoll.harness.report.failure import render_stacks
 from emucoll.harness.results.schema import Document
-from emucoll.harness.runtime.ranks.stack_dump import accept_inquiries
+from emucoll.harness.runtime.ranks.stack_dump import serve_stack_dumps
 from emucoll.harness.spec.options.option import PORT, Option
 
 LIVE_OPTIONS = [
@@ -32,7 +32,7 @@ def allow_watching(
     note = invocation.progress.note
     with ExitStack() as stack:
         if has_stacks:
-            stack.enter_context(accept_inquiries(lambda dump: note(render_stacks(dump).rstrip())))
+            stack.enter_context(serve_stack_dumps(lambda dump: note(render_stacks(dump).rstrip())))
         else:
             message = "the ranks of this command tell no stacks; Ctrl-C ends it"
             previous_handler = signal.signal(signal.SIGQUIT, lambda *_: note(message))

@@ -15,7 +15,7 @@ from emucoll.harness.results.schema import Document, RunWarning, failure_result
 from emucoll.harness.spec.options.remarks import remarks
 
 if TYPE_CHECKING:
-    from emucoll.harness.cli.html_report.loader import MultiSizeResult
+    from emucoll.harness.cli.html_report.build import MultiSizeResult
 
 READER_GRACE_S = 1.0
 """The seconds that an interrupted command waits for the reader of its output."""
@@ -137,9 +137,9 @@ def try_save_with_chart(result: "MultiSizeResult", folder: str | None, chart_fil
     """
     if folder is None:
         return True
-    from emucoll.harness.cli.html_report.build import render_picture  # slow to import
+    from emucoll.harness.cli.html_report.build import render_chart_page  # slow to import
     from emucoll.harness.results.saving import try_save
-    from emucoll.harness.results.storage import save_with_picture
+    from emucoll.harness.results.storage import save_with_chart
 
-    chart = render_picture(result)
-    return try_save(result, lambda: save_with_picture(result, chart, folder, chart_file))
+    chart = render_chart_page(result)
+    return try_save(result, lambda: save_with_chart(result, chart, folder, chart_file))

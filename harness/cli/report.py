@@ -5,8 +5,9 @@ import click
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.cli.html_report.schema import ReportResult
 from emucoll.harness.formatting import printable
+from emucoll.harness.report.common import warning_notes
+from emucoll.harness.report.terminal import text_lines
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.runtime.report import wrap_comment
 from emucoll.harness.scaling.profile.report import critical_path_lines
 from emucoll.harness.spec.options.option import Option
 from emucoll.loading import look_in_working_folder
@@ -32,12 +33,11 @@ def report(_: Invocation, directory: str, other: str | None, out: str | None) ->
 
     Exit codes: 0 ok, 2 DIR has no results.
     """
-    from emucoll.harness.cli.html_report.build import write_report
-    from emucoll.harness.cli.html_report.two_runs import write_pair_report
+    from emucoll.harness.cli.html_report.build import write_pair_report, write_report
     from emucoll.harness.scaling.history.store import History
 
     look_in_working_folder()  # for the user's own plans
-    folders = [History().folder_of(name) for name in (directory, other) if name is not None]
+    folders = [History().resolve(name) for name in (directory, other) if name is not None]
     result = write_report(folders[0], out) if other is None else write_pair_report(folders, out)
     return Output(result, _render_summary(result))
 
@@ -48,8 +48,7 @@ def _render_summary(result: ReportResult) -> str:
     lines = [*critical_path_lines(result.critical_path[:_MAX_SEGMENTS], where)]
     if (omitted := len(result.critical_path) - _MAX_SEGMENTS) > 0:
         lines.append(f"# and {omitted} stretches more, in the page")
-    for warning in result.warnings:
-        lines += wrap_comment(f"WARNING {warning.code}: {warning.text}")
+    lines += text_lines(warning_notes(result))
     lines.append(f"# shows {', '.join(result.sections)}")
     for section in result.missing:
         lines.append(printable(f"# MISSING {section.what}: {section.why}; {section.next}"))

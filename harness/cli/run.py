@@ -38,9 +38,9 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
     from emucoll.harness.runtime.repeat import check_repeats, run_repeatedly
-    from emucoll.harness.runtime.report import render
+    from emucoll.harness.runtime.report import render_run
     from emucoll.harness.runtime.short_report import render_short_run
-    from emucoll.harness.scaling.history.recorder import Keeper
+    from emucoll.harness.scaling.history.recorder import HistoryRecorder
 
     progress = invocation.progress
     spec = make_spec(options)
@@ -48,14 +48,14 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     check_repeats(spec, repeat, warmup)
     if spec.leave is not None:
         make_empty_folder(spec.leave, "--leave")
-    keeper = Keeper(spec, progress.note)
+    recorder = HistoryRecorder(spec, progress.note)
     with allow_watching(invocation, spec.out) as out:
         result = run_repeatedly(replace(spec, out=out), repeat, warmup, progress)
     restore_out(result, spec.out)
-    history_id = keeper.keep(result)
+    history_id = recorder.record(result)
     if invocation.wants_summary:
         return Output(result, render_short_run(result, history_id), result.exit_code)
-    text, stderr = render(result), ""
+    text, stderr = render_run(result), ""
     if result.error is not None and sys.stdout.isatty():
         text += render_stacks(result.error.stacks, "# ")  # the tables have the rest of the failure
     elif result.error is not None and not invocation.as_json:

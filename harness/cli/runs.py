@@ -11,7 +11,7 @@ from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.report.failure import render_stacks
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import check_file_writable, save_file
-from emucoll.harness.scaling.history.query import metric_over_commits, select
+from emucoll.harness.scaling.history.query import filter_runs, metric_over_commits
 from emucoll.harness.scaling.history.schema import HistoryResult
 from emucoll.harness.scaling.history.store import History
 from emucoll.harness.scaling.sweep.schema import RunsResult
@@ -52,7 +52,7 @@ def runs(_: Invocation, directory: str | None, failed: bool, **filters: Any) -> 
         columns["ok"] = (False,)
     entries = History().entries() if directory is None else []
     directory = DEFAULT_FOLDER if directory is None else directory
-    result = RunsResult(ok=True, directory=directory, history=select(entries, columns))
+    result = RunsResult(ok=True, directory=directory, history=filter_runs(entries, columns))
     # A folder without a sweep is an error only if the history is empty as well.
     if not entries or os.path.exists(os.path.join(directory, INDEX_FILE)):
         result.runs, result.of = RunLibrary(directory).find(columns)
@@ -66,13 +66,13 @@ def show(_: Invocation, run: str, directory: str | None) -> Output:
 
     Exit codes: 0 ok, also for a run that failed; 2 there is no such run.
     """
-    from emucoll.harness.runtime.report import render
+    from emucoll.harness.runtime.report import render_run
 
     library, run_id = _find_run(run, directory)
     result = library.load(run_id)
     stacks = None if result.error is None or not sys.stdout.isatty() else result.error.stacks
     folder = library.folder(run_id) if result.spec and result.spec.out is None else None
-    return Output(result, render(result, folder) + render_stacks(stacks, "# "))
+    return Output(result, render_run(result, folder) + render_stacks(stacks, "# "))
 
 
 def _find_run(prefix: str, directory: str | None) -> tuple[RunLibrary, str]:
@@ -102,7 +102,7 @@ def history(_: Invocation, metric: str, out: str | None, **filters: Any) -> Outp
     columns = {column: values for column, values in filters.items() if values}
     result = metric_over_commits(metric, columns)
     if out is not None:
-        from emucoll.harness.cli.html_report.history import render_history_page
+        from emucoll.harness.scaling.history.html_report import render_history_page
 
         check_file_writable(out)
         save_file(render_history_page(result).encode(errors="backslashreplace"), out)

@@ -9,7 +9,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.report.failure import render_stacks
 from emucoll.harness.results.schema import StacksResult
-from emucoll.harness.runtime.ranks.stack_dump import ask, running_commands
+from emucoll.harness.runtime.ranks.stack_dump import request_stacks, running_commands
 
 
 @command(StacksResult)
@@ -22,7 +22,7 @@ def stacks(_: Invocation, pid: int | None) -> Output:
     Exit codes: 0 ok, 2 there is no such command, 3 it does not answer.
     """
     pid = pid or _find_only_command()
-    dump = ask(pid)
+    dump = request_stacks(pid)
     return Output(StacksResult(ok=True, pid=pid, stacks=dump), render_stacks(dump))
 
 

@@ -15,7 +15,7 @@ from emucoll.harness.scaling.sweep.schema import SweepResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec
 from emucoll.harness.scaling.sweep.store import DEFAULT_FOLDER
 from emucoll.harness.spec import launch
-from emucoll.harness.spec.options.grids import GRID_OPTIONS, make_specs, read_grids
+from emucoll.harness.spec.options.grids import GRID_OPTIONS, make_specs, read_sweep_file
 from emucoll.harness.spec.options.option import COUNT, Option
 from emucoll.harness.spec.options.run import OUTPUT, RUN_OPTIONS_BY_KEY
 from emucoll.harness.spec.run import Spec, on_hosts
@@ -45,7 +45,7 @@ def sweep(
     if options["world"] == "loopback":
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
-    from emucoll.harness.results.storage import SWEEP_PICTURE_FILE, check_writable
+    from emucoll.harness.results.storage import SWEEP_CHART_FILE, check_writable
     from emucoll.harness.scaling.sweep.report import render_sweep
     from emucoll.harness.scaling.sweep.run import sweep as run_sweep
 
@@ -55,7 +55,7 @@ def sweep(
         specs = make_specs(options, repeat or 1)
     else:
         _reject_run_options()
-        specs, repeat, file_seed = read_grids(file, repeat)
+        specs, repeat, file_seed = read_sweep_file(file, repeat)
         hosts = launch.pop_launch(options)
         specs = [on_hosts(run_spec, hosts) for run_spec in specs]
         seed = seed if file_seed is None else file_seed
@@ -70,7 +70,7 @@ def sweep(
         )
         add_remarks(result)
         exit_code = OK if result.ok else WRONG
-        if not try_save_with_chart(result, out, SWEEP_PICTURE_FILE) and exit_code == OK:
+        if not try_save_with_chart(result, out, SWEEP_CHART_FILE) and exit_code == OK:
             exit_code = USAGE
     return Output(result, render_sweep(result), exit_code)
 

@@ -5,8 +5,7 @@ from typing import Any
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.cli.forkserver import start_fork_server
 from emucoll.harness.exit_codes import OK, UNDECIDED, USAGE
-from emucoll.harness.scaling.validate.schema import ValidateResult
-from emucoll.harness.scaling.validate.spec import ValidateSpec
+from emucoll.harness.scaling.validate_schema import ValidateResult, ValidateSpec
 from emucoll.harness.spec.options.option import COUNT, NAMES, Option
 from emucoll.loading import look_in_working_folder
 

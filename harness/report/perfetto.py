@@ -23,10 +23,10 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.harness.results.analysis.notable_ranks import natural_sort_key
-from emucoll.harness.results.analysis.span_nesting import SpanTree, nest
-from emucoll.harness.results.analysis.time_series import Counter, counters_of
-from emucoll.harness.results.recording import Recording, ServerSpans
+from emucoll.harness.results.analysis.span_nesting import SpanTree, nest_spans
+from emucoll.harness.results.analysis.time_series import Counter, to_counters
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.spans import Recording, ServerSpans
 from emucoll.spans import PEER_ALL, PEER_ROOT, PEER_STORE
 from emucoll.wire.protobuf import double, message, number, text
 
@@ -99,7 +99,7 @@ def build_trace(result: RunResult, recording: Recording, ranks: dict[int, str]) 
         thread = message(4, number(1, pid), number(2, _RANK_TID + rank), text(5, ranks[rank]))
         tracks.append(_descriptor(_RANK | rank, number(5, _HOST | host), thread))
         # Slices on one track must nest, so spans that merely overlap go to further tracks.
-        for lane, trees in enumerate(nest(spans.named)):
+        for lane, trees in enumerate(nest_spans(spans.named)):
             uuid = _RANK | rank
             if lane > 0:
                 uuid = _LANE | rank * _CHILDREN + lane
@@ -108,7 +108,7 @@ def build_trace(result: RunResult, recording: Recording, ranks: dict[int, str]) 
 
     counter_names = {}
     for index, name in enumerate(sorted(recording.series, key=natural_sort_key)):
-        counters = counters_of(recording.series[name])
+        counters = to_counters(recording.series[name])
         counter_names[name] = [counter.name for counter in counters]
         tracks += _server_tracks(index, name, counters)
         events += _server_events(index, counters)

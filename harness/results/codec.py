@@ -61,7 +61,7 @@ def _escape_unencodable(value: object) -> object:
     return value
 
 
-def schema_of(data: bytes) -> str:
+def read_schema_name(data: bytes) -> str:
     """Return the `schema` field of the JSON in `data`, such as "emucoll.run/1". Raises UsageError
     if `data` is not JSON or has no such field.
     """
@@ -82,7 +82,7 @@ def decode(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
     UsageError if `data` is not JSON, has another schema, or lacks a required field.
     """
     data = to_utf8(data)
-    schema = schema_of(data)
+    schema = read_schema_name(data)
     if schema != expected.schema:
         raise UsageError(f"this is a result of {schema}, not of {expected.schema}")
     try:

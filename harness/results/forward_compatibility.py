@@ -12,7 +12,7 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import Document, RunWarning
-from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.run import NO_ALLGATHER
 
 NOT_KNOWN = "not-known"
@@ -72,7 +72,7 @@ def unknown_names(spec: AlgorithmNames) -> list[str]:
     for kind, name in names.items():
         try:
             if name is not None:
-                refuse_unknown(kind, name)
+                check_known_name(kind, name)
         except UsageError:
             unknown.append(f"{kind} {name!r}")
     return unknown

@@ -35,7 +35,7 @@ class Metric(NamedTuple):
     kind: Kind
 
 
-def metrics_of(result: RunResult) -> dict[str, Metric]:
+def extract_metrics(result: RunResult) -> dict[str, Metric]:
     """Return the metrics that a run has, by names such as `ranks.messages`, `store.cpu_s` or
     `bootstrap.ring.cpu_s`. Those without a value are left out.
     """

@@ -9,8 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.spans import Recording as Recording
-from emucoll.harness.results.spans import ServerSpans as ServerSpans
+from emucoll.harness.results.spans import Recording, ServerSpans
 from emucoll.harness.results.storage import RECORDING_FILE
 from emucoll.harness.spec.text_files import is_file
 

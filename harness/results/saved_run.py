@@ -11,8 +11,9 @@ import numpy as np
 import numpy.typing as npt
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.recording import Recording, load_recording
+from emucoll.harness.results.recording import load_recording
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, load
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.text_files import is_file, is_folder

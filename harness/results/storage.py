@@ -37,10 +37,10 @@ RECORDING_FILE = "recording.npz"
 SAMPLES_FILE = "samples.json"
 PIDS_FILE = "pids.json"
 RENDEZVOUS_FILE = "rendezvous.json"
-PICTURE_FILE = "ett.html"
+ETT_CHART_FILE = "ett.html"
 PROJECTION_FILE = "projection.html"
 GALLERY_FILE = "gallery.html"
-SWEEP_PICTURE_FILE = "sweep.html"
+SWEEP_CHART_FILE = "sweep.html"
 REPORT_FILE = "report.html"
 PAIR_FILE = "beside.html"
 ROLES = ("rank", "root", "store", "controller")
@@ -53,10 +53,10 @@ four bytes, and a name at most 255.
 """
 _DATA_FILES = (RESULT_FILE, RANKS_FILE, RECORDING_FILE, SAMPLES_FILE, PIDS_FILE, RENDEZVOUS_FILE)
 _REPORT_FILES = (
-    PICTURE_FILE,
+    ETT_CHART_FILE,
     PROJECTION_FILE,
     GALLERY_FILE,
-    SWEEP_PICTURE_FILE,
+    SWEEP_CHART_FILE,
     REPORT_FILE,
     PAIR_FILE,
     *(f"{role}{ending}" for role in ROLES for ending in (FLAMES_SUFFIX, SPEEDSCOPE_SUFFIX)),
@@ -136,8 +136,8 @@ def save(
         _write_atomically(path / RESULT_FILE, to_json(result))
 
 
-def save_with_picture(
-    result: Document, html: str, directory: str | os.PathLike[str], name: str = PICTURE_FILE
+def save_with_chart(
+    result: Document, html: str, directory: str | os.PathLike[str], name: str = ETT_CHART_FILE
 ) -> None:
     """Write result.json, and the `html` of its chart as `name`, to `directory`. Files of an earlier
     result are removed. Raises UsageError.

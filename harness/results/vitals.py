@@ -12,7 +12,7 @@ CPU, MEMORY = "CPU", "memory"
 """The names of a process's CPU seconds among its totals, and of its bytes among its levels."""
 
 
-class Slow(NamedTuple):
+class SlowMember(NamedTuple):
     """One of the slowest ranks or replicas: its name, what it is doing, and for how long."""
 
     who: str
@@ -28,4 +28,4 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, tag="vitals"):
     """Counts that only grow. They are shown as rates."""
     levels: dict[str, float] = {}
     """Values that are shown as they are."""
-    slowest: list[Slow] = []
+    slowest: list[SlowMember] = []

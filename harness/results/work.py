@@ -23,7 +23,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The part of `peak_rss_bytes` that was resident before the first rank started."""
 
 
-def total(works: Iterable[Work]) -> Work:
+def sum_work(works: Iterable[Work]) -> Work:
     """Add up the work of several processes, field by field. A field that none has stays None."""
     parts = list(works)
     fields = Work.__struct_fields__

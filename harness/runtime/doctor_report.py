@@ -6,7 +6,7 @@ from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.model import Line, Part, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.schema import DoctorResult
-from emucoll.harness.runtime.preflight.choose_layout import Layout, refusal_message
+from emucoll.harness.runtime.preflight.choose_layout import Layout, explain_blocking_limits
 
 
 def render_doctor(result: DoctorResult, layout: Layout) -> str:
@@ -17,7 +17,7 @@ def render_doctor(result: DoctorResult, layout: Layout) -> str:
     rows, remedies = [], []
     for limit in layout.limits:
         verdict = "ok" if limit.ok else "REFUSED"
-        if not limit.ok and not limit.refuses:
+        if not limit.ok and not limit.blocks_run:
             verdict = "warning" if limit.severity == "warn" else "note"
             remedy = Line(f"  remedy: {limit.remedy}")
             remedies.append([Line(f"{limit.name}: {limit.because}"), remedy])
@@ -35,7 +35,7 @@ def render_doctor(result: DoctorResult, layout: Layout) -> str:
 def _conclusion(result: DoctorResult, layout: Layout) -> Part:
     """Return why the run does not fit this machine, or else an estimate of its cost."""
     if not layout.fits:
-        return [Line(line) for line in refusal_message(layout).splitlines()]
+        return [Line(line) for line in explain_blocking_limits(layout).splitlines()]
     estimate = result.estimate
     assert estimate is not None
     verdict = "It fits."

@@ -15,13 +15,13 @@ from emucoll.harness.results.analysis.heatmap import (
     Heatmap,
     Lane,
     build_heatmap,
-    lane,
+    build_lane,
     rank_totals_s,
 )
-from emucoll.harness.results.analysis.notable_ranks import extremes
-from emucoll.harness.results.recording import Recording
+from emucoll.harness.results.analysis.notable_ranks import extreme_ranks
 from emucoll.harness.results.saved_run import explain_no_recording
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.spans import Recording
 from emucoll.harness.runtime.html_report import NO_LARGEST_RUN
 from emucoll.harness.runtime.ranks.state import START_SKEW
 
@@ -73,11 +73,11 @@ def _notable_ranks(recording: Recording) -> dict[str, Lane]:
     """
     ranks, totals_s = rank_totals_s(recording, (START_SKEW,))
     labels: dict[int, str] = {}
-    for name, rank in extremes(ranks, totals_s).items():
+    for name, rank in extreme_ranks(ranks, totals_s).items():
         labels.setdefault(rank, f"{name}: rank {rank:,}")
     if 0 in ranks:
         labels.setdefault(0, "rank 0")
-    return {label: lane(recording, rank) for rank, label in labels.items()}
+    return {label: build_lane(recording, rank) for rank, label in labels.items()}
 
 
 def _phase_colours(names: list[str], heatmap: Heatmap, lanes: list[Lane]) -> dict[str, str]:

@@ -10,8 +10,8 @@ from emucoll.harness.formatting import format_count, format_seconds
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Missing, Section, Table
 from emucoll.harness.results.analysis.notable_ranks import natural_sort_key
-from emucoll.harness.results.analysis.time_series import Counter, counters_of
-from emucoll.harness.results.recording import Recording, ServerSpans
+from emucoll.harness.results.analysis.time_series import Counter, to_counters
+from emucoll.harness.results.spans import Recording, ServerSpans
 from emucoll.spans import PEER_STORE, REQUESTS, SERVED
 
 _CHARTS = (
@@ -44,7 +44,7 @@ def servers_section(recording: Recording | None) -> Section | Missing:
         columns = recording.series[process]
         if len(columns.get("t", ())):
             until_s = max(until_s, float(columns["t"][-1]))
-            for counter in counters_of(columns):
+            for counter in to_counters(columns):
                 counters.setdefault(counter.name, {})[process] = counter
     blocks: list[Block] = []
     for name, caption, counter_name in _CHARTS:

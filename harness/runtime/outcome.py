@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 
 from emucoll.harness.runtime.rpc.messages import (
     Finished,
-    HeldUp,
     Progress,
     RankStacks,
+    RootStall,
     ServerReport,
     WaitingRanks,
 )
@@ -55,7 +55,7 @@ class Outcome:
     """The keys of emucoll's own store that clients wait for, each with the number of these clients.
     Asked for when a run hangs.
     """
-    held_up: HeldUp | None = None
+    held_up: RootStall | None = None
     """What keeps emucoll's own root from serving its ranks. Asked for when a run hangs."""
     progress: dict[str, Progress] = field(default_factory=dict)
     pids: dict[str, int] = field(default_factory=dict)

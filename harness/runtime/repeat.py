@@ -8,7 +8,7 @@ from emucoll.harness.results.saving import try_save
 from emucoll.harness.results.schema import Repeat, RunResult
 from emucoll.harness.results.storage import RESULT_FILE, save_file
 from emucoll.harness.runtime.run import run
-from emucoll.harness.spec.launch import refuse_attach
+from emucoll.harness.spec.launch import reject_attach
 from emucoll.harness.spec.run import Spec, is_endpoint
 
 MAX_REPEATS = 1000
@@ -27,7 +27,7 @@ def check_repeats(spec: Spec, repeat: int, warmup: int) -> None:
             "--repeat and --warmup: external ranks, and a root that runs already, take part only "
             "once; leave one or the other out"
         )
-    refuse_attach(spec.launch, "--repeat and --warmup")
+    reject_attach(spec.launch, "--repeat and --warmup")
 
 
 def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> RunResult:

@@ -19,21 +19,19 @@ from emucoll.harness.report.common import (
 )
 from emucoll.harness.report.failure import failure_lines
 from emucoll.harness.report.model import Line, Part, Row, Table
-from emucoll.harness.report.terminal import join_blocks as join_blocks
 from emucoll.harness.report.terminal import render_text
-from emucoll.harness.report.terminal import wrap_comment as wrap_comment
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import AllGather, BringUp, Group, Phase, RunResult
 from emucoll.harness.results.storage import RANKS_FILE, RESULT_FILE
 from emucoll.harness.spec.groups import CALLED_INITS, format_groups
-from emucoll.harness.spec.run import Spec, format_injection
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import format_skew
 from emucoll.hosts import host_sizes
 
 _MAX_EXTERNAL_RANKS_SHOWN = 32
 
 
-def render(result: RunResult, kept_in: str | None = None) -> str:
+def render_run(result: RunResult, kept_in: str | None = None) -> str:
     """Return the text of a whole run, for stdout. `kept_in` is its folder in the history."""
     caveat = describe_caveat(result)
     return render_text(
@@ -106,7 +104,7 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     if external := spec.external_ranks[:_MAX_EXTERNAL_RANKS_SHOWN]:
         lines.append(f"external ranks {' '.join(map(str, external))}")
     if spec.inject:
-        lines.append(f"injected {' '.join(map(format_injection, spec.inject))}")
+        lines.append(f"injected {' '.join(map(str, spec.inject))}")
     return lines
 
 

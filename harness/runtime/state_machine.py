@@ -142,7 +142,7 @@ class ProcessLoss:
     weight: ClassVar = BlameWeight.PROCESS_LOST
     process: str
     exit_code: int
-    last_words: str
+    last_output: str
 
 
 @dataclass(frozen=True, slots=True)

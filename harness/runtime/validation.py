@@ -14,7 +14,7 @@ from emucoll.harness.runtime.external.endpoints import (
     external_store,
 )
 from emucoll.harness.runtime.external.libnccl import find_library
-from emucoll.harness.runtime.external.torch_store import refuse_missing_torch
+from emucoll.harness.runtime.external.torch_store import require_torch
 from emucoll.harness.runtime.ranks.fault_injection import RankFaults
 from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
@@ -27,7 +27,7 @@ MAX_BARRIER_REQUESTS = 20_000_000
 """So many requests take about ten minutes, over sockets as in virtual time."""
 
 
-def refuse_impossible(resolved: Resolved) -> None:
+def validate_run(resolved: Resolved) -> None:
     """Raise UsageError for a run that is impossible on any machine, for example because options
     contradict each other, there is nothing to corrupt, or libnccl is missing.
     """
@@ -87,7 +87,7 @@ def _check_server_options(resolved: Resolved) -> None:
     if spec.store != "builtin" and "store" not in servers:
         raise UsageError(f"--store {spec.store}: {formation} has no store, but a root")
     if spec.store == "torch":
-        refuse_missing_torch()
+        require_torch()
     if spec.root.startswith("libnccl"):
         find_library(spec.root.partition(":")[2] or None)
     for fault in spec.faults(ServerKill):
@@ -191,7 +191,7 @@ def _check_root_count(resolved: Resolved) -> None:
     )
 
 
-def refuse_missing_worker(spec: Spec, workers: int) -> None:
+def check_killed_workers(spec: Spec, workers: int) -> None:
     """Raise UsageError if a fault is injected into a worker that the run will not have."""
     for fault in spec.faults(WorkerKill):
         if fault.worker >= workers:

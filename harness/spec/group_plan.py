@@ -44,12 +44,12 @@ class GroupPlan:
     extent: Extent
 
     @property
-    def is_whole(self) -> bool:
+    def runs_full_init(self) -> bool:
         """Whether a group runs a whole initialization, and not only the ring and its AllGathers."""
         return self.spec.group_init in PYTORCH_INITS
 
     @property
-    def is_called(self) -> bool:
+    def calls_new_group(self) -> bool:
         """Whether ranks call `new_group`, for which each keeps a connection to the store."""
         return self.spec.group_init in CALLED_INITS
 
@@ -59,9 +59,9 @@ class GroupPlan:
         parent, init = self.plan.formation, self.spec.group_init
         if init in ("split", "split_group"):
             return None
-        if init == "ncclx" or (self.is_called and isinstance(parent, TcpStoreRing)):
+        if init == "ncclx" or (self.calls_new_group and isinstance(parent, TcpStoreRing)):
             return FORMATIONS["tcpstore"]
-        if isinstance(parent, NcclMultiRoot) and not self.is_called:
+        if isinstance(parent, NcclMultiRoot) and not self.calls_new_group:
             return NcclRoot(parent.check_in, parent.tries)
         return parent if isinstance(parent, NcclRoot) else NcclRoot()
 
@@ -74,7 +74,7 @@ class GroupPlan:
     def servers(self) -> tuple[str, ...]:
         """The kinds of servers that the groups need."""
         servers = ["root"] if self.roots else []
-        if self.is_called or self.spec.group_init == "ncclx":
+        if self.calls_new_group or self.spec.group_init == "ncclx":
             servers.append("store")
         return tuple(servers)
 
@@ -82,7 +82,7 @@ class GroupPlan:
         """Return whether a group of this kind with `size` ranks is initialized. With PyTorch's ways
         of initialization, groups of one rank and groups that are never used are not.
         """
-        if not self.is_whole:
+        if not self.runs_full_init:
             return True
         used = self.spec.used_groups
         return size > 1 and (used is None or kind.name in used)
@@ -118,38 +118,38 @@ class GroupPlan:
         names = range(first, first + kind.count)
         return Calls(names, spec.nranks, spec.group_callers, spec.group_barrier, call_s, attempt)
 
-    def extent_of(self, members: Sequence[int]) -> Extent:
+    def group_extent(self, members: Sequence[int]) -> Extent:
         """Return the sizes on which a group's local work depends: its ranks, hosts and channels."""
         ranks_by_host = Counter(map(self.extent.host_map.host_of, members))
         ranks_per_host = shortest_form(tuple(ranks_by_host.values()))
         return Extent(len(members), ranks_per_host, self.extent.channels)
 
-    def steps_of(self, extent: Extent) -> tuple[Step, ...]:
+    def group_steps(self, extent: Extent) -> tuple[Step, ...]:
         """Return the steps that follow the ring formation of a group of this extent."""
         shares_hosts = extent.host_map.most > 1  # NVLink multicast needs several ranks on a host
         plan = self.plan if shares_hosts else without_nvls(self.plan)
-        return tuple(step for step in plan.steps if self.is_whole or isinstance(step, Gather))
+        return tuple(step for step in plan.steps if self.runs_full_init or isinstance(step, Gather))
 
     @cached_property
     def loops(self) -> dict[str, Local]:
         """The groups' local work by phase. All groups of a kind are charged as the largest one."""
-        if not self.is_whole:
+        if not self.runs_full_init:
             return {}
         loops = {}
         for kind in self.initialized:
-            extent = self.extent_of(kind.largest)
+            extent = self.group_extent(kind.largest)
             for local in self.plan.locals:
-                phase = phase_of(kind, local.phase)
+                phase = group_phase_name(kind, local.phase)
                 loops[phase] = Local(phase, local.work, extent)
         return loops
 
 
-def phase_of(kind: GroupKind, phase: str) -> str:
+def group_phase_name(kind: GroupKind, phase: str) -> str:
     """Return the name of a plan's phase when groups of this kind run it: `groups.tp.<phase>`."""
     return f"groups.{kind.name}.{phase.rpartition('.')[2]}"
 
 
-def default_init(plan: str | None) -> GroupInit | None:
+def default_group_init(plan: str | None) -> GroupInit | None:
     """Return how a plan's release of PyTorch initializes groups; None if the plan has none."""
     framework = None if plan is None else find_plan(plan).front
     if not isinstance(framework, PyTorchStart):

@@ -69,7 +69,7 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="gri
         first = outer * self.stride * self.size + inner
         return range(first, first + self.stride * self.size, self.stride)
 
-    def of(self, rank: int) -> Membership:
+    def membership(self, rank: int) -> Membership:
         """Return the group that a rank belongs to, and its position there."""
         outer, rest = divmod(rank, self.stride * self.size)
         position, inner = divmod(rest, self.stride)
@@ -78,7 +78,7 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="gri
 
     def places(self, ranks: range) -> dict[int, Membership]:
         """Return the membership of each of these ranks."""
-        return {rank: self.of(rank) for rank in ranks}
+        return {rank: self.membership(rank) for rank in ranks}
 
 
 class Listed(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="listed"):
@@ -218,10 +218,10 @@ def _parse_grid(dimensions: list[tuple[str, int]], text: str) -> tuple[GroupKind
     total = math.prod(size for _, size in dimensions)
     if total > _MAX_RANKS:
         raise UsageError(f"--groups {quoted(text)}: sizes multiply to more than {_MAX_RANKS}")
-    return grid_of(dict(dimensions))
+    return make_grid(dict(dimensions))
 
 
-def grid_of(sizes: dict[str, int]) -> tuple[Grid, ...]:
+def make_grid(sizes: dict[str, int]) -> tuple[Grid, ...]:
     """Return the groups along each dimension. The first one varies fastest."""
     kinds, stride, total = [], 1, math.prod(sizes.values())
     for name, size in sizes.items():

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.numbers import refuse_repeated
+from emucoll.harness.spec.numbers import reject_duplicates
 from emucoll.harness.spec.text_files import is_file, read_text
 from emucoll.harness.spec.user_text import quoted
 
@@ -48,7 +48,7 @@ def parse_hosts(text: str) -> tuple[str, ...]:
         names = list(dict.fromkeys(_within_limit(_hosts_in_file(text))))
     else:
         names = list(_within_limit(expand_hosts(text, "--hosts")))
-        refuse_repeated(text, names)
+        reject_duplicates(text, names)
     if not names:
         raise UsageError(f"--hosts {quoted(text)} names no host: expected a,b,c or a file of names")
     return tuple(names)

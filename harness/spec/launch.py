@@ -62,7 +62,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(f"{_flag(name)}={values[name]}" for name in OPTIONS if values[name])
 
 
-def refuse_attach(launch: Launch | None, command: str) -> None:
+def reject_attach(launch: Launch | None, command: str) -> None:
     """Reject `--launcher attach` for a command that starts several runs; `command` names it."""
     if launch is not None and launch.kind == "attach":
         raise UsageError(

@@ -13,7 +13,7 @@ from typing import TypeAlias
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.groups import Axis, Grid, GroupKind, Mesh, grid_of, parse_groups
+from emucoll.harness.spec.groups import Axis, Grid, GroupKind, Mesh, make_grid, parse_groups
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
 
@@ -80,7 +80,7 @@ def parse_grouping(text: str) -> Grouping:
     if framework_match:
         framework, dimensions = map(str.lower, framework_match.groups())
         dimensions = dimensions.replace("dp_shard", "dp")  # torchtitan's name for it
-    # An open size is 1 for now; `kinds_of` replaces it when the number of ranks is known.
+    # An open size is 1 for now; `make_group_kinds` replaces it, given the number of ranks.
     kinds = parse_groups(_OPEN_SIZE.sub(r"\1=1", dimensions), user_text=text)
     sizes = {kind.name: kind.size for kind in kinds}
     if not framework_match:
@@ -101,7 +101,7 @@ def parse_grouping(text: str) -> Grouping:
     return Layout(framework=framework, sizes=dict.fromkeys(known, 1) | sizes, is_open=is_open)
 
 
-def with_any_size(grouping: Grouping) -> Layout | None:
+def scalable_layout(grouping: Grouping) -> Layout | None:
     """Return a layout that fits other numbers of ranks too, because `dp` grows, or else the last
     dimension. Returns None for groups that a file lists rank by rank.
     """
@@ -113,7 +113,7 @@ def with_any_size(grouping: Grouping) -> Layout | None:
     return Layout(framework=GRID, sizes=sizes, growing="dp" if "dp" in sizes else [*sizes][-1])
 
 
-def kinds_of(grouping: Grouping, nranks: int) -> tuple[GroupKind, ...]:
+def make_group_kinds(grouping: Grouping, nranks: int) -> tuple[GroupKind, ...]:
     """Return the kinds of groups of so many ranks, in the order in which they are made. Raises
     UsageError if a layout does not fit the number.
     """
@@ -122,7 +122,7 @@ def kinds_of(grouping: Grouping, nranks: int) -> tuple[GroupKind, ...]:
     _check_fit(grouping, nranks)
     sizes = grouping.sizes | {grouping.growing: nranks // grouping.replica}
     if grouping.framework == GRID:
-        return grid_of(sizes)
+        return make_grid(sizes)
     sizes["edp"] = nranks // grouping.expert_replica
     if grouping.framework == "megatron":
         return _megatron_groups(sizes)
@@ -149,7 +149,7 @@ def _check_fit(layout: Layout, nranks: int) -> None:
 
 def _make_axes(sizes: dict[str, int], order: str) -> dict[str, Axis]:
     """Return the axes of a grid whose first dimension in `order` varies fastest."""
-    grid = grid_of({name: sizes[name] for name in order.split()})
+    grid = make_grid({name: sizes[name] for name in order.split()})
     return {kind.name: Axis(kind.size, kind.stride) for kind in grid}
 
 

@@ -12,7 +12,7 @@ from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.releases import registered_name
 
 
-def refuse_unknown(kind: Literal["plan", "formation", "AllGather"], name: str) -> None:
+def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str) -> None:
     """Raise UsageError for an unknown name, and suggest the nearest known one. A name of the form
     `module:name`, which is the user's own, is checked elsewhere.
     """

@@ -185,7 +185,7 @@ def parse_counts(text: str) -> tuple[int, ...]:
         raise UsageError(
             f"{quoted(text)}: expected whole numbers, as in 16384,98304: {error}"
         ) from None
-    refuse_repeated(text, counts)
+    reject_duplicates(text, counts)
     return counts
 
 
@@ -194,7 +194,7 @@ def parse_names(text: str) -> tuple[str, ...]:
     names = tuple(name.strip() for name in text.split(","))
     if not all(names):
         raise UsageError(f"{quoted(text)}: expected names, as in ncclx,nccl-2.30.7")
-    refuse_repeated(text, names)
+    reject_duplicates(text, names)
     return names
 
 
@@ -233,7 +233,7 @@ def first_repeated(values: Iterable[_Value]) -> _Value | None:
     return None
 
 
-def refuse_repeated(text: str, values: Iterable[str | int | float]) -> None:
+def reject_duplicates(text: str, values: Iterable[str | int | float]) -> None:
     """Raise UsageError if `text` names one of its values twice."""
     if (duplicate := first_repeated(values)) is not None:
         raise UsageError(f"{quoted(text)}: {duplicate} is named twice")

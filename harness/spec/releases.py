@@ -12,7 +12,7 @@ Release = tuple[int, ...]
 _RELEASE = re.compile(r"\d{1,9}(?:\.\d{1,9})+")
 
 
-def release_of(text: str) -> Release:
+def parse_release(text: str) -> Release:
     """Return the first number with dots in `text`: for `NCCL 2.27.3+cuda12.9` that is (2, 27, 3).
     It is empty if there is none.
     """
@@ -33,7 +33,7 @@ def nearest_release(wanted: Release, names: Iterable[str]) -> str | None:
     The major release counts first, then the minor one, then the patch. Of two minor releases that
     are equally far, the later one is nearer.
     """
-    releases = {name: release_of(name) for name in names}
+    releases = {name: parse_release(name) for name in names}
 
     def distance(name: str) -> tuple[int, ...]:
         """Return a key by which releases sort from the nearest to the farthest."""

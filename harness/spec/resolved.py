@@ -78,7 +78,7 @@ class Resolved:
         )
 
     @property
-    def asks_for_barrier(self) -> bool:
+    def has_host_barrier(self) -> bool:
         """Return whether the plan has a barrier for the ranks of each host."""
         return any(isinstance(step, Barrier) for step in self.plan.steps)
 
@@ -116,12 +116,12 @@ def resolve(spec: Spec) -> Resolved:
         spec=spec,
         plan=plan,
         formation_name=spec.formation if spec.plan is None else plan.formation.name,
-        extent=extent_of(spec),
+        extent=job_extent(spec),
         nroots=count_roots(plan.formation, spec.nranks, spec.roots),
     )
 
 
-def extent_of(spec: Spec) -> Extent:
+def job_extent(spec: Spec) -> Extent:
     """Return the sizes on which the work that each rank does by itself depends."""
     return Extent(spec.nranks, spec.ranks_per_host, spec.channels or DEFAULT_CHANNELS)
 

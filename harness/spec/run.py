@@ -14,11 +14,12 @@ from typing import Literal, TypeVar
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.faults import Fault, Injection, as_kind
-from emucoll.harness.spec.faults import RankFault as RankFault
-from emucoll.harness.spec.faults import ServerKill as ServerKill
-from emucoll.harness.spec.faults import WorkerKill as WorkerKill
-from emucoll.harness.spec.faults import parse_injection as parse_injection
+from emucoll.harness.spec.faults import (
+    Fault,
+    Injection,
+    RankFault,
+    as_kind,
+)
 from emucoll.harness.spec.groups import (
     CALLED_INITS,
     Callers,
@@ -59,8 +60,6 @@ MAX_HOP_DELAY_S = 10.0
 
 
 AnyFault = TypeVar("AnyFault", bound=Fault)
-
-format_injection = str
 
 
 class Spec(msgspec.Struct, frozen=True, kw_only=True):

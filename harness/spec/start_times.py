@@ -9,7 +9,7 @@ import random
 from emucoll.harness.spec.skew import LateRanks, NormalSkew, StartSkew, UniformSkew
 
 
-def skew_s(skew: StartSkew | None, rank: int, seed: int) -> float:
+def start_delay_s(skew: StartSkew | None, rank: int, seed: int) -> float:
     """Return how many seconds after the start barrier `rank` starts."""
     match skew:
         case None:

@@ -8,7 +8,7 @@ import difflib
 from collections.abc import Iterable
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.releases import nearest_release, release_of, without_release
+from emucoll.harness.spec.releases import nearest_release, parse_release, without_release
 from emucoll.harness.spec.user_text import quoted
 
 
@@ -34,10 +34,10 @@ def _match_nearest_release(wanted: str, names: Iterable[str]) -> list[str]:
     """Return the name that differs from `wanted` only in its release, and has the nearest one. The
     list is empty if there is none.
     """
-    if not release_of(wanted):
+    if not parse_release(wanted):
         return []
     family = [name for name in names if without_release(name) == without_release(wanted)]
-    nearest = nearest_release(release_of(wanted), family)
+    nearest = nearest_release(parse_release(wanted), family)
     return [] if nearest is None else [nearest]
 
 

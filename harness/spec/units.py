@@ -14,7 +14,7 @@ from emucoll.harness.spec.numbers import (
     MULTIPLES,
     expand_series,
     parse_quantities,
-    refuse_repeated,
+    reject_duplicates,
     split_list,
     strip_thousands_commas,
 )
@@ -180,7 +180,7 @@ def parse_sizes(text: str) -> tuple[int, ...]:
     sizes = tuple(
         parse_size(size) for part in split_list(text) for size in expand_series(part, parse_size)
     )
-    refuse_repeated(text, sizes)
+    reject_duplicates(text, sizes)
     return sizes
 
 
@@ -199,7 +199,7 @@ def parse_bandwidth(text: str) -> int:
 def parse_times(text: str) -> tuple[float, ...]:
     """Return the times in a list such as `5s,60s`, in their order. Raises UsageError."""
     times = tuple(map(parse_time, split_list(text)))
-    refuse_repeated(text, times)
+    reject_duplicates(text, times)
     return times
 
 

@@ -17,7 +17,7 @@ from emucoll.harness.runtime.simulation import plan as played
 from emucoll.harness.runtime.simulation.run import run_on_cluster
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
-from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.projection import make_run_spec, make_setting
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
@@ -51,8 +51,8 @@ def cluster() -> Cluster:
 
 
 def run(plan: str, n: int, cluster: Cluster, name: str, hosts: np.ndarray) -> RunResult:
-    spec = spec_of(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=name), cluster)
-    setting = replace(setting_of(cluster, hosts), times_alone=False)  # work is compared, too
+    spec = make_run_spec(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=name), cluster)
+    setting = replace(make_setting(cluster, hosts), times_only=False)  # work is compared, too
     result = run_on_cluster(resolve(spec), setting)
     assert result.ok
     return result
@@ -100,14 +100,14 @@ def test_each_rank_has_the_same_spans(
     monkeypatch: pytest.MonkeyPatch, cluster: Cluster, plan: str
 ) -> None:
     n = 43
-    spec = spec_of(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=CLUSTER), cluster)
+    spec = make_run_spec(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=CLUSTER), cluster)
     spec = msgspec.structs.replace(
         spec, out="recorded, not kept", start_skew=UniformSkew(high_s=0.01)
     )
 
     def spans() -> tuple[list[tuple[object, ...]], np.ndarray]:
         run = VirtualRun(
-            resolve(spec), setting_of(cluster, sequential_hosts(n, cluster.gpus_per_host))
+            resolve(spec), make_setting(cluster, sequential_hosts(n, cluster.gpus_per_host))
         )
         run.run()
         assert run.trace.spans is not None
@@ -154,9 +154,9 @@ def test_where_ranks_are_makes_another_case(cluster: Cluster) -> None:
 def test_a_schedule_that_raises_fails_a_rank(cluster: Cluster) -> None:
     """Though steps are played when no rank runs."""
     plan = f"{__name__}:UNFINISHED"
-    spec = spec_of(plan, 16, ProjectSpec(plan=(plan,), n=(16,), cluster=CLUSTER), cluster)
+    spec = make_run_spec(plan, 16, ProjectSpec(plan=(plan,), n=(16,), cluster=CLUSTER), cluster)
     result = run_on_cluster(
-        resolve(spec), setting_of(cluster, sequential_hosts(16, cluster.gpus_per_host))
+        resolve(spec), make_setting(cluster, sequential_hosts(16, cluster.gpus_per_host))
     )
     assert result.error is not None
     assert "exchanges of 16 ranks" in f"{result.error.what} {result.error.evidence}"

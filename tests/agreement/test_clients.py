@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.projection import make_run_spec, make_setting
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
@@ -23,8 +23,8 @@ STORE_FOR_BOTH = replace(PLANS["ncclx"], front=PyTorchStart())
 
 def run_of(plan: str, n: int, cluster: str, **costs: float | None) -> VirtualRun:
     found = find_cluster(cluster, n)
-    spec = spec_of(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=cluster), found)
-    setting: Setting = setting_of(found, sequential_hosts(n, found.gpus_per_host))
+    spec = make_run_spec(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=cluster), found)
+    setting: Setting = make_setting(found, sequential_hosts(n, found.gpus_per_host))
     return VirtualRun(resolve(spec), replace(setting, costs=replace(setting.costs, **costs)))
 
 

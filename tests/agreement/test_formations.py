@@ -15,7 +15,7 @@ from emucoll.formation.nccl import NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.runtime.simulation import vectorized_formations as formations
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.projection import make_run_spec, make_setting
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.spec.profiles.jitter import Jitter
@@ -50,8 +50,8 @@ def play_small_stores(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def case_of(plan: str, n: int, **options: Any) -> tuple[Spec, Setting]:
     cluster = find_cluster(CLUSTER, n)
-    spec = spec_of(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=CLUSTER), cluster)
-    return msgspec.structs.replace(spec, **options), setting_of(cluster, sequential_hosts(n, 8))
+    spec = make_run_spec(plan, n, ProjectSpec(plan=(plan,), n=(n,), cluster=CLUSTER), cluster)
+    return msgspec.structs.replace(spec, **options), make_setting(cluster, sequential_hosts(n, 8))
 
 
 def observe(spec: Spec, setting: Setting) -> tuple[list[object], bool]:
@@ -66,7 +66,7 @@ def observe(spec: Spec, setting: Setting) -> tuple[list[object], bool]:
 
 def compare(spec: Spec, setting: Setting) -> bool:
     """Assert that the times are those of full play, and return whether the shortcut was taken."""
-    by_events, is_played = observe(spec, replace(setting, times_alone=False))
+    by_events, is_played = observe(spec, replace(setting, times_only=False))
     assert not is_played
     in_numbers, is_played = observe(spec, setting)
     assert in_numbers == by_events

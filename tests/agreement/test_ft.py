@@ -26,7 +26,7 @@ PLAIN = FtSpec(
 def seen(history: History) -> dict[str, Any]:
     """What does not depend on how fast a machine is."""
     assert history.failure is None
-    assert not history.wrong
+    assert not history.wrong_sums
     assert history.ranks is not None and history.coordinator is not None
     last = {each.replica: each.incarnation for each in history.attempts}
     verdicts = {

@@ -8,10 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from emucoll.harness.report.progress import Silent
-from emucoll.harness.resilience.ft.command_line import command_of
 from emucoll.harness.resilience.ft.run import run_job
 from emucoll.harness.resilience.ft.schema import FtResult
-from emucoll.harness.resilience.ft.spec import FtSpec, ReplicaFault, parse_fault
+from emucoll.harness.resilience.ft.spec import (
+    FtSpec,
+    ReplicaFault,
+    format_command_line,
+    parse_fault,
+)
 
 SEEDS_PER_TEST = 50
 
@@ -70,7 +74,7 @@ def simulate(spec: FtSpec) -> FtResult:
 def test_work_is_steps_times_step_time(first: int) -> None:
     with_stall = 0
     for spec in map(varied_job, range(first, first + SEEDS_PER_TEST)):
-        result, command = simulate(spec), command_of(spec)
+        result, command = simulate(spec), format_command_line(spec)
         assert not [text for text in result.broken if "add up" in text], command
         if not result.steps:
             continue

@@ -11,14 +11,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from emucoll.harness.resilience.ft.command_line import command_of
 from emucoll.harness.resilience.ft.fuzz_case import (
     first_violation,
     make_fuzz_job,
-    shrink,
+    shrink_faults,
     with_random_faults,
 )
-from emucoll.harness.resilience.ft.spec import FtSpec
+from emucoll.harness.resilience.ft.spec import FtSpec, format_command_line
 from tests.planted.jobs import PLANTS
 
 JOB = make_fuzz_job({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})
@@ -69,9 +68,9 @@ def test_a_planted_mistake_is_found(name: str, repository: Path) -> None:
         PLANTS[name](patch)
         spec = found(FIRST.get(name, 0))
         kind = _kind(first_violation(spec))
-        smallest = shrink(spec, lambda smaller: _kind(first_violation(smaller)) == kind)
+        smallest = shrink_faults(spec, lambda smaller: _kind(first_violation(smaller)) == kind)
     assert len(smallest.inject) <= 2
-    command = shlex.split(command_of(smallest))[1:]
+    command = shlex.split(format_command_line(smallest))[1:]
     done = subprocess.run(
         [sys.executable, "-m", "tests.planted.jobs", name, *command, "--json"],
         cwd=repository,

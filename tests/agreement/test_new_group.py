@@ -9,9 +9,9 @@ import pytest
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.simulation.run import run, run_on_cluster
 from emucoll.harness.scaling.gallery.scenarios import three_pairings
-from emucoll.harness.scaling.project.projection import setting_of
+from emucoll.harness.scaling.project.projection import make_setting
 from emucoll.harness.scaling.project.simulate import Task, simulate
-from emucoll.harness.spec.options.grids import specs_of
+from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from tests.agreement.commands import emucoll_run
@@ -59,9 +59,9 @@ def groups_s(result: RunResult) -> float:
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: " ".join(map(str, way.values())))
 def test_three_worlds_agree(way: dict) -> None:
     options = {"np": 24, "groups": "tp=4,dp=*"} | way
-    (spec,) = specs_of(options | VIRTUAL)
+    (spec,) = expand_options(options | VIRTUAL)
     virtual, hosts = run(spec), sequential_hosts(spec.nranks, spec.ranks_per_host)
-    projected = simulate(Task(spec, setting_of(find_cluster(CLUSTER, 1), hosts)))
+    projected = simulate(Task(spec, make_setting(find_cluster(CLUSTER, 1), hosts)))
     assert (
         counts(over_sockets(options).groups) == counts(virtual.groups) == counts(projected.groups)
     )
@@ -73,7 +73,7 @@ def test_counts_by_formula() -> None:
     every group, and one sets a key. Four ranks of a host pass their barrier in two rounds.
     """
     options = {"np": 8, "plan": "pytorch-2.15", "groups": "tp=4,cp=1,dp=2", "group_barrier": "on"}
-    result = run(*specs_of(options | VIRTUAL))
+    result = run(*expand_options(options | VIRTUAL))
     barrier = 3 * 8 + 1
     assert counts(result.groups)[:2] == [
         ("tp", 8 * 4, 2 * (13 + barrier), 8 * 5),
@@ -83,9 +83,9 @@ def test_counts_by_formula() -> None:
 
 
 def test_played_allgathers_of_groups_take_as_long_and_say_that_nothing_was_verified() -> None:
-    (spec,) = specs_of({"np": 24, "plan": "pytorch-2.15", "groups": "tp=2,dp=*"} | VIRTUAL)
+    (spec,) = expand_options({"np": 24, "plan": "pytorch-2.15", "groups": "tp=2,dp=*"} | VIRTUAL)
     setting = find_cluster(CLUSTER, 24).setting(sequential_hosts(24, 8))
-    played = run_on_cluster(resolve(spec), replace(setting, played_above=0))
+    played = run_on_cluster(resolve(spec), replace(setting, vectorize_above=0))
     assert groups_s(played) == pytest.approx(groups_s(run(spec)), rel=0.02)
     assert [each.wrong for each in played.groups] == [None, None]
 
@@ -103,7 +103,7 @@ def test_both_barriers_of_the_published_benchmark(n: int, tmp_path: Path) -> Non
     }
     seconds = {}
     for callers, count in (("all", n), ("members", 2)):
-        virtual = run(*specs_of(options | VIRTUAL | {"group_callers": callers}))
+        virtual = run(*expand_options(options | VIRTUAL | {"group_callers": callers}))
         real = over_sockets(options | {"group_callers": callers})
         assert [each.requests for each in real.groups] == [n // 2 * (3 * count + 1)] * 3
         assert real.work.store.requests == virtual.work.store.requests

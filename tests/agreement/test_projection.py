@@ -11,12 +11,12 @@ from emucoll.collectives.rings import Ring
 from emucoll.harness.scaling.project import projection as engine
 from emucoll.harness.scaling.project.projection import (
     exclusive_times,
-    factors_of,
+    make_run_spec,
+    make_setting,
+    phase_factors,
     project,
     sample_clusters,
-    setting_of,
-    spec_of,
-    total_time_per_draw,
+    total_time_per_sample,
 )
 from emucoll.harness.scaling.project.simulate import Simulators, Task, simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
@@ -38,11 +38,13 @@ def test_draws_at_few_ranks_say_what_draws_at_many_do(plan: str) -> None:
 
     def times_at(n: int) -> list:
         hosts = sequential_hosts(n, 8)
-        tasks = [Task(spec_of(plan, n, spec, cluster), setting_of(c, hosts)) for c in clusters]
+        tasks = [
+            Task(make_run_spec(plan, n, spec, cluster), make_setting(c, hosts)) for c in clusters
+        ]
         return Simulators(1).simulate_all(tasks, told)
 
     small, large = times_at(few), times_at(many)
-    carried = total_time_per_draw(large[0], factors_of(small[0], small[1:]))
+    carried = total_time_per_sample(large[0], phase_factors(small[0], small[1:]))
     direct = [times.total_s for times in large[1:]]
     np.testing.assert_allclose(carried, direct, rtol=0.04)
     assert np.ptp(direct) > 0.2 * large[0].total_s or plan == "nccl-2.22.3"
@@ -53,7 +55,9 @@ def test_processes_say_what_one_alone_does(monkeypatch: pytest.MonkeyPatch) -> N
     spec = ProjectSpec(plan=("ncclx",), n=(16,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, 16)
     tasks = [
-        Task(spec_of("ncclx", n, spec, cluster), setting_of(cluster, sequential_hosts(n, 8)))
+        Task(
+            make_run_spec("ncclx", n, spec, cluster), make_setting(cluster, sequential_hosts(n, 8))
+        )
         for n in (8, 12, 16)
     ]
     with Simulators(2) as simulators:
@@ -64,7 +68,10 @@ def test_parts_add_up_to_the_mean_of_the_totals() -> None:
     spec = ProjectSpec(plan=("ncclx",), n=(64,), cluster=CLUSTER)
     cluster = find_cluster(CLUSTER, 64)
     times = simulate(
-        Task(spec_of("ncclx", 64, spec, cluster), setting_of(cluster, sequential_hosts(64, 8)))
+        Task(
+            make_run_spec("ncclx", 64, spec, cluster),
+            make_setting(cluster, sequential_hosts(64, 8)),
+        )
     )
     outermost = sum(s for name, s in times.phases.items() if times.within[name] is None)
     assert sum(exclusive_times(times).values()) == pytest.approx(outermost)
@@ -120,7 +127,9 @@ def test_shuffled_ranks_are_slower_than_ranks_by_host() -> None:
 def test_a_schedule_is_asked_once_for_all_its_allgathers_and_lanes() -> None:
     plan, n, name = "ncclx-2025", 16, "h100-roce-98k"
     spec, cluster = ProjectSpec(plan=(plan,), n=(n,), cluster=name), find_cluster(name, n)
-    task = Task(spec_of(plan, n, spec, cluster), setting_of(cluster, sequential_hosts(n, 8)))
+    task = Task(
+        make_run_spec(plan, n, spec, cluster), make_setting(cluster, sequential_hosts(n, 8))
+    )
     with patch.object(Ring, "exchanges", autospec=True, side_effect=Ring.exchanges) as exchanges:
         simulate(task)
     assert exchanges.call_count == n // 2

@@ -11,7 +11,7 @@ from emucoll.formation import FORMATIONS
 from emucoll.formation.base import accept_bootstrap, connect_bootstrap
 from emucoll.formation.store_client import StoreClient
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
-from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.messages import (
     AnyMessage,
     Begin,
@@ -137,7 +137,7 @@ async def start(world: World, formation: str) -> tuple[Worker, Controller]:
         attempt=0,
         charges={},
     )
-    worker = Worker(cast(Link, controller), setup)
+    worker = Worker(cast(RpcClient, controller), setup)
     worker._tasks[NRANKS] = serving  # ends with the worker
     worker.handle(
         Start(

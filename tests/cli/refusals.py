@@ -7,7 +7,7 @@ import click
 from emucoll.errors import UsageError
 from emucoll.harness.cli.run import run
 from emucoll.harness.runtime.simulation.run import check_virtual_options
-from emucoll.harness.runtime.validation import refuse_impossible
+from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.spec.options.run import make_spec
 from emucoll.harness.spec.resolved import resolve
 
@@ -21,7 +21,7 @@ def refusal(*flags: object) -> str:
         spec = make_spec({name: options[name] for name in options.keys() - NOT_IN_A_SPEC})
         if spec.world == "virtual":
             check_virtual_options(spec)
-        refuse_impossible(resolve(spec))
+        validate_run(resolve(spec))
     except click.ClickException as error:
         return error.format_message()
     except UsageError as error:

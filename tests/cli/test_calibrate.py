@@ -16,9 +16,8 @@ from emucoll.harness.results.codec import decode, to_json
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunFailed, RunResult, failure_result
 from emucoll.harness.scaling.calibrate import measure as engine
-from emucoll.harness.scaling.calibrate.costs import COSTS
-from emucoll.harness.scaling.calibrate.host_profile import find_host
-from emucoll.harness.scaling.calibrate.measure import Sizes, calibrate, specs_of
+from emucoll.harness.scaling.calibrate.host_profile import COSTS, find_host
+from emucoll.harness.scaling.calibrate.measure import Sizes, calibrate, calibration_specs
 from emucoll.harness.scaling.calibrate.report import render_calibrate
 from emucoll.harness.scaling.calibrate.schema import CalibrateResult, CalibrateSpec
 from emucoll.harness.spec.run import Spec
@@ -188,7 +187,7 @@ def warnings(result: CalibrateResult) -> dict[str, str]:
 def test_repeats_give_a_median_and_a_range(play: Callable[[Play], None]) -> None:
     """Everything takes 1, 1.2 and 1.05 times as long, in turns."""
     runs: list[Spec] = []
-    each = len(specs_of(Sizes()))
+    each = len(calibration_specs(Sizes()))
 
     def answer(spec: Spec) -> RunResult:
         runs.append(spec)

@@ -17,7 +17,7 @@ from emucoll.harness.resilience.ett import training_time as engine
 from emucoll.harness.resilience.ett.report import render_ett
 from emucoll.harness.resilience.ett.schema import EttPoint, EttResult
 from emucoll.harness.resilience.ett.spec import MAX_SIZES
-from emucoll.harness.resilience.ett.training_time import calculate, curves_of
+from emucoll.harness.resilience.ett.training_time import calculate_curves, calculate_ett
 from emucoll.harness.results.codec import decode, to_json
 from tests.cli.command import CHECKOUT, Commands
 
@@ -45,7 +45,7 @@ def asked(*flags: object) -> EttResult:
     """The result, by the command's own parser, in this process."""
     options = ett.make_context("ett", [*map(str, flags)]).params
     del options["as_json"]
-    return calculate(make_ett_spec(options))
+    return calculate_ett(make_ett_spec(options))
 
 
 def the_point(*flags: object) -> EttPoint:
@@ -335,7 +335,7 @@ def test_the_curves_pass_through_the_points() -> None:
     result = asked(*flags)
     spec = result.spec
     assert spec is not None
-    isolated, alone = curves_of(spec)
+    isolated, alone = calculate_curves(spec)
     for point in result.points:
         assert point.without_isolation is not None
         assert isolated.ett[isolated.n.index(point.n)] == point.ett
@@ -407,7 +407,7 @@ def test_what_a_plan_takes_comes_from_one_place(monkeypatch: pytest.MonkeyPatch)
     given = the_point(*flags[:1], 98304, *flags[2:], "--init", 98304 / 12 * 1e-3)
     assert quick.ett == pytest.approx(given.ett, rel=1e-12)
     assert result.spec is not None
-    assert [curve.name for curve in curves_of(result.spec)][:2] == [
+    assert [curve.name for curve in calculate_curves(result.spec)][:2] == [
         "quick, isolation, 12 replicas",
         "quick, no isolation",
     ]

@@ -9,7 +9,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.ft import run
-from emucoll.harness.resilience.ft.choices import specs_of
+from emucoll.harness.resilience.ft.spec import expand_choices
 from tests.cli.command import Commands, send
 from tests.cli.refusals import NOT_IN_A_SPEC
 
@@ -23,7 +23,7 @@ def refusal(*flags: object) -> str:
     try:
         options = run.make_context("run", [*map(str, flags)]).params
         others = NOT_IN_A_SPEC | {"leave", "gpus", "failures_per_1000_node_days"}
-        specs_of({name: options[name] for name in options.keys() - others})
+        expand_choices({name: options[name] for name in options.keys() - others})
     except click.ClickException as error:
         return error.format_message()
     except UsageError as error:

@@ -7,9 +7,9 @@ import pytest
 
 from emucoll.errors import PreflightRefused
 from emucoll.harness.runtime.preflight.machine import Machine
-from emucoll.harness.scaling.gallery.replay import gallery, own_point, refuse_if_too_large
-from emucoll.harness.scaling.gallery.report import rows_of
-from emucoll.harness.scaling.gallery.scenarios import Figure
+from emucoll.harness.scaling.gallery.replay import check_memory, compare_with_published, gallery
+from emucoll.harness.scaling.gallery.report import story_rows
+from emucoll.harness.scaling.gallery.scenarios import Timing
 from emucoll.harness.scaling.gallery.schema import GallerySpec, Point
 from emucoll.harness.scaling.gallery.stories import STORIES
 from tests.cli.command import Commands
@@ -56,18 +56,21 @@ def test_a_story_with_its_picture(emucoll: Commands, tmp_path: Path) -> None:
 
 def test_a_size_without_a_published_figure_is_not_called_reconstructed() -> None:
     (story,) = gallery(GallerySpec(name="open-mpi", n=(32,), draws=0)).stories
-    assert [row[-2:] for row in rows_of(story)[1:]] == [("-", "-")] * 3
+    assert [row[-2:] for row in story_rows(story)[1:]] == [("-", "-")] * 3
 
 
 def test_misses() -> None:
-    assert own_point(8, Figure(14), Figure(1.4), Point(8, 10, 1)).misses == []
-    assert own_point(8, Figure(16), Figure(1.6), Point(8, 10, 1)).misses == ["before", "after"]
-    assert own_point(8, Figure(14), Figure(0.7), Point(8, 10, 1)).misses == ["ratio"]
+    assert compare_with_published(8, Timing(14), Timing(1.4), Point(8, 10, 1)).misses == []
+    assert compare_with_published(8, Timing(16), Timing(1.6), Point(8, 10, 1)).misses == [
+        "before",
+        "after",
+    ]
+    assert compare_with_published(8, Timing(14), Timing(0.7), Point(8, 10, 1)).misses == ["ratio"]
 
 
 def test_a_story_too_large_for_the_machine() -> None:
     with pytest.raises(PreflightRefused, match=r"memory.*-np with at most 1024"):
-        refuse_if_too_large(STORIES["libuv"], 98304, Machine(memory_available_bytes=2 << 20))
+        check_memory(STORIES["libuv"], 98304, Machine(memory_available_bytes=2 << 20))
 
 
 @pytest.mark.parametrize(

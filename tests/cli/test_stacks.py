@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from emucoll.harness.runtime.failure.deadlock import find_cycle
-from emucoll.harness.runtime.ranks.stack_dump import ask, running_commands
+from emucoll.harness.runtime.ranks.stack_dump import request_stacks, running_commands
 from tests.cli.command import CHECKOUT, Commands
 
 pytestmark = pytest.mark.waits
@@ -65,7 +65,7 @@ def test_tasks_of_a_rank_are_followed(emucoll: Commands, world: tuple[object, ..
 def test_a_running_command_answers_and_goes_on(emucoll: Commands) -> None:
     with emucoll.start(*WRONG_PARENT) as running:
         pid = running.process.pid
-        running.until(lambda: pid in running_commands() and len(ask(pid).cycle) == 4)
+        running.until(lambda: pid in running_commands() and len(request_stacks(pid).cycle) == 4)
         assert emucoll("stacks", pid, "--json").document["stacks"]["cycle"] == [5, 47, 23, 11]
         assert "where ranks are" not in running.err
         os.kill(pid, signal.SIGQUIT)
@@ -79,7 +79,7 @@ def test_a_running_command_answers_and_goes_on(emucoll: Commands) -> None:
 @pytest.mark.parametrize("world", [(), VIRTUAL], ids=["loopback", "virtual"])
 def test_a_rank_that_blocks_its_worker(emucoll: Commands, world: tuple[object, ...]) -> None:
     def is_named() -> bool:
-        places = ask(pid).places if pid in running_commands() else []
+        places = request_stacks(pid).places if pid in running_commands() else []
         return ([3], "time.sleep(1000)", True) in [
             (p.ranks, p.code, p.blocks_worker) for p in places
         ]

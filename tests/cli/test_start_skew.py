@@ -3,7 +3,7 @@
 import pytest
 
 from emucoll.harness.spec.skew import NormalSkew, UniformSkew
-from emucoll.harness.spec.start_times import skew_s
+from emucoll.harness.spec.start_times import start_delay_s
 from tests.cli.command import Commands
 
 pytestmark = pytest.mark.alone
@@ -56,7 +56,7 @@ def test_distributions(emucoll: Commands, skew: str) -> None:
         "uniform": UniformSkew(high_s=0.3),
         "normal": NormalSkew(mean_s=0.2, deviation_s=0.05),
     }[skew.partition(":")[0]]
-    expected = [skew_s(drawn, rank, 1) for rank in range(64)]
+    expected = [start_delay_s(drawn, rank, 1) for rank in range(64)]
     assert max(expected) - ROUNDED_S <= late["max_s"] <= document["total_s"]
     assert late["mean_s"] >= sum(expected) / 64 - ROUNDED_S
 

@@ -8,8 +8,9 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.cli.validate import validate
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.scaling.calibrate.host_profile import as_toml, machine_of
-from emucoll.harness.scaling.validate.spec import ValidateSpec, check
+from emucoll.harness.scaling.calibrate.host_profile import as_toml, to_host_machine
+from emucoll.harness.scaling.validate.spec import check
+from emucoll.harness.scaling.validate_schema import ValidateSpec
 from emucoll.harness.spec.profiles.loader import Value
 from tests.cli.command import Commands
 from tests.unit.scaling.validate.test_predict import COSTS
@@ -42,7 +43,7 @@ def calibration(tmp_path: Path) -> Path:
             for name, each in COSTS.items()
         },
     }
-    machine = machine_of(read_environment("uvloop"))._replace(cpu_model="Another CPU")
+    machine = to_host_machine(read_environment("uvloop"))._replace(cpu_model="Another CPU")
     path = tmp_path / "other.toml"
     path.write_text(as_toml("another machine", machine, values))
     return path

@@ -91,7 +91,7 @@ def play_clients(endpoint: str) -> None:
     sockets["worker 0"].send(m.encode(m.Broken(kind="usage", what="enough")))
     assert isinstance(m.decode(sockets["worker 0"].recv()), m.Stop)
     for name in sockets:
-        host.send(m.encode(h.Exited(name=name, code=0, last_words="")))
+        host.send(m.encode(h.Exited(name=name, code=0, last_output="")))
     while True:
         host.recv()
 

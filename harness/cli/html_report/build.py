@@ -18,10 +18,11 @@ from emucoll.harness.resilience.ett.html_report import ett_page
 from emucoll.harness.resilience.ett.schema import EttResult
 from emucoll.harness.resilience.ft.html_report import job_page
 from emucoll.harness.resilience.ft.schema import FtResult
-from emucoll.harness.results.codec import decode, schema_of
+from emucoll.harness.results.codec import decode, read_schema_name
 from emucoll.harness.results.forward_compatibility import unknown_keys, writer_release
-from emucoll.harness.results.recording import Recording, load_recording
+from emucoll.harness.results.recording import load_recording
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import (
     PAIR_FILE,
     RECORDING_FILE,
@@ -137,16 +138,11 @@ def _save_page(page: Page, file: str, schema: str, beside: dict[str, bytes]) -> 
     )
 
 
-def render_picture(result: MultiSizeResult) -> str:
+def render_chart_page(result: MultiSizeResult) -> str:
     """Return the HTML page that `emucoll project`, `sweep`, `ett` and `gallery` save beside their
     result. Raises UsageError if plotly or jinja2 is not installed.
     """
     return render_html(_multi_size_page(result))
-
-
-def render_page(title: str, shown: list[Section], missing: list[Missing]) -> str:
-    """Return a page of these sections as HTML."""
-    return render_html(Page(title, [*shown, *missing]))
 
 
 def _multi_size_page(result: MultiSizeResult) -> Page:
@@ -249,7 +245,7 @@ def _load_result(directory: str) -> AnyResult:
     data, name = _read_result_file(directory), printable(directory)
     advice = _HOW_TO_MAKE.format(name)
     try:
-        schema = schema_of(data)
+        schema = read_schema_name(data)
     except UsageError as error:
         problem = f"is cut or is no result of emucoll ({error.__cause__})"
         raise UsageError(f"{name}/{RESULT_FILE} {problem}: {advice}") from None

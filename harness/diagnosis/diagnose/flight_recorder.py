@@ -18,7 +18,7 @@ from emucoll.harness.diagnosis.diagnose.unpickler import (
     load_plain,
     memory_bounded_by,
 )
-from emucoll.harness.spec.releases import release_of
+from emucoll.harness.spec.releases import parse_release
 from emucoll.harness.spec.text_files import to_utf8
 from emucoll.harness.spec.user_text import quoted
 
@@ -153,7 +153,7 @@ class Dumps:
         match = _RANK_IN_NAME.search(name) or _RANK_IN_FOLDER.search(name)
         if match is None or (rank := int(match["rank"] or match["suffix"])) >= MAX_RANKS:
             raise UsageError("a dump does not hold its rank: let its name end in it, as trace_7")
-        if not OLDEST_VERSION <= release_of(file.version) <= NEWEST_VERSION:
+        if not OLDEST_VERSION <= parse_release(file.version) <= NEWEST_VERSION:
             self.unknown_versions.add(file.version)
         configs = file.pg_config or {}
         groups = {pg_name: self._intern_group(pg_name, configs[pg_name]) for pg_name in configs}

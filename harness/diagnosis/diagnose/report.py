@@ -10,7 +10,7 @@ from emucoll.harness.report.terminal import WIDTH, wrap
 _LABEL_WIDTH = 10
 
 
-def rows_of(result: DiagnoseResult) -> list[tuple[str, str]]:
+def _labelled_rows(result: DiagnoseResult) -> list[tuple[str, str]]:
     """Return the diagnosis as pairs of a label and a sentence, the verdict first."""
     rows = [(result.verdict.upper(), result.summary or "")]
     for index, culprit in enumerate(result.culprits):
@@ -32,17 +32,20 @@ def rows_of(result: DiagnoseResult) -> list[tuple[str, str]]:
 def render_diagnosis(result: DiagnoseResult) -> str:
     """Return the diagnosis for stdout, with the labels in a column of their own."""
     margin = " " * _LABEL_WIDTH
-    rows = (wrap(text, WIDTH, label.ljust(_LABEL_WIDTH), margin) for label, text in rows_of(result))
+    rows = (
+        wrap(text, WIDTH, label.ljust(_LABEL_WIDTH), margin)
+        for label, text in _labelled_rows(result)
+    )
     return "".join("\n".join(lines) + "\n" for lines in rows)
 
 
 def render_markdown(result: DiagnoseResult) -> str:
     """Return the diagnosis as a list for an issue or a pull request."""
-    return render_blocks(Notes(rows_of(result)))
+    return render_blocks(Notes(_labelled_rows(result)))
 
 
 def diagnosis_page(result: DiagnoseResult) -> Page:
     """Return the diagnosis as a page with one section, whose title is the verdict."""
-    (verdict, summary), *rows = rows_of(result)
+    (verdict, summary), *rows = _labelled_rows(result)
     blocks = [Text(summary, "lead"), *(Text(f"{label}: {text}") for label, text in rows)]
     return Page("Who holds the job up", [Section("verdict", verdict, blocks)])

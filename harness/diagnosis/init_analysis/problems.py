@@ -39,7 +39,7 @@ from emucoll.harness.diagnosis.init_analysis.unfinished import (
     StuckRanks,
     find_stuck_ranks,
 )
-from emucoll.harness.spec.releases import release_of
+from emucoll.harness.spec.releases import parse_release
 
 MIN_LATE_SHARE = 0.1
 """Late ranks are reported as a trouble if their delay is at least this share of the slowest rank's
@@ -381,4 +381,4 @@ def _prints_bootstrap(communicator: Communicator) -> bool:
     if communicator.is_child:
         return False
     versions = {process.version or "" for process in communicator.processes_by_rank().values()}
-    return any(release_of(version)[:2] >= _PRINTS_BOOTSTRAP_SINCE for version in versions)
+    return any(parse_release(version)[:2] >= _PRINTS_BOOTSTRAP_SINCE for version in versions)

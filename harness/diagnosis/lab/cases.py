@@ -11,11 +11,11 @@ from emucoll.harness.runtime.artifacts.scripted_job import (
     STORE_BARRIER,
     Fault,
     FaultKind,
-    Player,
+    ScriptedJob,
     Step,
 )
-from emucoll.harness.runtime.artifacts.snapshot import HOSTS_PER_RACK, Answer, Scene
-from emucoll.harness.spec.groups import grid_of
+from emucoll.harness.runtime.artifacts.snapshot import HOSTS_PER_RACK, Answer, JobSnapshot
+from emucoll.harness.spec.groups import make_grid
 from emucoll.hosts import HostMap
 
 RANKS_PER_HOST = 8
@@ -67,12 +67,12 @@ def job_size(seed: int, sizes: Sequence[int]) -> int:
     return sizes[min(lowest_set_bit, len(sizes)) - 1]
 
 
-def sample_job(set_name: str, seed: int, nranks: int) -> tuple[Scene, Answer]:
+def sample_job(set_name: str, seed: int, nranks: int) -> tuple[JobSnapshot, Answer]:
     """Simulate the job with this seed until it ends or hangs. Return its final state, and the
     answer that a detector should give.
     """
     identity = f"{set_name} {seed} {nranks}"
-    rng, snapshot = random.Random(identity), Scene(HostMap(nranks, RANKS_PER_HOST), identity)
+    rng, snapshot = random.Random(identity), JobSnapshot(HostMap(nranks, RANKS_PER_HOST), identity)
     recipes = list((HEALTHY if set_name == "healthy" else HANGS).items())
     name, recipe = recipes[seed % len(recipes)]
     steps, fault = _sample_script(snapshot, rng), None
@@ -85,11 +85,11 @@ def sample_job(set_name: str, seed: int, nranks: int) -> tuple[Scene, Answer]:
         answer.verdict = "late" if is_late else "hang"
         # With "rank-twice" a victim claims the rank before its own, and that one is the answer.
         answer.ranks = sorted(rank - 1 if recipe.fault == "rank-twice" else rank for rank in ranks)
-    Player(snapshot, rng, ahead=rng.randrange(4)).play(steps, fault)
+    ScriptedJob(snapshot, rng, ahead=rng.randrange(4)).run(steps, fault)
     return snapshot, answer
 
 
-def _sample_script(snapshot: Scene, rng: random.Random) -> list[Step]:
+def _sample_script(snapshot: JobSnapshot, rng: random.Random) -> list[Step]:
     """Add tensor-, data- and pipeline-parallel groups to `snapshot`, and return the job's steps: a
     store barrier, the initializations, and some training iterations.
     """
@@ -99,7 +99,7 @@ def _sample_script(snapshot: Scene, rng: random.Random) -> list[Step]:
             snapshot.add_group(f"mesh_{kind.name}", kind.members(index))
             for index in range(kind.count)
         ]
-        for kind in grid_of({"tp": tensor, "dp": nranks // tensor // pipeline, "pp": pipeline})
+        for kind in make_grid({"tp": tensor, "dp": nranks // tensor // pipeline, "pp": pipeline})
     )
     world = [snapshot.world]
     iteration = [
@@ -112,7 +112,9 @@ def _sample_script(snapshot: Scene, rng: random.Random) -> list[Step]:
     return [Step(world, STORE_BARRIER), *inits, *iteration * _ITERATIONS]
 
 
-def _sample_victims(shape: str, snapshot: Scene, step: Step, rng: random.Random) -> Sequence[int]:
+def _sample_victims(
+    shape: str, snapshot: JobSnapshot, step: Step, rng: random.Random
+) -> Sequence[int]:
     """Return random ranks of the given shape: single ranks, a group that takes part in `step`, any
     subgroup ("dimension"), a host or a rack.
     """

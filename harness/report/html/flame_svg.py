@@ -9,7 +9,7 @@ from colorsys import hls_to_rgb
 from html import escape
 
 from emucoll.harness.formatting import printable
-from emucoll.harness.results.analysis.call_tree import Flame
+from emucoll.harness.results.analysis.call_tree import CallTree
 
 _WIDTH_PX, _ROW_PX, _MARGIN_PX = 1200, 17, 8
 _LETTER_PX = 6.4
@@ -28,7 +28,7 @@ rect:hover { stroke: #ffffff }
 """
 
 
-def flame_svg(flame: Flame, title: str) -> str:
+def flame_svg(flame: CallTree, title: str) -> str:
     """Return a flame graph: the root at the top, and below each function what it called."""
     whole_s = flame.total_s[0] or 1.0
     left = _left_edges(flame)
@@ -51,7 +51,7 @@ def flame_svg(flame: Flame, title: str) -> str:
     return head + "".join(bars) + "</svg>\n"
 
 
-def _left_edges(flame: Flame) -> list[float]:
+def _left_edges(flame: CallTree) -> list[float]:
     """Return each bar's left edge as a share of the whole width. Children begin at their parent's
     edge.
     """

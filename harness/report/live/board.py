@@ -13,7 +13,7 @@ from contextvars import ContextVar
 
 import msgspec
 
-from emucoll.harness.results.vitals import MAX_SLOWEST, Slow, Vitals
+from emucoll.harness.results.vitals import MAX_SLOWEST, SlowMember, Vitals
 
 MAX_MOMENTS = 200
 """The most moments of which the ranks' phases are kept. Beyond it every second one is dropped."""
@@ -46,7 +46,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     ranks: Figures
     """The sum over all workers."""
     servers: dict[str, Figures]
-    slowest: list[Slow]
+    slowest: list[SlowMember]
 
 
 class Board:

@@ -53,9 +53,9 @@ def _calculate_curves(result: EttResult) -> list[Curve]:
     """Calculate the curves, which the result does not store. There are none if they need a profile
     or plan that is not on this machine.
     """
-    from emucoll.harness.resilience.ett.training_time import curves_of  # slow to import
+    from emucoll.harness.resilience.ett.training_time import calculate_curves  # slow to import
 
     try:
-        return [] if result.spec is None else curves_of(result.spec)
+        return [] if result.spec is None else calculate_curves(result.spec)
     except UsageError:
         return []

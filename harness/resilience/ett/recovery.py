@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.codec import schema_of
+from emucoll.harness.results.codec import read_schema_name
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.training.recovery import FailureCost, Recovery
@@ -72,7 +72,7 @@ def read_recovery(directory: str) -> MeasuredJob:
         raise UsageError(
             f"--recovery {directory}: {reason}; emucoll ft run --out writes it"
         ) from None
-    schema = schema_of(data)
+    schema = read_schema_name(data)
     if schema != SCHEMA:
         raise UsageError(f"--recovery {directory}: this is a result of {schema}, not of {SCHEMA}")
     try:

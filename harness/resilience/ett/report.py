@@ -9,7 +9,7 @@ from emucoll.harness.report.common import saved_line, warning_notes
 from emucoll.harness.report.model import Notes, Part, Row, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.resilience.ett.schema import EttParts, EttPoint, EttResult
-from emucoll.harness.results.storage import PICTURE_FILE
+from emucoll.harness.results.storage import ETT_CHART_FILE
 from emucoll.harness.spec.profiles.inputs import Input
 
 _MAX_SIZES_SHOWN = 12
@@ -37,7 +37,9 @@ def render_ett(result: EttResult) -> str:
         f"parts and worth of {len(omitted)} more sizes: see --json" if omitted else None,
         warning_notes(result),
         _LIMITATIONS,
-        saved_line(result, None if result.spec is None else result.spec.out, picture=PICTURE_FILE),
+        saved_line(
+            result, None if result.spec is None else result.spec.out, picture=ETT_CHART_FILE
+        ),
     )
 
 

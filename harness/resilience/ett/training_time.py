@@ -133,9 +133,9 @@ def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> floa
     project` calculates them. Raises UsageError, and Undecided if no projection is possible.
     """
     # Imported here since it loads numba and scipy, which takes long.
-    from emucoll.harness.scaling.project.projection import init_s as projected_s
+    from emucoll.harness.scaling.project.projection import project_init_s
 
-    return projected_s(plan, cluster, n, validation)
+    return project_init_s(plan, cluster, n, validation)
 
 
 @lru_cache(maxsize=4096)
@@ -153,7 +153,7 @@ def _load_inputs(spec: EttSpec) -> tuple[Inputs, Profile | None]:
     return make_inputs(spec, profile), profile
 
 
-def calculate(spec: EttSpec) -> EttResult:
+def calculate_ett(spec: EttSpec) -> EttResult:
     """Return the effective training time at every size. Raises UsageError."""
     inputs, profile = _load_inputs(spec)
     points = [
@@ -186,7 +186,7 @@ def calculate(spec: EttSpec) -> EttResult:
     )
 
 
-def curves_of(spec: EttSpec) -> list[Curve]:
+def calculate_curves(spec: EttSpec) -> list[Curve]:
     """Return the curves for the chart: effective training time with and without isolation, up to
     twice the largest size. With plans, the curves have only the sizes that were asked for.
 
@@ -457,12 +457,12 @@ def _no_stall_warning(inputs: Inputs, point: EttPoint) -> RunWarning:
 
 def _projection_warnings(spec: EttSpec, cluster: str, sizes: list[int]) -> list[RunWarning]:
     """Return the warnings that `emucoll project` gives for these plans."""
-    from emucoll.harness.scaling.project.projection import warnings_of
+    from emucoll.harness.scaling.project.projection import projection_warnings
     from emucoll.harness.scaling.project.spec import ProjectSpec
 
     n = tuple(dict.fromkeys(sizes))
     project_spec = ProjectSpec(plan=spec.plan, n=n, cluster=cluster, validation=spec.validation)
-    return warnings_of(project_spec)
+    return projection_warnings(project_spec)
 
 
 def _is_first_order_off(point: EttPoint, inputs: Inputs) -> bool:

@@ -9,9 +9,9 @@ import random
 
 from emucoll.harness.resilience.ft.schema import FtResult, ReplicaFailure
 from emucoll.harness.resilience.ft.spec import FtSpec, all_replicas, format_fault
-from emucoll.harness.runtime.artifacts.folder import leave
-from emucoll.harness.runtime.artifacts.scripted_job import INIT, Fault, Player, Step
-from emucoll.harness.runtime.artifacts.snapshot import Answer, Scene
+from emucoll.harness.runtime.artifacts.folder import write_artifacts
+from emucoll.harness.runtime.artifacts.scripted_job import INIT, Fault, ScriptedJob, Step
+from emucoll.harness.runtime.artifacts.snapshot import Answer, JobSnapshot
 from emucoll.hosts import HostMap
 
 _MAX_SCRIPTED_STEPS = 3
@@ -21,13 +21,13 @@ _ELEMENTS = 1024
 """The size of each scripted AllReduce."""
 
 
-def leave_job(folder: str, spec: FtSpec, result: FtResult) -> None:
+def write_job_artifacts(folder: str, spec: FtSpec, result: FtResult) -> None:
     """Write the job's artifacts to `folder`, with the diagnosis that they should lead to. Raises
     UsageError.
     """
     size = spec.ranks_per_replica
     nranks = len(all_replicas(spec)) * size
-    scene = Scene(HostMap(nranks, min(size, _RANKS_PER_HOST)), repr(spec))
+    scene = JobSnapshot(HostMap(nranks, min(size, _RANKS_PER_HOST)), repr(spec))
     replica_groups = [
         scene.add_group("replica", range(first, first + size)) for first in range(0, nranks, size)
     ]
@@ -48,8 +48,8 @@ def leave_job(folder: str, spec: FtSpec, result: FtResult) -> None:
         description = ", ".join(map(format_fault, injected))
         answer = Answer(verdict="hang", what=description, ranks=list(lost_ranks), nranks=nranks)
     first_step = last_step - scripted_steps + 1
-    Player(scene, random.Random(spec.seed), first_number=first_step).play(steps, fault)
-    leave(folder, scene, answer)
+    ScriptedJob(scene, random.Random(spec.seed), first_number=first_step).run(steps, fault)
+    write_artifacts(folder, scene, answer)
 
 
 def _unfinished_step(result: FtResult, loss: ReplicaFailure) -> int:

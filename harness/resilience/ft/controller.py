@@ -37,14 +37,14 @@ from emucoll.harness.resilience.ft.state_machine import (
 from emucoll.harness.resilience.ft.torchft_process import TorchftProcess
 from emucoll.harness.resilience.ft.tracker import History, IssuedView, JobTracker, WrongSum
 from emucoll.harness.results.vitals import VITALS_INTERVAL_S
-from emucoll.harness.results.work import Work, total
+from emucoll.harness.results.work import Work, sum_work
 from emucoll.harness.runtime.processes.children import Process, describe_exit
 from emucoll.harness.runtime.processes.helper import Helper
 from emucoll.harness.runtime.processes.site import LocalSite
 from emucoll.harness.runtime.processes.supervisor import Supervisor
 from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.state_machine import ProcessLoss
-from emucoll.harness.spec.start_times import skew_s
+from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.net.clock import TcpClock
 from emucoll.wire.address import pack_address
 
@@ -98,7 +98,8 @@ class JobController(Supervisor):
         self._prepared: set[str] = set()
         """The names of replicas' processes that are ready to train."""
         skews = {
-            replica: skew_s(spec.start_skew, replica, spec.seed) for replica in all_replicas(spec)
+            replica: start_delay_s(spec.start_skew, replica, spec.seed)
+            for replica in all_replicas(spec)
         }
         self._start_delays_s = {
             _process_name(replica, 0): late_s for replica, late_s in skews.items() if late_s > 0
@@ -122,7 +123,7 @@ class JobController(Supervisor):
         ):
             await self._supervise(self.spec.deadline_s)
         history = self._tracker.history
-        history.ranks = total(self._works.values()) if self._works else None
+        history.ranks = sum_work(self._works.values()) if self._works else None
         return history
 
     async def _launch(self) -> None:
@@ -146,9 +147,9 @@ class JobController(Supervisor):
 
     async def _refresh_live_page(self) -> None:
         """Post to the live page, if there is one, also while the job stalls and nobody reports."""
-        while self._tracker.watch is not None:
+        while self._tracker.live_page is not None:
             await asyncio.sleep(VITALS_INTERVAL_S)
-            self._tracker.watch.post(self._clock.now())
+            self._tracker.live_page.post(self._clock.now())
 
     # -- processes
 
@@ -225,7 +226,7 @@ class JobController(Supervisor):
         if self._stopping:
             return
         if isinstance(fork_server := self._site.common_loss(self._pids), ProcessLoss):
-            reason = fork_server.last_words or describe_exit(fork_server.exit_code)
+            reason = fork_server.last_output or describe_exit(fork_server.exit_code)
             self._fail(f"the process from which all others are forked was lost: {reason}")
         elif process.name == COORDINATOR:
             self._fail(f"the coordinator was lost: {process.output_tail() or describe_exit(code)}")
@@ -289,7 +290,7 @@ class JobController(Supervisor):
                 self._tracker.record_quorum_timeout(replica, incarnation)
             case messages.WrongSum():
                 wrong = WrongSum(replica, message.position, message.step)
-                self._tracker.history.wrong.append(wrong)
+                self._tracker.history.wrong_sums.append(wrong)
             case messages.Trained():
                 self._works[replica] = message.work
                 self._tracker.record_completion(replica, message.digest)
@@ -342,7 +343,7 @@ class JobController(Supervisor):
 
     def _signal(self, replica: int, action: str) -> None:
         """Send a replica's process the signal for `action`: kill, pause or resume."""
-        name = _process_name(replica, self._tracker.survival.incarnations[replica])
+        name = _process_name(replica, self._tracker.state_machine.incarnations[replica])
         if name in self._processes:
             self._processes[name].signal(_SIGNALS[action])
         else:  # the replica has just been restarted, and its process is still being forked

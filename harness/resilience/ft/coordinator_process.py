@@ -13,7 +13,7 @@ from emucoll.harness.resilience.ft.policy_guard import PolicyError, guarded_poli
 from emucoll.harness.runtime.processes.child_main import measure_work, run_process
 from emucoll.harness.runtime.processes.usage import cpu_s
 from emucoll.harness.runtime.rpc import messages
-from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.loading import look_in_working_folder
 from emucoll.net.base import Listener
 from emucoll.net.clock import TcpClock
@@ -22,14 +22,14 @@ from emucoll.wire.address import pack_address
 from emucoll.wire.replicas import Issued
 
 
-async def _coordinate(rpc: Link, setup: messages.CoordinatorSetup) -> None:
+async def _coordinate(rpc: RpcClient, setup: messages.CoordinatorSetup) -> None:
     """Issue views until the controller stops the process, then report."""
     look_in_working_folder()  # for a policy of the user's own
     with guarded_policy(setup.policy) as policy:
         await _issue_views(rpc, setup, policy)
 
 
-async def _issue_views(rpc: Link, setup: messages.CoordinatorSetup, policy: Policy) -> None:
+async def _issue_views(rpc: RpcClient, setup: messages.CoordinatorSetup, policy: Policy) -> None:
     """Serve the replicas with this policy until `Stop`, then report the work done."""
     limits = Limits(setup.required, setup.join_timeout_s, setup.heartbeat_timeout_s)
 
@@ -63,7 +63,7 @@ async def _issue_views(rpc: Link, setup: messages.CoordinatorSetup, policy: Poli
     network.close()
 
 
-async def _serve(rpc: Link, coordinator: Coordinator, listener: Listener) -> None:
+async def _serve(rpc: RpcClient, coordinator: Coordinator, listener: Listener) -> None:
     """Serve until cancelled. Any exception is reported to the controller, so that the job ends."""
     try:
         await coordinator.serve(listener)

@@ -11,16 +11,15 @@ from typing import NamedTuple
 
 from emucoll.errors import UsageError
 from emucoll.harness.report.progress import Progress
-from emucoll.harness.resilience.ft.command_line import command_of
 from emucoll.harness.resilience.ft.fuzz_case import (
     Finding,
     first_finding,
     first_violation,
-    shrink,
+    shrink_faults,
     with_random_faults,
 )
 from emucoll.harness.resilience.ft.schema import FuzzResult, Violation
-from emucoll.harness.resilience.ft.spec import FtSpec, check
+from emucoll.harness.resilience.ft.spec import FtSpec, check, format_command_line
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.processes.pool import ProcessPool
@@ -126,9 +125,9 @@ def _minimal_examples(job: FtSpec, findings: list[tuple[int, Finding]]) -> list[
         seed, finding = lowest_seeds[kind]
         smallest, what = with_random_faults(job, seed), finding.what
         if not finding.policy_hung:  # each further try would take seconds
-            smallest = shrink(smallest, partial(_has_violation, kind=kind))
+            smallest = shrink_faults(smallest, partial(_has_violation, kind=kind))
             what = first_violation(smallest) or what
-        faults, command = len(smallest.inject), command_of(smallest)
+        faults, command = len(smallest.inject), format_command_line(smallest)
         violations.append(Violation(what=what, seed=seed, faults=faults, command=command))
     return violations
 

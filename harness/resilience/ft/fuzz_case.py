@@ -90,14 +90,14 @@ def first_violation(spec: FtSpec) -> str | None:
     return None if finding is None else finding.what
 
 
-def shrink(spec: FtSpec, fails: Callable[[FtSpec], bool]) -> FtSpec:
+def shrink_faults(spec: FtSpec, fails: Callable[[FtSpec], bool]) -> FtSpec:
     """Return the job with the fewest faults, and with times rounded as far as possible, for which
     `fails` still returns True.
     """
     for index in range(len(spec.inject)):
         fewer = replace(spec, inject=spec.inject[:index] + spec.inject[index + 1 :])
         if fails(fewer):
-            return shrink(fewer, fails)
+            return shrink_faults(fewer, fails)
     # No fault can be left out. Round the times of each, as coarsely as still fails.
     for digits in (1, 2, 3):
         for index, fault in enumerate(spec.inject):

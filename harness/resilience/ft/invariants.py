@@ -30,7 +30,7 @@ def find_violations(history: History, required: int, has_checkpoints: bool = Fal
     every replica that had its state is gone.
     """
     violations = list(_check_views(history.views, required, has_checkpoints))
-    for wrong in history.wrong:
+    for wrong in history.wrong_sums:
         violations.append(f"a sum of step {wrong.step} was wrong at replica {wrong.replica}")
     violations += _check_steps(history.attempts)
     violations += _check_healers(history.attempts)

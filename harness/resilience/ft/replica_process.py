@@ -23,7 +23,7 @@ from emucoll.harness.resilience.ft.heartbeat import HeartbeatThread
 from emucoll.harness.runtime.processes.child_main import measure_work, run_process
 from emucoll.harness.runtime.processes.usage import cpu_s
 from emucoll.harness.runtime.rpc import messages
-from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.net.clock import TcpClock
 from emucoll.net.tcp import TcpNetwork
 from emucoll.net.waits import DirectTask
@@ -34,7 +34,7 @@ from emucoll.wire.address import unpack_address
 T = TypeVar("T")
 
 
-async def _run_replica(rpc: Link, setup: messages.ReplicaSetup) -> None:
+async def _run_replica(rpc: RpcClient, setup: messages.ReplicaSetup) -> None:
     """Send heartbeats, and train from the controller's `Begin` until its `Stop`."""
     checkpoint = _read_checkpoint(setup)
     replica = Replica(
@@ -75,7 +75,7 @@ def _read_checkpoint(setup: messages.ReplicaSetup) -> Checkpoint | None:
 
 
 async def _train(
-    rpc: Link, setup: messages.ReplicaSetup, replica: Replica, checkpoint: Checkpoint | None
+    rpc: RpcClient, setup: messages.ReplicaSetup, replica: Replica, checkpoint: Checkpoint | None
 ) -> None:
     """Start the replica's manager and ranks, and report the result of each step until
     the last one.

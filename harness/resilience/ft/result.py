@@ -87,7 +87,7 @@ def build_result(spec: FtSpec, history: History, environment: Environment) -> tu
         ett=parts.productive / wall_s if wall_s else None,
         epochs=len({view.epoch for view in history.views}),
         states_equal=divergence is None if intervals else None,
-        wrong=len(history.wrong),
+        wrong=len(history.wrong_sums),
         broken=violations,
         parts=parts,
         stall=sum_stalls(interval.stall for interval in intervals),
@@ -109,8 +109,8 @@ def _error_and_exit_code(
     """Return the most important error, or None, and the exit code."""
     if history.interrupted:
         return RunError(what="interrupted while the job was training"), INTERRUPTED
-    if history.wrong:
-        wrong = history.wrong[0]
+    if history.wrong_sums:
+        wrong = history.wrong_sums[0]
         message = (
             f"a sum was wrong: rank {wrong.position} of replica {wrong.replica} got another one in "
             f"step {wrong.step} than that of the gradients"

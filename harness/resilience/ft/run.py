@@ -63,9 +63,9 @@ def with_init_time(spec: FtSpec) -> FtSpec:
     if spec.plan is None:
         return spec
     # Imported here since it loads scipy and the simulation, which takes long.
-    from emucoll.harness.scaling.project.projection import init_s
+    from emucoll.harness.scaling.project.projection import project_init_s
 
-    return replace(spec, init_s=init_s(spec.plan, spec.cluster, spec.ranks_per_replica, ()))
+    return replace(spec, init_s=project_init_s(spec.plan, spec.cluster, spec.ranks_per_replica, ()))
 
 
 def _train(spec: FtSpec, progress: Progress) -> History:

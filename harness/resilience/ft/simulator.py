@@ -53,7 +53,7 @@ from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.processes.signals import interrupt_between_events
 from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.spec.profiles.clusters import Cluster
-from emucoll.harness.spec.start_times import skew_s
+from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.net.base import Address
 from emucoll.net.waits import DirectTask
 from emucoll.rank import Rank
@@ -235,7 +235,7 @@ class VirtualJob:
                 if is_restart:
                     self._tracker.record_return(replica)
                 skew = None if is_restart else self.spec.start_skew
-                late_s = skew_s(skew, replica, self.spec.seed)
+                late_s = start_delay_s(skew, replica, self.spec.seed)
                 self.loop.call_later(late_s, self._launch, replica, incarnation)
             case Wait(seconds, event):
                 self.loop.call_later(seconds, self._tracker.handle_event, event)
@@ -243,7 +243,7 @@ class VirtualJob:
                 self._kill(replica)
             case Signal(_, "pause"):
                 # Resuming, deafness and muteness need no action: the links have their times.
-                self._pause(self._tracker.survival.silences[-1])
+                self._pause(self._tracker.state_machine.silences[-1])
             case EndJob():
                 self._end_simulation()
 
@@ -251,7 +251,7 @@ class VirtualJob:
         """End a replica's processes, and report the loss in the next turn of the event loop."""
         if replica in self._running:  # else it was killed this moment, or has yet to start
             self._running.pop(replica).end()
-        incarnation = self._tracker.survival.incarnations[replica]
+        incarnation = self._tracker.state_machine.incarnations[replica]
         self.loop.call_soon(self._tracker.record_loss, replica, incarnation)
 
     def _pause(self, pause: ReplicaFault) -> None:
@@ -282,7 +282,7 @@ class VirtualJob:
         """Start all processes of one incarnation of a replica."""
         spec = self.spec
         assert self._coordinator is not None
-        if not self._tracker.survival.is_running(number, incarnation):
+        if not self._tracker.state_machine.is_running(number, incarnation):
             return  # it was to start late, and was killed before
         replica = Replica(
             number=number,
@@ -370,7 +370,7 @@ class VirtualJob:
             self._end_simulation()
 
     def _record_wrong_sum(self, replica: int, position: int, step: int) -> None:
-        self._tracker.history.wrong.append(WrongSum(replica, position, step))
+        self._tracker.history.wrong_sums.append(WrongSum(replica, position, step))
 
 
 def simulate_to_end(spec: FtSpec, cluster: Cluster) -> History:

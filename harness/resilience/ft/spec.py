@@ -1,14 +1,19 @@
-"""The specification of a job for `emucoll ft run`, and the text format of replica faults."""
+"""The specification of a job for `emucoll ft run`: its validation, the text format of replica
+faults, the jobs that lists of options stand for, and the command line that runs a given job.
+"""
 
 import re
+import shlex
 from collections.abc import Iterable
-from typing import Literal, TypeAlias, cast, get_args
+from itertools import product
+from math import prod
+from typing import Any, Literal, TypeAlias, cast, get_args
 
 import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.faulttolerance.views import POLICIES
-from emucoll.harness.spec.skew import LateRanks, StartSkew
+from emucoll.harness.spec.skew import LateRanks, StartSkew, format_skew
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.harness.spec.units import format_time, parse_time
 from emucoll.loading import find_policy, is_path
@@ -315,3 +320,62 @@ def _check_coordinator(spec: FtSpec) -> None:
         )
     if spec.policy != "torchft":
         raise UsageError(f"--policy {spec.policy}: torchft's own coordinator has its own rules")
+
+
+LISTABLE_OPTIONS = (
+    "replicas",
+    "spares",
+    "join_timeout_s",
+    "heartbeat_timeout_s",
+    "collective_timeout_s",
+    "quorum_timeout_s",
+)
+"""The options of which a user may give several values, by their field in `FtSpec`."""
+MAX_CHOICES = 1000
+"""The largest number of jobs that one command compares."""
+
+
+def expand_choices(options: dict[str, Any]) -> list[FtSpec]:
+    """Return one checked job for each combination of the listed values in `options`.
+
+    Raises UsageError if a job is invalid, if there are more than MAX_CHOICES of them, or if
+    several are to run over real sockets.
+    """
+    values = [options[name] for name in LISTABLE_OPTIONS]
+    choices = [value if isinstance(value, tuple) else (value,) for value in values]
+    count = prod(map(len, choices))
+    if count > MAX_CHOICES:
+        raise UsageError(f"these lists are {count} jobs: expected at most {MAX_CHOICES}")
+    specs = [
+        FtSpec(**{**options, **dict(zip(LISTABLE_OPTIONS, chosen, strict=True))})
+        for chosen in product(*choices)
+    ]
+    if count > 1 and specs[0].world != "virtual":
+        raise UsageError(
+            f"these lists are {count} jobs: --world virtual simulates them one after another, "
+            "but over real sockets one command runs only one job"
+        )
+    for spec in specs:
+        check(spec)
+    return specs
+
+
+def format_command_line(spec: FtSpec) -> str:
+    """Return the `emucoll ft run …` that runs `spec`, with only the options that differ from their
+    defaults. `--out` is left out.
+    """
+    words = ["emucoll", "ft", "run"]
+    for field in msgspec.structs.fields(FtSpec):
+        value = getattr(spec, field.name)
+        if value == field.default or field.name == "out":
+            continue
+        # Flags are named after the fields, without the `_s` that marks seconds.
+        flag = "--" + field.name.removesuffix("_s").replace("_", "-")
+        if field.name == "inject":
+            for fault in value:
+                words += [flag, format_fault(fault)]
+        elif field.name == "start_skew":
+            words += [flag, format_skew(value)]
+        else:
+            words += [flag, format_time(value) if field.name.endswith("_s") else str(value)]
+    return shlex.join(words)

@@ -23,7 +23,7 @@ from emucoll.harness.resilience.ft.state_machine import (
     Signal,
     TrainingDone,
 )
-from emucoll.harness.results.vitals import VITALS_INTERVAL_S, Slow, Vitals
+from emucoll.harness.results.vitals import VITALS_INTERVAL_S, SlowMember, Vitals
 from emucoll.harness.results.work import Work
 
 
@@ -83,7 +83,7 @@ class History:
     """Losses and returns of replicas, in order of time."""
     quorum_timeouts: list[Disturbance] = field(default_factory=list)
     """The losses that no fault caused: the replica had waited too long for a view."""
-    wrong: list[WrongSum] = field(default_factory=list)
+    wrong_sums: list[WrongSum] = field(default_factory=list)
     """The reductions that did not yield the sum of the gradients."""
     digests: dict[int, bytes] = field(default_factory=dict)
     """The digest of the final state of each replica that has completed training."""
@@ -142,7 +142,7 @@ class LivePagePublisher:
         steps = newest.step + 1 if newest.committed else newest.step
         self._board.whole = Bar(f"{steps:,} steps done", steps / self._spec.steps)
         slowest = [
-            Slow(f"replica {replica}", self._activities[replica], now_s - reported_s)
+            SlowMember(f"replica {replica}", self._activities[replica], now_s - reported_s)
             for replica, reported_s in self._last_report_s.items()
         ]
         self._board.post_vitals(
@@ -162,7 +162,7 @@ class JobTracker:
         world what an instruction asks for.
         """
         self.history = History()
-        self.survival = JobStateMachine(
+        self.state_machine = JobStateMachine(
             len(all_replicas(spec)),
             min_view_size(spec),
             spec.inject,
@@ -173,16 +173,16 @@ class JobTracker:
         self._steps = spec.steps
         self._now = now
         board = current_board()
-        self.watch = None if board is None else LivePagePublisher(board, spec)
+        self.live_page = None if board is None else LivePagePublisher(board, spec)
         self._carry_out = carry_out
 
     def handle_event(self, event: Event) -> None:
         """Pass an event to the state machine and carry out its instructions."""
-        self._execute(self.survival.handle(event))
+        self._execute(self.state_machine.handle(event))
 
     def launch(self) -> None:
         """Start all replicas."""
-        self._execute(self.survival.begin())
+        self._execute(self.state_machine.begin())
 
     def _execute(self, instructions: list[Instruction]) -> None:
         """Carry out instructions, and record the faults and failures among them."""
@@ -196,12 +196,12 @@ class JobTracker:
 
     def record_return(self, replica: int) -> None:
         """Record that a lost replica has been started again."""
-        if self.survival.is_present(replica):
+        if self.state_machine.is_present(replica):
             self._record_disturbance(replica, is_loss=False)
 
     def record_quorum_timeout(self, replica: int, incarnation: int) -> None:
         """End a replica whose manager has given up waiting for a view."""
-        if self.survival.is_running(replica, incarnation) and not self.survival.is_over:
+        if self.state_machine.is_running(replica, incarnation) and not self.state_machine.is_over:
             self.history.quorum_timeouts.append(Disturbance(replica, self._now(), is_loss=True))
             self._carry_out(Signal(replica, "kill"))
 
@@ -215,15 +215,15 @@ class JobTracker:
     def _record_disturbance(self, replica: int, is_loss: bool) -> None:
         """Record the loss or the return of a replica."""
         self.history.disturbances.append(Disturbance(replica, self._now(), is_loss))
-        if self.watch is not None:
-            self.watch.set_activity(replica, "out" if is_loss else "returning", self._now())
+        if self.live_page is not None:
+            self.live_page.set_activity(replica, "out" if is_loss else "returning", self._now())
 
     def record_attempt(self, replica: int, incarnation: int, attempt: Attempt) -> None:
         """Record a replica's attempt at a step."""
         self.history.attempts.append(StepAttempt(replica, incarnation, attempt))
-        if self.watch is not None:
+        if self.live_page is not None:
             activity = "in a step" if attempt.committed else "repeating a step"
-            self.watch.set_activity(replica, activity, self._now(), attempt)
+            self.live_page.set_activity(replica, activity, self._now(), attempt)
         if self._derives_views:
             self._derive_view(attempt)
         if attempt.step == self._steps - 1:

@@ -16,7 +16,7 @@ _FRAME = re.compile(r"(?P<name>.*) \((?P<file>.*):(?P<line>\d+)\)", re.DOTALL)
 
 
 @dataclass(frozen=True)
-class Flame:
+class CallTree:
     """CPU time as a tree of calls. Each list has one entry per node."""
 
     names: list[str]
@@ -48,13 +48,13 @@ UNKNOWN_GROWTH = FunctionGrowth(1.0, None)
 """The growth of a function for which none was fitted: its time is taken to stay the same."""
 
 
-def merge(
+def build_tree(
     root_name: str,
     stacks: Iterable[Sequence[str]],
     seconds: Iterable[float],
     growths: Mapping[str, FunctionGrowth] | None = None,
     default_growth: FunctionGrowth = UNKNOWN_GROWTH,
-) -> Flame:
+) -> CallTree:
     """Merge sampled `stacks` (outermost function first), which took `seconds` each, into a tree.
 
     With `growths`, by function name, each stack's time is extrapolated by the growth of its
@@ -88,7 +88,7 @@ def merge(
         weighted / known if known > 0 and known >= total / 2 else None
         for weighted, known, total in zip(weighted_exponents, known_s, total_s, strict=True)
     ]
-    return Flame(names, parents, self_s, total_s, exponents, depths)
+    return CallTree(names, parents, self_s, total_s, exponents, depths)
 
 
 def _subtree_sums(parents: Sequence[int], values: Sequence[float]) -> list[float]:
@@ -100,7 +100,7 @@ def _subtree_sums(parents: Sequence[int], values: Sequence[float]) -> list[float
     return sums
 
 
-def prune(tree: Flame, least_share: float = 0.001, max_nodes: int = 3000) -> Flame:
+def prune_tree(tree: CallTree, least_share: float = 0.001, max_nodes: int = 3000) -> CallTree:
     """Return the tree without nodes below `least_share` of the total time, and with only the
     `max_nodes` largest. The time of removed nodes stays in the totals of their parents.
     """
@@ -110,7 +110,7 @@ def prune(tree: Flame, least_share: float = 0.001, max_nodes: int = 3000) -> Fla
     large.sort(key=lambda node: (-tree.total_s[node], node))
     kept = [0, *sorted(large[: max_nodes - 1])]
     new_index = {old: new for new, old in enumerate(kept)}
-    return Flame(
+    return CallTree(
         [tree.names[node] for node in kept],
         [-1, *(new_index[tree.parents[node]] for node in kept[1:])],
         [tree.own_s[node] for node in kept],
@@ -120,7 +120,7 @@ def prune(tree: Flame, least_share: float = 0.001, max_nodes: int = 3000) -> Fla
     )
 
 
-def unknown_share(
+def unknown_growth_share(
     stacks: Iterable[Sequence[str]], counts: Iterable[float], growths: Mapping[str, FunctionGrowth]
 ) -> float:
     """Return the share of the samples whose innermost function is not in `growths`. `counts` has
@@ -143,7 +143,7 @@ class Profile(NamedTuple):
     """The time that each stack stands for."""
 
 
-def speedscope(name: str, profiles: Sequence[Profile], exporter: str) -> dict[str, Any]:
+def to_speedscope(name: str, profiles: Sequence[Profile], exporter: str) -> dict[str, Any]:
     """Return the JSON of a speedscope file, with a profile of type "sampled" for each of
     `profiles`. The last one is shown when the file is opened.
     """

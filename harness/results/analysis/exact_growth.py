@@ -37,7 +37,7 @@ MIN_SIZES = 4
 """The number of sizes that a fit needs."""
 
 
-class Law(NamedTuple):
+class ExactGrowth(NamedTuple):
     """A fitted sum of terms. If `shares` is empty nothing fits, and `text` has the reason."""
 
     text: str
@@ -58,17 +58,17 @@ class Law(NamedTuple):
         return float(factor)
 
 
-def law_of(sizes: Sequence[int], values: Sequence[float]) -> Law:
+def fit_exact_growth(sizes: Sequence[int], values: Sequence[float]) -> ExactGrowth:
     """Fit noise-free `values` at ascending numbers of ranks with the shortest sum of TERMS, such as
     `n² + n`, that is within TOLERANCE of all of them.
     """
     n, observed = np.array(sizes, dtype=float), np.array(values, dtype=float)
     if not observed.any():
-        return Law(ALL_ZERO, {})
+        return ExactGrowth(ALL_ZERO, {})
     if len(n) < MIN_SIZES:
-        return Law(NOT_ENOUGH_SIZES, {})
+        return ExactGrowth(NOT_ENOUGH_SIZES, {})
     if (observed <= 0).any():
-        return Law(NONE_FITS, {})
+        return ExactGrowth(NONE_FITS, {})
     for term_count in (1, 2, 3):
         fits = [_fit_terms(names, n, observed) for names in combinations(TERMS, term_count)]
         error, factors = min(fits, key=lambda fit: fit[0])
@@ -77,8 +77,8 @@ def law_of(sizes: Sequence[int], values: Sequence[float]) -> Law:
             shares = {name: value / sum(at_largest.values()) for name, value in at_largest.items()}
             shown = [name for name in shares if shares[name] >= MIN_SHARE_SHOWN]
             shown.sort(key=lambda name: shares[name])
-            return Law(" + ".join(reversed(shown)), shares)
-    return Law(NONE_FITS, {})
+            return ExactGrowth(" + ".join(reversed(shown)), shares)
+    return ExactGrowth(NONE_FITS, {})
 
 
 def predict_growth_factor(by_size: Mapping[int, float], n: int) -> float:
@@ -92,7 +92,7 @@ def predict_growth_factor(by_size: Mapping[int, float], n: int) -> float:
         return 1.0
     largest, _ = points[-1]
     sizes, values = zip(*points[-MIN_SIZES:], strict=True)
-    growth = law_of(sizes, values)
+    growth = fit_exact_growth(sizes, values)
     if growth.shares:
         return growth.growth_factor(largest, n)
     slope = exponent_between(*points[-2], *points[-1]) if len(points) > 1 else 1.0

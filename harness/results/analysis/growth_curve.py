@@ -8,7 +8,7 @@ _POINTS = 40
 """The number of points on a curve."""
 
 
-def curve(
+def extrapolation_curve(
     complexity: str, largest: tuple[int, float], target: tuple[int, float]
 ) -> tuple[list[float], list[float]] | None:
     """Return the sizes and values of a curve from `largest` to `target`, which are both (ranks,

@@ -124,7 +124,7 @@ def rank_totals_s(
     return ranks.tolist(), (ended - began)[ranks]
 
 
-def lane(spans: Recording, rank: int, max_spans: int = 500) -> Lane:
+def build_lane(spans: Recording, rank: int, max_spans: int = 500) -> Lane:
     """Return the `max_spans` longest spans of `rank`, with their nesting depth and self time."""
     indices = np.flatnonzero(spans.rank == rank)[::-1]  # reversed, outer spans come first
     lengths = spans.end[indices] - spans.begin[indices]

@@ -12,7 +12,7 @@ MAX_LEADERS_SHOWN = 4
 """The number of hosts, counted from the first, whose leaders are shown."""
 
 
-def extremes(ranks: Sequence[int], totals: npt.NDArray[np.float64]) -> dict[str, int]:
+def extreme_ranks(ranks: Sequence[int], totals: npt.NDArray[np.float64]) -> dict[str, int]:
     """Return the slowest, the median and the fastest of `ranks`, by these names. `totals` are their
     seconds. The result is empty if there are no ranks.
     """
@@ -23,7 +23,7 @@ def extremes(ranks: Sequence[int], totals: npt.NDArray[np.float64]) -> dict[str,
     return {label: ranks[by_total[position]] for label, position in positions.items()}
 
 
-def name_ranks(
+def label_notable_ranks(
     ranks: Sequence[int],
     totals: npt.NDArray[np.float64],
     ranks_per_host: RanksPerHost,
@@ -37,7 +37,7 @@ def name_ranks(
     """
     hosts = HostMap(max(ranks, default=0) + 1, ranks_per_host)
     notes: dict[int, list[str]] = {}
-    for note, rank in extremes(ranks, totals).items():
+    for note, rank in extreme_ranks(ranks, totals).items():
         notes.setdefault(rank, []).append(note)
     if requested is None:
         leaders = (hosts.ranks_of(host).start for host in range(MAX_LEADERS_SHOWN))

@@ -20,7 +20,7 @@ class SpanTree:
     within: list["SpanTree"]
 
 
-def nest(spans: Iterable[tuple[str, int, int]]) -> list[list[SpanTree]]:
+def nest_spans(spans: Iterable[tuple[str, int, int]]) -> list[list[SpanTree]]:
     """Return one rank's spans as lanes of trees.
 
     Spans are given as (name, begin, end), in the order of their ends. A lane lists its outermost

@@ -49,7 +49,7 @@ _COLUMNS = {
 """The columns that are shown, in this order."""
 
 
-def counters_of(series: Mapping[str, npt.NDArray[np.float64]]) -> list[Counter]:
+def to_counters(series: Mapping[str, npt.NDArray[np.float64]]) -> list[Counter]:
     """Convert one process's samples to curves. `series` has the sample times under `t`, and an
     array for each sampled column.
     """

@@ -3,7 +3,7 @@
 import pickle
 from functools import lru_cache
 
-from emucoll.harness.runtime.artifacts.snapshot import EPOCH_S, Call, Group, Process, Scene
+from emucoll.harness.runtime.artifacts.snapshot import EPOCH_S, Call, Group, JobSnapshot, Process
 
 DUMP_PREFIX = "comm_lib_trace_rank_"
 MAX_LISTED_RANKS = 4096
@@ -16,7 +16,7 @@ def _group_config(group: Group) -> dict[str, str]:
     return {"name": group.name, "desc": group.description, "ranks": str(listed)}
 
 
-def render_dump(process: Process, snapshot: Scene) -> bytes:
+def render_dump(process: Process, snapshot: JobSnapshot) -> bytes:
     """Return the pickled flight-recorder dump of a process."""
     groups = list(dict.fromkeys((snapshot.world, *(init.group for init in process.inits))))
     status = {}

@@ -9,12 +9,12 @@ from emucoll.errors import UsageError
 from emucoll.harness.runtime.artifacts.flight_recorder import DUMP_PREFIX, render_dump
 from emucoll.harness.runtime.artifacts.nccl_logs import LogWriter
 from emucoll.harness.runtime.artifacts.ras import RasWriter
-from emucoll.harness.runtime.artifacts.snapshot import Answer, Scene
+from emucoll.harness.runtime.artifacts.snapshot import Answer, JobSnapshot
 
 ANSWER_FILE, LOGS, DUMPS = "answer.json", "logs", "dumps"
 
 
-def render_files(snapshot: Scene) -> Iterator[tuple[str, bytes]]:
+def render_files(snapshot: JobSnapshot) -> Iterator[tuple[str, bytes]]:
     """Yield the name and content of each file. A dead process has a log, but no dump."""
     logs, ras = LogWriter(snapshot), RasWriter(snapshot)
     for process, place in zip(snapshot.processes, snapshot.places, strict=True):
@@ -57,7 +57,7 @@ def write_files(folder: Path, files: Iterable[tuple[str, bytes]]) -> None:
         raise UsageError(f"cannot write to {str(folder)!r}: {error.strerror}") from None
 
 
-def leave(folder: str, snapshot: Scene, answer: Answer) -> None:
+def write_artifacts(folder: str, snapshot: JobSnapshot, answer: Answer) -> None:
     """Write the files of a job's snapshot into `folder`, and the answer beside them. Raises
     UsageError.
     """

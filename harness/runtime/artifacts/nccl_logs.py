@@ -5,7 +5,14 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from functools import lru_cache
 
-from emucoll.harness.runtime.artifacts.snapshot import EPOCH_S, Init, Place, Process, Reach, Scene
+from emucoll.harness.runtime.artifacts.snapshot import (
+    EPOCH_S,
+    Init,
+    InitStage,
+    JobSnapshot,
+    Placement,
+    Process,
+)
 
 BOOTSTRAP_PARTS = ("create", "send", "recv", "ring", "delay")
 _INIT_PARTS = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "graphs", "connections")
@@ -21,7 +28,7 @@ def format_stamp(since_start_s: int) -> str:
 class LogWriter:
     """Renders the NCCL logs of the processes in a snapshot."""
 
-    def __init__(self, snapshot: Scene) -> None:
+    def __init__(self, snapshot: JobSnapshot) -> None:
         """Count each group's ranks by host."""
         self._snapshot = snapshot
         self._by_host = {
@@ -47,7 +54,7 @@ class LogWriter:
         origin = f"{place.host}:{place.pid}:{place.pid} [{place.device}]"
         return "".join(f"[{format_stamp(int(at_s))}] {origin} {text}\n" for at_s, text in lines)
 
-    def _init_lines(self, init: Init, comm: str, place: Place) -> Iterator[tuple[float, str]]:
+    def _init_lines(self, init: Init, comm: str, place: Placement) -> Iterator[tuple[float, str]]:
         """Yield the time and text of each line that an initialization has printed so far. `comm` is
         the text `comm ADDRESS rank N`.
         """
@@ -59,20 +66,20 @@ class LogWriter:
             f"{0x1B000 + (device << 16):x} commId {init.group.comm_id:#x}"
         )
         yield init.began_s, f"{init_text} - Init START"
-        if init.reach >= Reach.BOOTSTRAPPED:
+        if init.progress >= InitStage.BOOTSTRAPPED:
             parts = ", ".join(f"{name} {seconds.get(name, 0.0):.6f}" for name in BOOTSTRAP_PARTS)
             yield (
                 bootstrap_end_s,
                 f"Bootstrap timings total {bootstrap_end_s - init.began_s:.6f} ({parts})",
             )
-        if init.reach >= Reach.CONNECTING:
+        if init.progress >= InitStage.CONNECTING:
             local = f"localRanks {by_host[place.host]} localRank {device % by_host[place.host]}"
             yield bootstrap_end_s, f"{comm} nRanks {size} nNodes {len(by_host)} {local} MNNVL 0"
-        if init.reach >= Reach.CONNECTED:
+        if init.progress >= InitStage.CONNECTED:
             yield bootstrap_end_s, "Connected all rings, use ring PXN 0 GDR 1"
-        if init.reach is Reach.DONE:
+        if init.progress is InitStage.DONE:
             yield init.began_s + total_s, f"{init_text} - Init COMPLETE"
-        if init.reach is Reach.DONE and seconds:
+        if init.progress is InitStage.DONE and seconds:
             parts = ", ".join(f"{name} {seconds.get(name, 0.0):.2f}" for name in _INIT_PARTS)
             rest_s = max(0.0, total_s - sum(seconds.get(name, 0.0) for name in _INIT_PARTS))
             subject = f"{_FUNCTION}: rank {init.position} nranks {size}"

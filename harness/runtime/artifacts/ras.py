@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.harness.runtime.artifacts.nccl_logs import format_stamp
-from emucoll.harness.runtime.artifacts.snapshot import Group, Place, Reach, Scene
+from emucoll.harness.runtime.artifacts.snapshot import Group, InitStage, JobSnapshot, Placement
 
 _COLLECTIVES = {
     "broadcast": "Broadcast",
@@ -26,7 +26,7 @@ _CUDA_VERSION, _NCCL_IN_PROGRESS, _QUERIED_AFTER_S = 13000, 7, 600
 
 class _Member(NamedTuple):
     position: int
-    place: Place
+    place: Placement
     is_dead: bool
     is_ready: bool
     counts: dict[str, int]
@@ -40,16 +40,16 @@ class _Member(NamedTuple):
 class RasWriter:
     """Renders the RAS status of a snapshot."""
 
-    def __init__(self, snapshot: Scene) -> None:
+    def __init__(self, snapshot: JobSnapshot) -> None:
         """Collect what each rank would answer."""
         self._snapshot = snapshot
         self._members: defaultdict[Group, list[_Member]] = defaultdict(list)
         for process, place in zip(snapshot.processes, snapshot.places, strict=True):
             launched = Counter((call.group, call.operation) for call in process.calls)
             for init in process.inits:
-                if init.reach > Reach.BEGUN:  # RAS knows a rank only after its bootstrap
+                if init.progress > InitStage.BEGUN:  # RAS knows a rank only after its bootstrap
                     counts = {name: launched[init.group, op] for op, name in _COLLECTIVES.items()}
-                    is_dead, is_ready = process.state == "dead", init.reach is Reach.DONE
+                    is_dead, is_ready = process.state == "dead", init.progress is InitStage.DONE
                     member = _Member(init.position, place, is_dead, is_ready, counts)
                     self._members[init.group].append(member)
 

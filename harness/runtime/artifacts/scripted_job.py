@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
-from emucoll.harness.runtime.artifacts.snapshot import Call, Group, Init, Reach, Scene
+from emucoll.harness.runtime.artifacts.snapshot import Call, Group, Init, InitStage, JobSnapshot
 
 INIT, STORE_BARRIER = "init", "store-barrier"
 _COMPUTE_S, _JITTER_S, _RING_S, _CONNECT_S, _COLLECTIVE_S = 0.05, 0.01, 0.02, 1.5, 0.01
@@ -38,11 +38,11 @@ class Fault(NamedTuple):
     late_s: float = 0.0
 
 
-class Player:
+class ScriptedJob:
     """Runs a script, and records in a snapshot what each process has done."""
 
     def __init__(
-        self, snapshot: Scene, rng: random.Random, ahead: int = 0, first_number: int = 1
+        self, snapshot: JobSnapshot, rng: random.Random, ahead: int = 0, first_number: int = 1
     ) -> None:
         """A rank enqueues `ahead` more collectives behind one that is stuck, as its CPU runs ahead
         of the GPU. `first_number` is the sequence number of each group's first collective.
@@ -53,7 +53,7 @@ class Player:
         """The stuck ranks, and how many more collectives each of them will enqueue."""
         self._next_number = Counter(dict.fromkeys(snapshot.groups, first_number))
 
-    def play(self, steps: Sequence[Step], fault: Fault | None) -> None:
+    def run(self, steps: Sequence[Step], fault: Fault | None) -> None:
         """Run all steps, and inject `fault` at its step."""
         for index, step in enumerate(steps):
             faults: dict[int, FaultKind] = {}
@@ -100,9 +100,9 @@ class Player:
         members, kinds = group.members, set(map(faults.get, group.members))
         began_s = [self._now_s[rank] for rank in members]
         bootstrap_end_s = max(began_s) + _RING_S
-        reach = Reach.CONNECTED if "stuck-connecting" in kinds else Reach.DONE
+        progress = InitStage.CONNECTED if "stuck-connecting" in kinds else InitStage.DONE
         if "rank-twice" in kinds or any(rank in self._stuck_budget for rank in members):
-            reach = Reach.BEGUN
+            progress = InitStage.BEGUN
         for position, rank in enumerate(members):
             if rank in self._stuck_budget:
                 continue
@@ -117,11 +117,13 @@ class Player:
                 "connections": _CONNECT_S,
             }
             claimed_rank = position - 1 if faults.get(rank) == "rank-twice" else position
-            own_reach = Reach.CONNECTING if faults.get(rank) == "stuck-connecting" else reach
-            init = Init(group, claimed_rank, began_s[position], own_reach, seconds)
+            own_progress = (
+                InitStage.CONNECTING if faults.get(rank) == "stuck-connecting" else progress
+            )
+            init = Init(group, claimed_rank, began_s[position], own_progress, seconds)
             self._processes[rank].inits.append(init)
             self._now_s[rank] = bootstrap_end_s + _CONNECT_S
-            if reach is not Reach.DONE:
+            if progress is not InitStage.DONE:
                 self._stuck_budget[rank] = 0
 
     def _run_collective(self, group: Group, step: Step, faults: dict[int, FaultKind]) -> None:

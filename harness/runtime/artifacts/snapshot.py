@@ -15,7 +15,7 @@ EPOCH_S = 1_767_225_600
 """When every job starts, so that equal jobs leave equal files: the beginning of 2026."""
 
 
-class Reach(IntEnum):
+class InitStage(IntEnum):
     """How far a rank has come in an initialization."""
 
     BEGUN = 0
@@ -41,7 +41,7 @@ class Init(NamedTuple):
     group: Group
     position: int
     began_s: float
-    reach: Reach
+    progress: InitStage
     seconds: dict[str, float]
     """By the names of NCCL's timers, `total` among them. Empty if times are not known."""
 
@@ -83,7 +83,7 @@ class Answer(msgspec.Struct, kw_only=True, tag_field="schema", tag="emucoll.answ
     nranks: int
 
 
-class Place(NamedTuple):
+class Placement(NamedTuple):
     """Where a rank's process runs."""
 
     host: str
@@ -92,7 +92,7 @@ class Place(NamedTuple):
     device: int
 
 
-class Scene:
+class JobSnapshot:
     """The processes and groups of a job."""
 
     def __init__(self, hosts: HostMap, identity: str, version: str = "2.30.7") -> None:
@@ -101,7 +101,7 @@ class Scene:
         """
         self.hosts, self.version, self._identity = hosts, version, identity
         self.places = [
-            Place(
+            Placement(
                 f"rack{host // HOSTS_PER_RACK:04}-node{host % HOSTS_PER_RACK}",
                 f"10.{host // 62_500}.{host // 250 % 250}.{host % 250 + 1}",
                 4000 + host % 97 * 16 + device,

@@ -60,7 +60,7 @@ def find_library(path: str | None = None) -> Path:
     )
 
 
-def interface_of(address: str) -> str:
+def find_interface(address: str) -> str:
     """Return the interface that has this address. All of 127.0.0.0/8 is on `lo`, unlisted."""
     import psutil
 

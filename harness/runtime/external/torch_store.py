@@ -19,7 +19,7 @@ BACKLOG = 65_535
 """The length of the accept queue that is asked for. The kernel lowers it to somaxconn."""
 
 
-def refuse_missing_torch() -> None:
+def require_torch() -> None:
     """Raise UsageError if PyTorch is not installed."""
     if importlib.util.find_spec("torch") is None:
         raise UsageError(
@@ -44,7 +44,7 @@ class TorchStore:
         """Start the server. Raises UsageError if PyTorch is missing, HarnessError if the server
         fails.
         """
-        refuse_missing_torch()
+        require_torch()
         _disable_dns_lookups()
         import torch
         from torch.distributed import TCPStore

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from emucoll.harness.results.schema import FullQueue, RunResult, RunWarning
-from emucoll.harness.runtime.preflight.choose_layout import Limit
+from emucoll.harness.runtime.preflight.limits import Limit
 from emucoll.net.base import LISTEN_BACKLOG
 
 QUEUE_WARNING = "accept-queue-full"

@@ -25,7 +25,7 @@ from emucoll.harness.runtime.failure.injected_faults import (
     injected_cause,
 )
 from emucoll.harness.runtime.outcome import Outcome, Placement
-from emucoll.harness.runtime.processes.children import FORKING, describe_exit
+from emucoll.harness.runtime.processes.children import FORK_SERVER_NAME, describe_exit
 from emucoll.harness.runtime.rpc.client import EXIT_CONTROLLER_LOST
 from emucoll.harness.runtime.rpc.join_token import LEASE_S
 from emucoll.harness.runtime.state_machine import (
@@ -68,7 +68,7 @@ _RANK_FAILURES = {
 """The likely cause and the remedy, by `RankFailed.kind`."""
 
 
-def diagnose(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
+def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
     """Return the error of a run that had trouble, and its exit code."""
     assert outcome.trouble is not None
     match outcome.trouble:
@@ -159,13 +159,13 @@ def _explain_lost_host(outcome: Outcome, loss: HostLoss) -> RunError:
 
 def _explain_lost_process(spec: Spec, outcome: Outcome, lost: ProcessLoss) -> RunError:
     """Return the error for a worker, server or forking process that ended too early."""
-    details = f"; its last words: {lost.last_words}" if lost.last_words else ""
-    if lost.process == FORKING:
+    details = f"; its last words: {lost.last_output}" if lost.last_output else ""
+    if lost.process == FORK_SERVER_NAME:
         details += "; the run's other processes are forked from it, and end with it"
     kind, _, index = lost.process.partition(" ")
     cause, remedy = _cause_and_remedy_of_loss(spec, lost)
     return RunError(
-        what=f"{'the forking process' if kind == FORKING else lost.process} was lost",
+        what=f"{'the forking process' if kind == FORK_SERVER_NAME else lost.process} was lost",
         evidence=(
             f"its process {outcome.pids.get(lost.process)} {describe_exit(lost.exit_code)} "
             f"while {describe_activity(outcome)}{details}"
@@ -173,7 +173,7 @@ def _explain_lost_process(spec: Spec, outcome: Outcome, lost: ProcessLoss) -> Ru
         cause=cause,
         next=remedy,
         phase=outcome.stage.value,
-        peer=None if kind in ("worker", FORKING) else kind,
+        peer=None if kind in ("worker", FORK_SERVER_NAME) else kind,
         worker=int(index) if index else None,
     )
 

@@ -60,13 +60,13 @@ def align(outcome: Outcome, offsets: Mapping[str, Offset]) -> None:
         outcome.servers[name] = _shift_recording(server_report, offsets[name])
 
 
-def _delay_groups(groups: messages.GroupsUp, late_s: float) -> messages.GroupsUp:
+def _delay_groups(groups: messages.GroupResults, late_s: float) -> messages.GroupResults:
     """Return the report of a kind of groups with its times `late_s` later."""
     stages_s = [(began + late_s, ended + late_s) for began, ended in groups.stages_s]
     return replace(groups, stages_s=stages_s)
 
 
-def _delay_gather(gather: messages.Gathered, late_s: float) -> messages.Gathered:
+def _delay_gather(gather: messages.AllGatherResults, late_s: float) -> messages.AllGatherResults:
     """Return the report of an AllGather with its times `late_s` later."""
     if gather.began_s is None:
         return gather

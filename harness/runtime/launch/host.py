@@ -29,8 +29,8 @@ from emucoll.harness.runtime.processes.event_loop import LOOP, raise_descriptor_
 from emucoll.harness.runtime.processes.forkserver import serve
 from emucoll.harness.runtime.processes.forkserver_client import SINGLE_THREAD_ENV, fork_here
 from emucoll.harness.runtime.rpc import host_messages, messages
-from emucoll.harness.runtime.rpc.client import Link
-from emucoll.harness.runtime.rpc.join_token import HEARTBEAT_S, HOST_PREFIX, LEASE_S, Ticket
+from emucoll.harness.runtime.rpc.client import RpcClient
+from emucoll.harness.runtime.rpc.join_token import HEARTBEAT_S, HOST_PREFIX, LEASE_S, JoinToken
 from emucoll.loading import look_in
 
 PROBE_TIMEOUT_S = 4.0
@@ -40,11 +40,11 @@ PROBE_TIMEOUT_S = 4.0
 class Host:
     """A host's part in one run."""
 
-    def __init__(self, token: Ticket) -> None:
+    def __init__(self, token: JoinToken) -> None:
         """Connect to the controller."""
         self._token = token
         name = HOST_PREFIX + token.name
-        self._rpc = Link(token.controller, name, LOOP, token.credentials, token.connect_s)
+        self._rpc = RpcClient(token.controller, name, LOOP, token.credentials, token.connect_s)
         self._launcher = Launcher()
         self._processes: dict[str, Process] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -149,7 +149,7 @@ class Host:
             )
         ports = machine.port_low or 0, machine.port_high or 0
         # In a thread, since a shared file system can take longer than a heartbeat may be missing.
-        facts = host_messages.Facts(
+        facts = host_messages.HostFacts(
             software=await asyncio.to_thread(probe.read_software, request.modules),
             machine=machine,
             kernel_id=probe.kernel_id(),
@@ -196,11 +196,11 @@ class Host:
             raise HarnessError("the process that forks its workers was ended")
         self._overflows = listen_overflows()
         self._rpc.send(
-            host_messages.Exited(name=process.name, code=code, last_words=process.output_tail())
+            host_messages.Exited(name=process.name, code=code, last_output=process.output_tail())
         )
 
 
-def take_part(token: Ticket) -> int:
+def run_host(token: JoinToken) -> int:
     """Run this host's part of the run that `token` is for, and return the exit code."""
 
     async def run() -> int:
@@ -210,12 +210,12 @@ def take_part(token: Ticket) -> int:
     return asyncio.run(run())
 
 
-def _read_join_token() -> Ticket:
+def _read_join_token() -> JoinToken:
     """Read the join token from stdin. If there is none, print the reason and exit."""
     has_input = sys.stdin and select.select([0], [], [], LEASE_S)[0]
     line = sys.stdin.readline() if has_input else ""
     try:
-        return msgspec.json.decode(line, type=Ticket)
+        return msgspec.json.decode(line, type=JoinToken)
     except msgspec.ValidationError:
         sys.stderr.write("the controller is another version of emucoll\n")
     except msgspec.DecodeError:
@@ -229,7 +229,7 @@ def main() -> NoReturn:
     token = _read_join_token()
     if (control := fork_here()) is not None:
         serve(control)  # this is the new fork server, which never returns
-    raise SystemExit(take_part(token))
+    raise SystemExit(run_host(token))
 
 
 if __name__ == "__main__":

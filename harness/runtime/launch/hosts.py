@@ -24,7 +24,7 @@ from emucoll.harness.runtime.rpc.join_token import (
     LEASE_S,
     MAX_MISSED_HEARTBEATS,
     SECRET_VARIABLE,
-    Ticket,
+    JoinToken,
     keys_from_environment,
 )
 from emucoll.harness.runtime.rpc.server import ControllerSocket
@@ -38,7 +38,7 @@ END_TIMEOUT_S, HURRIED_END_S = 4.0, 1.0
 """The seconds that launchers have to end by themselves: usually, and if a host is missing."""
 HEARTBEAT_TIMEOUT_S = MAX_MISSED_HEARTBEATS * HEARTBEAT_S
 _Answer = TypeVar(
-    "_Answer", host_messages.Facts, host_messages.ConnectionFailures, host_messages.Pong
+    "_Answer", host_messages.HostFacts, host_messages.ConnectionFailures, host_messages.Pong
 )
 
 
@@ -105,7 +105,7 @@ class RemoteSite:
         """
         launcher, deadline = self._launcher, time.monotonic() + self._launch.timeout_s
         launcher.start(
-            Ticket(name="", controller=self.rpc.endpoint, credentials=self._keys.credentials)
+            JoinToken(name="", controller=self.rpc.endpoint, credentials=self._keys.credentials)
         )
         while len(self._hosts) != launcher.count:
             for name, output in launcher.failures().items():
@@ -261,14 +261,18 @@ class RemoteSite:
                 host.processes[message.name] = RemoteProcess(message, name, self.rpc)
                 self._started.put_nowait(host.processes[message.name])
             case host_messages.Exited() if not host.is_lost:
-                host.processes[message.name].output = message.last_words
+                host.processes[message.name].output = message.last_output
                 host.processes[message.name].record_exit(message.code)
             case messages.Records():  # it names the file in which the host has stored them
                 workers = [process for process in host.processes if process.startswith("worker")]
                 self.rpc.send_to_all(workers, message)
             case messages.Broken():
                 self._mark_lost(name, message.what)
-            case host_messages.Facts() | host_messages.ConnectionFailures() | host_messages.Pong():
+            case (
+                host_messages.HostFacts()
+                | host_messages.ConnectionFailures()
+                | host_messages.Pong()
+            ):
                 host.answers.put_nowait(message)
 
     async def _exchange_heartbeats(self) -> None:

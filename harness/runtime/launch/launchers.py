@@ -23,7 +23,7 @@ import emucoll
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.launch import slurm
 from emucoll.harness.runtime.processes.helper import log_tail
-from emucoll.harness.runtime.rpc.join_token import Ticket
+from emucoll.harness.runtime.rpc.join_token import JoinToken
 from emucoll.harness.spec.launch import Launch
 
 POLL_S = 0.02
@@ -90,7 +90,7 @@ class HostLauncher:
         """The number of hosts; None while it is not known."""
         self._children: list[LauncherProcess] = []
 
-    def start(self, token: Ticket) -> None:
+    def start(self, token: JoinToken) -> None:
         """Start each host's process, and pass it `token` with its name. Raises UsageError."""
 
     def failures(self) -> dict[str, str]:
@@ -120,7 +120,7 @@ class TemplateLauncher(HostLauncher):
         self.names, self.count = list(templates), len(templates)
         self._templates, self._command, self._environment = templates, command, environment
 
-    def start(self, token: Ticket) -> None:
+    def start(self, token: JoinToken) -> None:
         """Run each host's command, with the join token on its stdin."""
         for name, template in self._templates.items():
             line = msgspec.json.encode(msgspec.structs.replace(token, name=name))
@@ -150,7 +150,7 @@ class RayLauncher(HostLauncher):
         self._partial_line = b""
         self._failures: dict[str, str] = {}
 
-    def start(self, token: Ticket) -> None:
+    def start(self, token: JoinToken) -> None:
         """Start Ray's driver, with the request and the join token on its stdin."""
         request = msgspec.json.encode({**self._request, "token": token})
         argv = [sys.executable, "-P", str(Path(__file__).with_name("ray_driver.py"))]

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from emucoll.errors import PreflightRefused, UsageError
 from emucoll.harness.runtime.outcome import Placement
 from emucoll.harness.runtime.preflight.choose_layout import Layout, choose_layout
-from emucoll.harness.runtime.preflight.limits import Limit, limits_of
+from emucoll.harness.runtime.preflight.limits import Limit, check_limits
 from emucoll.harness.runtime.preflight.machine import Machine
-from emucoll.harness.runtime.preflight.resource_usage import Case, Costs, Demand, ceil_div
-from emucoll.harness.runtime.rpc.host_messages import Facts
+from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand, ResourceUsage, ceil_div
+from emucoll.harness.runtime.rpc.host_messages import HostFacts
 from emucoll.harness.runtime.tcp.layout import contiguous_ranges
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
 
@@ -49,8 +49,8 @@ class HostShare:
     """One host's part of a run. Without ranks it has no layout."""
 
     name: str
-    facts: Facts
-    room: Capacity
+    facts: HostFacts
+    capacity: Capacity
     ranks: int
     addresses: list[str]
     """The addresses that its workers take in turn."""
@@ -104,9 +104,9 @@ class Distribution:
         return sum(by_kernel.values())
 
 
-def distribute(demand: Demand, hosts: Mapping[str, Facts], servers_on: str) -> Distribution:
+def distribute(demand: Demand, hosts: Mapping[str, HostFacts], servers_on: str) -> Distribution:
     """Return the layout of a run over the hosts. Raises UsageError, PreflightRefused among them."""
-    whole_run = Case(demand=demand, machine=hosts[servers_on].machine, costs=Costs())
+    whole_run = ResourceUsage(demand=demand, machine=hosts[servers_on].machine, costs=Costs())
     # A host's ranks are planned as if the servers were external. The servers' limits come last.
     host_demand = replace(
         demand,
@@ -124,7 +124,7 @@ def distribute(demand: Demand, hosts: Mapping[str, Facts], servers_on: str) -> D
         for name, facts in hosts.items()
     }
     _validate_capacity(demand.nranks, capacities)
-    ranks = apportion(demand.nranks, [room.ranks for room in capacities.values()])
+    ranks = apportion(demand.nranks, [capacity.ranks for capacity in capacities.values()])
     shares = []
     for name, count, workers in zip(hosts, ranks, _worker_counts(demand, ranks), strict=True):
         own_demand = replace(host_demand, nranks=count, workers=workers)
@@ -134,7 +134,7 @@ def distribute(demand: Demand, hosts: Mapping[str, Facts], servers_on: str) -> D
     refusals = [
         f"\nhost {name}, {limit.name}: {limit.because}; remedy: {limit.remedy}"
         for name, limit in limits
-        if limit.refuses
+        if limit.blocks_run
     ]
     if refusals:
         raise PreflightRefused(
@@ -155,7 +155,7 @@ def apportion(total: int, weights: Sequence[int]) -> list[int]:
 
 
 def _machines_for_ranks(
-    hosts: Mapping[str, Facts], servers_on: str, server_bytes: int
+    hosts: Mapping[str, HostFacts], servers_on: str, server_bytes: int
 ) -> dict[str, Machine]:
     """Return each host as its ranks may use it: with its part of a machine's memory, less that of
     the servers, and without ports, which `_host_capacity` counts.
@@ -175,12 +175,13 @@ def _machines_for_ranks(
     return machines
 
 
-def _host_capacity(host_demand: Demand, facts: Facts, machine: Machine, roots: int) -> Capacity:
+def _host_capacity(host_demand: Demand, facts: HostFacts, machine: Machine, roots: int) -> Capacity:
     """Return how many ranks a host can hold beside `roots` roots. `machine` is the part of the host
     that its ranks may use.
     """
     listener_ports = (
-        Case(demand=host_demand, machine=facts.machine, costs=Costs()).half_port_range or INT_MAX
+        ResourceUsage(demand=host_demand, machine=facts.machine, costs=Costs()).half_port_range
+        or INT_MAX
     )
     taken = facts.ports_in_use + SPARE_PORTS + roots
     listeners = max(1, host_demand.listeners_per_rank)
@@ -191,7 +192,7 @@ def _host_capacity(host_demand: Demand, facts: Facts, machine: Machine, roots: i
     fullest = choose_layout(replace(host_demand, nranks=max(1, by_ports)), machine)
     if not fullest.fits:  # another resource runs out before the ports do
         most = fullest.largest_that_fits
-        limit = choose_layout(replace(host_demand, nranks=most + 1), machine).refusals[0]
+        limit = choose_layout(replace(host_demand, nranks=most + 1), machine).blocking_limits[0]
         return Capacity(most, limit.name, f"{limit.because}; remedy: {limit.remedy}", per_address)
     advice = (
         f"{len(facts.addresses)} × ({listener_ports:,} ports of an address for listeners - "
@@ -204,10 +205,10 @@ def _host_capacity(host_demand: Demand, facts: Facts, machine: Machine, roots: i
 
 def _validate_capacity(nranks: int, capacities: Mapping[str, Capacity]) -> None:
     """Raise PreflightRefused if the hosts together cannot hold the ranks."""
-    if (most := sum(room.ranks for room in capacities.values())) < nranks:
+    if (most := sum(capacity.ranks for capacity in capacities.values())) < nranks:
         lines = [
-            f"\nhost {name} holds {room.ranks:,}, by its {room.limit}: {room.advice}"
-            for name, room in list(capacities.items())[:MAX_HOSTS_NAMED]
+            f"\nhost {name} holds {capacity.ranks:,}, by its {capacity.limit}: {capacity.advice}"
+            for name, capacity in list(capacities.items())[:MAX_HOSTS_NAMED]
         ]
         raise PreflightRefused(
             f"{nranks:,} ranks don't fit these hosts, which hold {most:,}: take more "
@@ -229,21 +230,21 @@ def _worker_counts(demand: Demand, ranks: list[int]) -> Sequence[int | None]:
 
 
 def _lay_out_host(
-    name: str, facts: Facts, machine: Machine, room: Capacity, host_demand: Demand
+    name: str, facts: HostFacts, machine: Machine, capacity: Capacity, host_demand: Demand
 ) -> HostShare:
     """Return a host's share, with equally many workers on each address that its ranks need."""
     if not host_demand.nranks:
-        return HostShare(name, facts, room, 0, facts.addresses[:1], None)
-    addresses = facts.addresses[: ceil_div(host_demand.nranks, room.ranks_per_address)]
+        return HostShare(name, facts, capacity, 0, facts.addresses[:1], None)
+    addresses = facts.addresses[: ceil_div(host_demand.nranks, capacity.ranks_per_address)]
     layout = choose_layout(host_demand, machine)
     if missing_workers := -layout.workers % len(addresses):
         layout = choose_layout(
             replace(host_demand, workers=layout.workers + missing_workers), machine
         )
-    return HostShare(name, facts, room, host_demand.nranks, addresses, layout)
+    return HostShare(name, facts, capacity, host_demand.nranks, addresses, layout)
 
 
-def _start_window(share: HostShare, whole_run: Case) -> int | None:
+def _start_window(share: HostShare, whole_run: ResourceUsage) -> int | None:
     """Return how many ranks of each of a host's workers may form at once; None for all. Hosts get
     the store's descriptors in proportion to their ranks, so that they finish together.
     """
@@ -258,14 +259,16 @@ def _start_window(share: HostShare, whole_run: Case) -> int | None:
 
 
 def _all_limits(
-    shares: list[HostShare], whole_run: Case, servers_on: str
+    shares: list[HostShare], whole_run: ResourceUsage, servers_on: str
 ) -> list[tuple[str, Limit]]:
     """Return the limits of the servers, and those of each host's ranks."""
     forming = sum(host.window * host.workers if host.window else host.ranks for host in shares)
     if forming < whole_run.nranks:  # the servers see only the ranks within the start windows
         workers = sum(host.workers for host in shares)
         whole_run = replace(whole_run, workers=workers, window=ceil_div(forming, workers))
-    limits = [(servers_on, limit) for limit in limits_of(whole_run) if limit.name in _SERVER_LIMITS]
+    limits = [
+        (servers_on, limit) for limit in check_limits(whole_run) if limit.name in _SERVER_LIMITS
+    ]
     for host in shares:
         for limit in host.layout.limits if host.layout is not None else ():
             if limit.name not in (*_SERVER_LIMITS, "source_addresses") and limit.have is not None:

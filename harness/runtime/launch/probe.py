@@ -20,7 +20,7 @@ import psutil
 import emucoll
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.external.endpoints import format_proc_ip
-from emucoll.harness.runtime.rpc.host_messages import Facts, Software
+from emucoll.harness.runtime.rpc.host_messages import HostFacts, Software
 from emucoll.loading import is_users_file
 
 MAX_ADDRESSES = 16
@@ -183,7 +183,7 @@ def validate_software(host: str, theirs: Software, ours: Software) -> None:
             )
 
 
-def validate_addresses(hosts: Mapping[str, Facts], network: str | None) -> None:
+def validate_addresses(hosts: Mapping[str, HostFacts], network: str | None) -> None:
     """Raise UsageError unless each host has addresses of its own."""
     owners: dict[str, str] = {}
     for host, facts in hosts.items():

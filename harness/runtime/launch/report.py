@@ -16,7 +16,7 @@ def distribution_lines(distribution: Distribution) -> list[str]:
         if other_addresses:
             address += f" +{len(other_addresses)}"
         hardware = machine.cores_allowed or None, format_bytes(machine.memory_available_bytes)
-        capacity = host.room.ranks, host.room.limit
+        capacity = host.capacity.ranks, host.capacity.limit
         assigned = host.ranks, host.workers, host.window or None
         servers = "servers" if host is distribution.servers_on else ""
         rows.append((host.name, address, *hardware, *capacity, *assigned, servers))

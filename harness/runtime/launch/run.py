@@ -31,7 +31,7 @@ from emucoll.harness.runtime.rpc import host_messages
 from emucoll.harness.runtime.state_machine import DeadlineMissed, Interruption, RankFailure
 from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.runtime.tcp.run import TcpRun
-from emucoll.harness.runtime.validation import refuse_impossible, refuse_missing_worker
+from emucoll.harness.runtime.validation import check_killed_workers, validate_run
 from emucoll.harness.spec.options.remarks import has_remark, remark
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
@@ -47,7 +47,7 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     fails before any worker starts; every other failure is described in the result.
     """
     resolved = resolve(spec)
-    refuse_impossible(resolved)
+    validate_run(resolved)
     with lock_directory(spec.out):
         tcp_run = TcpRun(resolved, progress)
         tcp_run.charge_local_work()
@@ -102,7 +102,7 @@ async def _probe_and_distribute(
     if servers_on not in names:
         raise UsageError(f"--servers-on {servers_on}: expected one of {', '.join(names[:16])}")
 
-    async def distribute_over(hosts: Mapping[str, host_messages.Facts]) -> Distribution:
+    async def distribute_over(hosts: Mapping[str, host_messages.HostFacts]) -> Distribution:
         demand = resource_demand(resolved, hosts[servers_on].machine)
         # In a thread, so that the heartbeats go on meanwhile.
         return await asyncio.to_thread(distribute, demand, hosts, servers_on)
@@ -121,7 +121,7 @@ async def _probe_and_distribute(
             )
             progress.note("waiting for ports that are still in use")
             await asyncio.sleep(PROBE_PAUSE_S)
-    refuse_missing_worker(spec, len(distribution.placement.shares))
+    check_killed_workers(spec, len(distribution.placement.shares))
     if (unreachable := await _find_unreachable_host(site, distribution)) is not None:
         raise UsageError(f"{unreachable.what}: {unreachable.next}\n{unreachable.evidence}")
     return distribution
@@ -129,7 +129,7 @@ async def _probe_and_distribute(
 
 async def _probe_hosts(
     site: RemoteSite, names: list[str], spec: Spec, network: str | None
-) -> dict[str, host_messages.Facts]:
+) -> dict[str, host_messages.HostFacts]:
     """Return each host's software, resources and addresses. Raises UsageError if they cannot
     work together.
     """
@@ -141,7 +141,7 @@ async def _probe_hosts(
         folder=os.getcwd(), modules=modules, network=network, ipv6=spec.ip == "6"
     )
     answers = await asyncio.gather(
-        *(site.ask(name, request, host_messages.Facts) for name in names)
+        *(site.ask(name, request, host_messages.HostFacts) for name in names)
     )
     hosts, ours = dict(zip(names, answers, strict=True)), probe.read_software(modules)
     for name, facts in hosts.items():

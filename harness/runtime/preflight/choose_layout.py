@@ -16,11 +16,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.runtime.preflight.limits import Limit as Limit
-from emucoll.harness.runtime.preflight.limits import limits_of
+from emucoll.harness.runtime.preflight.limits import Limit, check_limits
 from emucoll.harness.runtime.preflight.machine import Machine
-from emucoll.harness.runtime.preflight.resource_usage import Case, Costs, ceil_div
-from emucoll.harness.runtime.preflight.resource_usage import Demand as Demand
+from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand, ResourceUsage, ceil_div
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
 
 
@@ -63,7 +61,7 @@ class Layout:
     """How many ranks of one worker may form at once; None if all start together."""
     estimates: Estimates
     limits: tuple[Limit, ...]
-    base: Case
+    base: ResourceUsage
     """The usage with one worker and no window, from which the layout was chosen."""
 
     @property
@@ -78,12 +76,12 @@ class Layout:
     @property
     def fits(self) -> bool:
         """True if no exceeded limit blocks the run."""
-        return not self.refusals
+        return not self.blocking_limits
 
     @property
-    def refusals(self) -> tuple[Limit, ...]:
+    def blocking_limits(self) -> tuple[Limit, ...]:
         """The exceeded limits that block the run."""
-        return tuple(limit for limit in self.limits if limit.refuses)
+        return tuple(limit for limit in self.limits if limit.blocks_run)
 
     @property
     def warnings(self) -> tuple[Limit, ...]:
@@ -124,15 +122,15 @@ def fits(demand: Demand, machine: Machine, costs: Costs | None = None) -> bool:
     Raises UsageError for counts below 1.
     """
     _, limits = _first_that_fits(_initial_usage(demand, machine, costs))
-    return not any(limit.refuses for limit in limits)
+    return not any(limit.blocks_run for limit in limits)
 
 
-def refusal_message(layout: Layout) -> str:
+def explain_blocking_limits(layout: Layout) -> str:
     """Return the error message of a run that does not fit: the limits in the way, their arithmetic
     and remedies, and the most ranks that would fit.
     """
     lines = [f"{layout.nranks:,} ranks don't fit this machine."]
-    for limit in layout.refusals:
+    for limit in layout.blocking_limits:
         lines += [f"  {limit.name}: {limit.because}", f"    remedy: {limit.remedy}"]
     if layout.base.demand.has_groups:
         lines.append("Take fewer ranks or groups; emucoll project takes --groups at any size.")
@@ -146,26 +144,26 @@ def refusal_message(layout: Layout) -> str:
 # --- Workers and window --------------------------------------------------------------------------
 
 
-def _initial_usage(demand: Demand, machine: Machine, costs: Costs | None) -> Case:
+def _initial_usage(demand: Demand, machine: Machine, costs: Costs | None) -> ResourceUsage:
     """Return the usage with one worker and no window. Raises UsageError for counts below 1."""
     for flag, value in (("-np", demand.nranks), ("--workers", demand.workers)):
         if value is not None and value < 1:
             raise UsageError(f"{flag} is {value}: expected at least 1")
-    return Case(demand=demand, machine=machine, costs=costs or Costs())
+    return ResourceUsage(demand=demand, machine=machine, costs=costs or Costs())
 
 
-def _first_that_fits(base: Case) -> tuple[Case, tuple[Limit, ...]]:
+def _first_that_fits(base: ResourceUsage) -> tuple[ResourceUsage, tuple[Limit, ...]]:
     """Return the first candidate that fits, with its limits. If none fits, return the last
     candidate, which demands the least.
     """
     for usage in _candidates(base):
-        limits = limits_of(usage)
-        if not any(limit.refuses for limit in limits):
+        limits = check_limits(usage)
+        if not any(limit.blocks_run for limit in limits):
             break
     return usage, limits
 
 
-def _candidates(base: Case) -> Iterator[Case]:
+def _candidates(base: ResourceUsage) -> Iterator[ResourceUsage]:
     """Yield the layouts to try, the preferred ones first: layouts without a window come before
     those with one, and as many workers as are useful before as few as possible.
     """
@@ -178,7 +176,7 @@ def _candidates(base: Case) -> Iterator[Case]:
             yield replace(base, workers=workers, window=_widest_window(base, workers))
 
 
-def _worker_counts(base: Case, window: int | None, wanted: int = 1) -> list[int]:
+def _worker_counts(base: ResourceUsage, window: int | None, wanted: int = 1) -> list[int]:
     """Return the numbers of workers to try: first the most that descriptors, ports and cores ask
     for, as far as memory allows; then the fewest that are possible.
 
@@ -195,7 +193,7 @@ def _worker_counts(base: Case, window: int | None, wanted: int = 1) -> list[int]
     return [min(useful, base.nranks), min(fewest, base.nranks)]
 
 
-def _min_workers_for_ports(base: Case) -> int:
+def _min_workers_for_ports(base: ResourceUsage) -> int:
     """Return the fewest workers whose source addresses hold all listeners in the half of the port
     range that the kernel gives to listeners. The other half is then left for connections.
     """
@@ -204,7 +202,7 @@ def _min_workers_for_ports(base: Case) -> int:
     return ceil_div(base.nranks * max(1, base.demand.listeners_per_rank), base.half_port_range)
 
 
-def _max_workers_for_memory(base: Case) -> int:
+def _max_workers_for_memory(base: ResourceUsage) -> int:
     """Return the most workers that there is memory for."""
     machine = base.machine
     available = [] if machine.memory_available_bytes is None else [machine.memory_available_bytes]
@@ -219,7 +217,7 @@ def _max_workers_for_memory(base: Case) -> int:
     return 1 + max(0, min(available) - with_one_worker) // per_further_worker
 
 
-def _workers_to_fill_store(base: Case) -> int:
+def _workers_to_fill_store(base: ResourceUsage) -> int:
     """Return the number of workers from which on the store's file descriptors, and not the
     workers', limit how many ranks can bootstrap at once. With fewer workers the start window would
     be smaller than necessary.
@@ -230,7 +228,7 @@ def _workers_to_fill_store(base: Case) -> int:
     return ceil_div(held + base.store_capacity * base.extra_descriptors, base.free_descriptors)
 
 
-def _widest_window(base: Case, workers: int) -> int | None:
+def _widest_window(base: ResourceUsage, workers: int) -> int | None:
     """Return the largest window that the descriptors of the workers and of the store allow, or None
     if that is all ranks of each worker.
 
@@ -251,7 +249,7 @@ def _widest_window(base: Case, workers: int) -> int | None:
     return window if window < most_ranks else None
 
 
-def _most_ranks_that_fit(base: Case, base_fits: bool) -> int:
+def _most_ranks_that_fit(base: ResourceUsage, base_fits: bool) -> int:
     """Return the most ranks that fit the machine, by bisection. That is sound because a run that
     fits also fits with fewer ranks. `base_fits` is whether `base` itself fits.
     """
@@ -268,7 +266,7 @@ def _most_ranks_that_fit(base: Case, base_fits: bool) -> int:
 # --- Estimates -----------------------------------------------------------------------------------
 
 
-def _estimate_time_and_memory(usage: Case) -> Estimates:
+def _estimate_time_and_memory(usage: ResourceUsage) -> Estimates:
     """Estimate the time and the memory of a run with this layout."""
     demand, costs = usage.demand, usage.costs
     busy_cores = min(usage.cores, usage.workers)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from emucoll.harness.formatting import format_size, pluralize
-from emucoll.harness.runtime.preflight.resource_usage import Case, ceil_div
+from emucoll.harness.runtime.preflight.resource_usage import ResourceUsage, ceil_div
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
 
 Severity = Literal["refuse", "warn", "info"]
@@ -54,12 +54,12 @@ class Limit:
     """The unit of `have` and `need`."""
 
     @property
-    def refuses(self) -> bool:
+    def blocks_run(self) -> bool:
         """True if the run must not be started."""
         return not self.ok and self.severity == "refuse"
 
 
-def limits_of(usage: Case) -> tuple[Limit, ...]:
+def check_limits(usage: ResourceUsage) -> tuple[Limit, ...]:
     """Compare `usage` with all limits of its machine, always in the same order."""
     return tuple(limit for check in _CHECKS for limit in check(usage))
 
@@ -112,13 +112,13 @@ def _make_limit(
 # --- Ranks and descriptors -----------------------------------------------------------------------
 
 
-def _check_ranks(usage: Case) -> Iterator[Limit]:
+def _check_ranks(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the number of ranks against the largest that a message can hold."""
     source = "a rank travels as an i32"
     yield _make_limit("ranks", INT_MAX, usage.nranks, "ranks", f"-np {INT_MAX}", source=source)
 
 
-def _check_descriptors(usage: Case) -> Iterator[Limit]:
+def _check_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the descriptors that the fullest worker needs for its ranks."""
     demand, machine, reserve = usage.demand, usage.machine, usage.costs.reserve_descriptors
     extra = usage.extra_descriptors  # of a rank that is still in ring formation (bootstrap)
@@ -154,7 +154,7 @@ def _check_descriptors(usage: Case) -> Iterator[Limit]:
     )
 
 
-def _explain_no_window(usage: Case) -> str:
+def _explain_no_window(usage: ResourceUsage) -> str:
     """Return why no start window can spread the ranks' bootstrap over time; empty if one can."""
     return "" if usage.demand.windowable else f"{_WHY_NO_WINDOW}, so all ranks must fit at once"
 
@@ -166,7 +166,7 @@ def _nofile_advice(need: int) -> str:
     )
 
 
-def _check_store_descriptors(usage: Case) -> Iterator[Limit]:
+def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the descriptors that the store needs for ranks in formation."""
     demand, reserve = usage.demand, usage.costs.reserve_descriptors
     per_rank = demand.store_descriptors_per_unformed_rank
@@ -195,7 +195,7 @@ def _check_store_descriptors(usage: Case) -> Iterator[Limit]:
     )
 
 
-def _check_roots(usage: Case) -> Iterator[Limit]:
+def _check_roots(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the limits of several roots, which share one process and one address."""
     roots, reserve = usage.roots, usage.costs.reserve_descriptors
     if roots < 2:
@@ -220,7 +220,7 @@ def _check_roots(usage: Case) -> Iterator[Limit]:
     )
 
 
-def _check_start_window(usage: Case) -> Iterator[Limit]:
+def _check_start_window(usage: ResourceUsage) -> Iterator[Limit]:
     """Check that --start-window, the number of ranks of a worker that may bootstrap at once, is
     large enough to avoid a deadlock.
     """
@@ -248,7 +248,7 @@ def _check_start_window(usage: Case) -> Iterator[Limit]:
         )
 
 
-def _check_open_files(usage: Case) -> Iterator[Limit]:
+def _check_open_files(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the open files of all processes together."""
     reserve, machine = usage.costs.reserve_descriptors, usage.machine
     need = usage.sockets + usage.processes * reserve
@@ -266,7 +266,7 @@ def _check_open_files(usage: Case) -> Iterator[Limit]:
 # --- Addresses, ports and connections ------------------------------------------------------------
 
 
-def _check_addresses(usage: Case) -> Iterator[Limit]:
+def _check_addresses(usage: ResourceUsage) -> Iterator[Limit]:
     """Check that the loopback interface has the addresses that the run needs."""
     if usage.machine.loopback_is_up is False:
         yield _make_limit(
@@ -298,7 +298,7 @@ def _check_addresses(usage: Case) -> Iterator[Limit]:
     )
 
 
-def _check_ports(usage: Case) -> Iterator[Limit]:
+def _check_ports(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the ephemeral ports of one source address: all of them, the half that the kernel
     prefers for listeners, and those left for outgoing connections.
     """
@@ -338,7 +338,7 @@ def _check_ports(usage: Case) -> Iterator[Limit]:
     )
 
 
-def _ports_advice(usage: Case, need: int, max_possible: int) -> str:
+def _ports_advice(usage: ResourceUsage, need: int, max_possible: int) -> str:
     """Return how to get `need` ports. A wider port range is proposed only if the widest one, which
     gives `max_possible` ports, is enough.
     """
@@ -350,7 +350,7 @@ def _ports_advice(usage: Case, need: int, max_possible: int) -> str:
     return ", or ".join(remedies) or "fewer ranks"
 
 
-def _ports_for_connections(usage: Case) -> int | None:
+def _ports_for_connections(usage: ResourceUsage) -> int | None:
     """Return the expected number of ports that connections may use: one half of the range, less
     what listeners take of it when the other half is full. Each address's listeners take such ports
     at random, and a port that is taken on any address is lost for connections from all of them.
@@ -364,7 +364,7 @@ def _ports_for_connections(usage: Case) -> int | None:
     return int(half * chance_free_on_one_address**addresses)
 
 
-def _check_backlogs(usage: Case) -> Iterator[Limit]:
+def _check_backlogs(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the accept queues of the root and the store."""
     machine = usage.machine
     overflow = (
@@ -399,7 +399,7 @@ def _check_backlogs(usage: Case) -> Iterator[Limit]:
         )
 
 
-def _check_connection_tables(usage: Case) -> Iterator[Limit]:
+def _check_connection_tables(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the kernel's tables of tracked connections and of those in TIME_WAIT."""
     machine, per_rank = usage.machine, usage.connections_per_rank
     tracked, need = machine.conntrack_count, usage.connections
@@ -435,7 +435,7 @@ def _check_connection_tables(usage: Case) -> Iterator[Limit]:
 # --- Memory --------------------------------------------------------------------------------------
 
 
-def _check_memory(usage: Case) -> Iterator[Limit]:
+def _check_memory(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the memory of the machine and of the cgroup."""
     machine, need = usage.machine, usage.memory_bytes
     calculation, used = _describe_memory_need(usage), machine.cgroup_memory_used_bytes
@@ -464,7 +464,7 @@ def _check_memory(usage: Case) -> Iterator[Limit]:
     )
 
 
-def _describe_memory_need(usage: Case) -> str:
+def _describe_memory_need(usage: ResourceUsage) -> str:
     """Return how the needed memory was calculated."""
     costs = usage.costs
     return (
@@ -477,7 +477,7 @@ def _describe_memory_need(usage: Case) -> str:
     )
 
 
-def _check_tcp_memory(usage: Case) -> Iterator[Limit]:
+def _check_tcp_memory(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the kernel's memory for TCP buffers."""
     _, pressure, hard_limit = usage.machine.tcp_mem_pages or (None, None, None)
     used = usage.machine.tcp_mem_used_pages
@@ -513,7 +513,7 @@ def _check_tcp_memory(usage: Case) -> Iterator[Limit]:
 # --- CPU and processes ---------------------------------------------------------------------------
 
 
-def _check_cpu(usage: Case) -> Iterator[Limit]:
+def _check_cpu(usage: ResourceUsage) -> Iterator[Limit]:
     """Check whether this process may use all cores. Fewer only make a run slower."""
     machine = usage.machine
     online, allowed = machine.cores_online, machine.cores_allowed or machine.cores_online
@@ -541,7 +541,7 @@ def _check_cpu(usage: Case) -> Iterator[Limit]:
         )
 
 
-def _check_threads(usage: Case) -> Iterator[Limit]:
+def _check_threads(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the limits of processes and threads."""
     machine, per_process = usage.machine, usage.costs.threads_per_process
     root_threads = usage.roots * usage.demand.threads_per_root
@@ -585,7 +585,7 @@ def _check_threads(usage: Case) -> Iterator[Limit]:
     )
 
 
-_CHECKS: tuple[Callable[[Case], Iterator[Limit]], ...] = (
+_CHECKS: tuple[Callable[[ResourceUsage], Iterator[Limit]], ...] = (
     _check_ranks,
     _check_descriptors,
     _check_store_descriptors,

@@ -156,7 +156,7 @@ class Costs:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Case:
+class ResourceUsage:
     """The resources that a demand takes on a machine, with a given number of workers and start
     window. `window` is how many ranks of a worker may be in ring formation (bootstrap) at once;
     None if all start together.

@@ -6,7 +6,7 @@ from typing import TypeVar
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.processes.event_loop import run_loop
 from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
-from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.messages import Stop
 from emucoll.net.counters import Counters
 
@@ -17,7 +17,7 @@ def run_process(
     endpoint: str,
     name: str,
     setup_type: type[SetupT],
-    work: Callable[[Link, SetupT], Awaitable[None]],
+    work: Callable[[RpcClient, SetupT], Awaitable[None]],
     *,
     is_server: bool,
 ) -> None:
@@ -26,7 +26,7 @@ def run_process(
     """
 
     async def connect_and_work(loop_name: str) -> None:
-        rpc = Link(endpoint, name, loop_name)
+        rpc = RpcClient(endpoint, name, loop_name)
         setup = await rpc.receive()
         if isinstance(setup, setup_type):
             await work(rpc, setup)

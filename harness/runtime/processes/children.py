@@ -28,14 +28,14 @@ from emucoll.harness.runtime.processes.forkserver import (
 from emucoll.harness.runtime.processes.forkserver_client import (
     SINGLE_THREAD_ENV,
     ForkServerHandle,
-    shared_forker,
+    shared_fork_server,
     spawn_fork_server,
 )
 from emucoll.harness.runtime.processes.helper import log_tail
 from emucoll.harness.runtime.rpc.client import TOKEN_VARIABLE
 from emucoll.harness.runtime.state_machine import ProcessLoss
 
-FORKING = "forking"
+FORK_SERVER_NAME = "forking"
 """The name of the fork server, as `ps -o comm` shows it too."""
 
 
@@ -148,7 +148,7 @@ class Launcher:
         Raises OSError.
         """
         if self._connection is None:
-            self._fork_server = shared_forker()
+            self._fork_server = shared_fork_server()
             if self._fork_server is not None:
                 with contextlib.suppress(OSError):  # it has ended: start another one
                     self._connection = self._fork_server.connect()
@@ -161,7 +161,7 @@ class Launcher:
         """Abort a start that is in progress. A fork server that was started for this run alone is
         terminated, since it may be importing for a long time yet.
         """
-        if self._fork_server is not shared_forker() and self._is_starting():
+        if self._fork_server is not shared_fork_server() and self._is_starting():
             assert self._fork_server is not None
             self._fork_server.terminate()
 
@@ -200,7 +200,7 @@ class Launcher:
             process.kill()
             process.record_exit(-signal.SIGKILL)
         output = log_tail(self._fork_server.log)
-        self.lost = ProcessLoss(FORKING, self._fork_server.end(), output)
+        self.lost = ProcessLoss(FORK_SERVER_NAME, self._fork_server.end(), output)
         if self._is_starting():
             self._fail_start(self._describe_fork_server_exit())
 
@@ -208,7 +208,7 @@ class Launcher:
         """Return why the fork server has ended."""
         assert self.lost is not None
         ended = f"the process that forks it {describe_exit(self.lost.exit_code)}"
-        return self.lost.last_words or ended
+        return self.lost.last_output or ended
 
     @property
     def pid(self) -> int | None:
@@ -228,7 +228,7 @@ class Launcher:
         if self._connection is not None and self._fork_server is not None:
             asyncio.get_running_loop().remove_reader(self._connection)
             self._connection.close()
-            if self._fork_server is not shared_forker():  # it was started for this run alone
+            if self._fork_server is not shared_fork_server():  # it was started for this run alone
                 self._fork_server.end()
                 self._fork_server.log.close()
 

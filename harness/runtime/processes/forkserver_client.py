@@ -73,7 +73,7 @@ class ForkServerHandle:
 _shared_fork_server: ForkServerHandle | None = None
 
 
-def shared_forker() -> ForkServerHandle | None:
+def shared_fork_server() -> ForkServerHandle | None:
     """Return the fork server that all runs of this command share; None if there is none."""
     return _shared_fork_server
 

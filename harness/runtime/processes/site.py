@@ -9,7 +9,12 @@ from typing import Protocol
 
 import zmq.asyncio
 
-from emucoll.harness.runtime.processes.children import FORKING, Launcher, Process, SourceAddresses
+from emucoll.harness.runtime.processes.children import (
+    FORK_SERVER_NAME,
+    Launcher,
+    Process,
+    SourceAddresses,
+)
 from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.rpc.server import ControllerSocket
 from emucoll.harness.runtime.state_machine import HostLoss, ProcessLoss
@@ -98,7 +103,7 @@ class LocalSite:
     def common_loss(self, pids: dict[str, int]) -> ProcessLoss | None:
         """Return the loss of the fork server and add it to `pids`; None if it still runs."""
         if self._launcher.lost is not None and self._launcher.pid is not None:
-            pids[FORKING] = self._launcher.pid
+            pids[FORK_SERVER_NAME] = self._launcher.pid
         return self._launcher.lost
 
     def close(self) -> None:

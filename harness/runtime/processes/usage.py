@@ -26,7 +26,7 @@ _PROCESS_CLOCK = 2
 """The kernel's CPUCLOCK_SCHED: the clock that counts the CPU time of all threads of a process."""
 
 
-def cpu_s_of(pid: int) -> float:
+def read_process_cpu_s(pid: int) -> float:
     """Return the user and system time of another process so far, in seconds. This clock counts
     nanoseconds, where /proc has steps of 10 ms. Raises OSError if there is no such process.
     """

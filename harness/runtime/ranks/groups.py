@@ -18,8 +18,8 @@ from emucoll.collectives.schedule import NEXT, PREV
 from emucoll.collectives.table import RecordTable, derived_records
 from emucoll.formation.split import SPLIT_INFO_BYTES, form_split, split_magic
 from emucoll.formation.store_client import StoreClient, pytorch_pauses
-from emucoll.harness.runtime.rpc.messages import GroupsUp
-from emucoll.harness.spec.group_plan import phase_of
+from emucoll.harness.runtime.rpc.messages import GroupResults
+from emucoll.harness.spec.group_plan import group_phase_name
 from emucoll.harness.spec.groups import GroupKind, Membership
 from emucoll.harness.spec.resolved import Resolved, split_colors
 from emucoll.net.base import Address, Channel, Listener
@@ -94,14 +94,14 @@ class _KindState:
     stages_s: dict[str, tuple[float, float]] = field(default_factory=dict)
     """When the first rank began and the last one ended the calls, and the first use."""
 
-    def report(self) -> GroupsUp:
+    def report(self) -> GroupResults:
         """Return the results of this kind for the worker's ranks."""
         named = [  # with the ranks' numbers in the whole job, not in their group
             Wrong(members[rank], members[block], difference, members[peer], step)
             for collective, members in self.collectives.values()
             for rank, block, difference, peer, step in collective.wrong.named
         ]
-        return GroupsUp(
+        return GroupResults(
             stages_s=list(self.stages_s.values()),
             connections=self.counters.connects,
             requests=self.trace.requests,
@@ -140,8 +140,10 @@ class Groups:
         for number, kind in enumerate(self._spec.groups):
             nroots = (self._groups.nroots(kind, size) for size in kind.sizes)
             first_ids = list(accumulate(nroots, initial=first_ids[-1]))
-            calls = self._groups.calls(kind, charges.get(phase_of(kind, "calls"), 0.0), attempt)
-            trace = ranks[0].trace.within(phase_of(kind, ""))
+            calls = self._groups.calls(
+                kind, charges.get(group_phase_name(kind, "calls"), 0.0), attempt
+            )
+            trace = ranks[0].trace.within(group_phase_name(kind, ""))
             self._kinds.append(
                 _KindState(kind, number, trace, kind.places(local_ranks), calls, first_ids)
             )
@@ -152,7 +154,9 @@ class Groups:
 
     async def bring_up(self, rank: Rank, parent: Parent) -> None:
         """Bring up all groups of one rank."""
-        store = await self._connect_store(rank, parent.job) if self._groups.is_called else None
+        store = (
+            await self._connect_store(rank, parent.job) if self._groups.calls_new_group else None
+        )
         # A communicator is made either within the call of new_group(), or after all calls.
         is_eager = self._spec.group_init == "new_group"
         if store is not None:  # the rank makes the calls of new_group()
@@ -201,7 +205,7 @@ class Groups:
         join no group take part too.
         """
         kind, formation = state.kind, self._groups.formation
-        if (sort := self._loops.get(phase_of(kind, "sort"))) is not None:
+        if (sort := self._loops.get(group_phase_name(kind, "sort"))) is not None:
             # ncclCommSplit: all ranks of the parent gather their colors and keys, and sort them.
             colors = Gather(
                 _COLORS, self._plan.gathers[0].schedule, SPLIT_INFO_BYTES, limited=False
@@ -228,7 +232,7 @@ class Groups:
                     case Gather():
                         await self._gather(rank, ring, state, membership, step)
                     case Local():
-                        await self._work(rank, self._loops[phase_of(kind, step.phase)])
+                        await self._work(rank, self._loops[group_phase_name(kind, step.phase)])
                     case Barrier() if self._has_barrier:
                         await self._host_barrier(rank, parent, state, membership, step)
 
@@ -287,7 +291,7 @@ class Groups:
             for member in members:
                 by_host.setdefault(self._hosts.host_of(member), []).append(member)
             keys = self._groups.pytorch.id_keys(job.attempt, state.calls.names[group], len(roots))
-            steps = self._groups.steps_of(self._groups.extent_of(members))
+            steps = self._groups.group_steps(self._groups.group_extent(members))
             state.communicators[group] = _Communicator(job, keys, steps, by_host)
         return state.communicators[group]
 
@@ -308,6 +312,6 @@ class Groups:
         table = RecordTable(n, gather.record_bytes, bytearray(rows))
         return Collective(gather.schedule, n, gather.rounds(n, self._spec.steps), table)
 
-    def report(self) -> list[GroupsUp]:
+    def report(self) -> list[GroupResults]:
         """Return the results of each kind, in the spec's order."""
         return [state.report() for state in self._kinds]

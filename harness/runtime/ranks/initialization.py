@@ -20,7 +20,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.runtime.ranks.allgather_progress import gathered_share
 from emucoll.harness.runtime.ranks.fault_injection import InjectedFault, KillingChannel, RankFaults
 from emucoll.harness.runtime.ranks.groups import Groups, Parent
-from emucoll.harness.runtime.rpc.messages import Gathered, GroupsUp, Setup
+from emucoll.harness.runtime.rpc.messages import AllGatherResults, GroupResults, Setup
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.net.base import Address, Listener
 from emucoll.net.delay import LateChannel
@@ -52,10 +52,10 @@ class GatherCall:
             collective.n, collective.rounds, self.gather.record_bytes
         )
 
-    def report(self, ranks: int) -> Gathered:
+    def report(self, ranks: int) -> AllGatherResults:
         """Return the results of this AllGather, in which `ranks` ranks of the worker took part."""
         wrong = self.collective.wrong
-        return Gathered(
+        return AllGatherResults(
             began_s=self.began_s,
             ended_s=self.ended_s,
             wrong=wrong.count,
@@ -189,7 +189,7 @@ class Initialization:
         gathers = ((call.gather.schedule, call.traffic()) for call in self._calls.values())
         return gathered_share(sent_bytes, gathers)
 
-    def gather_results(self, ranks: int) -> list[Gathered]:
+    def gather_results(self, ranks: int) -> list[AllGatherResults]:
         """Return the results of the AllGathers, in the plan's order."""
         return [call.report(ranks) for call in self._calls.values()]
 
@@ -200,7 +200,7 @@ class Initialization:
                 return f"rank {wrong.rank} got block {wrong.block} from {wrong.peer}: {wrong.what}"
         return None
 
-    def group_results(self) -> list[GroupsUp]:
+    def group_results(self) -> list[GroupResults]:
         """Return the results of each kind of process group."""
         return self._groups.report()
 

@@ -21,13 +21,13 @@ import msgspec
 from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.results.stacks import Stacks
 
-Answer: TypeAlias = Callable[[Stacks], object]
-Collector: TypeAlias = Callable[[Answer], object]
+StacksReceiver: TypeAlias = Callable[[Stacks], object]
+Collector: TypeAlias = Callable[[StacksReceiver], object]
 """A function that has the stacks collected, and passed to its argument soon. It is called in a
 signal handler.
 """
 ANSWER_TIMEOUT_S = 60.0
-"""The seconds that `ask` waits."""
+"""The seconds that `request_stacks` waits."""
 SEND_TIMEOUT_S = 2.0
 """The seconds that a run waits for the client to read."""
 _NAME = "emucoll-stacks"
@@ -48,7 +48,7 @@ def offer_stacks(collect: Collector) -> Iterator[None]:
 
 
 @contextmanager
-def accept_inquiries(show: Answer) -> Iterator[None]:
+def serve_stack_dumps(show: StacksReceiver) -> Iterator[None]:
     """Answer `emucoll stacks` within the block, and pass the stacks to `show` at each SIGQUIT."""
     with ExitStack() as stack:
 
@@ -66,7 +66,7 @@ def accept_inquiries(show: Answer) -> Iterator[None]:
         yield
 
 
-def _collect(answer: Answer) -> None:
+def _collect(answer: StacksReceiver) -> None:
     """Pass the stacks of the present run to `answer`; between two runs there are none."""
     if _collectors:
         _collectors[-1](answer)
@@ -107,7 +107,7 @@ def running_commands() -> list[int]:
     return sorted(set(map(int, re.findall(rf"@{_NAME}/{os.getuid()}/(\d+)$", sockets, re.M))))
 
 
-def ask(pid: int) -> Stacks:
+def request_stacks(pid: int) -> Stacks:
     """Return where the ranks of the command with this process id wait. Raises UsageError if there
     is no such command, and HarnessError if it does not answer.
     """

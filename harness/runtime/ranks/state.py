@@ -17,7 +17,7 @@ from emucoll.errors import (
     NetworkError,
     RemoteProtocolError,
 )
-from emucoll.harness.results.vitals import MAX_SLOWEST, Slow
+from emucoll.harness.results.vitals import MAX_SLOWEST, SlowMember
 from emucoll.harness.runtime.rpc.messages import RankFailed, WaitingRanks
 from emucoll.loading import told
 from emucoll.plans.steps import Front
@@ -81,7 +81,7 @@ def count_checked_in(phases: Mapping[str, int], startup: Front | None) -> int:
     )
 
 
-def slowest_ranks(ranks: Sequence[Rank], first: int, trace: Trace) -> list[Slow]:
+def slowest_ranks(ranks: Sequence[Rank], first: int, trace: Trace) -> list[SlowMember]:
     """Return the ranks that have been in their present span for longest, except those that have
     formed and wait for the others. `first` is the number of the first of `ranks`.
     """
@@ -91,7 +91,7 @@ def slowest_ranks(ranks: Sequence[Rank], first: int, trace: Trace) -> list[Slow]
         if rank.youngest is not None and trace.names[rank.phase] != "bootstrap.barrier"
     )
     return [
-        Slow(f"rank {first + slot}", phase, trace.now() - since)
+        SlowMember(f"rank {first + slot}", phase, trace.now() - since)
         for since, slot, phase in heapq.nsmallest(MAX_SLOWEST, begun)
     ]
 

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from emucoll.harness.exit_codes import OK, WRONG
 from emucoll.harness.results import schema
 from emucoll.harness.results.environment import Environment
-from emucoll.harness.results.recording import Recording, ServerSpans
 from emucoll.harness.results.schema import (
     AllGather,
     Descriptors,
@@ -27,13 +26,20 @@ from emucoll.harness.results.schema import (
     WrongBlock,
     bandwidth,
 )
-from emucoll.harness.results.work import Work, total
+from emucoll.harness.results.spans import Recording, ServerSpans
+from emucoll.harness.results.work import Work, sum_work
 from emucoll.harness.runtime.external.endpoints import external_servers
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP
 from emucoll.harness.runtime.result.warnings import regime_warnings
-from emucoll.harness.runtime.rpc.messages import Finished, Gathered, GroupsUp, ServerReport, Spans
+from emucoll.harness.runtime.rpc.messages import (
+    AllGatherResults,
+    Finished,
+    GroupResults,
+    ServerReport,
+    Spans,
+)
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.plans.steps import REST, Plan
@@ -192,7 +198,7 @@ def _indexed_by_rank(spec: Spec, times: Times) -> Times:
 def _bring_up(bring_up: BringUp) -> schema.BringUp:
     """Return the figures of one of several bring-ups."""
     finished = bring_up.finished
-    work = total(worker.work for worker in finished)
+    work = sum_work(worker.work for worker in finished)
     totals = np.concatenate([np.frombuffer(worker.totals) for worker in finished])
     return schema.BringUp(
         total_s=max(worker.total_s for worker in finished),
@@ -225,7 +231,7 @@ def _contradictory_records(plan: Plan, finished: list[Finished]) -> list[WrongBl
     return disputed
 
 
-def _verified_reports(worker: Finished) -> list[Gathered | GroupsUp]:
+def _verified_reports(worker: Finished) -> list[AllGatherResults | GroupResults]:
     """Return what a worker has verified: the AllGathers in the plan's order, then each kind of
     process group.
     """
@@ -429,7 +435,7 @@ def _work_by_role(outcome: Outcome, measured: EngineMeasurements) -> WorkByRole:
     """Return the work of the ranks, the servers and the controller."""
     servers = {name: report.work for name, report in outcome.servers.items()}
     return WorkByRole(
-        ranks=total(worker.work for worker in outcome.finished.values()),
+        ranks=sum_work(worker.work for worker in outcome.finished.values()),
         root=servers.get("root"),
         store=servers.get("store"),
         controller=Work(cpu_s=measured.controller_cpu_s, peak_rss_bytes=peak_rss_bytes()),
@@ -438,8 +444,8 @@ def _work_by_role(outcome: Outcome, measured: EngineMeasurements) -> WorkByRole:
 
 def _memory(spec: Spec, outcome: Outcome, measured: EngineMeasurements) -> Memory:
     """Return the memory of the workers, the servers, this process and the kernel's sockets."""
-    workers = total(worker.work for worker in outcome.finished.values()).peak_rss_bytes or 0
-    servers = total(server.work for server in outcome.servers.values()).peak_rss_bytes or 0
+    workers = sum_work(worker.work for worker in outcome.finished.values()).peak_rss_bytes or 0
+    servers = sum_work(server.work for server in outcome.servers.values()).peak_rss_bytes or 0
     return Memory(
         rss_bytes_per_rank=workers / spec.ranks_here,
         peak_rss_bytes=workers + servers + peak_rss_bytes(),
@@ -459,7 +465,7 @@ def _cpu_load(
         return False, 0.0
     workers = [worker for bring_up in bring_ups for worker in bring_up.finished]
     reports: list[Finished | ServerReport] = [*workers, *outcome.servers.values()]
-    cpu_s = total(report.work for report in reports).cpu_s or 0.0
+    cpu_s = sum_work(report.work for report in reports).cpu_s or 0.0
     # A worker that waits for a core is held up by CPU too, whichever program uses it.
     wanted_s = cpu_s + sum(worker.core_wait_s for worker in workers)
     # Only real servers have a version. Servers work while the ring and the groups form.

@@ -9,8 +9,8 @@ from emucoll.harness.results.recording import pack_recording
 from emucoll.harness.results.saving import try_save
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import save
-from emucoll.harness.runtime.artifacts.folder import leave
-from emucoll.harness.runtime.failure.errors import diagnose, explain_wrong_data
+from emucoll.harness.runtime.artifacts.folder import write_artifacts
+from emucoll.harness.runtime.failure.errors import explain_failure, explain_wrong_data
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.result.assemble import (
     EngineMeasurements,
@@ -19,8 +19,8 @@ from emucoll.harness.runtime.result.assemble import (
     build_recording,
     describe_servers,
 )
-from emucoll.harness.runtime.result.snapshot import answer_of, scene_of
-from emucoll.harness.runtime.result.warnings import warnings_of
+from emucoll.harness.runtime.result.snapshot import build_snapshot, ground_truth
+from emucoll.harness.runtime.result.warnings import collect_warnings
 from emucoll.harness.spec.resolved import Resolved
 
 
@@ -42,7 +42,7 @@ def finish_run(
         seed=spec.seed,
         ok=False,
         exit_code=HARNESS,  # both are decided below
-        warnings=[*measured.warnings, *warnings_of(resolved, placement, outcome)],
+        warnings=[*measured.warnings, *collect_warnings(resolved, placement, outcome)],
         nranks=spec.nranks,
         workers=len(placement.shares),
         servers=describe_servers(resolved, outcome),
@@ -52,14 +52,17 @@ def finish_run(
     if outcome.trouble is None:
         result, times = add_measurements(result, resolved, placement, outcome, measured)
     else:
-        result.error, result.exit_code = diagnose(spec, outcome)
+        result.error, result.exit_code = explain_failure(spec, outcome)
     adapt(result)
     if outcome.trouble is None and not result.ok:
         result.error = explain_wrong_data(result, placement)
     # If a file cannot be written, a successful run exits with USAGE; a failed one keeps its code.
     if (folder := spec.leave) is not None and result.exit_code not in (USAGE, INTERRUPTED):
-        scene, answer = scene_of(resolved, outcome, times), answer_of(spec, outcome, result)
-        if not try_save(result, lambda: leave(folder, scene, answer)):
+        scene, answer = (
+            build_snapshot(resolved, outcome, times),
+            ground_truth(spec, outcome, result),
+        )
+        if not try_save(result, lambda: write_artifacts(folder, scene, answer)):
             result.exit_code = result.exit_code or USAGE
     if (out := spec.out) is not None:
         recording = build_recording(placement, outcome)

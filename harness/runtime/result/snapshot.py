@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.artifacts.nccl_logs import BOOTSTRAP_PARTS
-from emucoll.harness.runtime.artifacts.snapshot import Answer, Group, Init, Reach, Scene
+from emucoll.harness.runtime.artifacts.snapshot import Answer, Group, Init, InitStage, JobSnapshot
 from emucoll.harness.runtime.failure.culprit import decode_waits
 from emucoll.harness.runtime.failure.injected_faults import affected_ranks
 from emucoll.harness.runtime.outcome import Outcome
@@ -17,18 +17,18 @@ from emucoll.harness.runtime.ranks.state import ADMISSION, CRASHED, DONE, NEVER_
 from emucoll.harness.runtime.result.assemble import Times
 from emucoll.harness.runtime.state_machine import RankFailure
 from emucoll.harness.spec.faults import HostDead
-from emucoll.harness.spec.releases import release_of
+from emucoll.harness.spec.releases import parse_release
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.start_times import skew_s
+from emucoll.harness.spec.start_times import start_delay_s
 
 
-def scene_of(resolved: Resolved, outcome: Outcome, times: Times) -> Scene:
+def build_snapshot(resolved: Resolved, outcome: Outcome, times: Times) -> JobSnapshot:
     """Return the run's ranks as processes of a real job. `times` is empty if it has failed."""
     spec, plan = resolved.spec, resolved.plan
-    scene = Scene(spec.host_map, repr(spec))
+    scene = JobSnapshot(spec.host_map, repr(spec))
     # The log lines have the format of NCCL 2.23 and later, so an older version is not claimed.
-    if (release := release_of(plan.text.partition("NCCL ")[2])) >= (2, 23):
+    if (release := parse_release(plan.text.partition("NCCL ")[2])) >= (2, 23):
         scene.version = ".".join(map(str, release))
     phases = [DONE if outcome.trouble is None else "bootstrap"] * spec.nranks
     for dump in outcome.waiting.values():
@@ -56,7 +56,7 @@ def scene_of(resolved: Resolved, outcome: Outcome, times: Times) -> Scene:
     return scene
 
 
-def _end_process(scene: Scene, rank: int, exit_code: int) -> None:
+def _end_process(scene: JobSnapshot, rank: int, exit_code: int) -> None:
     """Let a process be dead, with torchrun's report of that."""
     process, place = scene.processes[rank], scene.places[rank]
     process.state = "dead"
@@ -67,7 +67,7 @@ def _end_process(scene: Scene, rank: int, exit_code: int) -> None:
     )
 
 
-def _add_inits(scene: Scene, resolved: Resolved, phases: Sequence[str], times: Times) -> None:
+def _add_inits(scene: JobSnapshot, resolved: Resolved, phases: Sequence[str], times: Times) -> None:
     """Give each process the communicator initializations that it has begun, with their times.
     `phases` has the phase in which each rank ended.
     """
@@ -89,14 +89,14 @@ def _add_inits(scene: Scene, resolved: Resolved, phases: Sequence[str], times: T
     # Nobody knows where a rank has crashed, but it came as far as the first that waits for it.
     others = [point for phase, point in reached.items() if phase != CRASHED]
     reached[CRASHED] = min(others, key=lambda point: (point[0], point[1] or 0), default=(0, None))
-    now_s = [skew_s(spec.start_skew, rank, spec.seed) for rank in range(spec.nranks)]
+    now_s = [start_delay_s(spec.start_skew, rank, spec.seed) for rank in range(spec.nranks)]
     for number, (name, groups) in enumerate(stages.items()):
         columns = _nccl_timers(times, name)
         for group in groups:
             for position, rank in enumerate(group.members):
                 stage, reach = reached[phases[rank]]
                 if stage > number:
-                    reach = Reach.DONE
+                    reach = InitStage.DONE
                 if stage >= number and reach is not None:
                     seconds = {timer: column[rank] for timer, column in columns.items()}
                     scene.processes[rank].inits.append(
@@ -107,7 +107,7 @@ def _add_inits(scene: Scene, resolved: Resolved, phases: Sequence[str], times: T
 
 def _progress_in_phase(
     phase: str, stages: list[str], later_steps: set[str]
-) -> tuple[int, Reach | None]:
+) -> tuple[int, InitStage | None]:
     """Return the index in `stages` of the communicator that a rank in this phase initializes, and
     how far it is there (None: not begun). `later_steps` names the steps after the bootstrap.
     """
@@ -124,8 +124,8 @@ def _progress_in_phase(
     ):
         return stage, None
     if timer == "bootstrap" or step not in later_steps:
-        return stage, Reach.BEGUN
-    return stage, Reach.CONNECTED if step == "barrier" else Reach.BOOTSTRAPPED
+        return stage, InitStage.BEGUN
+    return stage, InitStage.CONNECTED if step == "barrier" else InitStage.BOOTSTRAPPED
 
 
 def _nccl_timers(times: Times, kind: str) -> dict[str, list[float]]:
@@ -152,11 +152,11 @@ def _nccl_timers(times: Times, kind: str) -> dict[str, list[float]]:
     return {name: column.tolist() for name, column in timers.items()}
 
 
-def answer_of(spec: Spec, outcome: Outcome, result: RunResult) -> Answer:
+def ground_truth(spec: Spec, outcome: Outcome, result: RunResult) -> Answer:
     """Return the ground truth of a run: what a detector should find in the files of `--leave`."""
     n, error = spec.nranks, result.error
     if outcome.trouble is None or error is None:
-        late = [rank for rank in range(n) if skew_s(spec.start_skew, rank, spec.seed)]
+        late = [rank for rank in range(n) if start_delay_s(spec.start_skew, rank, spec.seed)]
         text = "these ranks started late" if late else "all ranks came up"
         return Answer(verdict="late" if late else "healthy", what=text, ranks=late, nranks=n)
     if spec.inject:

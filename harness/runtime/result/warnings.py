@@ -44,7 +44,9 @@ def regime_warnings(resolved: Resolved, saturated: bool, busy: float) -> list[Ru
     return []
 
 
-def warnings_of(resolved: Resolved, placement: Placement, outcome: Outcome) -> list[RunWarning]:
+def collect_warnings(
+    resolved: Resolved, placement: Placement, outcome: Outcome
+) -> list[RunWarning]:
     """Return the warnings about how a run went, whether or not it was completed."""
     spec = resolved.spec
     codes_and_texts = chain(
@@ -129,7 +131,7 @@ def _step_warnings(resolved: Resolved) -> _Warnings:
     elif steps is not None and steps > rounds > 0:
         text = f"--steps is {steps}, and the longest AllGather has {rounds}: all were run"
         yield "steps-above", text
-    if resolved.asks_for_barrier and not plan.has_addresses(resolved.extent, steps):
+    if resolved.has_host_barrier and not plan.has_addresses(resolved.extent, steps):
         text = f"in {steps} steps the addresses of a host's ranks do not come round"
         yield "no-barrier", f"the barrier was left out: {text}"
 

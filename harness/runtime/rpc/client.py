@@ -42,7 +42,7 @@ EXIT_CONTROLLER_LOST = 3
 """The exit code of a process that has lost its controller."""
 
 
-class Link:
+class RpcClient:
     """The connection of a worker, server or host to its controller."""
 
     def __init__(

@@ -8,7 +8,7 @@ from emucoll.harness.runtime.preflight.machine import Machine
 
 
 class ProbeHost(msgspec.Struct, frozen=True, kw_only=True, tag="survey"):
-    """A request to a host to describe itself with `Facts`."""
+    """A request to a host to describe itself with `HostFacts`."""
 
     folder: str
     """The controller's working folder, in which the user's modules are looked for, too."""
@@ -30,7 +30,7 @@ class Software(msgspec.Struct, frozen=True, kw_only=True):
     """A digest of each of the user's modules; None if it is not found."""
 
 
-class Facts(msgspec.Struct, frozen=True, kw_only=True, tag="facts"):
+class HostFacts(msgspec.Struct, frozen=True, kw_only=True, tag="facts"):
     """A host's software, resources and addresses."""
 
     software: Software
@@ -104,12 +104,12 @@ class Exited(msgspec.Struct, frozen=True, kw_only=True, tag="exited"):
 
     name: str
     code: int
-    last_words: str
+    last_output: str
 
 
 HostMessage: TypeAlias = (
     ProbeHost
-    | Facts
+    | HostFacts
     | ProbeConnections
     | ConnectionFailures
     | Heartbeat

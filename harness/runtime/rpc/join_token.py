@@ -19,7 +19,7 @@ SECRET_VARIABLE = "EMUCOLL_SECRET"
 MIN_SECRET_CHARACTERS = 32
 
 
-class Ticket(msgspec.Struct, frozen=True, kw_only=True):
+class JoinToken(msgspec.Struct, frozen=True, kw_only=True):
     """What a host needs to join one run: its name, the controller's endpoint and the keys."""
 
     name: str

@@ -229,7 +229,7 @@ class Begin(Message, frozen=True, kw_only=True, tag="begin"):
     """All ranks must begin the AllGather."""
 
 
-class Gathered(msgspec.Struct, frozen=True, kw_only=True):
+class AllGatherResults(msgspec.Struct, frozen=True, kw_only=True):
     """The results of one AllGather on the ranks of one worker."""
 
     began_s: float | None
@@ -248,7 +248,7 @@ class Gathered(msgspec.Struct, frozen=True, kw_only=True):
     """The number of ranks that never needed the Python driver."""
 
 
-class GroupsUp(msgspec.Struct, frozen=True, kw_only=True):
+class GroupResults(msgspec.Struct, frozen=True, kw_only=True):
     """The results of one kind of process group on the ranks of one worker."""
 
     stages_s: list[tuple[float, float]]
@@ -280,9 +280,9 @@ class Finished(Message, frozen=True, kw_only=True, tag="finished"):
 
     total_s: float
     """The seconds from the start until the last rank had finished."""
-    gathers: list[Gathered]
+    gathers: list[AllGatherResults]
     """The results of each AllGather of the spec, in its order."""
-    groups: list[GroupsUp]
+    groups: list[GroupResults]
     """The results of each kind of process group, in the spec's order."""
     phases: dict[str, bytes]
     """For each phase the wall time of each rank in seconds, as float64."""
@@ -372,7 +372,7 @@ class StuckKeys(Message, frozen=True, kw_only=True, tag="stuck-keys"):
     keys: list[tuple[bytes, int]]
 
 
-class HeldUp(Message, frozen=True, kw_only=True, tag="held-up"):
+class RootStall(Message, frozen=True, kw_only=True, tag="held-up"):
     """A root is reading from a peer that sends nothing, or has done so before. A root reads one
     peer at a time, so all others wait meanwhile.
     """

@@ -27,7 +27,7 @@ from emucoll.harness.runtime.state_machine import (
     Trouble,
 )
 from emucoll.harness.spec.faults import STORE_HOST, HostSlow
-from emucoll.harness.spec.group_plan import phase_of
+from emucoll.harness.spec.group_plan import group_phase_name
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.profiles.jitter import Jitter
 from emucoll.harness.spec.resolved import Resolved
@@ -82,7 +82,7 @@ class SimulatedCluster:
         self.faults = RankFaults(spec, self.plan)
         self.wiring = wires(setting.hosts, setting.costs)
         self.noise = _noise(spec.seed, setting.jitter) if setting.jitter else None
-        self.charges = charges_of(resolved, setting)
+        self.charges = local_work_seconds(resolved, setting)
         self.on_rounds: Callable[[int], object] = lambda rounds: None
         """Called with the number of rounds by which a vectorized AllGather has advanced."""
         self.ranks: list[Rank] = []
@@ -252,13 +252,13 @@ def _noise(seed: int, jitter: Jitter) -> Noise:
     return Noise(pool, lambda below, count: rng.integers(below, size=count))
 
 
-def charges_of(resolved: Resolved, setting: Setting) -> dict[str, float]:
+def local_work_seconds(resolved: Resolved, setting: Setting) -> dict[str, float]:
     """Return the seconds of a rank's local work, and of one call of `new_group`, by phase."""
     extent = resolved.extent
     new_group_s = {
-        phase_of(kind, "calls"): setting.new_group_s(sum(kind.sizes) / kind.count)
+        group_phase_name(kind, "calls"): setting.new_group_s(sum(kind.sizes) / kind.count)
         for kind in resolved.spec.groups
-        if resolved.groups.is_called
+        if resolved.groups.calls_new_group
     }
     return new_group_s | {
         local.phase: local.work.iterations(local.extent or extent)

@@ -84,11 +84,11 @@ class VectorizedInitialization(Initialization):
             self._publish_addresses,
         )
         self._is_vectorized = {
-            gather.phase: is_played(spec, setting, gather) for gather in self._gathers
+            gather.phase: is_vectorized(spec, setting, gather) for gather in self._gathers
         }
         self.start(job, cluster.group_ids)
         self._make_tables()
-        if cluster.resolved.groups.is_whole and not (setting.sharing or spec.inject):
+        if cluster.resolved.groups.runs_full_init and not (setting.sharing or spec.inject):
             self._groups.vectorize = self._park_in_group
         self._barriers: VectorizedBarriers | None = None
         if any(self._is_vectorized.values()) and not (world.jitter or world.links or spec.inject):
@@ -103,7 +103,7 @@ class VectorizedInitialization(Initialization):
         self.formed_s: Times | None = None
         """When each rank has formed the ring, if that is computed beforehand."""
         # These computations count no messages, record no spans, and begin at 0 s on every rank.
-        is_plain = setting.times_alone and spec.start_skew is None and cluster.trace.spans is None
+        is_plain = setting.times_only and spec.start_skew is None and cluster.trace.spans is None
         if self._parks_once and is_plain:
             self._startup_ends_s = self._compute_startup(job)
             self.formed_s = self._compute_formation(job)
@@ -241,7 +241,7 @@ class VectorizedInitialization(Initialization):
         small enough to be simulated event by event.
         """
         rounds = gather.rounds(len(members), self._spec.steps)
-        if self._spec.nranks * rounds <= self._cluster.setting.played_above:
+        if self._spec.nranks * rounds <= self._cluster.setting.vectorize_above:
             return None
         return self._park_at_gather(f"{rank.phase} {members[0]}", rank.rank, gather, members)
 
@@ -434,11 +434,11 @@ def _add_spans(trace: Trace, name: str, peers: Peers, begins: Times, ends: Times
         trace.spans.add_each(phase, peers.data, begins.data, ends.data)
 
 
-def is_played(spec: Spec, setting: Setting, gather: Gather) -> bool:
+def is_vectorized(spec: Spec, setting: Setting, gather: Gather) -> bool:
     """Return whether this AllGather is computed in rounds and not simulated event by event. Rounds
     assume that every rank has a CPU of its own.
     """
     n = spec.nranks
     if setting.sharing or gather.schedule.peers(n):
         return False
-    return n * gather.rounds(n, spec.steps) > setting.played_above
+    return n * gather.rounds(n, spec.steps) > setting.vectorize_above

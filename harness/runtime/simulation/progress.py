@@ -15,7 +15,7 @@ from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.vitals import Vitals
 from emucoll.harness.runtime.ranks.progress import StageTimeLeft, formed_share, share_with_groups
 from emucoll.harness.runtime.ranks.state import count_checked_in, count_phases, slowest_ranks
-from emucoll.harness.runtime.simulation.plan import is_played
+from emucoll.harness.runtime.simulation.plan import is_vectorized
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.state_machine import Stage
 
@@ -47,7 +47,7 @@ class SimulatedProgress:
         n, steps = run.spec.nranks, run.spec.steps
         for gather in run.plan.gathers:
             rounds = gather.rounds(n, steps)
-            if is_played(run.spec, run.setting, gather):
+            if is_vectorized(run.spec, run.setting, gather):
                 self._total_rounds += rounds * gather.schedule.lanes
             else:
                 traffic = gather.schedule.traffic(n, rounds, gather.record_bytes)

@@ -20,15 +20,15 @@ from emucoll.harness.runtime.processes.skip_cleanup import abandon_on_interrupt,
 from emucoll.harness.runtime.processes.usage import cpu_s, peak_rss_bytes
 from emucoll.harness.runtime.result.assemble import EngineMeasurements
 from emucoll.harness.runtime.result.finish import finish_run
-from emucoll.harness.runtime.simulation.plan import is_played
+from emucoll.harness.runtime.simulation.plan import is_vectorized
 from emucoll.harness.runtime.simulation.progress import SimulatedProgress
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.runtime.validation import refuse_impossible
-from emucoll.harness.spec.network_faults import LinkFault
+from emucoll.harness.runtime.validation import validate_run
+from emucoll.harness.spec.faults import LinkFault
 from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequential_hosts
 from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.harness.spec.resolved import Resolved, resolve
-from emucoll.harness.spec.run import ServerKill, Spec, WorkerKill, format_injection
+from emucoll.harness.spec.run import Spec
 
 MIN_BYTES_PER_RANK = 2048
 """Less than any simulated rank needs: its task and its state take more before it has started."""
@@ -45,8 +45,8 @@ def check_virtual_options(spec: Spec) -> None:
 
     flags = flags_needing_world(spec, "loopback")
     for fault in spec.inject:
-        if isinstance(fault, ServerKill | WorkerKill):
-            flags.append(f"--inject {format_injection(fault)}")
+        if "virtual" not in fault.worlds:
+            flags.append(f"--inject {fault}")
     if flags:
         raise UsageError(
             f"{flags[0]} needs real processes and sockets: leave out either it or --world virtual"
@@ -62,10 +62,12 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     cluster = find_cluster(spec.cluster, spec.nranks)
     _check_memory(spec.nranks)
     resolved = resolve(spec)
-    refuse_impossible(resolved)
+    validate_run(resolved)
     setting = cluster.setting(sequential_hosts(spec.nranks, spec.ranks_per_host))
     # An AllGather that is simulated event by event holds one copy of every record.
-    by_events = (gather for gather in resolved.plan.gathers if not is_played(spec, setting, gather))
+    by_events = (
+        gather for gather in resolved.plan.gathers if not is_vectorized(spec, setting, gather)
+    )
     _check_memory(spec.nranks, max((gather.record_bytes for gather in by_events), default=0))
     return _simulate_without_gc(resolved, setting, progress)
 
@@ -156,7 +158,7 @@ def _warn_of_late_faults(spec: Spec, total_s: float | None) -> list[RunWarning]:
     for fault in spec.inject:
         at_s = fault.cut_from_s if isinstance(fault, LinkFault) else getattr(fault, "at_s", None)
         if at_s is not None and at_s >= total_s:
-            injected = f"--inject {format_injection(fault)}"
+            injected = f"--inject {fault}"
             text = f"{injected}: the run had ended by then, after {total_s:g} s"
             warnings.append(RunWarning(code="fault-too-late", text=text))
     return warnings
@@ -171,7 +173,7 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     vectorized_phases = {
         gather.phase
         for gather in simulator.plan.gathers
-        if is_played(spec, simulator.setting, gather)
+        if is_vectorized(spec, simulator.setting, gather)
     }
     note = "played in rounds, all ranks at once: no block was sent, and so none verified"
     result.kind, result.trace_hash = "simulated", simulator.digest()

@@ -33,7 +33,6 @@ from emucoll.harness.runtime.ranks.state import (
 from emucoll.harness.runtime.ranks.unawaited import report_missing_awaits
 from emucoll.harness.runtime.rpc.messages import Finished, Progress, RankStacks
 from emucoll.harness.runtime.simulation.cluster import WORKER, SimulatedCluster
-from emucoll.harness.runtime.simulation.cluster import charges_of as charges_of
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
@@ -43,7 +42,7 @@ from emucoll.harness.runtime.state_machine import (
 from emucoll.harness.spec.faults import RankCrash
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
-from emucoll.harness.spec.start_times import skew_s
+from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.net.waits import DirectTask
 from emucoll.rank import Job, Rank
 from emucoll.sim.naps import until
@@ -148,7 +147,7 @@ class VirtualRun(SimulatedCluster):
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
         """Run one rank from its start to its end."""
-        late_s = skew_s(self.spec.start_skew, rank.rank, self.spec.seed)
+        late_s = start_delay_s(self.spec.start_skew, rank.rank, self.spec.seed)
         if late_s:
             with rank.span(START_SKEW):
                 await self.world.clock.sleep(late_s)

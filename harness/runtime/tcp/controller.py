@@ -51,8 +51,8 @@ from emucoll.harness.runtime.state_machine import (
     UsageMistake,
 )
 from emucoll.harness.runtime.tcp.stack_poll import StackPoll
+from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
-from emucoll.harness.spec.run import ServerKill, WorkerKill
 from emucoll.wire.address import pack_address, unpack_address
 from emucoll.wire.nccl import UNIQUE_ID_BYTES, unpack_unique_ids
 
@@ -275,7 +275,7 @@ class Controller(Supervisor):
                 self._board.post_vitals(name, message)
             case messages.StuckKeys():
                 self.outcome.stuck_keys = message.keys
-            case messages.HeldUp():
+            case messages.RootStall():
                 self.outcome.held_up = message
             case messages.WaitingRanks():
                 self.outcome.waiting[name] = message

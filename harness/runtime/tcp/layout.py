@@ -14,16 +14,21 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.external.endpoints import external_servers
 from emucoll.harness.runtime.outcome import Placement
 from emucoll.harness.runtime.preflight.choose_layout import (
-    Demand,
     Layout,
     choose_layout,
-    refusal_message,
+    explain_blocking_limits,
 )
 from emucoll.harness.runtime.preflight.machine import Machine, read_machine
-from emucoll.harness.runtime.preflight.resource_usage import Costs, GatherDemand, Server, ceil_div
+from emucoll.harness.runtime.preflight.resource_usage import (
+    Costs,
+    Demand,
+    GatherDemand,
+    Server,
+    ceil_div,
+)
 from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
 from emucoll.harness.runtime.tcp.local_work import estimate_s
-from emucoll.harness.runtime.validation import refuse_impossible, refuse_missing_worker
+from emucoll.harness.runtime.validation import check_killed_workers, validate_run
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import last_start_s
@@ -43,13 +48,13 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     peers = max((len(gather.schedule.peers(nranks)) for gather in plan.gathers), default=0)
     barrier_rounds = _barrier_rounds(resolved)
     p2p_descriptors = max(1 + peers if peers else 0, 2 if barrier_rounds else 0)
-    barriers = communicators if groups.is_whole else 1
+    barriers = communicators if groups.runs_full_init else 1
     # The last rank of a root is staggered the longest.
     root_ranks = ceil_div(nranks, max(1, resolved.nroots))
     stagger_s = formation.stagger_s(
         root_ranks - 1, root_ranks, spec.uid_stagger_threshold, spec.uid_stagger_rate
     )
-    forms_beside_pytorch = groups.is_called and isinstance(groups.formation, TcpStoreRing)
+    forms_beside_pytorch = groups.calls_new_group and isinstance(groups.formation, TcpStoreRing)
     least_s, expected_s = last_start_s(spec.start_skew)
     world_gathers = (_gather_demand(gather, nranks, spec.steps) for gather in plan.gathers)
     return Demand(
@@ -67,7 +72,7 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
         ranks_per_root=formation.ranks_per_root,
         threads_per_root=int(spec.root.startswith("libnccl")),
         store_descriptors_per_unformed_rank=int("store" in resolved.servers),
-        store_descriptors_per_rank=int(groups.is_called) + int(forms_beside_pytorch),
+        store_descriptors_per_rank=int(groups.calls_new_group) + int(forms_beside_pytorch),
         windowable=formation.windowable,
         local_s=estimate_s(resolved, machine.cores_allowed or machine.cores_online or 1),
         bring_ups=spec.restarts + 1,
@@ -118,7 +123,7 @@ def _barrier_rounds(resolved: Resolved) -> int:
     """Return the number of messages that a rank sends in its host's barrier. Each is sent on a
     connection of its own.
     """
-    if not resolved.asks_for_barrier:
+    if not resolved.has_host_barrier:
         return 0
     return (resolved.spec.host_map.most - 1).bit_length()  # ceil(log2(ranks of the fullest host))
 
@@ -173,15 +178,15 @@ def lay_out(resolved: Resolved, machine: Machine | None = None) -> Layout:
     return choose_layout(resource_demand(resolved, machine), machine)
 
 
-def lay_out_or_refuse(resolved: Resolved, machine: Machine | None = None) -> Layout:
+def lay_out_and_validate(resolved: Resolved, machine: Machine | None = None) -> Layout:
     """Return the layout of a run that fits this machine. Raises UsageError if the run is
     impossible, PreflightRefused among them if the machine is too small.
     """
-    refuse_impossible(resolved)
+    validate_run(resolved)
     layout = lay_out(resolved, machine)
     if not layout.fits:
-        raise PreflightRefused(refusal_message(layout))
-    refuse_missing_worker(resolved.spec, layout.workers)
+        raise PreflightRefused(explain_blocking_limits(layout))
+    check_killed_workers(resolved.spec, layout.workers)
     return layout
 
 
@@ -189,7 +194,7 @@ def can_keep_store_open(resolved: Resolved, machine: Machine) -> bool:
     """Return whether all ranks can keep the connection to the store that PyTorch opens.
     The store needs a descriptor for each of them.
     """
-    if resolved.plan.front is None and not resolved.groups.is_called:
+    if resolved.plan.front is None and not resolved.groups.calls_new_group:
         return False
     needed = resolved.spec.nranks + Costs().reserve_descriptors
     return machine.nofile_hard is None or needed <= machine.nofile_hard

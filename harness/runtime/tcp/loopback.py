@@ -10,7 +10,7 @@ from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.runtime.failure.accept_queues import add_full_queues, find_full_queue
 from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
-from emucoll.harness.runtime.tcp.layout import lay_out_or_refuse, place_ranks
+from emucoll.harness.runtime.tcp.layout import lay_out_and_validate, place_ranks
 from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
@@ -26,7 +26,7 @@ def run(
     described in the result.
     """
     machine, resolved = read_machine(), resolve(spec)
-    layout = lay_out_or_refuse(resolved, machine)
+    layout = lay_out_and_validate(resolved, machine)
     with lock_directory(spec.out):
         tcp_run = TcpRun(resolved, progress, on_pids)
         tcp_run.warnings += [

@@ -32,7 +32,7 @@ from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.processes.site import Site
 from emucoll.harness.runtime.processes.usage import cpu_s
 from emucoll.harness.runtime.ranks.progress import StageTimeLeft, formed_share, share_with_groups
-from emucoll.harness.runtime.ranks.stack_dump import Answer, offer_stacks
+from emucoll.harness.runtime.ranks.stack_dump import StacksReceiver, offer_stacks
 from emucoll.harness.runtime.result.assemble import EngineMeasurements
 from emucoll.harness.runtime.result.finish import finish_run
 from emucoll.harness.runtime.state_machine import Stage
@@ -149,7 +149,7 @@ class TcpRun:
             signal.raise_signal(signal.SIGINT)
         return result
 
-    def _collect_stacks(self, answer: Answer) -> None:
+    def _collect_stacks(self, answer: StacksReceiver) -> None:
         """Call `answer` with the stacks of all ranks; with empty ones if no ranks are running."""
         controller, outcome = self._controller, self._controller.outcome
         if controller.state.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING):

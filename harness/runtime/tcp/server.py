@@ -23,7 +23,7 @@ from emucoll.harness.runtime.processes.compiled_loops import load_engine
 from emucoll.harness.runtime.processes.usage import cpu_s, rss_bytes
 from emucoll.harness.runtime.ranks.server_report import report_servers
 from emucoll.harness.runtime.rpc import messages
-from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.tcp.time_series import SAMPLE_INTERVAL_S, TimeSeries
 from emucoll.harness.runtime.tcp.unexpected_clients import ServerClients
 from emucoll.net.clock import TcpClock
@@ -47,7 +47,7 @@ MAX_STUCK_KEYS = 8
 class Server:
     """The servers of one process, from their setup to their report."""
 
-    def __init__(self, rpc: Link, setup: messages.ServerSetup) -> None:
+    def __init__(self, rpc: RpcClient, setup: messages.ServerSetup) -> None:
         """Nothing listens before `start` is called."""
         self._rpc = rpc
         self._setup = setup
@@ -191,9 +191,13 @@ class Server:
 
     def _start_libnccl(self) -> messages.ServerReady:
         """Start the roots of a real libnccl, each with a thread of its own."""
-        from emucoll.harness.runtime.external.libnccl import LibncclRoot, find_library, interface_of
+        from emucoll.harness.runtime.external.libnccl import (
+            LibncclRoot,
+            find_interface,
+            find_library,
+        )
 
-        nccl = LibncclRoot(find_library(self._setup.library), interface_of(self._setup.source))
+        nccl = LibncclRoot(find_library(self._setup.library), find_interface(self._setup.source))
         version = version_text(nccl.version())
         layout = layout_for(nccl.version())
         self._check_nccl_release(version, layout)
@@ -278,7 +282,7 @@ class Server:
             return stuck[:MAX_STUCK_KEYS]
         return [] if self._store is None else self._store.state.stuck_waits()[:MAX_STUCK_KEYS]
 
-    def stall_report(self) -> messages.HeldUp | None:
+    def stall_report(self) -> messages.RootStall | None:
         """Return what keeps emucoll's own root from serving its ranks; of several roots, the one
         that has lost the most time. None if no root is still serving.
         """
@@ -318,7 +322,7 @@ class Server:
             self._torch.close()
 
 
-async def _serve(rpc: Link, setup: messages.ServerSetup) -> None:
+async def _serve(rpc: RpcClient, setup: messages.ServerSetup) -> None:
     """Start the server, answer the controller's requests until it stops the process,
     then report.
     """

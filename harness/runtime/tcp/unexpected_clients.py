@@ -4,7 +4,7 @@ Each worker connects from its own address in 127.0.0.0/8. Over IPv6 all share ::
 clients can't be recognized.
 """
 
-from emucoll.harness.runtime.rpc.messages import HeldUp
+from emucoll.harness.runtime.rpc.messages import RootStall
 from emucoll.net.base import Channel
 from emucoll.net.tcp import TcpChannel, TcpListener
 from emucoll.servers.root import RootServer
@@ -69,12 +69,12 @@ class ServerClients:
         worker = self._workers.get(address.host)
         return str(address) if worker is None else f"{worker} at {address}"
 
-    def stall_report(self, root: RootServer, listener: TcpListener, now: float) -> HeldUp:
+    def stall_report(self, root: RootServer, listener: TcpListener, now: float) -> RootStall:
         """Return which client the root is reading from, and how much time such clients have cost
         it.
         """
         reading = root.reading
-        return HeldUp(
+        return RootStall(
             peer=None if reading is None else self.describe(reading),
             silent_s=0.0 if reading is None else now - root.reading_since,
             wasted_s=root.wasted_s,

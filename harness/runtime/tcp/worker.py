@@ -43,10 +43,10 @@ from emucoll.harness.runtime.ranks.state import (
 )
 from emucoll.harness.runtime.ranks.unawaited import report_missing_awaits
 from emucoll.harness.runtime.rpc import messages
-from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.tcp.time_series import TimeSeries
 from emucoll.harness.spec.resolved import resolve
-from emucoll.harness.spec.start_times import skew_s
+from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.loading import look_in
 from emucoll.net.base import Channel
 from emucoll.net.clock import TcpClock
@@ -79,7 +79,7 @@ since two pieces may be in the same worker.
 class Worker:
     """The ranks of one process, from their setup to their report."""
 
-    def __init__(self, rpc: Link, setup: messages.Setup) -> None:
+    def __init__(self, rpc: RpcClient, setup: messages.Setup) -> None:
         """Prepare the ranks. None runs before the controller sends `Start`."""
         self._rpc = rpc
         self._setup = setup
@@ -248,7 +248,7 @@ class Worker:
         if self._faults.never_starts(rank.rank):
             rank.phase = self._trace.phase(NEVER_STARTED)
             return
-        late_s = skew_s(self._spec.start_skew, rank.rank, self._spec.seed)
+        late_s = start_delay_s(self._spec.start_skew, rank.rank, self._spec.seed)
         if not late_s:
             self._launch(rank)
             return
@@ -502,7 +502,7 @@ def _metered_task(
     return asyncio.Task(coroutine, loop=loop, **kwargs)
 
 
-async def _serve(rpc: Link, setup: messages.Setup) -> None:
+async def _serve(rpc: RpcClient, setup: messages.Setup) -> None:
     """Run the worker's ranks, and bring them up anew at each further setup, until the controller
     stops the process.
     """
@@ -531,7 +531,7 @@ async def _serve(rpc: Link, setup: messages.Setup) -> None:
         worker.close()
 
 
-def _prepare(rpc: Link, setup: messages.Setup) -> Worker | None:
+def _prepare(rpc: RpcClient, setup: messages.Setup) -> Worker | None:
     """Return a worker that is ready to start. If there can't be one, report the reason to the
     controller and return None.
     """

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import psutil
 
-from emucoll.harness.runtime.processes.forkserver_client import shared_forker
+from emucoll.harness.runtime.processes.forkserver_client import shared_fork_server
 
 
 class BackgroundLoad:
@@ -47,7 +47,7 @@ def _own_cpu_s() -> float:
     for scope in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN):
         usage = resource.getrusage(scope)
         total += usage.ru_utime + usage.ru_stime
-    forkserver = shared_forker()
+    forkserver = shared_fork_server()
     if forkserver is not None:
         with suppress(psutil.NoSuchProcess):  # then it is among our children that have ended
             times = psutil.Process(forkserver.pid).cpu_times()

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from emucoll.collectives.schedule import Traffic
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.calibrate.host_profile import COSTS as COSTS
+from emucoll.harness.scaling.calibrate.host_profile import COSTS
 from emucoll.harness.spec.resolved import resolve
 
 RING, ALLGATHER = "bootstrap.ring", "bootstrap.allgather"
@@ -34,7 +34,7 @@ class Measurements:
     """The seconds of one iteration, by the loop's name."""
 
 
-def costs_of(measurements: Measurements) -> dict[str, float]:
+def derive_costs(measurements: Measurements) -> dict[str, float]:
     """Derive the unit costs (CPU seconds per connection, message, byte and so on) from one repeat
     of a calibration. Return them by name, in the order of `COSTS`.
     """

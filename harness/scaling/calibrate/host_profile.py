@@ -21,7 +21,7 @@ from emucoll.harness.spec.profiles.loader import (
     Profile,
     Value,
     bundled_names,
-    names_in,
+    list_profile_names,
     read_file,
 )
 from emucoll.harness.spec.suggestions import suggest_name
@@ -211,7 +211,7 @@ class Host:
         """Return a sentence on how the calibrated machine differs from the one of `environment`, or
         None if they are the same.
         """
-        there, here = self.machine, machine_of(environment)
+        there, here = self.machine, to_host_machine(environment)
         differences = [
             f"{label} {calibrated or 'unknown'} there, {current or 'unknown'} here"
             for label, calibrated, current in (
@@ -227,7 +227,7 @@ class Host:
         return f"{self.profile.name} was calibrated on another machine: {'; '.join(differences)}"
 
 
-def machine_of(environment: Environment) -> HostMachine:
+def to_host_machine(environment: Environment) -> HostMachine:
     """Return the machine that an environment describes."""
     model = environment.cpu_model
     return HostMachine(
@@ -246,7 +246,7 @@ def find_host(name: str | None) -> Host:
     Raises UsageError, which names the command that creates the profile.
     """
     profile_name = DEFAULT_HOST if name is None else name
-    if profile_name in names_in(OUTPUT_FOLDER):
+    if profile_name in list_profile_names(OUTPUT_FOLDER):
         return read_host(str(OUTPUT_FOLDER / f"{profile_name}.toml"), profile_name)
     if profile_name in bundled_names(FOLDER):
         bundled = files("emucoll.profiles").joinpath(FOLDER, f"{profile_name}.toml")
@@ -276,7 +276,7 @@ def _unknown_host_error(name: str | None) -> UsageError:
         )
     if _is_path(name):
         return UsageError(f"there is no host {name!r}: {_calibrate_command(name)} makes one")
-    known = {*names_in(OUTPUT_FOLDER), *bundled_names(FOLDER)}
+    known = {*list_profile_names(OUTPUT_FOLDER), *bundled_names(FOLDER)}
     return UsageError(
         f"there is no host {name!r}, neither {OUTPUT_FOLDER / name}.toml under the current folder "
         f"nor one that emucoll brings along {suggest_name(name, known)}; "

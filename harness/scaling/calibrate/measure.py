@@ -19,7 +19,7 @@ from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import RunFailed, RunWarning
 from emucoll.harness.results.storage import check_file_writable, save_file
 from emucoll.harness.runtime.external.libnccl import find_library
-from emucoll.harness.runtime.preflight.choose_layout import refusal_message
+from emucoll.harness.runtime.preflight.choose_layout import explain_blocking_limits
 from emucoll.harness.runtime.preflight.resource_usage import Costs
 from emucoll.harness.runtime.processes.children import SourceAddresses
 from emucoll.harness.runtime.processes.event_loop import LOOP, raise_descriptor_limit
@@ -32,15 +32,15 @@ from emucoll.harness.scaling.calibrate.costs import (
     Measurements,
     Range,
     cost_ranges,
-    costs_of,
+    derive_costs,
     noisy_costs,
 )
 from emucoll.harness.scaling.calibrate.host_profile import (
     COSTS,
     HostMachine,
     as_toml,
-    machine_of,
     read_host,
+    to_host_machine,
 )
 from emucoll.harness.scaling.calibrate.schema import (
     CalibratedValue,
@@ -91,13 +91,13 @@ def calibrate(
     environment = read_environment(LOOP)
     background = BackgroundLoad()
     repeats = calibrator.measure_repeats(spec.repeat, progress)
-    ranges = cost_ranges([costs_of(repeat) for repeat in repeats])
+    ranges = cost_ranges([derive_costs(repeat) for repeat in repeats])
     busy = _busy_warning(background.share(), ranges)
     methods = calibrator.describe_methods(spec.repeat)
     measured = {
         name: Value(*cost, source=methods[name], why=methods[name]) for name, cost in ranges.items()
     }
-    machine = machine_of(environment)
+    machine = to_host_machine(environment)
     text = _describe_host(machine, spec.repeat, busy)
     save_file(as_toml(text, machine, measured).encode(), spec.file)
     return CalibrateResult(
@@ -178,7 +178,7 @@ class Calibrator:
     def __init__(self, sizes: Sizes) -> None:
         """Prepare the runs. Raises UsageError if they do not fit this machine."""
         self._sizes = sizes
-        self._specs = specs_of(sizes)
+        self._specs = calibration_specs(sizes)
         self.no_libnccl: RunWarning | None = None
         """The warning that no real root can be measured; None if one can."""
         self._libnccl_version = "libnccl"
@@ -190,7 +190,7 @@ class Calibrator:
         for spec in self._specs.values():
             layout = lay_out(resolve(spec))
             if not layout.fits:
-                raise PreflightRefused(refusal_message(layout))
+                raise PreflightRefused(explain_blocking_limits(layout))
         # Each connection takes two descriptors: its listener and itself.
         max_connections = (raise_descriptor_limit() - Costs().reserve_descriptors) // 2
         self._connections = max(1, min(sizes.connections, max_connections))
@@ -294,7 +294,7 @@ class Calibrator:
         }
 
 
-def specs_of(sizes: Sizes) -> dict[str, Spec]:
+def calibration_specs(sizes: Sizes) -> dict[str, Spec]:
     """Return the specs of the runs by their purpose. The number of workers is left to the
     harness. They use the Python driver, as do the runs with a hop delay that the costs predict.
     """

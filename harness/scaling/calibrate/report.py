@@ -4,7 +4,7 @@ from emucoll.harness.formatting import printable
 from emucoll.harness.report.common import describe_environment, warning_notes
 from emucoll.harness.report.model import Table
 from emucoll.harness.report.terminal import render_text
-from emucoll.harness.scaling.calibrate.costs import COSTS
+from emucoll.harness.scaling.calibrate.host_profile import COSTS
 from emucoll.harness.scaling.calibrate.schema import CalibratedValue, CalibrateResult
 
 _TIME_UNITS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, law_of
+from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, fit_exact_growth
 from emucoll.harness.results.analysis.growth import (
     TERMS,
     Floats,
@@ -132,7 +132,7 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     forbidden = list(TERMS)[list(TERMS).index(gate.grows) + 1 :]  # TERMS go from slow to fast
 
     if result.metric.rpartition(".")[2] in COUNTS:
-        exact = law_of(ranks, [min(repeats) for repeats in values])
+        exact = fit_exact_growth(ranks, [min(repeats) for repeats in values])
         if exact.shares or exact.text == ALL_ZERO:
             fails = any(term in forbidden for term in exact.shares)
             return replace(

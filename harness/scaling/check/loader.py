@@ -16,7 +16,7 @@ from emucoll.harness.results.metrics import expand_metric_name, is_count
 from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import DEFAULT_REPEAT, KINDS, CheckSpec, Gate, GateKind, Run
 from emucoll.harness.spec.numbers import parse_number, parse_share
-from emucoll.harness.spec.options.grids import RUNS_EXAMPLE, commands_of, parse_tables
+from emucoll.harness.spec.options.grids import RUNS_EXAMPLE, expand_tables, parse_tables
 from emucoll.harness.spec.series import series_key
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.text_files import read_toml
@@ -70,7 +70,7 @@ def _parse_runs(file: str, content: object) -> list[Run]:
             raise UsageError(f"{file}: {table.where}: name is {name!r}: expected a text")
     return [
         Run(words=command.words, spec=command.spec, name=name)
-        for name, commands in zip(names, commands_of(file, tables), strict=True)
+        for name, commands in zip(names, expand_tables(file, tables), strict=True)
         for command in commands
     ]
 

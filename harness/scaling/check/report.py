@@ -23,7 +23,7 @@ def render_check(result: CheckResult, everything: bool = False) -> str:
     return render_text(
         printable(result.candidate or "-") + against,
         *_details(result, everything),
-        f"PASSED: {summary(result)}" if result.gates and result.ok else None,
+        f"PASSED: {summarize_verdicts(result)}" if result.gates and result.ok else None,
         failure_lines(result),
     )
 
@@ -33,7 +33,9 @@ def render_check_markdown(result: CheckResult) -> str:
     if result.error is not None and not result.gates:
         return render_summary(f"❔ **not checked**: {escape_markdown(result.error.what)}")
     mark = {"pass": "✅", "fail": "❌"}.get(result.verdict or "", "❔")
-    return render_summary(f"{mark} **{result.verdict}**: {summary(result)}", *_details(result))
+    return render_summary(
+        f"{mark} **{result.verdict}**: {summarize_verdicts(result)}", *_details(result)
+    )
 
 
 def _details(result: CheckResult, everything: bool = False) -> list[Table | Notes | None]:
@@ -139,7 +141,7 @@ def describe_gate(gate: GateResult) -> str:
     return one_line(f"{gate.name}{size}: {base}{candidate}{bound}: {gate.verdict}{note}")
 
 
-def summary(result: CheckResult) -> str:
+def summarize_verdicts(result: CheckResult) -> str:
     """Return how many gates have each verdict, as a sentence."""
     words = {"fail": "fail", "inconclusive": "are left open by noise", "pass": "pass"}
     counts = Counter[str](gate.verdict for gate in result.gates)

@@ -18,7 +18,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.environment import environment_differences, read_environment
-from emucoll.harness.results.metrics import Metric, is_zero_if_absent, metrics_of
+from emucoll.harness.results.metrics import Metric, extract_metrics, is_zero_if_absent
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
@@ -175,9 +175,9 @@ class _RunRecord:
         if not candidate.ok:
             self.failed = self.failed or candidate
             return
-        self.candidate.append(metrics_of(candidate))
+        self.candidate.append(extract_metrics(candidate))
         if base is not None and base.ok:
-            self.base.append(metrics_of(base))
+            self.base.append(extract_metrics(base))
         else:
             self.base_failed = self.base_failed or base
 

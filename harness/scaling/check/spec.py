@@ -4,7 +4,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from emucoll.harness.spec.launch import Launch, refuse_attach
+from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.run import Spec, on_hosts
 
 GateKind: TypeAlias = Literal["exact", "law", "projection", "time"]
@@ -86,6 +86,6 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def on_hosts(self, launch: Launch | None) -> "CheckSpec":
         """Return this check with its real runs spread over hosts. Raises UsageError."""
-        refuse_attach(launch, "a check")
+        reject_attach(launch, "a check")
         runs = (msgspec.structs.replace(run, spec=on_hosts(run.spec, launch)) for run in self.runs)
         return msgspec.structs.replace(self, runs=tuple(runs))

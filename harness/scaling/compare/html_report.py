@@ -10,7 +10,7 @@ from emucoll.harness.formatting import format_metric, format_or_dash
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Legend, Missing, Page, Section, Table, Text
 from emucoll.harness.results.environment import environment_differences
-from emucoll.harness.results.metrics import Metric, is_common_metric, metrics_of
+from emucoll.harness.results.metrics import Metric, extract_metrics, is_common_metric
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.html_report import verdict_section
 
@@ -92,7 +92,7 @@ def _phase_means(run: RunResult) -> dict[str, Metric]:
 
 def _metrics_section(a: RunResult, b: RunResult) -> Section:
     """Return the totals, counts and memory of both runs."""
-    metrics_a, metrics_b = metrics_of(a), metrics_of(b)
+    metrics_a, metrics_b = extract_metrics(a), extract_metrics(b)
     names = [name for name in metrics_a | metrics_b if is_common_metric(name)]
     table = _ratio_table("metric", names, metrics_a, metrics_b)
     note = "Counts are exact. Measured seconds vary: emucoll compare judges sweeps with repeats."

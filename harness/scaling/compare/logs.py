@@ -19,7 +19,7 @@ from emucoll.harness.scaling.compare.operands import LogOperands
 from emucoll.harness.scaling.compare.phase_rows import compare_phases, emulated_communicators
 from emucoll.harness.scaling.compare.schema import CompareResult, Operand
 from emucoll.harness.scaling.compare.two_jobs import compare_jobs, label_by_job
-from emucoll.harness.spec.releases import nearest_release, release_of
+from emucoll.harness.spec.releases import nearest_release, parse_release
 from emucoll.harness.spec.skew import format_skew
 from emucoll.plans import PLANS
 
@@ -37,7 +37,7 @@ _BLOCKING_TROUBLES: tuple[TroubleKind, ...] = ("failed", "rank-twice", "sizes-di
 """The kinds of troubles that keep an initialization from ending."""
 
 
-def compare(operands: LogOperands) -> CompareResult:
+def compare_logs(operands: LogOperands) -> CompareResult:
     """Compare the logs with the run, or describe the logs alone if there is no run. Raises
     UsageError.
     """
@@ -183,7 +183,7 @@ def nearest_plan(versions: Mapping[str, int]) -> str:
     """Return the plan whose NCCL release is nearest to the one that wrote most of the logs."""
     version = max(versions, key=lambda name: versions[name], default=None)
     plans = [name for name in PLANS if name.startswith(_NCCL_FORMATION_PREFIX)]
-    release = max(map(release_of, plans)) if version is None else release_of(version)
+    release = max(map(parse_release, plans)) if version is None else parse_release(version)
     return nearest_release(release, plans) or plans[-1]
 
 
@@ -199,7 +199,7 @@ def _no_timings_error(logs: Logs) -> RunError:
     if logs.troubles and (worst := logs.troubles[0]).kind in _BLOCKING_TROUBLES:
         evidence = f"no timings line, which NCCL prints at the end; {evidence}"
         return RunError(what=worst.what, evidence=evidence, next=worst.next)
-    releases = [release_of(version) for version in logs.versions]
+    releases = [parse_release(version) for version in logs.versions]
     if releases and max(releases) < _FIRST_RELEASE_WITH_TIMES:
         cause = f"NCCL prints them since 2.22, and this is {_format_versions(logs.versions)}"
         library = "RCCL" if all(name.startswith("RCCL") for name in logs.versions) else "NCCL"
@@ -259,7 +259,7 @@ def _run_warnings(run: RunResult, logs: Logs) -> Iterator[tuple[str, str]]:
     plan = None if run.spec is None else run.spec.plan
     if plan is not None and plan.startswith(_NCCL_FORMATION_PREFIX) and logs.versions:
         nearest = nearest_plan(logs.versions)
-        if release_of(nearest)[:2] != release_of(plan)[:2]:  # another minor release
+        if parse_release(nearest)[:2] != parse_release(plan)[:2]:  # another minor release
             text = f"the run is of plan {plan}, the logs are of {_format_versions(logs.versions)}"
             yield "other-release", f"{text}: plan {nearest} is nearer"
 

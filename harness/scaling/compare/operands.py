@@ -12,7 +12,7 @@ from pathlib import Path
 
 from emucoll.errors import UsageError
 from emucoll.harness.diagnosis.nccl_logs.files import list_files
-from emucoll.harness.results.codec import decode, from_json, schema_of
+from emucoll.harness.results.codec import decode, from_json, read_schema_name
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.sweep.schema import SweepResult
@@ -68,7 +68,7 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
     cannot be compared.
     """
     if len(names) == 2:
-        base, candidate = (runs_in(name) for name in names)
+        base, candidate = (load_runs(name) for name in names)
         if base is not None and candidate is not None:
             return Pair(base, candidate)
         if base is not None and base.is_sweep:
@@ -109,7 +109,7 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
     return LogOperands(run, run_name, files, log_names, frozenset(in_directories), second)
 
 
-def runs_in(name: str) -> Runs | None:
+def load_runs(name: str) -> Runs | None:
     """Return the runs that an argument holds, or None if it holds no result."""
     result = _load_result(Path(name))
     if isinstance(result, SweepResult):
@@ -137,7 +137,7 @@ def _load_result(path: Path) -> RunResult | SweepResult | None:
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error)
         raise UsageError(f"cannot read {str(path)!r}: {reason}") from error
     try:
-        schema = schema_of(data)
+        schema = read_schema_name(data)
     except UsageError:
         if _RESULT_START.match(data):
             text = f"{str(path)!r} begins as a document of emucoll, and is cut or broken"

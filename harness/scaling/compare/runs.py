@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.results.environment import Environment, environment_differences
 from emucoll.harness.results.forward_compatibility import NOT_KNOWN
-from emucoll.harness.results.metrics import Kind, Metric, metrics_of
+from emucoll.harness.results.metrics import Kind, Metric, extract_metrics
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.scaling.compare.operands import Pair, Runs
 from emucoll.harness.scaling.compare.schema import CompareResult, Operand, Row
@@ -91,7 +91,7 @@ def _metrics_by_configuration(runs: Runs) -> _Side:
     side: dict[tuple[str, int], dict[str, list[Metric]]] = {}
     for spec, result in succeeded:
         metrics = side.setdefault((names[series_key(spec)], spec.nranks), {})
-        for name, metric in metrics_of(result).items():
+        for name, metric in extract_metrics(result).items():
             metrics.setdefault(name, []).append(metric)
     return side
 

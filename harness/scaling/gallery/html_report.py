@@ -5,7 +5,7 @@ from operator import attrgetter
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Page, Section, Text
 from emucoll.harness.scaling.gallery.report import MISS_TEXT, describe_basis, story_table
-from emucoll.harness.scaling.gallery.schema import GalleryResult, ToldStory
+from emucoll.harness.scaling.gallery.schema import GalleryResult, StoryResult
 from emucoll.harness.scaling.project.published import BASIS_LEGEND
 
 
@@ -24,7 +24,7 @@ def gallery_page(result: GalleryResult) -> Page:
     return Page("Published stories, replayed", sections)
 
 
-def _story_figure(story: ToldStory) -> Json:
+def _story_figure(story: StoryResult) -> Json:
     """Return the times before and after a story's improvement: emucoll's as lines with their
     intervals, and the published ones as crosses.
     """

@@ -9,13 +9,13 @@ from emucoll.harness.formatting import format_size
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.runtime.preflight.machine import Machine, read_machine
 from emucoll.harness.runtime.processes.event_loop import LOOP
-from emucoll.harness.scaling.gallery.scenarios import Figure
+from emucoll.harness.scaling.gallery.scenarios import Timing
 from emucoll.harness.scaling.gallery.schema import (
     GalleryResult,
     GallerySpec,
-    OwnPoint,
     Point,
-    ToldStory,
+    ReplayedPoint,
+    StoryResult,
 )
 from emucoll.harness.scaling.gallery.stories import STORIES, Story
 from emucoll.harness.scaling.project.published import is_miss
@@ -51,7 +51,7 @@ def gallery(
         if story.info.kind != "measured":
             find_cluster(spec.cluster, max(sizes))
             check_simulated_ranks(max(sizes))
-        refuse_if_too_large(story, max(sizes), read_machine())
+        check_memory(story, max(sizes), read_machine())
     results = [_replay(story, spec, progress) for story in stories]
     return GalleryResult(
         kind=results[0].kind,
@@ -63,7 +63,7 @@ def gallery(
     )
 
 
-def refuse_if_too_large(story: Story, n: int, machine: Machine) -> None:
+def check_memory(story: Story, n: int, machine: Machine) -> None:
     """Raise PreflightRefused if the machine lacks the memory to replay a story with `n` ranks."""
     limit, used = machine.cgroup_memory_limit_bytes, machine.cgroup_memory_used_bytes or 0
     bounds = (machine.memory_available_bytes, None if limit is None else max(0, limit - used))
@@ -76,7 +76,7 @@ def refuse_if_too_large(story: Story, n: int, machine: Machine) -> None:
         )
 
 
-def _replay(story: Story, spec: GallerySpec, progress: Callable[[str, float], None]) -> ToldStory:
+def _replay(story: Story, spec: GallerySpec, progress: Callable[[str, float], None]) -> StoryResult:
     """Replay a story before and after its change, and return it with emucoll's times in `own`."""
     spec = replace(spec, n=spec.n or story.default_sizes)
     progress(story.info.name, 0.0)
@@ -84,13 +84,15 @@ def _replay(story: Story, spec: GallerySpec, progress: Callable[[str, float], No
     progress(story.info.name, 0.5)
     published = {point.n: point for point in story.info.published}
     points = [
-        own_point(n, before, after, published.get(n))
+        compare_with_published(n, before, after, published.get(n))
         for n, before, after in zip(spec.n, times_before, story.after(spec), strict=True)
     ]
     return replace(story.info, own=points)
 
 
-def own_point(n: int, before: Figure, after: Figure, published: Point | None) -> OwnPoint:
+def compare_with_published(
+    n: int, before: Timing, after: Timing, published: Point | None
+) -> ReplayedPoint:
     """Return emucoll's times at `n` ranks before and after a story's change. `misses` lists which
     of these times, and of their ratio, are far from the `published` ones.
     """
@@ -100,7 +102,7 @@ def own_point(n: int, before: Figure, after: Figure, published: Point | None) ->
         if published.after_s is not None:
             factors["after"] = after.seconds / published.after_s
             factors["ratio"] = factors["before"] / factors["after"] if after.seconds else 0.0
-    return OwnPoint(
+    return ReplayedPoint(
         n,
         before.seconds,
         after.seconds,

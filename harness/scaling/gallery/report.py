@@ -5,7 +5,7 @@ from emucoll.harness.report.common import saved_line
 from emucoll.harness.report.model import Line, Part, Table
 from emucoll.harness.report.terminal import align, render_text
 from emucoll.harness.results.storage import GALLERY_FILE
-from emucoll.harness.scaling.gallery.schema import GalleryResult, Point, ToldStory
+from emucoll.harness.scaling.gallery.schema import GalleryResult, Point, StoryResult
 from emucoll.harness.scaling.project.published import BASIS_LEGEND, TOLERANCE
 
 MISS_TEXT = f"MISS: more than a factor of {TOLERANCE} from the published figure."
@@ -31,20 +31,20 @@ def render_gallery(result: GalleryResult) -> str:
     return render_text(*parts, [MISS_TEXT, BASIS_LEGEND, saved])
 
 
-def describe_basis(story: ToldStory) -> str:
+def describe_basis(story: StoryResult) -> str:
     """State whether a story's figures are predicted or reconstructed, and from what. The text is
     empty for a result that was stored without this.
     """
     return "" if story.basis is None else f"{story.basis.capitalize()}: {story.based_on}"
 
 
-def story_table(story: ToldStory) -> Table:
+def story_table(story: StoryResult) -> Table:
     """Return the table of a story's figures, for text and page."""
-    head, *rows = rows_of(story)
+    head, *rows = story_rows(story)
     return Table(head, rows, words=2, is_data=True)
 
 
-def rows_of(story: ToldStory) -> list[tuple[str, ...]]:
+def story_rows(story: StoryResult) -> list[tuple[str, ...]]:
     """Return the headings, then a row for each of emucoll's figures beside the published one."""
     published_by_size = {point.n: _figures(point) for point in story.published}
     rows: list[tuple[str, ...]] = [("n", "figure", "published", "own", "5 %", "95 %", "basis", "")]

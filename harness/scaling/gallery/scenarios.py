@@ -29,7 +29,7 @@ from emucoll.sim.cost import Costs
 LOOP_REPEATS = 3
 
 
-class Figure(NamedTuple):
+class Timing(NamedTuple):
     """Seconds, with their interval if there is one."""
 
     seconds: float
@@ -37,15 +37,15 @@ class Figure(NamedTuple):
     high_s: float | None = None
 
 
-Replay: TypeAlias = Callable[[GallerySpec], Iterator[Figure]]
+Replay: TypeAlias = Callable[[GallerySpec], Iterator[Timing]]
 """Yields the time at each of the spec's numbers of ranks."""
 
 
-def _with_interval(seconds: float, samples: list[float]) -> Figure:
+def _with_interval(seconds: float, samples: list[float]) -> Timing:
     """Return a time with the interval that the quantiles of `samples` give, if there are any."""
     if not samples:
-        return Figure(seconds)
-    return Figure(seconds, *np.quantile(samples, (LOW_QUANTILE, HIGH_QUANTILE)).tolist())
+        return Timing(seconds)
+    return Timing(seconds, *np.quantile(samples, (LOW_QUANTILE, HIGH_QUANTILE)).tolist())
 
 
 def projected(plan: str, phase: str | None = None, **options: Any) -> Replay:
@@ -53,7 +53,7 @@ def projected(plan: str, phase: str | None = None, **options: Any) -> Replay:
     time of `phase`, or else the total.
     """
 
-    def replay(spec: GallerySpec) -> Iterator[Figure]:
+    def replay(spec: GallerySpec) -> Iterator[Timing]:
         project_spec = ProjectSpec(
             plan=(plan,),
             n=spec.n,
@@ -62,14 +62,14 @@ def projected(plan: str, phase: str | None = None, **options: Any) -> Replay:
             seed=spec.seed,
             **options,
         )
-        for projection in project(project_spec, explains=False).plans:
+        for projection in project(project_spec, detailed=False).plans:
             selected = next(
                 (candidate for candidate in projection.phases if candidate.name == phase), None
             )
             if selected is None:
-                yield Figure(projection.total_s, projection.low_s, projection.high_s)
+                yield Timing(projection.total_s, projection.low_s, projection.high_s)
             else:
-                yield Figure(selected.seconds, selected.low_s, selected.high_s)
+                yield Timing(selected.seconds, selected.low_s, selected.high_s)
 
     return replay
 
@@ -90,7 +90,7 @@ def in_pairs(callers: str) -> Replay:
     """
     options = {"group_init": "new_group", "group_callers": callers, "group_barrier": "polling"}
 
-    def replay(spec: GallerySpec) -> Iterator[Figure]:
+    def replay(spec: GallerySpec) -> Iterator[Timing]:
         for n in spec.n:  # the groups are listed rank by rank, so each size is projected alone
             replay_size = projected("pytorch-2.13", "groups", groups=three_pairings(n), **options)
             yield from replay_size(replace(spec, n=(n,)))
@@ -104,7 +104,7 @@ class OnStore:
 
     pattern: Callable[[int, Costs], float]
 
-    def __call__(self, spec: GallerySpec) -> Iterator[Figure]:
+    def __call__(self, spec: GallerySpec) -> Iterator[Timing]:
         """Yield the time at each size with the cluster's nominal costs, and an interval from
         randomly sampled variants of these costs.
         """
@@ -122,7 +122,7 @@ class Timed:
 
     work: LocalWork
 
-    def __call__(self, spec: GallerySpec) -> Iterator[Figure]:
+    def __call__(self, spec: GallerySpec) -> Iterator[Timing]:
         """Yield the median CPU time of the loop at each size, with an interval from its repeats."""
         for n in spec.n:
             extent = Extent(n, 1, DEFAULT_CHANNELS)

@@ -7,7 +7,7 @@ from typing import ClassVar, Literal
 import msgspec
 
 from emucoll.harness.results.schema import Document
-from emucoll.harness.scaling.validate.schema import Basis
+from emucoll.harness.scaling.validate_schema import Basis
 
 
 class GallerySpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,7 +31,7 @@ class Point(msgspec.Struct, frozen=True):
     after_s: float | None = None
 
 
-class OwnPoint(Point, frozen=True, kw_only=True):
+class ReplayedPoint(Point, frozen=True, kw_only=True):
     """emucoll's times, with the interval that holds 90 % of the samples or repeats."""
 
     before_low_s: float | None = None
@@ -42,7 +42,7 @@ class OwnPoint(Point, frozen=True, kw_only=True):
     """Those of `before`, `after` and `ratio` that are far from what was published."""
 
 
-class ToldStory(msgspec.Struct, frozen=True, kw_only=True):
+class StoryResult(msgspec.Struct, frozen=True, kw_only=True):
     """A story with its published times. `own` has emucoll's times, if it was replayed."""
 
     name: str
@@ -62,7 +62,7 @@ class ToldStory(msgspec.Struct, frozen=True, kw_only=True):
     based_on: str | None = None
     """The inputs from which they were predicted or reconstructed, in words."""
     published: list[Point]
-    own: list[OwnPoint] = []
+    own: list[ReplayedPoint] = []
 
 
 class GalleryResult(Document, kw_only=True, tag="emucoll.gallery/1"):
@@ -71,4 +71,4 @@ class GalleryResult(Document, kw_only=True, tag="emucoll.gallery/1"):
     schema: ClassVar[str] = "emucoll.gallery/1"
 
     spec: GallerySpec | None = None  # type: ignore[assignment]
-    stories: list[ToldStory] = msgspec.field(default_factory=list)
+    stories: list[StoryResult] = msgspec.field(default_factory=list)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from emucoll.harness.scaling.gallery import store_patterns as patterns
 from emucoll.harness.scaling.gallery.scenarios import OnStore, Replay, Timed, in_pairs, projected
-from emucoll.harness.scaling.gallery.schema import Point, ToldStory
+from emucoll.harness.scaling.gallery.schema import Point, StoryResult
 from emucoll.harness.scaling.project.published import (
     RECONSTRUCTED_FROM,
     SIZES,
@@ -23,7 +23,7 @@ from emucoll.plans.local import RING_CHECK_BITMAP, RING_CHECK_NESTED
 class Story(NamedTuple):
     """A published speed-up, and how the times before and after it are replayed."""
 
-    info: ToldStory
+    info: StoryResult
     before: Replay
     after: Replay
     bytes_per_rank: int
@@ -50,7 +50,7 @@ _ON_STORE = (
 )
 
 _NCCLX = Story(
-    ToldStory(
+    StoryResult(
         name="ncclx",
         title="From NCCL to Meta's NCCLX",
         source="arXiv 2510.20171",
@@ -71,7 +71,7 @@ _NCCLX = Story(
     _PLAN_BYTES,
 )
 _NEW_GROUP = Story(
-    ToldStory(
+    StoryResult(
         name="new-group",
         title="new_group: a barrier of the members only",
         source="pytorch/pytorch #99931",
@@ -97,7 +97,7 @@ _polling = partial(
     projected, "pytorch-2.13", groups=parse_grouping(_DENSE), group_barrier="polling"
 )
 _MEGASCALE = Story(
-    ToldStory(
+    StoryResult(
         name="megascale",
         title="MegaScale: no barrier of all ranks after each group",
         source="arXiv 2402.15627, at second hand",
@@ -118,7 +118,7 @@ _MEGASCALE = Story(
     size_multiple=64,
 )
 _ELASTIC = Story(
-    ToldStory(
+    StoryResult(
         name="elastic",
         title="torchrun's agents: n requests for n²",
         source="pytorch/pytorch #124982",
@@ -136,7 +136,7 @@ _ELASTIC = Story(
     _QUEUE_BYTES,
 )
 _LIBUV = Story(
-    ToldStory(
+    StoryResult(
         name="libuv",
         title="TCPStore: an event loop for a scan of all clients",
         source="PyTorch's tutorial on the libuv back end",
@@ -154,7 +154,7 @@ _LIBUV = Story(
     _QUEUE_BYTES,
 )
 _GLOO = Story(
-    ToldStory(
+    StoryResult(
         name="gloo",
         title="gloo's full mesh: addresses in batches",
         source="pytorch/gloo #407, #408",
@@ -172,7 +172,7 @@ _GLOO = Story(
     _QUEUE_BYTES,
 )
 _OPEN_MPI = Story(
-    ToldStory(
+    StoryResult(
         name="open-mpi",
         title="Open MPI: look-ups for a node's ranks only",
         source="open-mpi/ompi #3011",
@@ -189,7 +189,7 @@ _OPEN_MPI = Story(
     0,
 )
 _RING_CHECK = Story(
-    ToldStory(
+    StoryResult(
         name="ring-check",
         title="NCCL's ring check: a bitmap for a search",
         source="NVIDIA/nccl #1789",
@@ -212,7 +212,7 @@ _calls = partial(
     projected, "pytorch-2.13", "groups", groups=parse_grouping(_EXPERTS), used_groups=()
 )
 _MEGATRON = Story(
-    ToldStory(
+    StoryResult(
         name="megatron",
         title="Megatron: must every rank create every group?",
         source="NVIDIA/Megatron-LM #1662, #5079, #5214",

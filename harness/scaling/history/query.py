@@ -7,11 +7,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.metrics import metrics_of
+from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.schema import Repeat, RunResult, RunWarning
 from emucoll.harness.scaling.history.schema import HistoryResult, Point, Series
 from emucoll.harness.scaling.history.store import History
-from emucoll.harness.scaling.sweep.schema import KeptRun
+from emucoll.harness.scaling.sweep.schema import PastRun
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
@@ -28,7 +28,9 @@ class _SeriesKey(NamedTuple):
     machine: str | None
 
 
-def select(entries: Sequence[KeptRun], wanted: Mapping[str, Sequence[object]]) -> list[KeptRun]:
+def filter_runs(
+    entries: Sequence[PastRun], wanted: Mapping[str, Sequence[object]]
+) -> list[PastRun]:
     """Return the runs in which each field that `wanted` names has one of the values it lists."""
     return [run for run in entries if all(getattr(run, name) in wanted[name] for name in wanted)]
 
@@ -39,16 +41,16 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     """
     history, unit = History(), ""
     known_metrics: set[str] = set()
-    values_by_series: dict[_SeriesKey, dict[KeptRun, list[float]]] = {}
+    values_by_series: dict[_SeriesKey, dict[PastRun, list[float]]] = {}
     entries = history.entries()
     unreadable = set(history.library.ids()) - {entry.id for entry in entries}
-    for entry in select(entries, {**wanted, "ok": (True,)}):
+    for entry in filter_runs(entries, {**wanted, "ok": (True,)}):
         try:
             result = history.library.load(entry.id)
         except UsageError:  # it was dropped meanwhile, or is damaged
             unreadable.add(entry.id)
             continue
-        metrics = metrics_of(result)
+        metrics = extract_metrics(result)
         known_metrics.update(metrics)
         if metric in metrics:
             unit, key = metrics[metric].unit, _series_key(entry, result)
@@ -81,7 +83,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     return HistoryResult(ok=True, warnings=warnings, metric=metric, unit=unit, series=series)
 
 
-def _series_key(entry: KeptRun, result: RunResult) -> _SeriesKey:
+def _series_key(entry: PastRun, result: RunResult) -> _SeriesKey:
     """Return what a run shares with the others of its series. Its deadline and `--no-record` make
     no difference, nor does the machine of a simulated run.
     """
@@ -96,11 +98,11 @@ def _series_key(entry: KeptRun, result: RunResult) -> _SeriesKey:
     )
 
 
-def _points_by_commit(values: Mapping[KeptRun, list[float]]) -> list[Point]:
+def _points_by_commit(values: Mapping[PastRun, list[float]]) -> list[Point]:
     """Summarize the runs' values in one point for each commit, the oldest commit first. A run with
     uncommitted changes, or without a commit, gets a point of its own.
     """
-    groups: dict[str, list[KeptRun]] = {}
+    groups: dict[str, list[PastRun]] = {}
     for run in values:
         name = run.id if run.commit is None or run.commit.is_dirty else run.commit.hash
         groups.setdefault(name, []).append(run)

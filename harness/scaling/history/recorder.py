@@ -14,7 +14,7 @@ from emucoll.harness.spec.run import Spec
 from emucoll.loading import is_path
 
 
-class Keeper:
+class HistoryRecorder:
     """Adds one run to the history."""
 
     def __init__(self, spec: Spec, show_note: Callable[[str], None]) -> None:
@@ -29,7 +29,7 @@ class Keeper:
             self._warn(error)
         self._commit = find_commit(spec) if self._max_runs else None
 
-    def keep(self, result: RunResult) -> str | None:
+    def record(self, result: RunResult) -> str | None:
         """Add the result to the history and return its id; None if the history is off or cannot be
         written.
         """

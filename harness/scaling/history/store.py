@@ -18,7 +18,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import RESULT_FILE
-from emucoll.harness.scaling.sweep.schema import Commit, KeptRun
+from emucoll.harness.scaling.sweep.schema import Commit, PastRun
 from emucoll.harness.scaling.sweep.store import RUNS_FOLDER, RunLibrary, index_entry
 from emucoll.harness.spec.user_text import quoted
 
@@ -69,7 +69,7 @@ class History:
             formed_s = [run.formation_s for run in result.repeats if run.formation_s is not None]
             fields["total_s"] = median(run.total_s for run in result.repeats)
             fields["formation_s"] = median(formed_s) if formed_s else None
-        entry, folder = KeptRun(**fields, commit=commit, kind=result.kind), self._runs / run_id
+        entry, folder = PastRun(**fields, commit=commit, kind=result.kind), self._runs / run_id
         try:
             self._runs.mkdir(mode=0o700, parents=True, exist_ok=True)
             folder.mkdir()
@@ -102,13 +102,13 @@ class History:
             if newer_runs > 0 and (newer_runs >= max_runs or total_bytes > MAX_BYTES):
                 shutil.rmtree(self._runs / name, ignore_errors=True)
 
-    def entries(self) -> list[KeptRun]:
+    def entries(self) -> list[PastRun]:
         """Return all runs, the oldest first. Those that cannot be read are skipped."""
         entries = []
         with suppress(OSError):
             for file in self._runs.glob(f"*/{ENTRY_FILE}"):
                 with suppress(OSError, ValueError, msgspec.DecodeError):
-                    entries.append(msgspec.json.decode(file.read_bytes(), type=KeptRun))
+                    entries.append(msgspec.json.decode(file.read_bytes(), type=PastRun))
         return sorted(entries, key=lambda entry: entry.finished_at)
 
     def find(self, prefix: str) -> str | None:
@@ -125,7 +125,7 @@ class History:
             )
         return matches[0] if matches else None
 
-    def folder_of(self, name: str) -> str:
+    def resolve(self, name: str) -> str:
         """Resolve a command-line argument to a folder: that of the run whose id begins with `name`,
         unless `name` is an existing path or matches no run.
         """

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from emucoll.harness.results.analysis.critical_path import find_critical_path
-from emucoll.harness.results.recording import Recording
+from emucoll.harness.results.spans import Recording
 from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec

@@ -23,7 +23,7 @@ from emucoll.harness.results.analysis.exact_growth import (
     NONE_FITS,
     NOT_ENOUGH_SIZES,
     exponent_between,
-    law_of,
+    fit_exact_growth,
 )
 from emucoll.harness.results.analysis.growth import (
     CONSTANT,
@@ -461,9 +461,9 @@ def fit_complexity(times: PhaseTimes) -> str:
     """
     sizes = [n for n, _ in times.simulated_points]
     seconds = [times.seconds[n] for n in sizes]
-    fit = law_of(sizes[-MIN_SIZES:], seconds[-MIN_SIZES:])
+    fit = fit_exact_growth(sizes[-MIN_SIZES:], seconds[-MIN_SIZES:])
     if fit.text == NONE_FITS and len(sizes) > MIN_SIZES:
-        below_target = law_of(sizes[-MIN_SIZES - 1 : -1], seconds[-MIN_SIZES - 1 : -1])
+        below_target = fit_exact_growth(sizes[-MIN_SIZES - 1 : -1], seconds[-MIN_SIZES - 1 : -1])
         predicted_factor = below_target.growth_factor(sizes[-2], sizes[-1])
         if MIN_VISIBLE_SHARE * predicted_factor <= seconds[-1] / seconds[-2] <= predicted_factor:
             fit = below_target

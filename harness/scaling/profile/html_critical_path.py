@@ -10,8 +10,8 @@ from emucoll.harness.formatting import format_seconds
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Missing, Section, Table, Text
 from emucoll.harness.results.forward_compatibility import unknown_names, writer_release
-from emucoll.harness.results.recording import Recording
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.spans import Recording
 from emucoll.harness.scaling.profile.critical_path import critical_path_of_run
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
 

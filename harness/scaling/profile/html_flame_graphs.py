@@ -14,13 +14,13 @@ from emucoll.harness.report.html.flame_svg import flame_svg
 from emucoll.harness.report.model import Block, Chart, Json, Legend, Missing, Section, Text
 from emucoll.harness.results.analysis.call_tree import (
     UNKNOWN_GROWTH,
-    Flame,
+    CallTree,
     FunctionGrowth,
     Profile,
-    merge,
-    prune,
-    speedscope,
-    unknown_share,
+    build_tree,
+    prune_tree,
+    to_speedscope,
+    unknown_growth_share,
 )
 from emucoll.harness.results.forward_compatibility import unknown_names
 from emucoll.harness.results.schema import RunResult
@@ -98,7 +98,7 @@ def export_files(samples: Samples | None) -> dict[str, bytes]:
             Profile(f"{role}, {sampled.n:,} ranks", sampled.stacks, _seconds_by_stack(sampled))
             for sampled in by_size
         ]
-        document = speedscope(f"emucoll {role}", profiles, f"emucoll {__version__}")
+        document = to_speedscope(f"emucoll {role}", profiles, f"emucoll {__version__}")
         flame = _call_tree(by_size[-1], _MIN_SHARE_IN_SVG)
         cpu = format_seconds(flame.total_s[0])
         svg = flame_svg(flame, f"{role}, {by_size[-1].n:,} ranks: {cpu} of CPU a bring-up")
@@ -131,9 +131,11 @@ def _seconds_by_stack(sampled: RoleSamples) -> list[float]:
     return [count * sample_s for count in sampled.counts]
 
 
-def _call_tree(sampled: RoleSamples, min_share: float) -> Flame:
+def _call_tree(sampled: RoleSamples, min_share: float) -> CallTree:
     """Merge a role's stacks into a call tree, without calls below `min_share` of the whole."""
-    return prune(merge(sampled.role, sampled.stacks, _seconds_by_stack(sampled)), min_share)
+    return prune_tree(
+        build_tree(sampled.role, sampled.stacks, _seconds_by_stack(sampled)), min_share
+    )
 
 
 def _sampled_chart(sampled: RoleSamples) -> Chart:
@@ -167,9 +169,11 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
         default_growth = FunctionGrowth(at_target_s / measured_s, None)
         assumption = f"they are taken to grow as all CPU of {role} does"
         # The role's total is known more exactly than the sum of its functions, so scale to it.
-        unscaled = merge(role, sampled.stacks, seconds, growth, default_growth)
+        unscaled = build_tree(role, sampled.stacks, seconds, growth, default_growth)
         seconds = [stack_s * (at_target_s / unscaled.total_s[0]) for stack_s in seconds]
-    flame = prune(merge(role, sampled.stacks, seconds, growth, default_growth), _MIN_SHARE_ON_PAGE)
+    flame = prune_tree(
+        build_tree(role, sampled.stacks, seconds, growth, default_growth), _MIN_SHARE_ON_PAGE
+    )
     owner = f"one {role}" if role == "rank" or sampled.roots > 1 else f"the {role}"
     caption = (
         f"{role} at {target:,} ranks: {format_seconds(flame.total_s[0])} of CPU of {owner}, by the "
@@ -181,13 +185,13 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
     if sum(sampled.counts) < _MIN_SAMPLES:
         note = f"So few samples tell little of how a function of {role} grows: see its exponent's"
         blocks.append(Text(f"{note} range under All figures before you believe a width.", "quiet"))
-    if (unknown := unknown_share(sampled.stacks, counts, growth)) > _NEGLIGIBLE_SHARE:
+    if (unknown := unknown_growth_share(sampled.stacks, counts, growth)) > _NEGLIGIBLE_SHARE:
         note = f"{unknown:.0%} of the samples of {role} are in functions of which no law is known"
         blocks.append(Text(f"{note}: {assumption}.", "quiet"))
     return blocks
 
 
-def _exponent_colours(flame: Flame) -> Json:
+def _exponent_colours(flame: CallTree) -> Json:
     """Return a plotly marker that colours each bar by its growth exponent. The scale begins at 0;
     a grey strip below it is for functions whose exponent is not known.
     """
@@ -227,7 +231,7 @@ def _growth_by_function(
     return growth
 
 
-def _flame_chart(name: str, flame: Flame, marker: Json, caption: str) -> Chart:
+def _flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Chart:
     """Return a call tree as a flame graph with its root on top. `marker` colours its bars."""
     root_s = flame.total_s[0] or 1.0
     hover_texts = [

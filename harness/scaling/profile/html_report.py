@@ -8,7 +8,7 @@ from emucoll.harness.formatting import format_metric, format_seconds
 from emucoll.harness.report import charts
 from emucoll.harness.report.failure import failure_blocks
 from emucoll.harness.report.model import Block, Chart, Json, Missing, Section, Table, Text
-from emucoll.harness.results.analysis.growth_curve import curve
+from emucoll.harness.results.analysis.growth_curve import extrapolation_curve
 from emucoll.harness.scaling.profile.report import (
     format_exponent,
     format_growth,
@@ -194,7 +194,7 @@ def _traces(figure: GrowthFigure, index: int, target: int) -> list[Json]:
     below_target = [(n, value) for n, value in points if n < target]
     line = None
     if below_target and figure.at_target is not None:
-        line = curve(figure.law, below_target[-1], (target, figure.at_target))
+        line = extrapolation_curve(figure.law, below_target[-1], (target, figure.at_target))
     if line is None:
         return [markers | shared]
     x, y = line

@@ -25,7 +25,7 @@ from emucoll.harness.results.schema import RunError, RunFailed, RunWarning, erro
 from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, prepare_directory, save_file
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import plan_warnings
-from emucoll.harness.runtime.tcp.layout import lay_out_or_refuse
+from emucoll.harness.runtime.tcp.layout import lay_out_and_validate
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
 from emucoll.harness.scaling.profile.findings import (
     Evidence,
@@ -55,7 +55,7 @@ from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure,
 from emucoll.harness.scaling.profile.simulate import SERVING, TimeBreakdown, simulate_sizes
 from emucoll.harness.scaling.profile.source_lines import plan_locations
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress, check_profile
-from emucoll.harness.scaling.project.projection import inputs_of, with_values
+from emucoll.harness.scaling.project.projection import list_inputs, with_values
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 from emucoll.harness.spec.resolved import resolve
 
@@ -80,7 +80,7 @@ def profile(
     result.spec, result.seed = spec, spec.seed
     check_profile(spec)
     for n in spec.n:
-        lay_out_or_refuse(resolve(spec.real_run_spec(n)))
+        lay_out_and_validate(resolve(spec.real_run_spec(n)))
     cluster = find_cluster(spec.cluster, spec.target)
     with lock_directory(spec.out):
         _profile_and_save(result, spec, cluster, progress)
@@ -124,7 +124,7 @@ def _profile(
     result.environment = read_environment(LOOP)
     values, user_loops = cluster.profile.values, time_user_loops(spec)
     result.cluster = cluster.profile.text
-    result.inputs = [*inputs_of(values), *inputs_of(user_loops, "measured")]
+    result.inputs = [*list_inputs(values), *list_inputs(user_loops, "measured")]
     cluster = with_values(cluster, values | user_loops)
     # What cannot be simulated should fail now, and not after minutes of real runs.
     smallest = msgspec.structs.replace(spec, n=(min(spec.n),), target=min(spec.n))

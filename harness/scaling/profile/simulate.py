@@ -18,13 +18,13 @@ from emucoll.errors import HarnessError, TooManyEvents
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.exact_growth import exponent_between, predict_growth_factor
 from emucoll.harness.results.schema import RunFailed, RunResult
-from emucoll.harness.runtime.failure.errors import diagnose
+from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.scaling.profile.source_lines import span_location
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
-from emucoll.harness.scaling.project.projection import setting_of
+from emucoll.harness.scaling.project.projection import make_setting
 from emucoll.harness.spec.profiles.clusters import Cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from emucoll.sim.path import Path, Piece, What
@@ -104,7 +104,7 @@ def simulate_breakdown(
     if it is given up.
     """
     path = Path()
-    setting = setting_of(cluster, sequential_hosts(n, cluster.gpus_per_host))
+    setting = make_setting(cluster, sequential_hosts(n, cluster.gpus_per_host))
     run = VirtualRun(resolve(spec.virtual_run_spec(n)), setting, path)
     # The event loop calls `looks` after `looks_at` events, and the trace calls `moved` whenever a
     # rank changes its phase.
@@ -113,7 +113,7 @@ def simulate_breakdown(
         run.trace.moved = partial(_record_location, locations, run.trace.moved)
     outcome = run.run()
     if outcome.trouble is not None:
-        error, exit_code = diagnose(run.spec, outcome)
+        error, exit_code = explain_failure(run.spec, outcome)
         where = f"{n} ranks in virtual time"
         text = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
         named_error = msgspec.structs.replace(error, what=text)

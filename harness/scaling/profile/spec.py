@@ -7,12 +7,12 @@ import msgspec
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.analysis.growth import MIN_SIZES
-from emucoll.harness.runtime.validation import refuse_impossible
+from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.project.spec import DEADLINE_S, check_range
-from emucoll.harness.spec.launch import Launch, refuse_attach
-from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.launch import Launch, reject_attach
+from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from emucoll.harness.spec.resolved import extent_of, has_nvls, resolve
+from emucoll.harness.spec.resolved import has_nvls, job_extent, resolve
 from emucoll.harness.spec.run import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
 from emucoll.loading import find_plan
 from emucoll.plans.steps import Gather
@@ -122,10 +122,10 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         )
         if at_largest <= self.steps:
             return None
-        if resolved.asks_for_barrier:
+        if resolved.has_host_barrier:
             # A barrier needs the peers' addresses, which an AllGather that is cut short may not
             # deliver. For the sizes to be comparable, it must be left out of all or of none.
-            extents = [extent_of(msgspec.structs.replace(spec, nranks=n)) for n in sizes]
+            extents = [job_extent(msgspec.structs.replace(spec, nranks=n)) for n in sizes]
             if len({plan.has_addresses(extent, self.steps) for extent in extents}) > 1:
                 return max(1, min(self.steps, at_smallest - 1))
         return self.steps
@@ -167,7 +167,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 def check_profile(spec: ProfileSpec) -> None:
     """Raise UsageError for input that makes no sense, or to which no growth can be fitted."""
-    refuse_attach(spec.launch, "a profile")
+    reject_attach(spec.launch, "a profile")
     if spec.plan is not None and (spec.formation or spec.allgather or spec.record_bytes):
         raise UsageError(
             f"--plan {spec.plan}: a plan has a formation and AllGathers of its own; leave "
@@ -194,15 +194,15 @@ def check_profile(spec: ProfileSpec) -> None:
     if spec.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
     if spec.plan is not None:
-        refuse_unknown("plan", spec.plan)
+        check_known_name("plan", spec.plan)
     if spec.formation is not None:
-        refuse_unknown("formation", spec.formation)
+        check_known_name("formation", spec.formation)
     if spec.allgather is not None and spec.allgather != NO_ALLGATHER:
-        refuse_unknown("AllGather", spec.allgather)
+        check_known_name("AllGather", spec.allgather)
     find_cluster(spec.cluster, spec.target, "--target")
     for n in spec.n:
         run = spec.real_run_spec(n)
         check(run)
-        refuse_impossible(resolve(run))
+        validate_run(resolve(run))
     for n in spec.simulated_sizes:
-        refuse_impossible(resolve(spec.virtual_run_spec(n)))
+        validate_run(resolve(spec.virtual_run_spec(n)))

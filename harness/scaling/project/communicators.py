@@ -45,7 +45,7 @@ class Communicators:
         """Return the communicator of the ranks `members`. It is simulated once for all groups that
         are placed alike.
         """
-        extent = self._resolved.groups.extent_of(members)
+        extent = self._resolved.groups.group_extent(members)
         hosts = {self._hosts[member] for member in members}
         per_rack = self._setting.costs.hosts_per_rack
         is_in_one_rack = min(hosts) // per_rack == max(hosts) // per_rack
@@ -71,7 +71,9 @@ class Communicators:
         groups, n = self._resolved.groups, extent.nranks
         # A group without NCCL roots is simulated with them, but only the time of its steps is used.
         formation = groups.formation if isinstance(groups.formation, NcclRoot) else NcclMultiRoot()
-        plan = replace(groups.plan, front=None, formation=formation, steps=groups.steps_of(extent))
+        plan = replace(
+            groups.plan, front=None, formation=formation, steps=groups.group_steps(extent)
+        )
         spec = msgspec.structs.replace(
             groups.spec, nranks=n, ranks_per_host=extent.ranks_per_host, groups=(), group_init=None
         )

@@ -10,9 +10,9 @@ from functools import partial
 from typing import NamedTuple
 
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
-from emucoll.harness.runtime.simulation.simulator import charges_of
+from emucoll.harness.runtime.simulation.cluster import local_work_seconds
 from emucoll.harness.scaling.project.communicators import Communicator, Communicators
-from emucoll.harness.spec.group_plan import phase_of
+from emucoll.harness.spec.group_plan import group_phase_name
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
@@ -83,7 +83,7 @@ class GroupProjection:
     def __init__(self, resolved: Resolved, setting: Setting) -> None:
         """Simulate the communicators. Raises HarnessError if that fails."""
         self._spec, self._groups, self._costs = resolved.spec, resolved.groups, setting.costs
-        self._charges = charges_of(resolved, setting)
+        self._charges = local_work_seconds(resolved, setting)
         cache, has_communicator = Communicators(resolved, setting), self._groups.has_communicator
         self._communicators = {
             kind.name: [
@@ -100,7 +100,7 @@ class GroupProjection:
     def run(self) -> tuple[float, list[KindFigures]]:
         """Return the seconds until the last rank has all its groups, and each kind's figures."""
         spec, total_s = self._spec, 0.0
-        if self._groups.is_called and self._groups.plan.front is None:
+        if self._groups.calls_new_group and self._groups.plan.front is None:
             # Without a framework start-up, ranks have yet to connect to the store.
             queue = StoreQueue(self._costs)
             clients = [Client(queue) for _ in range(spec.nranks)]
@@ -115,22 +115,22 @@ class GroupProjection:
                 total_s += self._simulate([self._prepare_kind(kind, chosen)], [], weight)
         if not (one_by_one and self._inits_in_new_group):
             kinds = [self._prepare_kind(kind, range(kind.count)) for kind in spec.groups]
-            called = kinds if self._groups.is_called and not one_by_one else []
+            called = kinds if self._groups.calls_new_group and not one_by_one else []
             total_s += self._simulate(called, [] if self._inits_in_new_group else kinds, 1.0)
         return total_s, [self._sum_figures(kind) for kind in spec.groups]
 
     def _prepare_kind(self, kind: GroupKind, indices: Sequence[int]) -> _SimulatedKind:
         """Return the state in which the groups of `kind` with these `indices` are simulated."""
-        calls = self._groups.calls(kind, self._charges.get(phase_of(kind, "calls"), 0.0))
+        calls = self._groups.calls(kind, self._charges.get(group_phase_name(kind, "calls"), 0.0))
         memberships = {}
         for number, index in enumerate(indices):
             size = len(members := kind.members(index))
-            nroots = self._groups.nroots(kind, size) if self._groups.is_called else 0
+            nroots = self._groups.nroots(kind, size) if self._groups.calls_new_group else 0
             keys = self._groups.pytorch.id_keys(0, calls.names[index], nroots)
             group = _Group(number, size, self._communicators[kind.name][index], keys, Meeting(size))
             for position, rank in enumerate(members):
                 memberships[rank] = group, position
-        sort_s = self._charges.get(phase_of(kind, "sort"))
+        sort_s = self._charges.get(group_phase_name(kind, "sort"))
         split_s = None if sort_s is None else self._colors_s + sort_s
         calls = calls._replace(names=calls.names[: len(indices)])
         return _SimulatedKind(kind.name, calls, memberships, Meeting(self._spec.nranks), split_s)

@@ -16,7 +16,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.harness.results.analysis.exact_growth import law_of
+from emucoll.harness.results.analysis.exact_growth import fit_exact_growth
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.phases import NCCL_INIT_PHASES, left_out_phases
 from emucoll.harness.results.schema import RunWarning
@@ -43,8 +43,8 @@ from emucoll.harness.scaling.project.spec import (
     check,
     rank_order_warnings,
 )
-from emucoll.harness.spec.group_plan import default_init
-from emucoll.harness.spec.layouts import Grouping, kinds_of, with_any_size
+from emucoll.harness.spec.group_plan import default_group_init
+from emucoll.harness.spec.layouts import Grouping, make_group_kinds, scalable_layout
 from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting, find_cluster
 from emucoll.harness.spec.profiles.inputs import Input, Origin
 from emucoll.harness.spec.profiles.loader import Value
@@ -80,12 +80,12 @@ PhaseFactors: TypeAlias = dict[str, Array]
 PlanAndSize: TypeAlias = tuple[str, int]
 
 
-def spec_of(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
+def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
     """Return the spec of a simulated run of `plan` with `n` ranks on `cluster`, with the options of
     `spec`. Raises UsageError if the groups do not fit.
     """
     # Sizes that were added to fit growth keep the groups only if these scale with the ranks.
-    grouping = spec.groups if n in spec.n else with_any_size(spec.groups) or ()
+    grouping = spec.groups if n in spec.n else scalable_layout(spec.groups) or ()
     per_host = cluster.gpus_per_host if spec.ranks_per_host is None else spec.ranks_per_host
     return Spec(
         nranks=n,
@@ -96,8 +96,8 @@ def spec_of(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
         channels=spec.channels,
         ranks_per_host=per_host,
         nvls=has_nvls(plan, cluster.has_nvls if spec.nvls is None else spec.nvls),
-        groups=kinds_of(grouping, n),
-        group_init=spec.group_init or (default_init(plan) if grouping else None),
+        groups=make_group_kinds(grouping, n),
+        group_init=spec.group_init or (default_group_init(plan) if grouping else None),
         group_callers=spec.group_callers,
         group_barrier=spec.group_barrier,
         used_groups=spec.used_groups,
@@ -109,14 +109,14 @@ def spec_of(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
     )
 
 
-def warnings_of(spec: ProjectSpec) -> list[RunWarning]:
+def projection_warnings(spec: ProjectSpec) -> list[RunWarning]:
     """Return the warnings that the projection of `spec` would have, without projecting. Raises
     UsageError, Undecided.
     """
     return _warnings(spec, find_cluster(spec.cluster, max(spec.n)), find_evidence(spec))
 
 
-def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> float:
+def project_init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> float:
     """Return the seconds that `plan` takes to initialize `n` ranks on `cluster`. `validation` lists
     files with results of `emucoll validate`, which may be needed as evidence for the plan's parts.
     Raises UsageError, Undecided.
@@ -132,26 +132,26 @@ def init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...]) -> floa
 def make_task(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Task:
     """Return the simulation of `plan` with `n` ranks on `cluster`, placed as `spec` asks."""
     hosts = assign_hosts(spec.rank_order, n, cluster, spec.seed, spec.ranks_per_host)
-    return Task(spec_of(plan, n, spec, cluster), setting_of(cluster, hosts))
+    return Task(make_run_spec(plan, n, spec, cluster), make_setting(cluster, hosts))
 
 
-def setting_of(cluster: Cluster, hosts: Hosts) -> Setting:
+def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
     """Return the simulator's setting for ranks on `hosts` of the cluster. All AllGathers are
     vectorized, whatever their size, and nothing but times is recorded.
     """
-    return replace(cluster.setting(hosts), played_above=0, times_alone=True)
+    return replace(cluster.setting(hosts), vectorize_above=0, times_only=True)
 
 
 def project(
     spec: ProjectSpec,
     progress: Callable[[str, float], None] = lambda *_: None,
     *,
-    explains: bool = True,
+    detailed: bool = True,
 ) -> ProjectResult:
     """Project all plans of `spec` to all its sizes.
 
     `progress` receives the current stage and the share of it that is done, from 0 to 1. With
-    `explains` False, the extra simulations for complexities and sensitivities are skipped. Raises
+    `detailed` False, the extra simulations for complexities and sensitivities are skipped. Raises
     UsageError, Undecided.
     """
     check(spec)
@@ -159,12 +159,12 @@ def project(
     validations = find_evidence(spec)
     _check_runs(spec, cluster)
     order_warnings = rank_order_warnings(spec)
-    sizes = _sizes_for_growth(spec) if explains else sorted(spec.n)
+    sizes = _sizes_for_growth(spec) if detailed else sorted(spec.n)
     with Simulators() as simulators:
         simulations = _Simulations(spec, cluster, simulators, progress)
         nominal = simulations.simulate_sizes(sizes)
         sampled = simulations.simulate_samples() if spec.draws else {}
-        sensitivities = simulations.sensitivities(nominal) if spec.draws and explains else []
+        sensitivities = simulations.sensitivities(nominal) if spec.draws and detailed else []
     plans = []
     for plan in spec.plan:
         by_size = {n: nominal[plan, n] for n in sizes}
@@ -180,7 +180,7 @@ def project(
         ok=True,
         warnings=[*order_warnings, *_warnings(spec, cluster, validations)],
         cluster=cluster.profile.text,
-        inputs=inputs_of(cluster.profile.values),
+        inputs=list_inputs(cluster.profile.values),
         plans=plans,
         left_out=[
             name for name in NCCL_INIT_PHASES if any(name in plan.left_out for plan in plans)
@@ -196,7 +196,7 @@ def _check_runs(spec: ProjectSpec, cluster: Cluster) -> None:
     """Raise UsageError for hosts and groups that do not fit, before the long simulations."""
     for plan in spec.plan:
         for n in spec.n:
-            check_run(run := spec_of(plan, n, spec, cluster))
+            check_run(run := make_run_spec(plan, n, spec, cluster))
             cluster.check_room(n, run.ranks_per_host)
             check_group_options(resolve(run))
     assign_hosts(spec.rank_order, max(spec.n), cluster, spec.seed, spec.ranks_per_host)
@@ -208,7 +208,7 @@ def _sampling_size(n: int, groups: Grouping) -> int:
     """
     if not groups:
         return min(MAX_SAMPLED_RANKS, n)
-    layout = with_any_size(groups)
+    layout = scalable_layout(groups)
     if layout is None:  # groups from a file exist at one size only
         return n
     replicas = max(2, MAX_SAMPLED_RANKS // layout.unit)
@@ -218,7 +218,7 @@ def _sampling_size(n: int, groups: Grouping) -> int:
 def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
     """Return the requested sizes, and as many smaller ones as are needed to fit a complexity."""
     largest = max(spec.n)
-    if (layout := with_any_size(spec.groups)) is not None:
+    if (layout := scalable_layout(spec.groups)) is not None:
         replicas = (largest // layout.unit >> halvings for halvings in range(MIN_SIZES))
         return sorted({*spec.n, *(count * layout.unit for count in replicas if count > 1)})
     if spec.groups:  # groups from a file exist at one size only
@@ -270,7 +270,7 @@ class _Simulations:
         influential = []
         for (plan, n), factors in changes.items():
             times = nominal[plan, n]
-            for key, total_s in zip(raised, total_time_per_draw(times, factors), strict=True):
+            for key, total_s in zip(raised, total_time_per_sample(times, factors), strict=True):
                 elasticity = math.log(float(total_s) / times.total_s) / math.log(1 + _VALUE_CHANGE)
                 if abs(elasticity) >= _MIN_ELASTICITY_SHOWN:
                     influential.append(
@@ -286,7 +286,9 @@ class _Simulations:
         """
         stand_ins = {n: _sampling_size(n, self.spec.groups) for n in sizes}
         results = self._simulate(stage, set(stand_ins.values()), [self.cluster, *variants])
-        factors = {key: factors_of(nominal, varied) for key, (nominal, *varied) in results.items()}
+        factors = {
+            key: phase_factors(nominal, varied) for key, (nominal, *varied) in results.items()
+        }
         return {(plan, n): factors[plan, stand_ins[n]] for plan in self.spec.plan for n in sizes}
 
     def _simulate(
@@ -356,7 +358,7 @@ def with_values(cluster: Cluster, values: dict[str, Value]) -> Cluster:
     return replace(cluster, profile=cluster.profile._replace(values=values))
 
 
-def factors_of(nominal: Times, variants: Sequence[Times]) -> PhaseFactors:
+def phase_factors(nominal: Times, variants: Sequence[Times]) -> PhaseFactors:
     """Return by phase the ratio of its exclusive time in each of `variants` to that in `nominal`,
     the run with the cluster's nominal values.
     """
@@ -399,7 +401,9 @@ def _project_plan(
     for name, outer in times.within.items():
         if factors is not None:
             low, high = quantile_interval(_phase_time_per_sample(times, factors, name))
-        complexity = law_of(list(by_size), [run.phases.get(name, 0.0) for run in by_size.values()])
+        complexity = fit_exact_growth(
+            list(by_size), [run.phases.get(name, 0.0) for run in by_size.values()]
+        )
         phases.append(
             ProjectedPhase(
                 name=name,
@@ -411,13 +415,13 @@ def _project_plan(
             )
         )
     if factors is not None:
-        low, high = quantile_interval(total_time_per_draw(times, factors))
+        low, high = quantile_interval(total_time_per_sample(times, factors))
     errors = [checked.error for checked in evidence if checked.part in plan_parts(plan)]
     groups = [_project_groups(figures, by_size) for figures in times.groups]
     leaf_phases = [name for name in times.phases if name not in times.within.values()]
     return ProjectedPlan(
         groups=groups,
-        group_init=(spec.group_init or default_init(plan)) if groups else None,
+        group_init=(spec.group_init or default_group_init(plan)) if groups else None,
         dominant_kind=max(groups, key=lambda group: group.seconds).kind if groups else None,
         name=plan,
         n=n,
@@ -450,7 +454,9 @@ def _project_groups(figures: KindFigures, by_size: dict[int, Times]) -> Projecte
         requests=figures.requests,
         descriptors=figures.descriptors,
         laws={
-            name: law_of(list(of_kind), [getattr(other, name) for other in of_kind.values()]).text
+            name: fit_exact_growth(
+                list(of_kind), [getattr(other, name) for other in of_kind.values()]
+            ).text
             for name in ("seconds", "connections", "requests", "descriptors")
         },
     )
@@ -466,7 +472,7 @@ def _phase_time_per_sample(times: Times, factors: PhaseFactors, phase: str) -> A
     return sum(scaled, start=np.zeros(1))
 
 
-def total_time_per_draw(times: Times, factors: PhaseFactors) -> Array:
+def total_time_per_sample(times: Times, factors: PhaseFactors) -> Array:
     """Return the total of `times` in each sample of the cluster, after scaling each phase by that
     sample's factor.
     """
@@ -498,8 +504,8 @@ def _speed_ups(
                 continue
             low = high = None
             if sampled:
-                base_s = total_time_per_draw(nominal[base, n], sampled[base, n])
-                plan_s = total_time_per_draw(nominal[plan, n], sampled[plan, n])
+                base_s = total_time_per_sample(nominal[base, n], sampled[base, n])
+                plan_s = total_time_per_sample(nominal[plan, n], sampled[plan, n])
                 low, high = quantile_interval(base_s / plan_s)
             ratio = nominal[base, n].total_s / nominal[plan, n].total_s
             published = published_ratio(base, plan, n)
@@ -511,7 +517,7 @@ def _speed_ups(
     return speed_ups
 
 
-def inputs_of(values: Mapping[str, Value], origin: Origin = "profile") -> list[Input]:
+def list_inputs(values: Mapping[str, Value], origin: Origin = "profile") -> list[Input]:
     """Return a cluster's values, each with its range and its source."""
     return [
         Input(
@@ -535,7 +541,7 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -
     warnings = [warning for plan in spec.plan for warning in plan_warnings(plan)]
     warnings += validations.warnings
     if spec.groups:
-        warnings += group_warnings(spec_of(spec.plan[0], max(spec.n), spec, cluster))
+        warnings += group_warnings(make_run_spec(spec.plan[0], max(spec.n), spec, cluster))
     largest = max((part.largest_n for part in validations.evidence), default=0)
     if max(spec.n) > largest:
         text = (

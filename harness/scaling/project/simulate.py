@@ -58,7 +58,7 @@ class Simulators(ProcessPool):
                 done(len(times))
             return times
         assert not any(task.setting.sharing for task in tasks), "ranges cannot be sent as JSON"
-        requests = [Task(spec, replace(setting, times_alone=True)) for spec, setting in tasks]
+        requests = [Task(spec, replace(setting, times_only=True)) for spec, setting in tasks]
         return self.map(simulate, requests, lambda count, _times: done(count))
 
 

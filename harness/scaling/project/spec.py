@@ -11,7 +11,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
 from emucoll.harness.spec.layouts import Grouping
-from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, sequential_hosts
 from emucoll.harness.spec.profiles.rank_order import describe_surplus, read_rank_order
 from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS
@@ -67,7 +67,7 @@ def check(spec: ProjectSpec) -> None:
     check_sampling(spec.n, spec.draws, spec.seed)
     check_range("--channels", spec.channels, 1, MAX_CHANNELS)
     for plan in spec.plan:
-        refuse_unknown("plan", plan)
+        check_known_name("plan", plan)
         find_plan(plan)
     for name, given in (("--plan", spec.plan), ("-np", spec.n)):
         if len(set(given)) < len(given):

@@ -7,7 +7,7 @@ from emucoll.harness.results.analysis.growth import fit_growth
 from emucoll.harness.scaling.sweep.schema import Law
 
 
-def law_of(series: str, metric: str, unit: str, by_size: Mapping[int, Sequence[float]]) -> Law:
+def fit_metric(series: str, metric: str, unit: str, by_size: Mapping[int, Sequence[float]]) -> Law:
     """Fit how a metric grows with the number of ranks, and return its complexity class and
     exponent. `by_size` has one or several values for each number of ranks; `series` names the runs.
     """

@@ -12,11 +12,11 @@ from emucoll.harness.report.failure import failure_lines
 from emucoll.harness.report.model import Line, Part, Row, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.analysis.growth import CONSTANT, MIN_SIZES, TERMS
-from emucoll.harness.results.metrics import metrics_of
+from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.storage import SWEEP_PICTURE_FILE
-from emucoll.harness.scaling.sweep.schema import KeptRun, Law, RunsResult, StoredRun, SweepResult
-from emucoll.harness.scaling.sweep.spec import SweepSpec, points_of
+from emucoll.harness.results.storage import SWEEP_CHART_FILE
+from emucoll.harness.scaling.sweep.schema import Law, PastRun, RunsResult, StoredRun, SweepResult
+from emucoll.harness.scaling.sweep.spec import SweepSpec, list_points
 from emucoll.harness.spec.series import series_key, series_names
 
 _HEADINGS = {
@@ -45,7 +45,7 @@ def render_sweep(result: SweepResult) -> str:
         _growth_table(result.laws),
         warning_notes(result),
         failure_lines(result),
-        [saved_line(result, out, picture=SWEEP_PICTURE_FILE), Line(hint)],
+        [saved_line(result, out, picture=SWEEP_CHART_FILE), Line(hint)],
     )
 
 
@@ -53,13 +53,13 @@ def _points_table(spec: SweepSpec, results: Sequence[RunResult]) -> Table:
     """Return a row for each size of each series, with the medians of its successful repeats."""
     names = series_names(spec.runs)
     repeats: dict[tuple[str, int], list[RunResult]] = {}
-    for point, result in zip(points_of(spec), results, strict=True):
+    for point, result in zip(list_points(spec), results, strict=True):
         repeats.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(result)
-    available = {metric for result in results if result.ok for metric in metrics_of(result)}
+    available = {metric for result in results if result.ok for metric in extract_metrics(result)}
     shown = [metric for metric in _HEADINGS if metric in available]
     rows = []
     for (series, nranks), runs in sorted(repeats.items()):
-        measured = [metrics_of(run) for run in runs if run.ok]
+        measured = [extract_metrics(run) for run in runs if run.ok]
         cells = []
         for metric in shown:
             values = [metrics[metric].value for metrics in measured if metric in metrics]
@@ -119,7 +119,7 @@ def render_runs(result: RunsResult) -> str:
     return render_text(parts)
 
 
-def _history_row(run: KeptRun) -> Row:
+def _history_row(run: PastRun) -> Row:
     commit = None if run.commit is None else run.commit.label
     return (*_run_row(run), commit, run.kind, run.plan or f"{run.formation} {run.allgather}")
 

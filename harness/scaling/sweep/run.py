@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from emucoll.errors import HarnessError, PreflightRefused, UsageError
-from emucoll.harness.exit_codes import INTERRUPTED, exit_code_of
+from emucoll.harness.exit_codes import INTERRUPTED, exit_code_for_error
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.metrics import Metric, is_common_metric, metrics_of
+from emucoll.harness.results.metrics import Metric, extract_metrics, is_common_metric
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import (
     RunError,
@@ -24,14 +24,14 @@ from emucoll.harness.results.schema import (
 from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.run import run
-from emucoll.harness.scaling.sweep.growth import law_of
+from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.scaling.sweep.spec import (
     Point,
     SweepSpec,
     check_sweep,
-    in_random_order,
-    points_of,
+    list_points,
+    shuffle_points,
 )
 from emucoll.harness.scaling.sweep.store import RunLibrary
 from emucoll.harness.spec.series import series_key, series_names
@@ -66,13 +66,13 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
                 "keeps them, or choose another --out"
             )
         prepare_directory(spec.out)
-        _index_missing_runs(library, [point for point in points_of(spec) if point.id in library])
-        missing = [point for point in in_random_order(spec) if point.id not in library]
+        _index_missing_runs(library, [point for point in list_points(spec) if point.id in library])
+        missing = [point for point in shuffle_points(spec) if point.id not in library]
         try:
             _run_all(missing, library, progress)
         except KeyboardInterrupt:  # Ctrl-C came between two runs
             raise _interruption(library) from None
-        results = {point: library.load(point.id) for point in points_of(spec)}
+        results = {point: library.load(point.id) for point in list_points(spec)}
         other_runs = set(library.ids()) - {point.id for point in results}
     error = _summarize_failures(results)
     return SweepResult(
@@ -132,7 +132,7 @@ def _run_point(point: Point, library: RunLibrary) -> RunResult:
         if spec.launch is not None and not isinstance(error, PreflightRefused):
             raise  # a host that cannot take part would fail every run
         details = error_from_exception(error)
-        exit_code = exit_code_of(error)
+        exit_code = exit_code_for_error(error)
         failure = failure_result(
             details.what, exit_code=exit_code, evidence=details.evidence, spec=spec
         )
@@ -191,20 +191,20 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
     for point, result in results.items():
         if not result.ok:
             continue
-        metrics = metrics_of(result)
+        metrics = extract_metrics(result)
         for name in _FITTED_METRICS:
             if name in metrics:
                 by_size = values.setdefault((names[series_key(point.spec)], name), {})
                 by_size.setdefault(point.spec.nranks, []).append(metrics[name].value)
                 units[name] = metrics[name].unit
     return [
-        law_of(series, metric, units[metric], by_size)
+        fit_metric(series, metric, units[metric], by_size)
         for (series, metric), by_size in values.items()
         if len(by_size) > 1
     ]
 
 
-def law_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
+def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
     """Return how a metric grows over runs that differ in their number of ranks, one or several of
     each size. Raises UsageError if a run failed, or if there is no such metric.
     """
@@ -213,11 +213,11 @@ def law_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
     for result in results:
         if result.error is not None:
             raise UsageError(f"a run failed, so there is no law of growth: {result.error.what}")
-        metrics = metrics_of(result)
+        metrics = extract_metrics(result)
         if metric not in metrics and not is_common_metric(metric):
             raise UsageError(f"no metric is called {metric!r}: {suggest_name(metric, metrics)}")
         # A count that is missing is 0.
         value, unit, _ = metrics.get(metric, Metric(0.0, unit, "exact"))
         assert result.nranks is not None
         by_size.setdefault(result.nranks, []).append(value)
-    return law_of("", metric, unit, by_size)
+    return fit_metric("", metric, unit, by_size)

@@ -85,7 +85,7 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.hash[:7]}+" if self.is_dirty else self.hash[:7]
 
 
-class KeptRun(StoredRun, frozen=True, kw_only=True):
+class PastRun(StoredRun, frozen=True, kw_only=True):
     """A run in the history."""
 
     commit: Commit | None = None
@@ -102,5 +102,5 @@ class RunsResult(Document, kw_only=True, tag="emucoll.runs/1"):
     runs: list[StoredRun] = msgspec.field(default_factory=list)
     of: int | None = None
     """The number of stored runs, including those that the filter leaves out."""
-    history: list[KeptRun] = msgspec.field(default_factory=list)
+    history: list[PastRun] = msgspec.field(default_factory=list)
     """The runs that `emucoll run` has kept, the oldest first; none with `--in`."""

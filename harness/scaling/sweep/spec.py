@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.launch import refuse_attach
+from emucoll.harness.spec.launch import reject_attach
 from emucoll.harness.spec.options.grids import check_run_count
 from emucoll.harness.spec.options.option import field_defaults
 from emucoll.harness.spec.options.run import RUN_OPTIONS_BY_KEY
@@ -51,7 +51,7 @@ class Point(NamedTuple):
     """The number of the repeat, from 1 on."""
 
 
-def points_of(sweep: SweepSpec) -> list[Point]:
+def list_points(sweep: SweepSpec) -> list[Point]:
     """Return all runs of the sweep with their ids: every spec once, then once more per repeat."""
     return [
         Point(f"{_file_name_label(spec)}-{spec.nranks}-{_hash_spec(spec)}.{repeat}", spec, repeat)
@@ -60,11 +60,11 @@ def points_of(sweep: SweepSpec) -> list[Point]:
     ]
 
 
-def in_random_order(sweep: SweepSpec) -> list[Point]:
+def shuffle_points(sweep: SweepSpec) -> list[Point]:
     """Return the runs in the order in which they are made: shuffled within each repeat, so that a
     machine that becomes slower or faster does not affect the runs of one size alone.
     """
-    points = points_of(sweep)
+    points = list_points(sweep)
     rng = random.Random(f"sweep {sweep.seed}")
     return sorted(points, key=lambda point: (point.repeat, rng.random()))
 
@@ -107,6 +107,6 @@ def check_sweep(sweep: SweepSpec) -> None:
     if len({*map(_hash_spec, sweep.runs)}) < len(sweep.runs):
         raise UsageError("two runs of the sweep are the same: name each once, and use --repeat")
     for spec in sweep.runs:
-        refuse_attach(spec.launch, "a sweep")
+        reject_attach(spec.launch, "a sweep")
     if sweep.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")

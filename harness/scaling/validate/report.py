@@ -8,15 +8,17 @@ from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.model import Line, Part, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.scaling.project.published import BASIS_LEGEND, is_miss
-from emucoll.harness.scaling.validate.schema import (
+from emucoll.harness.scaling.validate_schema import (
+    EMULATION,
+    LATENCY_BOUND,
     PublishedPhase,
     PublishedRatio,
     PublishedRow,
     RatioPoint,
+    Regime,
     ValidatedPoint,
     ValidateResult,
 )
-from emucoll.harness.scaling.validate.spec import EMULATION, LATENCY_BOUND, Regime
 
 _TITLES: dict[Regime, str] = {
     EMULATION: "regime emulation: ranks share these cores, which are busy all the time",

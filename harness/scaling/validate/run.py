@@ -14,7 +14,7 @@ from emucoll.harness.results.schema import RunError, RunFailed, RunResult, RunWa
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.tcp.loopback import run
 from emucoll.harness.scaling.calibrate.background_load import BackgroundLoad
-from emucoll.harness.scaling.calibrate.costs import RING, cost_ranges, costs_of
+from emucoll.harness.scaling.calibrate.costs import RING, cost_ranges, derive_costs
 from emucoll.harness.scaling.calibrate.host_profile import find_host
 from emucoll.harness.scaling.calibrate.measure import Calibrator, Sizes
 from emucoll.harness.scaling.project.held_out_error import allgather_part, formation_part
@@ -130,7 +130,7 @@ def _run_cases(
             done = (repeat + index / len(cases)) / repeats
             if calibrator is not None and previous != (case.regime, case.spec.nranks):
                 progress.step("validating", done, f"{label}: calibration", None)
-                calibrations += map(costs_of, calibrator.measure_repeats(1, Silent()))
+                calibrations += map(derive_costs, calibrator.measure_repeats(1, Silent()))
             previous = case.regime, case.spec.nranks
             progress.step("validating", done, f"{label}: {_describe_run(case.spec)}", None)
             _measure(case)

@@ -3,12 +3,14 @@
 from collections.abc import Iterator
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.validate_schema import EMULATION as EMULATION
-from emucoll.harness.scaling.validate_schema import LATENCY_BOUND as LATENCY_BOUND
-from emucoll.harness.scaling.validate_schema import REGIMES
-from emucoll.harness.scaling.validate_schema import Regime as Regime
-from emucoll.harness.scaling.validate_schema import ValidateSpec as ValidateSpec
-from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.scaling.validate_schema import (
+    EMULATION,
+    LATENCY_BOUND,
+    REGIMES,
+    Regime,
+    ValidateSpec,
+)
+from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.loading import find_formation, find_schedule
@@ -39,10 +41,10 @@ def check(spec: ValidateSpec) -> None:
     if not 1 <= spec.repeat <= MAX_REPEAT:
         raise UsageError(f"--repeat is {spec.repeat}: expected 1 to {MAX_REPEAT}")
     for name in spec.formation:
-        refuse_unknown("formation", name)
+        check_known_name("formation", name)
         find_formation(name)
     for name in spec.allgather:
-        refuse_unknown("AllGather", name)
+        check_known_name("AllGather", name)
         find_schedule(name)
     if spec.out == "":
         raise UsageError("--out is empty: expected a file")

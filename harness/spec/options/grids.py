@@ -93,7 +93,7 @@ class RunsFile(NamedTuple):
     seed: int | None
 
 
-def read_grids(file: str, repeat: int | None = None) -> RunsFile:
+def read_sweep_file(file: str, repeat: int | None = None) -> RunsFile:
     """Read a sweep file: `[[runs]]` tables with the options of `run` as keys, each with a value or
     a list, and above them `repeat` and `seed`. A `repeat` that is given replaces the file's. Raises
     UsageError, which names file and key.
@@ -109,7 +109,9 @@ def read_grids(file: str, repeat: int | None = None) -> RunsFile:
             raise UsageError(f"{file}: {key} is {value!r}: expected a whole number")
     repeat = content.get("repeat") if repeat is None else repeat
     tables = parse_tables(file, "runs", RUNS_EXAMPLE, runs)
-    specs = [command.spec for table in commands_of(file, tables, repeat or 1) for command in table]
+    specs = [
+        command.spec for table in expand_tables(file, tables, repeat or 1) for command in table
+    ]
     return RunsFile(specs, repeat, content.get("seed"))
 
 
@@ -132,7 +134,7 @@ def parse_tables(file: str, name: str, example: str, value: object) -> list[Tabl
     return [Table(f"{singular} {number}", table) for number, table in enumerate(tables, start=1)]
 
 
-def commands_of(file: str, tables: Sequence[Table], repeat: int = 1) -> list[list[Command]]:
+def expand_tables(file: str, tables: Sequence[Table], repeat: int = 1) -> list[list[Command]]:
     """Return for each `[[runs]]` table a command for every combination of its values. Raises
     UsageError, also if `repeat` runs of each would be too many.
     """
@@ -158,7 +160,7 @@ def _prefix_errors(location: str) -> Iterator[None]:
         raise UsageError(f"{location}: {error}") from None
 
 
-def specs_of(options: Mapping[str, object]) -> list[Spec]:
+def expand_options(options: Mapping[str, object]) -> list[Spec]:
     """Return a spec for every combination of the options' values. The keys are the options of `run`
     with underscores; each has a value or several. Raises UsageError.
     """

@@ -9,11 +9,12 @@ from typing import Any
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.group_plan import default_init
+from emucoll.harness.spec.faults import HELP_FORMS, parse_injection
+from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.groups import GROUP_INITS
 from emucoll.harness.spec.launch import pop_launch
-from emucoll.harness.spec.layouts import Layout, kinds_of, parse_grouping
-from emucoll.harness.spec.names import refuse_unknown
+from emucoll.harness.spec.layouts import Layout, make_group_kinds, parse_grouping
+from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.numbers import parse_count, parse_names, remark_on_numbers, split_list
 from emucoll.harness.spec.options.option import (
     COUNT,
@@ -33,7 +34,7 @@ from emucoll.harness.spec.options.option import (
 )
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import has_nvls, resolve
-from emucoll.harness.spec.run import NO_ALLGATHER, Spec, check, parse_injection
+from emucoll.harness.spec.run import NO_ALLGATHER, Spec, check
 from emucoll.harness.spec.units import parse_hop_delay
 from emucoll.hosts import RanksPerHost, shortest_form
 from emucoll.loading import find_plan, look_in_working_folder
@@ -255,9 +256,7 @@ RUN_OPTIONS: OptionGroups = {
         ),
         Option(
             "--inject WHAT",
-            "Fault to inject (repeatable): rank=R:never-start, rank=R:raise, rank=R:slow=F, "
-            "rank=R:corrupt=header|first|last|forwarded, root:kill, store:kill, worker=K:kill "
-            "[none].",
+            f"Fault to inject (repeatable): {HELP_FORMS} [none].",
             ParsedType("what", parse_injection),
             multiple=True,
         ),
@@ -362,8 +361,8 @@ def make_spec(options: dict[str, Any]) -> Spec:
     if isinstance(fields["groups"], Layout):
         fields["group_layout"] = str(fields["groups"])
     if fields["groups"]:
-        fields["groups"] = kinds_of(fields["groups"], fields["nranks"])
-        fields["group_init"] = fields["group_init"] or default_init(fields["plan"])
+        fields["groups"] = make_group_kinds(fields["groups"], fields["nranks"])
+        fields["group_init"] = fields["group_init"] or default_group_init(fields["plan"])
     spec = Spec(**fields)
     # The opposite case is rejected when a simulation starts, by `check_virtual_options`.
     if spec.world != "virtual" and (flags := flags_needing_world(spec, "virtual")):
@@ -393,9 +392,9 @@ def _fill_in_algorithm(fields: dict[str, Any]) -> None:
     plan, parts = fields["plan"], ("formation", "allgather", "record_bytes")
     if plan is None:
         fields |= {name: getattr(DEFAULTS, name) for name in parts if fields[name] is None}
-        refuse_unknown("formation", fields["formation"])
+        check_known_name("formation", fields["formation"])
         if fields["allgather"] != NO_ALLGATHER:
-            refuse_unknown("AllGather", fields["allgather"])
+            check_known_name("AllGather", fields["allgather"])
         return
     for option in options_of_run(*parts):
         if fields[option.name] is not None:
@@ -403,5 +402,5 @@ def _fill_in_algorithm(fields: dict[str, Any]) -> None:
                 f"--plan {plan} and {option.flag}: a plan has a formation and AllGathers of its "
                 "own; leave one of the two out"
             )
-    refuse_unknown("plan", plan)
+    check_known_name("plan", plan)
     fields["formation"] = find_plan(plan).formation.name

@@ -102,9 +102,9 @@ class Setting:
     """The random extra delay of every message."""
     sharing: tuple[range, ...] = ()
     """Ranks that share a CPU. All other ranks have one of their own."""
-    played_above: float = MAX_BLOCKS_BY_EVENTS
+    vectorize_above: float = MAX_BLOCKS_BY_EVENTS
     """The number of delivered blocks above which an AllGather is vectorized."""
-    times_alone: bool = False
+    times_only: bool = False
     """True if only times are wanted, and neither the traffic nor the use of CPUs."""
 
     def new_group_s(self, size: float) -> float:

@@ -84,10 +84,10 @@ class Profile(NamedTuple):
 
 def bundled_names(folder: str) -> list[str]:
     """Return the names of the profiles that come with emucoll."""
-    return names_in(files("emucoll.profiles").joinpath(folder))
+    return list_profile_names(files("emucoll.profiles").joinpath(folder))
 
 
-def names_in(folder: Traversable) -> list[str]:
+def list_profile_names(folder: Traversable) -> list[str]:
     """Return the names of the profiles in `folder`; none if the folder cannot be read."""
     try:
         file_names = [entry.name for entry in folder.iterdir()]

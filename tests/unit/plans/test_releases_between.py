@@ -3,7 +3,7 @@
 import pytest
 
 from emucoll.errors import UsageError
-from emucoll.harness.spec.options.grids import specs_of
+from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.resolved import resolve
 from emucoll.loading import find_plan
 from emucoll.plans.releases import substitution_text
@@ -25,7 +25,7 @@ H100, ETHERNET = (
     ],
 )
 def test_the_fourth_allgather(plan: str, options: dict, records: list[int]) -> None:
-    (spec,) = specs_of({"np": 16, "plan": plan, **options})
+    (spec,) = expand_options({"np": 16, "plan": plan, **options})
     assert [each.record_bytes for each in resolve(spec).plan.gathers] == records
 
 
@@ -62,4 +62,4 @@ def test_what_is_said_of_a_substitution() -> None:
 )
 def test_releases_without_a_plan(asked: str, why: str) -> None:
     with pytest.raises(UsageError, match=why):
-        specs_of({"np": 4, "plan": asked})
+        expand_options({"np": 4, "plan": asked})

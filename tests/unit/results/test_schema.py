@@ -39,7 +39,8 @@ from emucoll.harness.results.schema import (
 )
 from emucoll.harness.scaling.calibrate.schema import CalibratedValue, CalibrateResult
 from emucoll.harness.scaling.compare.schema import CompareResult, Operand, Row
-from emucoll.harness.spec.run import RankFault, ServerKill, Spec, WorkerKill
+from emucoll.harness.spec.faults import RankFault, ServerKill, WorkerKill
+from emucoll.harness.spec.run import Spec
 
 EVERYWHERE = {"schema", "kind", "spec", "environment", "seed", "ok", "warnings", "error"}
 """CONTRACT.md, "Everywhere"."""

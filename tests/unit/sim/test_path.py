@@ -9,7 +9,7 @@ import pytest
 
 from emucoll.formation import FORMATIONS
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
-from emucoll.harness.scaling.project.projection import setting_of, spec_of
+from emucoll.harness.scaling.project.projection import make_run_spec, make_setting
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
@@ -181,11 +181,11 @@ def test_no_second_is_missing(formation: str, allgather: str) -> None:
 def test_a_plan_is_blamed_alike_in_rounds_and_event_by_event(plan: str, in_rounds: bool) -> None:
     n, cluster = 136, find_cluster("h100-roce-98k", 136)
     asked = ProjectSpec(plan=(plan,), n=(n,), cluster="h100-roce-98k", draws=0)
-    setting = setting_of(cluster, sequential_hosts(n, 8))
+    setting = make_setting(cluster, sequential_hosts(n, 8))
     if not in_rounds:
         setting = cluster.setting(sequential_hosts(n, 8))
     path = Path()
-    run = VirtualRun(resolve(spec_of(plan, n, asked, cluster)), setting, path)
+    run = VirtualRun(resolve(make_run_spec(plan, n, asked, cluster)), setting, path)
     assert run.run().trouble is None
     found, end = blame(run, path)
     assert end == pytest.approx(max(run.totals), rel=1e-12)
@@ -203,7 +203,9 @@ def test_recording_changes_nothing() -> None:
     n, cluster = 48, find_cluster("h100-roce-98k", 48)
     asked = ProjectSpec(plan=("ncclx",), n=(n,), cluster="h100-roce-98k", draws=0)
     make: Callable[[Path | None], VirtualRun] = lambda path: VirtualRun(  # noqa: E731
-        resolve(spec_of("ncclx", n, asked, cluster)), cluster.setting(sequential_hosts(n, 8)), path
+        resolve(make_run_spec("ncclx", n, asked, cluster)),
+        cluster.setting(sequential_hosts(n, 8)),
+        path,
     )
     runs = make(None), make(Path())
     for run in runs:

@@ -4,14 +4,14 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.report.rank_ranges import name_ranks
-from emucoll.harness.spec.layouts import kinds_of, parse_grouping
-from emucoll.harness.spec.options.grids import specs_of
+from emucoll.harness.spec.layouts import make_group_kinds, parse_grouping
+from emucoll.harness.spec.options.grids import expand_options
 from emucoll.hosts import HostMap
 from emucoll.plans.local import NODE_NUMBERING, Extent
 
 
 def groups_of(text: str, nranks: int) -> dict[str, list[list[int]]]:
-    kinds = kinds_of(parse_grouping(text), nranks)
+    kinds = make_group_kinds(parse_grouping(text), nranks)
     return {kind.name: [list(kind.members(i)) for i in range(kind.count)] for kind in kinds}
 
 
@@ -61,7 +61,7 @@ def test_a_star_takes_the_rest() -> None:
 )
 def test_refusals(options: dict, why: str) -> None:
     with pytest.raises(UsageError, match=why):
-        specs_of({"np": 24, "plan": "pytorch-2.14", **options})
+        expand_options({"np": 24, "plan": "pytorch-2.14", **options})
 
 
 def test_further_hosts_repeat_the_sizes() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from emucoll.harness.spec.releases import nearest_release, release_of
+from emucoll.harness.spec.releases import nearest_release, parse_release
 from emucoll.harness.spec.suggestions import suggest_name
 
 NAMES = ["lib-1.9.4", "lib-1.10.2", "lib-1.30.2", "other-1.28.1", "ring"]
@@ -24,6 +24,6 @@ def test_the_nearest_release_is_suggested(name: str, near: str) -> None:
 
 
 def test_releases_are_read_from_versions() -> None:
-    assert release_of("RCCL 2.21.5-HEAD:0a1b2c3") == (2, 21, 5)
-    assert release_of("ring") == ()
+    assert parse_release("RCCL 2.21.5-HEAD:0a1b2c3") == (2, 21, 5)
+    assert parse_release("ring") == ()
     assert nearest_release((2, 3), ["ring"]) is None

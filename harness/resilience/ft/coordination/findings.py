@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from emucoll.harness.formatting import format_size
 from emucoll.harness.resilience.ft.coordination.members import LARGEST_REPLY_BYTES, view_bytes
 from emucoll.harness.resilience.ft.coordination.schema import BreakingPoint, MetricGrowth, Point
-from emucoll.harness.scaling.sweep.growth import law_of
+from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.schema import Law
 
 DEAD_AFTER_S = 5.0
@@ -48,7 +48,7 @@ def _fit_series(name: str, series: Sequence[Point], varying: Axis) -> Iterator[M
             if samples := [value for value in values if value is not None]:
                 samples_by_size[getattr(point, varying)] = samples
         if len(samples_by_size) > 1:
-            growth = law_of(name, metric, "s", samples_by_size)
+            growth = fit_metric(name, metric, "s", samples_by_size)
             yield MetricGrowth(**asdict(growth), by=varying, last_exponent=_last_exponent(growth))
 
 

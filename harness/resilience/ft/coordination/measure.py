@@ -26,7 +26,7 @@ from emucoll.harness.resilience.ft.torchft_process import TorchftProcess, run_to
 from emucoll.harness.runtime.external.torchft import Lighthouse, Manager
 from emucoll.harness.runtime.processes.children import SourceAddresses
 from emucoll.harness.runtime.processes.helper import Helper
-from emucoll.harness.runtime.processes.usage import cpu_s_of
+from emucoll.harness.runtime.processes.usage import read_process_cpu_s
 
 _POLL_S = 0.2
 """Seconds between two checks whether a manager has given up."""
@@ -127,11 +127,13 @@ class _Processes:
         HarnessError.
         """
         servers = [self.lighthouse, *self.managers]
-        cpu_before_s = {server.pid: cpu_s_of(server.pid) for server in servers}
+        cpu_before_s = {server.pid: read_process_cpu_s(server.pid) for server in servers}
         for helper in (self.heartbeat_sender, *self.clients):
             helper.send("round")
         results = [self._await_result(client, report) for client in self.clients]
-        lighthouse_s, *managers_s = (cpu_s_of(pid) - cpu_s for pid, cpu_s in cpu_before_s.items())
+        lighthouse_s, *managers_s = (
+            read_process_cpu_s(pid) - cpu_s for pid, cpu_s in cpu_before_s.items()
+        )
         self.heartbeat_sender.send("enough")  # heartbeats go on until any line ends their round
         heartbeats = msgspec.convert(self.heartbeat_sender.receive(_REPLY_TIMEOUT_S), RoundResult)
         if heartbeats.error is not None:

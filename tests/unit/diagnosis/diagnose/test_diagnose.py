@@ -14,8 +14,8 @@ from emucoll.harness.diagnosis.diagnose.verdict import diagnose
 from emucoll.harness.diagnosis.lab.cases import HANGS, sample_job
 from emucoll.harness.runtime.artifacts.flight_recorder import DUMP_PREFIX
 from emucoll.harness.runtime.artifacts.folder import render_files, write_files
-from emucoll.harness.runtime.artifacts.scripted_job import INIT, Fault, Player, Step
-from emucoll.harness.runtime.artifacts.snapshot import Scene
+from emucoll.harness.runtime.artifacts.scripted_job import INIT, Fault, ScriptedJob, Step
+from emucoll.harness.runtime.artifacts.snapshot import JobSnapshot
 from emucoll.hosts import HostMap
 
 KINDS = {
@@ -40,12 +40,12 @@ def diagnose_paths(*paths: Path) -> DiagnoseResult:
 
 def job(folder: Path, kind: str, step: int, ranks: object, late_s: float = 0) -> Path:
     """32 ranks, 4 a host. Steps 0 to 2 initialize; 3 to 5 are collectives of rows, columns, all."""
-    snapshot = Scene(HostMap(32, 4), folder.name)
+    snapshot = JobSnapshot(HostMap(32, 4), folder.name)
     rows = [snapshot.add_group("tp", range(first, first + 8)) for first in range(0, 32, 8)]
     columns = [snapshot.add_group("dp", range(first, 32, 8)) for first in range(8)]
     steps = [Step(groups, INIT) for groups in ([snapshot.world], rows, columns)]
     steps += [Step(groups, "all_reduce", 8) for groups in (rows, columns, [snapshot.world])]
-    Player(snapshot, random.Random(1)).play(steps, Fault(kind, step, frozenset(ranks), late_s))
+    ScriptedJob(snapshot, random.Random(1)).run(steps, Fault(kind, step, frozenset(ranks), late_s))
     write_files(folder, render_files(snapshot))
     return folder
 

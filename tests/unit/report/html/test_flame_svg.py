@@ -3,14 +3,14 @@
 from xml.etree import ElementTree
 
 from emucoll.harness.report.html.flame_svg import flame_svg
-from emucoll.harness.results.analysis.call_tree import merge
+from emucoll.harness.results.analysis.call_tree import build_tree
 
 SVG = "{http://www.w3.org/2000/svg}"
 NASTY = "<lambda> (\"a&b'.py\x00\udcff:3)</title><script>alert(1)</script>"
 
 
 def drawn(stacks: list[list[str]], seconds: list[float]) -> ElementTree.Element:
-    text = flame_svg(merge("rank", stacks, seconds), "rank <1>")
+    text = flame_svg(build_tree("rank", stacks, seconds), "rank <1>")
     return ElementTree.fromstring(text.encode())
 
 

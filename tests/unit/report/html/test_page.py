@@ -15,8 +15,9 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.cli.html_report.build import write_report
 from emucoll.harness.results.codec import to_json
-from emucoll.harness.results.recording import Recording, pack_recording
+from emucoll.harness.results.recording import pack_recording
 from emucoll.harness.results.schema import BringUp, RunResult, RunWarning, failure_result
+from emucoll.harness.results.spans import Recording
 from emucoll.harness.results.storage import RECORDING_FILE, save
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, PathSegment, ProfileResult

@@ -17,7 +17,8 @@ from emucoll.harness.results.schema import (
     WorkByRole,
     bandwidth,
 )
-from emucoll.harness.spec.run import RankFault, Spec
+from emucoll.harness.spec.faults import RankFault
+from emucoll.harness.spec.run import Spec
 
 ENVIRONMENT = Environment(
     version="0.1.0",

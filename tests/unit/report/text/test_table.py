@@ -15,7 +15,7 @@ from emucoll.harness.results.schema import (
     WrongBlock,
     failure_result,
 )
-from emucoll.harness.runtime.report import render
+from emucoll.harness.runtime.report import render_run
 from emucoll.harness.spec.run import Spec
 from tests.unit.report.text.results import failed_run, gather, phase, whole_run
 
@@ -26,7 +26,7 @@ GOLDEN = Path(__file__).parent / "golden"
     ("name", "result"), [("run.txt", whole_run()), ("failure.txt", failed_run())]
 )
 def test_the_table_matches_the_golden_file(name: str, result: RunResult) -> None:
-    assert render(result) == (GOLDEN / name).read_text(encoding="utf-8")
+    assert render_run(result) == (GOLDEN / name).read_text(encoding="utf-8")
 
 
 def rows(text: str) -> list[list[str]]:
@@ -34,7 +34,7 @@ def rows(text: str) -> list[list[str]]:
 
 
 def test_rows_parse_as_nccl_tests_output() -> None:
-    text = render(whole_run())
+    text = render_run(whole_run())
     [row] = rows(text)
     assert row[:9] == [
         *("2752512", "28", "uint8", "none", "-1"),
@@ -48,7 +48,7 @@ def test_rows_parse_as_nccl_tests_output() -> None:
 
 def test_a_part_of_the_steps_is_marked_in_its_row_and_in_words() -> None:
     result = msgspec.structs.replace(whole_run(), allgathers=[gather("ring", 256, 0.5)])
-    text = render(result)
+    text = render_run(result)
     [row] = rows(text)
     assert row[0] == str(257 * 28)
     assert row[-4:] == ["ring", "256", "of", "98303"]
@@ -56,9 +56,9 @@ def test_a_part_of_the_steps_is_marked_in_its_row_and_in_words() -> None:
 
 
 def test_all_of_the_steps_are_not_marked() -> None:
-    assert " of 98303" not in render(whole_run())
+    assert " of 98303" not in render_run(whole_run())
     steps_unknown = gather("ring", 256, 0.5, of_steps=None)
-    text = render(msgspec.structs.replace(whole_run(), allgathers=[steps_unknown]))
+    text = render_run(msgspec.structs.replace(whole_run(), allgathers=[steps_unknown]))
     assert "extrapolated" not in text
 
 
@@ -68,7 +68,7 @@ def test_all_of_the_steps_are_not_marked() -> None:
 )
 def test_times_have_the_precision_of_nccl_tests(seconds: float, time: str) -> None:
     result = msgspec.structs.replace(whole_run(), allgathers=[gather("ring", 98303, seconds)])
-    assert rows(render(result))[0][5] == time
+    assert rows(render_run(result))[0][5] == time
 
 
 def test_wrong_blocks_fail_the_table_and_are_named() -> None:
@@ -80,7 +80,7 @@ def test_wrong_blocks_fail_the_table_and_are_named() -> None:
         allgathers=[gather("ring", 98303, 1.0, wrong=3)],
         wrong_blocks=[WrongBlock(rank=8, block=7, what="byte 0 is 0x7f, expected 0x80")],
     )
-    text = render(result)
+    text = render_run(result)
     assert rows(text)[0][8] == "3"
     assert "# Out of bounds values : 3 FAILED" in text
     assert "# WRONG rank 8, block 7: byte 0 is 0x7f, expected 0x80" in text
@@ -92,12 +92,12 @@ def test_what_was_not_verified_is_not_called_right() -> None:
     result = msgspec.structs.replace(
         whole_run(), wrong=None, allgathers=[gather("ring", 98303, 1.0, wrong=None)]
     )
-    assert rows(render(result))[0][8] == "N/A"
-    assert "# Out of bounds values : N/A, nothing was verified" in render(result)
+    assert rows(render_run(result))[0][8] == "N/A"
+    assert "# Out of bounds values : N/A, nothing was verified" in render_run(result)
 
 
 def test_phases_lie_beneath_what_they_are_within_and_admission_outside_the_sum() -> None:
-    lines = render(whole_run()).splitlines()
+    lines = render_run(whole_run()).splitlines()
     start = next(number for number, line in enumerate(lines) if line.startswith("# phase"))
     names = [line[2:25].rstrip() for line in lines[start + 2 : start + 8]]
     assert names == [
@@ -112,7 +112,7 @@ def test_phases_lie_beneath_what_they_are_within_and_admission_outside_the_sum()
 
 def test_cyclically_nested_phases_terminate() -> None:
     circle = [phase("a", 1.0), phase("a", 1.0, within="a"), phase("b", 1.0, within="b")]
-    assert "# a " in render(msgspec.structs.replace(whole_run(), phases=circle))
+    assert "# a " in render_run(msgspec.structs.replace(whole_run(), phases=circle))
 
 
 def test_no_control_character_reaches_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +128,7 @@ def test_no_control_character_reaches_the_terminal(monkeypatch: pytest.MonkeyPat
         phases=[phase(nasty, 1.0)],
         allgathers=[gather(nasty, 3, 1.0, note=nasty)],
     )
-    for text in (render(result), render_failure(result)):
+    for text in (render_run(result), render_failure(result)):
         assert all(character.isprintable() or character == "\n" for character in text)
         text.encode()
 
@@ -136,7 +136,7 @@ def test_no_control_character_reaches_the_terminal(monkeypatch: pytest.MonkeyPat
 def test_many_waiting_ranks_are_counted() -> None:
     waiting = [Waiting(rank=rank, for_=rank + 1) for rank in range(98303)]
     error = RunError(what="stuck", waiting=waiting)
-    text = render(msgspec.structs.replace(failed_run(), error=error))
+    text = render_run(msgspec.structs.replace(failed_run(), error=error))
     assert "rank 0 waits for rank 1" in text
     assert "and 98283 more" in text
     assert len(text) < 10_000
@@ -149,12 +149,12 @@ def test_a_failure_alone_is_for_stderr() -> None:
 
 
 def test_an_empty_failure_is_a_table_too() -> None:
-    assert render(failure_result("nothing ran")) == "# FAILED: nothing ran\n"
+    assert render_run(failure_result("nothing ran")) == "# FAILED: nothing ran\n"
 
 
 @pytest.mark.parametrize("result", [whole_run(), failed_run()])
 def test_every_line_but_the_data_is_a_comment_of_100_columns(result: RunResult) -> None:
-    text = render(result)
+    text = render_run(result)
     assert text.endswith("\n")
     for line in text.splitlines():
         assert line.startswith(("#", "  ")), line
@@ -163,17 +163,17 @@ def test_every_line_but_the_data_is_a_comment_of_100_columns(result: RunResult) 
 
 
 def test_the_last_line_names_the_result_files() -> None:
-    assert render(whole_run()).splitlines()[-1] == (
+    assert render_run(whole_run()).splitlines()[-1] == (
         "# Result: out/demo/result.json, every rank's times: out/demo/ranks.npz"
     )
-    assert "not kept" in render(failed_run()).splitlines()[-1]
+    assert "not kept" in render_run(failed_run()).splitlines()[-1]
 
 
 def test_the_loopback_caveat_is_printed() -> None:
-    text = " ".join(render(whole_run()).replace("#", " ").split())
+    text = " ".join(render_run(whole_run()).replace("#", " ").split())
     assert "wall time on 2 cores is the sum of all ranks' work, not a cluster's time" in text
     assert "This run was saturated" in text
-    quiet = render(msgspec.structs.replace(whole_run(), saturated=False))
+    quiet = render_run(msgspec.structs.replace(whole_run(), saturated=False))
     assert "saturated" not in quiet
 
 

@@ -8,20 +8,20 @@ from hypothesis import strategies as st
 
 from emucoll.harness.results.analysis.call_tree import (
     SPEEDSCOPE_SCHEMA,
-    Flame,
+    CallTree,
     FunctionGrowth,
     Profile,
-    merge,
-    prune,
-    speedscope,
-    unknown_share,
+    build_tree,
+    prune_tree,
+    to_speedscope,
+    unknown_growth_share,
 )
 
 STACKS = [["main", "a", "b"], ["main", "a"], ["main", "c"], ["main", "a", "b"], []]
 SECONDS = [1.0, 2.0, 4.0, 8.0, 16.0]
 
 
-def exported(flame: Flame) -> dict[str, tuple[float, float]]:
+def exported(flame: CallTree) -> dict[str, tuple[float, float]]:
     """By the way to a node its own and its whole time."""
     ways = [flame.names[0]]
     for name, parent in list(zip(flame.names, flame.parents, strict=True))[1:]:
@@ -30,7 +30,7 @@ def exported(flame: Flame) -> dict[str, tuple[float, float]]:
 
 
 def test_equal_stacks_are_merged() -> None:
-    flame = merge("all", STACKS, SECONDS)
+    flame = build_tree("all", STACKS, SECONDS)
     assert exported(flame) == {
         "all": (16, 31),
         "all/main": (0, 15),
@@ -43,7 +43,7 @@ def test_equal_stacks_are_merged() -> None:
 
 
 def test_recursion_keeps_its_depth() -> None:
-    flame = merge("all", [["f", "f", "f"], ["f"]], [1.0, 1.0])
+    flame = build_tree("all", [["f", "f", "f"], ["f"]], [1.0, 1.0])
     assert exported(flame) == {
         "all": (0, 2),
         "all/f": (1, 2),
@@ -54,7 +54,7 @@ def test_recursion_keeps_its_depth() -> None:
 
 def test_each_function_is_extrapolated_by_its_own_growth() -> None:
     laws = {"b": FunctionGrowth(10.0, 2.0), "a": FunctionGrowth(2.0, 1.0)}
-    flame = merge("all", STACKS[:4], SECONDS[:4], laws)
+    flame = build_tree("all", STACKS[:4], SECONDS[:4], laws)
     ways = exported(flame)
     assert ways["all/main/a/b"] == (90, 90)
     assert ways["all/main/a"] == (4, 94)
@@ -68,14 +68,14 @@ def test_each_function_is_extrapolated_by_its_own_growth() -> None:
 
 def test_no_exponent_if_most_of_the_time_has_none() -> None:
     laws = {"a": FunctionGrowth(1.0, 1.0)}
-    assert merge("all", [["a"], ["b"]], [1.0, 3.0], laws).exponents == [None, 1.0, None]
-    assert merge("all", [["a"], ["b"]], [3.0, 1.0], laws).exponents == [1.0, 1.0, None]
-    assert unknown_share([["a"], ["b"], []], [3, 1, 4], laws) == 5 / 8
-    assert unknown_share([], [], laws) == 0.0
+    assert build_tree("all", [["a"], ["b"]], [1.0, 3.0], laws).exponents == [None, 1.0, None]
+    assert build_tree("all", [["a"], ["b"]], [3.0, 1.0], laws).exponents == [1.0, 1.0, None]
+    assert unknown_growth_share([["a"], ["b"], []], [3, 1, 4], laws) == 5 / 8
+    assert unknown_growth_share([], [], laws) == 0.0
 
 
 def test_pruned_nodes_stay_in_the_totals() -> None:
-    flame = prune(merge("all", STACKS, SECONDS), least_share=0.2)
+    flame = prune_tree(build_tree("all", STACKS, SECONDS), least_share=0.2)
     assert exported(flame) == {
         "all": (16, 31),
         "all/main": (0, 15),
@@ -90,8 +90,8 @@ def test_pruned_nodes_stay_in_the_totals() -> None:
     st.floats(0.0, 0.5),
 )
 def test_a_pruned_tree_is_consistent(stacks: list[list[str]], most: int, least: float) -> None:
-    whole = merge("all", stacks, [1.0] * len(stacks))
-    flame = prune(whole, least, most)
+    whole = build_tree("all", stacks, [1.0] * len(stacks))
+    flame = prune_tree(whole, least, most)
     assert len(flame.names) <= most
     assert flame.total_s[0] == len(stacks)
     assert set(exported(flame).items()) <= set(exported(whole).items())
@@ -104,7 +104,7 @@ def test_a_pruned_tree_is_consistent(stacks: list[list[str]], most: int, least: 
 def test_a_speedscope_file_holds_every_size() -> None:
     small = Profile("rank, 8 ranks", [["main (a.py:1)", "f (b/c.py:20)"]], [0.5])
     large = Profile("rank, 16 ranks", [["main (a.py:1)"], ["odd"]], [1.0, 0.25])
-    document = speedscope("emucoll rank", [small, large], "emucoll 1")
+    document = to_speedscope("emucoll rank", [small, large], "emucoll 1")
     assert document["$schema"] == SPEEDSCOPE_SCHEMA
     assert document["shared"]["frames"] == [
         {"name": "main", "file": "a.py", "line": 1},

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from emucoll.harness.results.analysis.critical_path import PathSegment, find_critical_path
-from emucoll.harness.results.recording import Recording, ServerSpans
+from emucoll.harness.results.spans import Recording, ServerSpans
 from emucoll.spans import NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE, SERVED
 
 Row = tuple[int, str, int, float, float]

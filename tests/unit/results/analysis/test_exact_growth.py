@@ -9,7 +9,7 @@ from emucoll.harness.results.analysis.exact_growth import (
     ALL_ZERO,
     NONE_FITS,
     NOT_ENOUGH_SIZES,
-    law_of,
+    fit_exact_growth,
     predict_growth_factor,
 )
 
@@ -33,21 +33,21 @@ def growing(how: Callable[[int], float], sizes: list[int] = SIZES) -> list[float
     ],
 )
 def test_sums_are_found(how: Callable[[int], float], text: str) -> None:
-    assert law_of(SIZES, growing(how)).text == text
+    assert fit_exact_growth(SIZES, growing(how)).text == text
 
 
 def test_shares_are_those_at_the_largest_size() -> None:
-    law = law_of(SIZES, growing(lambda n: 1e-9 * n * n + 2e-5 * n))
+    law = fit_exact_growth(SIZES, growing(lambda n: 1e-9 * n * n + 2e-5 * n))
     quadratic, linear = 1e-9 * 98304**2, 2e-5 * 98304
     assert law.shares["n²"] == pytest.approx(quadratic / (quadratic + linear), rel=1e-6)
 
 
 def test_the_reason_is_given_if_no_sum_fits() -> None:
-    assert law_of(SIZES, growing(lambda n: n**-0.5)).text == NONE_FITS
-    assert law_of(SIZES, [1.0, 5.0, 1.0, 5.0, 1.0, 5.0]).text == NONE_FITS
-    assert law_of(SIZES, [0.0] * 6).text == ALL_ZERO
-    assert law_of([1, 2, 4], [1.0, 2.0, 4.0]).text == NOT_ENOUGH_SIZES
-    assert law_of(SIZES, [0.0, 0.0, 1.0, 2.0, 4.0, 8.0]).text == NONE_FITS
+    assert fit_exact_growth(SIZES, growing(lambda n: n**-0.5)).text == NONE_FITS
+    assert fit_exact_growth(SIZES, [1.0, 5.0, 1.0, 5.0, 1.0, 5.0]).text == NONE_FITS
+    assert fit_exact_growth(SIZES, [0.0] * 6).text == ALL_ZERO
+    assert fit_exact_growth([1, 2, 4], [1.0, 2.0, 4.0]).text == NOT_ENOUGH_SIZES
+    assert fit_exact_growth(SIZES, [0.0, 0.0, 1.0, 2.0, 4.0, 8.0]).text == NONE_FITS
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 import pytest
 
-from emucoll.harness.results.analysis.growth_curve import curve
+from emucoll.harness.results.analysis.growth_curve import extrapolation_curve
 
 
 @pytest.mark.parametrize(
@@ -14,7 +14,7 @@ from emucoll.harness.results.analysis.growth_curve import curve
 )
 def test_the_curve_joins_both_ends_in_the_shape_of_its_class(law: str, at: object) -> None:
     assert callable(at)
-    line = curve(law, (64, at(64)), (4096, at(4096)))
+    line = extrapolation_curve(law, (64, at(64)), (4096, at(4096)))
     assert line is not None
     sizes, values = line
     assert (sizes[0], sizes[-1]) == pytest.approx((64, 4096))
@@ -27,4 +27,4 @@ def test_the_curve_joins_both_ends_in_the_shape_of_its_class(law: str, at: objec
 def test_no_curve_for_impossible_ends(
     largest: tuple[int, float], target: tuple[int, float]
 ) -> None:
-    assert curve("n", largest, target) is None
+    assert extrapolation_curve("n", largest, target) is None

@@ -5,8 +5,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emucoll.harness.results.analysis.heatmap import NO_PHASE, build_heatmap, lane, rank_totals_s
-from emucoll.harness.results.recording import Recording
+from emucoll.harness.results.analysis.heatmap import (
+    NO_PHASE,
+    build_heatmap,
+    build_lane,
+    rank_totals_s,
+)
+from emucoll.harness.results.spans import Recording
 
 NAMES = ["outer", "inner", "after"]
 OUTER, INNER, AFTER = 1, 2, 3
@@ -102,11 +107,11 @@ def test_a_lane_has_outer_spans_first_and_counts_omitted_ones() -> None:
     recording = recorded(
         (0, 1, 2.0, 4.0), (1, 0, 0.0, 9.0), (0, 1, 4.0, 4.5), (0, 0, 1.0, 6.0), (0, 2, 6.0, 8.0)
     )
-    whole = lane(recording, 0)
+    whole = build_lane(recording, 0)
     assert whole.phase.tolist() == [2, 0, 1, 1]
     assert whole.depth.tolist() == [0, 0, 1, 1]
     assert whole.own_s.tolist() == [2.0, 2.5, 0.5, 2.0]
     assert whole.left_out == 0
-    longest = lane(recording, 0, max_spans=2)
+    longest = build_lane(recording, 0, max_spans=2)
     assert (longest.end - longest.begin).tolist() == [2.0, 5.0]
     assert longest.left_out == 2

@@ -2,19 +2,23 @@
 
 import numpy as np
 
-from emucoll.harness.results.analysis.notable_ranks import extremes, name_ranks, natural_sort_key
+from emucoll.harness.results.analysis.notable_ranks import (
+    extreme_ranks,
+    label_notable_ranks,
+    natural_sort_key,
+)
 
 TOTALS = np.array([5.0, 1.0, 4.0, 9.0, 2.0, 3.0, 6.0, 7.0, 8.0, 4.5])
 
 
 def test_the_extremes() -> None:
-    assert extremes(range(10), TOTALS) == {"slowest": 3, "median": 9, "fastest": 1}
-    assert extremes([7], np.array([1.0])) == {"slowest": 7, "median": 7, "fastest": 7}
-    assert extremes([], np.array([])) == {}
+    assert extreme_ranks(range(10), TOTALS) == {"slowest": 3, "median": 9, "fastest": 1}
+    assert extreme_ranks([7], np.array([1.0])) == {"slowest": 7, "median": 7, "fastest": 7}
+    assert extreme_ranks([], np.array([])) == {}
 
 
 def test_default_ranks_are_labelled() -> None:
-    assert name_ranks(range(10), TOTALS, 4, None) == {
+    assert label_notable_ranks(range(10), TOTALS, 4, None) == {
         0: "rank 0 (leader of host 0)",
         1: "rank 1 (fastest)",
         3: "rank 3 (slowest)",
@@ -25,13 +29,13 @@ def test_default_ranks_are_labelled() -> None:
 
 
 def test_requested_ranks_are_labelled() -> None:
-    names = name_ranks(range(10), TOTALS, 1, (7, 3))
+    names = label_notable_ranks(range(10), TOTALS, 1, (7, 3))
     assert list(names.items()) == [(3, "rank 3 (slowest)"), (7, "rank 7")]
 
 
 def test_external_ranks_are_skipped() -> None:
     ranks = [1, 2, 5, 6, 7]
-    names = name_ranks(ranks, np.array([3.0, 1.0, 2.0, 5.0, 4.0]), 2, None)
+    names = label_notable_ranks(ranks, np.array([3.0, 1.0, 2.0, 5.0, 4.0]), 2, None)
     assert names == {
         1: "rank 1 (median)",
         2: "rank 2 (fastest, leader of host 1)",
@@ -40,7 +44,7 @@ def test_external_ranks_are_skipped() -> None:
 
 
 def test_a_single_rank_is_every_extreme() -> None:
-    assert name_ranks([0], np.array([1.0]), 8, None) == {
+    assert label_notable_ranks([0], np.array([1.0]), 8, None) == {
         0: "rank 0 (slowest, median, fastest, leader of host 0)"
     }
 

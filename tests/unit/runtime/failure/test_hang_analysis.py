@@ -22,7 +22,7 @@ NEVER, LATE = "never-started", "start-skew"
 def explained(
     spec: Spec,
     waits: list[tuple[str, int]],
-    held_up: m.HeldUp | None = None,
+    held_up: m.RootStall | None = None,
     pids: dict[str, int] | None = None,
     share: float | None = None,
 ) -> RunError:
@@ -57,8 +57,12 @@ CIRCLE = [(WAITS, PEER_ALL), (RECEIVES, 2), (ACCEPTS, 1), (WAITS, PEER_ALL)]
 """The root has not read what rank 1 said."""
 
 
-def held_up(silent_s: float, wasted_s: float, waiting: int, peer: str = "127.0.0.1:9") -> m.HeldUp:
-    return m.HeldUp(peer=peer, silent_s=silent_s, wasted_s=wasted_s, waiting=waiting, checked_in=3)
+def held_up(
+    silent_s: float, wasted_s: float, waiting: int, peer: str = "127.0.0.1:9"
+) -> m.RootStall:
+    return m.RootStall(
+        peer=peer, silent_s=silent_s, wasted_s=wasted_s, waiting=waiting, checked_in=3
+    )
 
 
 def test_a_root_that_reads_a_silent_peer_is_held_up_and_no_rank_is_to_blame() -> None:

@@ -9,7 +9,7 @@ import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
 from emucoll.harness.runtime.launch.clocks import Offset, combine, round_up_resolution_s
-from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.messages import Records
 from emucoll.harness.runtime.rpc.server import ControllerSocket
 from emucoll.harness.runtime.rpc.zmq_auth import PIECE_BYTES, Keys
@@ -32,7 +32,7 @@ def test_large_messages_pass_and_an_unlisted_key_does_not() -> None:
             unlisted.connect(controller.endpoint)
             assert (await recv_monitor_message(events))["event"] == zmq.EVENT_HANDSHAKE_FAILED_AUTH
             unlisted.disable_monitor()
-            client = Link(controller.endpoint, "worker 0", "asyncio", keys.credentials)
+            client = RpcClient(controller.endpoint, "worker 0", "asyncio", keys.credentials)
             client.send(large)
             received = [await controller.receive(), await controller.receive()]
             controller.send("worker 0", large)

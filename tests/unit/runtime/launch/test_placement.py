@@ -15,7 +15,7 @@ from emucoll.harness.spec.run import Spec
 def test_in_proportion_to_what_each_holds() -> None:
     hosts = [assumed_host(0), assumed_host(1, addresses=3), assumed_host(2, gib=0)]
     distribution = share_out(Spec(nranks=40_000), hosts)
-    assert [(host.ranks, host.room.limit) for host in distribution.hosts] == [
+    assert [(host.ranks, host.capacity.limit) for host in distribution.hosts] == [
         (10_000, "ports"),
         (30_000, "ports"),
         (0, "memory"),

@@ -87,7 +87,7 @@ def limit(plan: Layout, name: str) -> Limit:
 
 
 def refused_by(plan: Layout) -> list[str]:
-    return [limit.name for limit in plan.refusals]
+    return [limit.name for limit in plan.blocking_limits]
 
 
 def warned_by(plan: Layout) -> list[str]:

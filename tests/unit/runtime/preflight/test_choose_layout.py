@@ -7,7 +7,7 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.preflight.choose_layout import (
     choose_layout,
-    refusal_message,
+    explain_blocking_limits,
 )
 from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand
@@ -163,7 +163,7 @@ def test_ranks_are_split_contiguously_with_the_first_workers_one_up() -> None:
 
 
 def test_a_refusal_says_why_what_to_do_and_what_would_fit() -> None:
-    text = refusal_message(choose_layout(tcpstore(98_304, workers=8), TWO_CORES))
+    text = explain_blocking_limits(choose_layout(tcpstore(98_304, workers=8), TWO_CORES))
     assert text == (
         "98,304 ranks don't fit this machine.\n"
         "  descriptors: 12,288 ranks × 3 + 3 in formation × 1 more + 64 of the worker's own"
@@ -174,7 +174,7 @@ def test_a_refusal_says_why_what_to_do_and_what_would_fit() -> None:
     )
     assert choose_layout(tcpstore(53_152, workers=8), TWO_CORES).fits
     none = choose_layout(tcpstore(1), replace(TWO_CORES, nofile_hard=60))
-    assert refusal_message(none).endswith("With these flags not even one rank fits.")
+    assert explain_blocking_limits(none).endswith("With these flags not even one rank fits.")
 
 
 def test_estimates_of_the_demo_are_of_the_right_magnitude() -> None:

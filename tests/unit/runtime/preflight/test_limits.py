@@ -207,7 +207,7 @@ def test_an_exceeded_limit_has_its_amounts_and_remedy(
     assert found.remedy.startswith(remedy)
     assert f"{found.need:,}" in found.because
     assert f"have {found.have:,}" in found.because
-    assert found.refuses == (severity == "refuse")
+    assert found.blocks_run == (severity == "refuse")
     assert plan.fits == (severity != "refuse")
 
 

@@ -141,7 +141,7 @@ def test_the_largest_fits_and_one_more_does_not(demand: Demand, machine: Machine
 
 @given(demands(), tight_machines())
 def test_a_refusal_always_has_a_reason_and_a_remedy(demand: Demand, machine: Machine) -> None:
-    for limit in choose_layout(demand, machine).refusals:
+    for limit in choose_layout(demand, machine).blocking_limits:
         assert limit.have is not None
         assert limit.have < limit.need
         assert limit.because

@@ -15,7 +15,7 @@ import pytest
 from emucoll.errors import HarnessError
 from emucoll.harness import api
 from emucoll.harness.report.progress import Silent
-from emucoll.harness.runtime.processes.children import FORKING, Launcher, Process
+from emucoll.harness.runtime.processes.children import FORK_SERVER_NAME, Launcher, Process
 from emucoll.harness.runtime.tcp.loopback import run
 
 NOBODY = "tcp://127.0.0.1:1"
@@ -110,7 +110,7 @@ async def lost() -> tuple[int, list[psutil.Process]]:
     process.parent().kill()
     assert await worker.wait_or_kill(60)
     assert launcher.lost is not None
-    assert launcher.lost.process == FORKING
+    assert launcher.lost.process == FORK_SERVER_NAME
     launcher.close()
     return await worker.wait(), psutil.wait_procs([process], timeout=60)[1]
 

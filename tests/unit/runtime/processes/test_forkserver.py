@@ -11,7 +11,7 @@ import pytest
 
 BEGINS = """
 import json, os, sys
-from emucoll.harness.runtime.processes.forkserver_client import fork_here, shared_forker
+from emucoll.harness.runtime.processes.forkserver_client import fork_here, shared_fork_server
 from emucoll.harness.runtime.processes.forkserver import serve
 
 control = fork_here()
@@ -36,7 +36,7 @@ def output_of(code: str, folder: Path) -> Any:
 def test_cpu_of_runs_is_not_counted_as_background_load(tmp_path: Path) -> None:
     """Though the process that has forked them all goes on."""
     code = """
-assert shared_forker() is not None
+assert shared_fork_server() is not None
 before = _own_cpu_s()
 work = api.run(api.spec(np=256, allgather="ring")).work
 print(json.dumps([_own_cpu_s() - before, work.ranks.cpu_s + work.store.cpu_s]))

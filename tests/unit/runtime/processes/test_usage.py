@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from emucoll.harness.runtime.processes.usage import cpu_s, cpu_s_of
+from emucoll.harness.runtime.processes.usage import cpu_s, read_process_cpu_s
 
 MIB = 1 << 20
 
@@ -26,9 +26,9 @@ def test_memory_is_not_that_of_who_started_it() -> None:
 
 
 def test_the_cpu_of_another_process() -> None:
-    before_s, own_s, after_s = cpu_s(), cpu_s_of(os.getpid()), cpu_s()
+    before_s, own_s, after_s = cpu_s(), read_process_cpu_s(os.getpid()), cpu_s()
     assert before_s - 0.02 < own_s < after_s + 0.02
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()
     with pytest.raises(OSError, match="Invalid argument"):
-        cpu_s_of(ended.pid)
+        read_process_cpu_s(ended.pid)

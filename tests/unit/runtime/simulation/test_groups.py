@@ -56,7 +56,7 @@ def test_members_are_on_their_own_hosts(init: GroupInit) -> None:
     for kind in parse_groups("tp=4,pp=3,dp=2"):
         assert isinstance(kind, Grid)
         for rank in range(24):
-            _, position, members = kind.of(rank)
+            _, position, members = kind.membership(rank)
             before, after = members[position - 1], members[(position + 1) % len(members)]
             connect_s = times[f"groups.{kind.name}.connect"][rank]
             assert connect_s == pytest.approx(2 * latency_s(rank, after))

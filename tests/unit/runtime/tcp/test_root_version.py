@@ -3,7 +3,7 @@
 import pytest
 
 from emucoll.harness.runtime.outcome import Outcome, Placement
-from emucoll.harness.runtime.result.warnings import warnings_of
+from emucoll.harness.runtime.result.warnings import collect_warnings
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 
@@ -12,7 +12,7 @@ ALL = Placement((range(4),), None)
 
 def warning(formation: str, check_in_bytes: int | None, version: str) -> str | None:
     outcome = Outcome(check_in_bytes=check_in_bytes, server_versions={"root": f"NCCL {version}"})
-    warnings = warnings_of(resolve(Spec(nranks=4, formation=formation)), ALL, outcome)
+    warnings = collect_warnings(resolve(Spec(nranks=4, formation=formation)), ALL, outcome)
     return next((each.text for each in warnings if each.code == "root-version"), None)
 
 

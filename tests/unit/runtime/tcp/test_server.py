@@ -2,7 +2,7 @@
 
 import asyncio
 
-from emucoll.harness.runtime.rpc.client import Link
+from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.messages import ServerSetup
 from emucoll.harness.runtime.tcp.server import Server
 from emucoll.net.tcp import TcpNetwork
@@ -31,7 +31,7 @@ SETUP = ServerSetup(
 
 
 async def test_a_root_reports_the_client_that_blocks_it() -> None:
-    server = Server(Link.__new__(Link), SETUP)  # nothing is said over the link here
+    server = Server(RpcClient.__new__(RpcClient), SETUP)  # nothing is said over the link here
     root = UniqueId.unpack(server.start().address).root
     networks = [TcpNetwork(address) for address in (ELSEWHERE, WORKER)]
     try:

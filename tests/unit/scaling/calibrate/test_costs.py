@@ -4,27 +4,27 @@ import msgspec
 import pytest
 
 from emucoll.harness.scaling.calibrate.costs import (
-    COSTS,
     Measurements,
     Range,
     cost_ranges,
-    costs_of,
+    derive_costs,
     noisy_costs,
 )
-from emucoll.harness.scaling.calibrate.measure import Sizes, specs_of
+from emucoll.harness.scaling.calibrate.host_profile import COSTS
+from emucoll.harness.scaling.calibrate.measure import Sizes, calibration_specs
 from tests import measured as known
 
 KNOWN = known.COSTS | {"root.check_in_libnccl": known.CHECK_IN, "loop.ring_check": 1e-9}
 
 
 def observed(sizes: Sizes) -> Measurements:
-    runs = {name: known.run_of(spec) for name, spec in specs_of(sizes).items()}
+    runs = {name: known.run_of(spec) for name, spec in calibration_specs(sizes).items()}
     return Measurements(known.CONNECT, known.ACCEPT, runs, {"ring_check": 1e-9})
 
 
 @pytest.mark.parametrize("sizes", [Sizes(), Sizes(formation=64, lockstep=16, large=3)])
 def test_known_costs_are_recovered(sizes: Sizes) -> None:
-    costs = costs_of(observed(sizes))
+    costs = derive_costs(observed(sizes))
     for name, cost in KNOWN.items():
         assert costs[name] == pytest.approx(cost, rel=1e-9), name
     assert list(costs) == [name for name in COSTS if name in costs]
@@ -33,7 +33,7 @@ def test_known_costs_are_recovered(sizes: Sizes) -> None:
 
 def test_shares_of_the_cores_are_what_the_costs_explain() -> None:
     sizes = Sizes(formation=64, lockstep=16)
-    costs, specs = costs_of(observed(sizes)), specs_of(sizes)
+    costs, specs = derive_costs(observed(sizes)), calibration_specs(sizes)
     store_s = 64 * known.REQUESTS * known.REQUEST
     forming_s = known.forming_s(specs["formation"]) + store_s
     assert costs["cores.used_forming"] == pytest.approx(forming_s / 2 / known.FORMING_S)
@@ -46,7 +46,7 @@ def test_costs_are_never_negative() -> None:
     runs = dict(observed(Sizes()).runs)
     for name in ("bytes", "cut-through-bytes"):
         runs[name] = msgspec.structs.replace(runs[name], phases=[])
-    costs = costs_of(Measurements(1.0, 1.0, runs, {}))
+    costs = derive_costs(Measurements(1.0, 1.0, runs, {}))
     assert costs["cpu.rank"] == costs["cpu.cut_through_byte"] == costs["cpu.byte"] == 0
     assert costs["cpu.cut_through"] > known.CUT_THROUGH
 
@@ -54,8 +54,8 @@ def test_costs_are_never_negative() -> None:
 def test_without_a_real_root_its_cost_is_left_out() -> None:
     seen = observed(Sizes())
     runs = {name: run for name, run in seen.runs.items() if name != "libnccl"}
-    costs = costs_of(Measurements(seen.connect_s, seen.accept_s, runs, seen.iterations_s))
-    assert costs_of(seen).keys() - costs.keys() == {"root.check_in_libnccl"}
+    costs = derive_costs(Measurements(seen.connect_s, seen.accept_s, runs, seen.iterations_s))
+    assert derive_costs(seen).keys() - costs.keys() == {"root.check_in_libnccl"}
 
 
 def test_ranges_have_median_minimum_and_maximum() -> None:
@@ -76,4 +76,4 @@ def test_repeats_far_apart() -> None:
 
 
 def test_no_run_has_more_than_1024_ranks() -> None:
-    assert max(spec.nranks for spec in specs_of(Sizes()).values()) == 1024
+    assert max(spec.nranks for spec in calibration_specs(Sizes()).values()) == 1024

@@ -14,8 +14,8 @@ from emucoll.harness.scaling.calibrate.host_profile import (
     HostMachine,
     as_toml,
     find_host,
-    machine_of,
     read_host,
+    to_host_machine,
 )
 from emucoll.harness.spec.profiles.loader import Value
 from emucoll.harness.spec.units import format_time, parse_time
@@ -125,7 +125,7 @@ def test_a_real_root_may_be_missing(folder: Path) -> None:
     ],
 )
 def test_another_machine(folder: Path, change: dict[str, object], says: str | None) -> None:
-    (folder / "local.toml").write_text(as_toml("x", machine_of(HERE), measured()))
+    (folder / "local.toml").write_text(as_toml("x", to_host_machine(HERE), measured()))
     here = {name: getattr(HERE, name) for name in HERE.__struct_fields__} | change
     told = find_host(None).describe_difference(Environment(**here))
     assert (told is None) if says is None else (says in str(told))

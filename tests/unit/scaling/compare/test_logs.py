@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from emucoll.harness.results.schema import RunError
-from emucoll.harness.scaling.compare.logs import compare, nearest_plan
+from emucoll.harness.scaling.compare.logs import compare_logs, nearest_plan
 from emucoll.harness.scaling.compare.operands import LogOperands
 from emucoll.harness.scaling.compare.schema import CompareResult
 from tests.unit.diagnosis.logs.logs import complete, start, version
@@ -32,7 +32,7 @@ def test_without_a_version_the_latest_plan_is_advised() -> None:
 def description(folder: Path, text: str) -> CompareResult:
     log = folder / "a.log"
     log.write_text(text)
-    return compare(LogOperands(run=None, run_name=None, logs=[log], names=["a.log"]))
+    return compare_logs(LogOperands(run=None, run_name=None, logs=[log], names=["a.log"]))
 
 
 def error_of(folder: Path, text: str) -> RunError:

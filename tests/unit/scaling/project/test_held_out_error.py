@@ -11,7 +11,7 @@ from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.scaling.project.held_out_error import find_evidence
-from emucoll.harness.scaling.project.projection import warnings_of
+from emucoll.harness.scaling.project.projection import projection_warnings
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.validate_schema import Regime, ValidatedPoint, ValidateResult
 from emucoll.plans import PLANS
@@ -59,7 +59,7 @@ def test_a_doubtful_validation_that_is_the_only_evidence_causes_a_warning(
 ) -> None:
     spec = spec_with(tmp_path, OWN_PLAN, {**ending, "points": [check_of(OWN_FORMATION, 0.5)]})
     assert find_evidence(spec).evidence[0].error == 0.5
-    warnings = {warning.code: warning.text for warning in warnings_of(spec)}
+    warnings = {warning.code: warning.text for warning in projection_warnings(spec)}
     assert f"0.json {reason}" in warnings["validation-undecided"]
 
 

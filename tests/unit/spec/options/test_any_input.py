@@ -15,8 +15,9 @@ from emucoll.errors import UsageError
 from emucoll.harness.resilience.ett.job_profile import load_profile
 from emucoll.harness.results.codec import from_json, to_json
 from emucoll.harness.results.schema import failure_result
-from emucoll.harness.runtime.report import render
+from emucoll.harness.runtime.report import render_run
 from emucoll.harness.scaling.check.loader import read_check
+from emucoll.harness.spec.faults import RankFault, parse_injection
 from emucoll.harness.spec.groups import check_groups, parse_groups
 from emucoll.harness.spec.numbers import (
     parse_count,
@@ -27,10 +28,10 @@ from emucoll.harness.spec.numbers import (
     parse_share,
     remark_on_numbers,
 )
-from emucoll.harness.spec.options.grids import read_grids
+from emucoll.harness.spec.options.grids import read_sweep_file
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.profiles.rank_order import read_rank_order
-from emucoll.harness.spec.run import RankFault, Spec, parse_injection
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.units import (
     parse_bandwidth,
     parse_hop_delay,
@@ -85,7 +86,7 @@ FILES: dict[str, tuple[str, Callable[[str], object]]] = {
         'count = { value = 9, source = "a" }\nobserved = { value = "60d", source = "a" }\n',
         load_profile,
     ),
-    "sweep": (f"repeat = 2\n{RUNS}", read_grids),
+    "sweep": (f"repeat = 2\n{RUNS}", read_sweep_file),
     "check": (f'{RUNS}[[gates]]\nexact = ["messages"]\nat-most = 9\n', read_check),
 }
 ETHERNET = find_cluster("ethernet-64", 64)
@@ -163,4 +164,4 @@ def test_damaged_files_give_short_usage_errors(file: Path, kind: str, data: st.D
 def test_damaged_results_give_usage_errors(data: st.DataObject) -> None:
     text = to_json(RESULT).decode()
     given = data.draw(damaged(text)).encode(errors="surrogateescape")
-    usage_error(lambda stored: render(from_json(stored)), given)
+    usage_error(lambda stored: render_run(from_json(stored)), given)

@@ -5,9 +5,9 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.simulation.run import check_virtual_options
-from emucoll.harness.scaling.sweep.spec import SweepSpec, points_of
+from emucoll.harness.scaling.sweep.spec import SweepSpec, list_points
 from emucoll.harness.spec import launch
-from emucoll.harness.spec.options.grids import specs_of
+from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.options.run import RUN_OPTIONS, RUN_OPTIONS_BY_KEY, SEVERAL_HOSTS
 from emucoll.harness.spec.run import Spec
 
@@ -15,7 +15,7 @@ VIRTUAL = {"world": "virtual", "cluster": "ethernet-64"}
 
 
 def sweep_id(spec: Spec) -> str:
-    [point] = points_of(SweepSpec(runs=(spec,), out="sweep"))
+    [point] = list_points(SweepSpec(runs=(spec,), out="sweep"))
     return point.id
 
 
@@ -43,14 +43,14 @@ def test_every_option_sets_a_field_of_the_spec_or_of_its_launch() -> None:
 def test_options_of_real_sockets_are_rejected_in_virtual_time(
     options: dict[str, object], flag: str
 ) -> None:
-    [spec] = specs_of({"np": 8, **VIRTUAL, **options})
+    [spec] = expand_options({"np": 8, **VIRTUAL, **options})
     with pytest.raises(UsageError, match=f"^{flag} needs real processes and sockets"):
         check_virtual_options(spec)
 
 
 def test_an_option_of_virtual_time_is_rejected_over_real_sockets() -> None:
     with pytest.raises(UsageError, match=r"^--cluster ethernet-64: it needs --world virtual"):
-        specs_of({"np": 8, "cluster": "ethernet-64"})
+        expand_options({"np": 8, "cluster": "ethernet-64"})
 
 
 @pytest.mark.parametrize(
@@ -84,6 +84,6 @@ def test_an_option_of_virtual_time_is_rejected_over_real_sockets() -> None:
 def test_sweep_ids_are_those_of_earlier_releases(
     options: dict[str, object], released_id: str
 ) -> None:
-    [spec] = specs_of({"np": 16, **options})
+    [spec] = expand_options({"np": 16, **options})
     assert sweep_id(spec) == released_id
     assert sweep_id(msgspec.structs.replace(spec, out="elsewhere")) == released_id

@@ -8,7 +8,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.run import run
-from emucoll.harness.spec.options.grids import Table, commands_of, specs_of
+from emucoll.harness.spec.options.grids import Table, expand_options, expand_tables
 from emucoll.harness.spec.options.run import make_spec
 from emucoll.harness.spec.run import Spec
 from tests.cli.refusals import NOT_IN_A_SPEC
@@ -39,19 +39,19 @@ def spec_of_command_line(words: tuple[str, ...]) -> Spec:
 
 @pytest.mark.parametrize("options", OPTIONS, ids=lambda options: "-".join(options))
 def test_the_same_spec_by_words_and_by_values(options: dict[str, object]) -> None:
-    [[command]] = commands_of("file.toml", [Table("run 1", options)])
+    [[command]] = expand_tables("file.toml", [Table("run 1", options)])
     given = {"record": False} | options  # `run` records unless told otherwise, a grid does not
     expected = spec_of_command_line((*command.words, *([] if given["record"] else ["--no-record"])))
     assert command.spec == expected
-    assert specs_of(options) == [expected]
+    assert expand_options(options) == [expected]
 
 
 def test_ranks_go_by_both_names_of_the_command_line() -> None:
-    assert specs_of({"nranks": 8}) == specs_of({"np": 8})
+    assert expand_options({"nranks": 8}) == expand_options({"np": 8})
 
 
 def test_every_combination_in_order() -> None:
-    specs = specs_of({"np": [4, 8], "allgather": "ring,ring-bidir", "steps": 1})
+    specs = expand_options({"np": [4, 8], "allgather": "ring,ring-bidir", "steps": 1})
     assert [(spec.nranks, spec.allgather) for spec in specs] == [
         (4, "ring"),
         (4, "ring-bidir"),
@@ -77,4 +77,4 @@ def test_every_combination_in_order() -> None:
 )
 def test_an_error_names_the_option(options: dict[str, object], message: str) -> None:
     with pytest.raises(UsageError, match=message):
-        specs_of(options)
+        expand_options(options)
