@@ -49,7 +49,7 @@ def compare(
     from emucoll.harness.scaling.check.compare_revisions import are_revisions, run_revisions
     from emucoll.harness.scaling.check.loader import read_runs
     from emucoll.harness.scaling.check.worktrees import importing_from_working_tree, is_revision
-    from emucoll.harness.scaling.compare.logs import compare_logs as compare_logs
+    from emucoll.harness.scaling.compare.logs import compare_logs
     from emucoll.harness.scaling.compare.logs_report import render_compare
     from emucoll.harness.scaling.compare.operands import LogOperands, Pair, classify_operands
     from emucoll.harness.scaling.compare.report import render_differences, render_markdown

@@ -27,16 +27,19 @@ def write_job_artifacts(folder: str, spec: FtSpec, result: FtResult) -> None:
     """
     size = spec.ranks_per_replica
     nranks = len(all_replicas(spec)) * size
-    scene = JobSnapshot(HostMap(nranks, min(size, _RANKS_PER_HOST)), repr(spec))
+    snapshot = JobSnapshot(HostMap(nranks, min(size, _RANKS_PER_HOST)), repr(spec))
     replica_groups = [
-        scene.add_group("replica", range(first, first + size)) for first in range(0, nranks, size)
+        snapshot.add_group("replica", range(first, first + size))
+        for first in range(0, nranks, size)
     ]
     # The ranks at the same position in all replicas reduce their gradients together.
-    dp_groups = [scene.add_group("dp_replicate", range(rank, nranks, size)) for rank in range(size)]
+    dp_groups = [
+        snapshot.add_group("dp_replicate", range(rank, nranks, size)) for rank in range(size)
+    ]
     loss = min(result.failures, key=lambda failure: failure.at_s, default=None)
     last_step = max(1, result.steps or 0) if loss is None else _unfinished_step(result, loss)
     scripted_steps = min(last_step, _MAX_SCRIPTED_STEPS)
-    steps = [Step(groups, INIT) for groups in ([scene.world], replica_groups, dp_groups)]
+    steps = [Step(groups, INIT) for groups in ([snapshot.world], replica_groups, dp_groups)]
     steps += [Step(dp_groups, "all_reduce", _ELEMENTS)] * scripted_steps
     fault = None
     answer = Answer(verdict="healthy", what="no replica was lost", ranks=[], nranks=nranks)
@@ -48,8 +51,8 @@ def write_job_artifacts(folder: str, spec: FtSpec, result: FtResult) -> None:
         description = ", ".join(map(format_fault, injected))
         answer = Answer(verdict="hang", what=description, ranks=list(lost_ranks), nranks=nranks)
     first_step = last_step - scripted_steps + 1
-    ScriptedJob(scene, random.Random(spec.seed), first_number=first_step).run(steps, fault)
-    write_artifacts(folder, scene, answer)
+    ScriptedJob(snapshot, random.Random(spec.seed), first_number=first_step).run(steps, fault)
+    write_artifacts(folder, snapshot, answer)
 
 
 def _unfinished_step(result: FtResult, loss: ReplicaFailure) -> int:

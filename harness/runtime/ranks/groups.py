@@ -109,7 +109,7 @@ class _KindState:
             descriptors=len(self.kept),
             wrong=sum(collective.wrong.count for collective, _ in self.collectives.values()),
             wrong_blocks=named[:_MAX_NAMED_BLOCKS],
-            is_played=self.is_vectorized,
+            is_vectorized=self.is_vectorized,
         )
 
 

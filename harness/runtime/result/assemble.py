@@ -266,7 +266,7 @@ def _groups(spec: Spec, finished: list[Finished]) -> list[schema.Group]:
         stages = np.array([report.stages_s for report in reports if report.stages_s])
         began, ended = stages[..., 0].min(axis=0), stages[..., 1].max(axis=0)
         wrong = sum(report.wrong for report in reports)
-        is_verified = not any(report.is_played for report in reports)  # else no block was sent
+        is_verified = not any(report.is_vectorized for report in reports)  # else no block was sent
         groups.append(
             schema.Group(
                 kind=kind.name,

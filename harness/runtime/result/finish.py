@@ -58,11 +58,11 @@ def finish_run(
         result.error = explain_wrong_data(result, placement)
     # If a file cannot be written, a successful run exits with USAGE; a failed one keeps its code.
     if (folder := spec.leave) is not None and result.exit_code not in (USAGE, INTERRUPTED):
-        scene, answer = (
+        job_snapshot, answer = (
             build_snapshot(resolved, outcome, times),
             ground_truth(spec, outcome, result),
         )
-        if not try_save(result, lambda: write_artifacts(folder, scene, answer)):
+        if not try_save(result, lambda: write_artifacts(folder, job_snapshot, answer)):
             result.exit_code = result.exit_code or USAGE
     if (out := spec.out) is not None:
         recording = build_recording(placement, outcome)

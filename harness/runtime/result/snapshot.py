@@ -26,39 +26,39 @@ from emucoll.harness.spec.start_times import start_delay_s
 def build_snapshot(resolved: Resolved, outcome: Outcome, times: Times) -> JobSnapshot:
     """Return the run's ranks as processes of a real job. `times` is empty if it has failed."""
     spec, plan = resolved.spec, resolved.plan
-    scene = JobSnapshot(spec.host_map, repr(spec))
+    snapshot = JobSnapshot(spec.host_map, repr(spec))
     # The log lines have the format of NCCL 2.23 and later, so an older version is not claimed.
     if (release := parse_release(plan.text.partition("NCCL ")[2])) >= (2, 23):
-        scene.version = ".".join(map(str, release))
+        snapshot.version = ".".join(map(str, release))
     phases = [DONE if outcome.trouble is None else "bootstrap"] * spec.nranks
     for dump in outcome.waiting.values():
         for wait in decode_waits(dump, worker=0):
             phases[wait.rank] = wait.phase
-    for process, phase in zip(scene.processes, phases, strict=True):
+    for process, phase in zip(snapshot.processes, phases, strict=True):
         if phase == NEVER_STARTED:
             process.state = "never-started"
         elif phase == CRASHED:
-            _end_process(scene, process.rank, -signal.SIGKILL)
+            _end_process(snapshot, process.rank, -signal.SIGKILL)
         elif phase.endswith(("unique_ids", "store_barrier")):  # it waits for PyTorch's store
             process.error = (
                 f"DistStoreError: wait timeout after {spec.deadline_s * 1e3:.0f}ms, keys: /{phase}"
             )
     if isinstance(outcome.trouble, RankFailure):
         report = outcome.trouble.report
-        scene.processes[report.rank].warning = printable(report.what)
+        snapshot.processes[report.rank].warning = printable(report.what)
         if report.kind == "raised":
-            _end_process(scene, report.rank, 1)
+            _end_process(snapshot, report.rank, 1)
     if outcome.trouble is not None:
         for fault in spec.faults(HostDead):
-            for rank in scene.hosts.ranks_of(fault.host):
-                scene.processes[rank].state, scene.processes[rank].error = "dead", None
-    _add_inits(scene, resolved, phases, times)
-    return scene
+            for rank in snapshot.hosts.ranks_of(fault.host):
+                snapshot.processes[rank].state, snapshot.processes[rank].error = "dead", None
+    _add_inits(snapshot, resolved, phases, times)
+    return snapshot
 
 
-def _end_process(scene: JobSnapshot, rank: int, exit_code: int) -> None:
+def _end_process(snapshot: JobSnapshot, rank: int, exit_code: int) -> None:
     """Let a process be dead, with torchrun's report of that."""
-    process, place = scene.processes[rank], scene.places[rank]
+    process, place = snapshot.processes[rank], snapshot.places[rank]
     process.state = "dead"
     process.error = (
         f"ChildFailedError:\nRoot Cause (first observed failure):\n[0]:\n  host      : {place.host}"
@@ -67,16 +67,18 @@ def _end_process(scene: JobSnapshot, rank: int, exit_code: int) -> None:
     )
 
 
-def _add_inits(scene: JobSnapshot, resolved: Resolved, phases: Sequence[str], times: Times) -> None:
+def _add_inits(
+    snapshot: JobSnapshot, resolved: Resolved, phases: Sequence[str], times: Times
+) -> None:
     """Give each process the communicator initializations that it has begun, with their times.
     `phases` has the phase in which each rank ended.
     """
     spec = resolved.spec
     # Ranks go through stages: the communicator of all ranks (""), then each kind of group.
-    stages: dict[str, list[Group]] = {"": [scene.world]}
+    stages: dict[str, list[Group]] = {"": [snapshot.world]}
     for kind in spec.groups:
         stages[kind.name] = [
-            scene.add_group(kind.name, members)
+            snapshot.add_group(kind.name, members)
             for members in map(kind.members, range(kind.count))
             if resolved.groups.has_communicator(kind, len(members))
         ]
@@ -99,7 +101,7 @@ def _add_inits(scene: JobSnapshot, resolved: Resolved, phases: Sequence[str], ti
                     reach = InitStage.DONE
                 if stage >= number and reach is not None:
                     seconds = {timer: column[rank] for timer, column in columns.items()}
-                    scene.processes[rank].inits.append(
+                    snapshot.processes[rank].inits.append(
                         Init(group, position, now_s[rank], reach, seconds)
                     )
                     now_s[rank] += seconds.get("total", 0.0)

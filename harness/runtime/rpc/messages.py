@@ -259,7 +259,7 @@ class GroupResults(msgspec.Struct, frozen=True, kw_only=True):
     descriptors: int
     wrong: int
     wrong_blocks: list[Wrong]
-    is_played: bool = False
+    is_vectorized: bool = False
     """Whether any of the AllGathers was vectorized, and so not verified."""
 
 
