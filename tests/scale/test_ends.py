@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.scale, pytest.mark.timeout(7200)]
 SOON_S = 10.0
 SMALL, FULL = 64, 98_304
 MOMENTS, FEW_MOMENTS = {SMALL: 20, FULL: 5}, 2
+WHOLE_RUN_S = 1200.0
 """A run of 98,304 ranks takes minutes on a busy machine."""
 ON_LOOPBACK = ("--start-window", 600)
 """So that the store has a descriptor for each rank that has not formed, where it may have 20,000;
@@ -59,7 +60,8 @@ def test_a_run_ends_soon_after_a_signal(
     flags = IN_VIRTUAL_TIME if world == "virtual" else ON_LOOPBACK * (nranks > SMALL)
     command = ("run", "-np", nranks, *flags, "--deadline", "1h")
     began = time.monotonic()
-    assert emucoll(*command).exit_code == 0
+    with emucoll.start(*command) as running:
+        assert running.end(WHOLE_RUN_S).exit_code == 0
     whole_s = time.monotonic() - began
     draws = random.Random(f"{world} {nranks}")
     for number in range(FEW_MOMENTS if bounded_scale else MOMENTS[nranks]):
