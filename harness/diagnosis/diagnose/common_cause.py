@@ -21,21 +21,25 @@ def describe_common_hosts(
     """
     host_sizes = Counter(host_by_rank.values())
     hosts = sorted({host_by_rank[rank] for rank in ranks if rank in host_by_rank})
-    if ranks <= host_by_rank.keys() and sum(host_sizes[host] for host in hosts) == len(ranks):
+    all_hosts_are_known = ranks <= host_by_rank.keys()
+    if all_hosts_are_known and sum(host_sizes[host] for host in hosts) == len(ranks):
         rack = _rack_name(hosts[0])
         rack_hosts = sorted(host for host in host_sizes if _rack_name(host) == rack)
         if rack and len(hosts) > 1 and hosts == rack_hosts:
             return f"rack {rack}: {format_hosts(hosts)}"
         return format_hosts(hosts)
+    # Otherwise identify hosts by their numbers, from the most ranks that any host has.
     per_host = max(host_sizes.values(), default=1)
     if per_host == 1:
-        return None
+        return None  # nothing shows how ranks are spread over hosts
     # Ranks whose host is unknown are assumed to fill hosts in order, as the others do.
     numbers = sorted({rank // per_host for rank in ranks})
-    if len(numbers) * per_host == len(ranks):
+    fill_whole_hosts = len(numbers) * per_host == len(ranks)
+    if fill_whole_hosts:
         if len(numbers) == 1:
             return f"host {hosts[0]}" if len(hosts) == 1 else f"host number {numbers[0]}"
-        if numbers[-1] - numbers[0] + 1 == len(numbers):
+        are_consecutive = numbers[-1] - numbers[0] + 1 == len(numbers)
+        if are_consecutive:
             return f"hosts number {numbers[0]} to {numbers[-1]}, in a row as in a rack or a stage"
         return f"{len(numbers)} whole hosts"
     local_rank = min(ranks) % per_host
@@ -44,6 +48,9 @@ def describe_common_hosts(
 
 
 def _rack_name(host: str) -> str | None:
+    """Return the rack in a host name with two numbers, such as `rack07` in
+    `rack07-node3.example.com`, or None if the name has another form.
+    """
     match = _NUMBERED_HOST.fullmatch(host.partition(".")[0])
     return None if match is None else match["rack"]
 
@@ -54,6 +61,7 @@ def describe_common_group(ranks: frozenset[int], groups: Iterable[Group]) -> str
     """
     by_description: defaultdict[str, list[list[int]]] = defaultdict(list)
     for group in groups:
+        # gloo records no names for its subgroups, so those cannot be reported.
         if group.name and len(group.members) == len(ranks) and ranks.issuperset(group.members):
             return str(group)
         by_description[group.description].append(group.members)

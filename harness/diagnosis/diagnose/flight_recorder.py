@@ -111,6 +111,7 @@ class Call(NamedTuple):
     @property
     def peer(self) -> int | None:
         """The global rank at the other end of a send or receive, if the dump has it."""
+        # The operation reads like `send 0->1`, with ranks that are numbered within the group.
         match, members = _PEER.match(self.operation), self.group.members
         if match is None or (group_rank := int(match["peer"])) >= len(members):
             return None
@@ -150,6 +151,7 @@ class Dumps:
         one rank the later is kept. Raises UsageError.
         """
         file = _decode(data)
+        # A dump does not record its rank, so the name of the file or its folder has to.
         match = _RANK_IN_NAME.search(name) or _RANK_IN_FOLDER.search(name)
         if match is None or (rank := int(match["rank"] or match["suffix"])) >= MAX_RANKS:
             raise UsageError("a dump does not hold its rank: let its name end in it, as trace_7")
@@ -157,6 +159,7 @@ class Dumps:
             self.unknown_versions.add(file.version)
         configs = file.pg_config or {}
         groups = {pg_name: self._intern_group(pg_name, configs[pg_name]) for pg_name in configs}
+        # The default group has all ranks of the job, so the rank must be below its size.
         for pg_name, config in configs.items():
             if config.desc == DEFAULT_GROUP and 0 < (size := len(groups[pg_name].members)) <= rank:
                 self.misnamed = f"{name} would be of rank {rank}, in a job of {size:,} ranks"
@@ -166,9 +169,12 @@ class Dumps:
             calls=self._relevant_calls(file.entries, groups),
             first_s=min(times_s),
             last_s=max(times_s),
+            # gloo records its subgroups as one empty entry without a name.
             has_unnamed_group=configs.get("") == _GroupConfig(),
             is_gloo_only=all(entry.profiling_name.startswith("gloo:") for entry in file.entries),
         )
+        # Two dumps of one rank overlap in time, unless they are of different jobs. The time is 0 in
+        # a dump without entries.
         both = self.by_rank.get(rank, dump), dump
         earlier, later = sorted(both, key=attrgetter("first_s", "last_s"))
         if 0 < earlier.last_s < later.first_s:
@@ -183,6 +189,7 @@ class Dumps:
         """
         key = name, str(config.ranks)
         if key not in self.groups:
+            # The ranks are a list, or a list printed as text.
             members = list(map(int, re.findall(r"\d{1,9}", str(config.ranks))))
             if max(members, default=0) >= MAX_RANKS:
                 raise UsageError(f"a group has rank {max(members)}: expected below {MAX_RANKS}")
@@ -196,6 +203,7 @@ class Dumps:
         last_of_batch: dict[tuple[str, int, int], _Entry] = {}
         finished: Counter[tuple[str, bool]] = Counter()
         calls = []
+        # Go from the newest entry to the oldest, so that the last calls are the ones that are kept.
         for entry in reversed(entries):
             name, description = entry.process_group
             # Only the entry that ends a coalesced batch ever changes its state.
@@ -203,6 +211,7 @@ class Dumps:
             last = last_of_batch.setdefault(batch, entry)
             backend, _, operation = entry.profiling_name.partition(":")
             is_complete = last.state == "completed"
+            # gloo does not record success; it only retires a call that has ended.
             is_open = not (is_complete or (backend == "gloo" and last.retired))
             if not is_open:
                 finished[name, entry.is_p2p] += 1
@@ -210,6 +219,7 @@ class Dumps:
                     continue
             if name not in groups:
                 groups[name] = self._intern_group(name, _GroupConfig(description))
+            # The call site is the first frame outside PyTorch itself.
             frames = (frame for frame in entry.frames if "/torch/" not in frame.filename)
             call_site = next((f"{frame.filename}:{frame.line}" for frame in frames), "")
             # Strings are interned, since all ranks have the same few.
@@ -232,7 +242,9 @@ class Dumps:
 
 
 def _decode(data: bytes) -> _DumpFile:
-    """Return a dump's content. Raises UsageError."""
+    """Parse a flight-recorder dump, pickled or in JSON, with a limit on memory. Raises UsageError
+    if it is broken, is no dump, or has an unknown format.
+    """
     content: object = None
     try:
         with memory_bounded_by(len(data)):

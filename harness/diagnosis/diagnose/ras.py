@@ -58,6 +58,7 @@ class _Rank(msgspec.Struct):
 
     @property
     def gpu(self) -> Gpu | None:
+        """The rank's GPU, or None if RAS did not report its process."""
         return Gpu(self.host, self.pid, self.cuda_dev) if self.pid >= 0 else None
 
 
@@ -92,25 +93,29 @@ class RasStatus:
         self.unexplained_errors: str | None = None
         """An error in the text's table, if the text ends before its details."""
         self._suspects: list[_Suspect] = []
-        self._unlisted: list[Finding] = []
+        self._rankless_findings: list[Finding] = []
+        """Findings about ranks that are behind, but too many for RAS to list."""
         self._dead_processes: set[tuple[str, int]] = set()
-        self._ahead: set[Gpu | None] = set()
+        self._gpus_ahead: set[Gpu | None] = set()
         """The GPUs that have launched more collectives than others in some communicator."""
         self._size_by_row: dict[str, int] = {}
         """The size of the communicators of each row in the text's table."""
-        self._section, self._communicator, self._size = "", "", 0
+        self._section, self._comm_hash, self._comm_size = "", "", 0
+        """Where the parser is in the text: under which heading, and in which communicator."""
         self._by_launch_count: dict[int, list[_Suspect]] = {}
         """The ranks of the text's present block, by their number of operations."""
 
     def add_json(self, data: bytes) -> int:
         """Read a status, and return the number of its communicators. Raises UsageError."""
         try:
+            # NCCL 2.28.9 leaves out a comma between the keys of a missing rank, so add it.
             file = msgspec.json.decode(
                 _LOST_COMMA.sub(rb"\g<value>,\g<next_key>", to_utf8(data)), type=_StatusFile
             )
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise UsageError(f"a torn or unknown status of RAS: {error}") from None
         self.is_read = True
+        # The job has at least as many ranks as there are GPUs, or as any communicator has.
         gpus = {rank.gpu for comm in file.communicators for rank in comm.ranks} - {None}
         self.nranks = max(self.nranks, len(gpus), *(comm.size for comm in file.communicators))
         for comm in file.communicators:
@@ -121,7 +126,7 @@ class RasStatus:
         """Note the ranks of a communicator in the JSON status that are missing, failed or
         behind.
         """
-        if comm.size == self.nranks:
+        if comm.size == self.nranks:  # it spans the job, so its ranks are the global ones
             ranks = (*comm.ranks, *comm.missing_ranks)
             self.rank_by_gpu |= {rank.gpu: rank.rank for rank in ranks if rank.gpu}
         suspects = []
@@ -129,20 +134,24 @@ class RasStatus:
             suspects.append((Kind.DIED if rank.status.unresponsive else Kind.BEHIND, rank))
             if rank.status.considered_dead:
                 self._dead_processes.add((rank.host, rank.pid))
-        counts = [sum(rank.collective_counts.values()) for rank in comm.ranks]
-        fewest, most = min(counts, default=0), max(counts, default=0)
-        for rank, count in zip(comm.ranks, counts, strict=True):
-            if not {rank.status.init_state, rank.status.async_error} <= _READY_OR_IN_PROGRESS:
+        launch_counts = [sum(rank.collective_counts.values()) for rank in comm.ranks]
+        fewest, most = min(launch_counts, default=0), max(launch_counts, default=0)
+        for rank, count in zip(comm.ranks, launch_counts, strict=True):
+            result_codes = rank.status.init_state, rank.status.async_error
+            if any(code not in _READY_OR_IN_PROGRESS for code in result_codes):
                 suspects.append((Kind.FAILED, rank))
-            elif count > fewest:
-                self._ahead.add(rank.gpu)
-            elif count < most:
+            elif count > fewest:  # ahead of some rank, so it may only be waiting for that one
+                self._gpus_ahead.add(rank.gpu)
+            elif count < most:  # it has the fewest, and not all ranks have as few
                 suspects.append((Kind.BEHIND, rank))
         for kind, rank in suspects:
             self._suspects.append(_Suspect(kind, comm.hash, comm.size, rank.rank, rank.gpu))
 
     def feed(self, line: str) -> None:
-        """Read the next line of the output of `ncclras -v`, from `Job summary` on."""
+        """Read the next line of the output of `ncclras -v`, from `Job summary` on. It has a summary
+        of the job, a table with a row for each group of communicators, and then the details of each
+        communicator that has a problem.
+        """
         line = line.strip()
         if line in ("Job summary", "DEAD", "INCOMPLETE"):
             self._section = line
@@ -153,16 +162,18 @@ class RasStatus:
         elif row := _GROUP_ROW.fullmatch(line):
             self._size_by_row[row["row"]] = int(row["size"])
             if row["errors"] != "OK":
+                # This counts as unexplained until the details follow; the text may be cut.
                 self.unexplained_errors = row["errors"]
         elif heading := _HEADING.fullmatch(line):  # the details of one communicator follow
-            self._compare_launch_counts()
+            self._end_launch_count_block()
             self.unexplained_errors = None
-            self._communicator, self._section = hex(int(heading["hash"], 16)), heading["problem"]
-            self._size = self._size_by_row.get(heading["row"], 0)
+            self._comm_hash, self._section = hex(int(heading["hash"], 16)), heading["problem"]
+            self._comm_size = self._size_by_row.get(heading["row"], 0)
         elif self._section == "DEAD" and (process := _PROCESS.match(line)):
             self._dead_processes.add((process["node"], int(process["pid"])))
         elif line.startswith("Communicator ranks have"):
-            self._compare_launch_counts()
+            # A new list of ranks by their launch counts begins, so the previous one ends.
+            self._end_launch_count_block()
         else:
             self._read_rank_line(line)
 
@@ -175,42 +186,46 @@ class RasStatus:
         if (rank := _RANK.match(line)) is None:
             return
         match = _GPU.search(line)
+        # A complete line about a rank names its GPU, or ends with a bracket.
         if match is None and line.startswith("Rank") and not line.endswith("]"):
             return  # the line is torn, perhaps within the rank's number
         gpu = Gpu(match["node"], int(match["pid"]), int(match["device"])) if match else None
         kind = {"INCOMPLETE": Kind.DIED, "ERROR": Kind.FAILED}.get(self._section, Kind.BEHIND)
-        suspect = _Suspect(kind, self._communicator, self._size, int(rank["rank"]), gpu)
-        if gpu and self._size == self.nranks:
+        suspect = _Suspect(kind, self._comm_hash, self._comm_size, int(rank["rank"]), gpu)
+        if gpu and self._comm_size == self.nranks:  # then its ranks are the global ones
             self.rank_by_gpu[gpu] = suspect.rank
+        # A rank with an error or another status is a suspect at once. One that is listed with a
+        # launch count is judged only when all counts are known.
         if kind is not Kind.BEHIND or " has status " in line:
             self._suspects.append(suspect)
         elif self._by_launch_count:  # the rank is listed under the last count that was read
             next(reversed(self._by_launch_count.values())).append(suspect)
 
-    def _compare_launch_counts(self) -> None:
+    def _end_launch_count_block(self) -> None:
         """End a block of the text that lists ranks by their number of launched operations. The
         ranks with the lowest number become suspects.
         """
         by_count, self._by_launch_count = self._by_launch_count, {}
         if len(by_count) < 2:
-            return
+            return  # all ranks have launched equally many
         behind = by_count.pop(min(by_count))
         ahead = [suspect for suspects in by_count.values() for suspect in suspects]
         self._suspects += behind
-        self._ahead.update(suspect.gpu for suspect in ahead)
-        if not behind:  # RAS lists only minorities
+        self._gpus_ahead.update(suspect.gpu for suspect in ahead)
+        if not behind:  # RAS lists only minorities, so most ranks are behind
             ranks = [suspect.rank for suspect in ahead]
             subject = f"all but {format_ranks(ranks)}" if ranks else "many ranks"
-            phase = f"communicator {self._communicator}"
+            phase = f"communicator {self._comm_hash}"
             evidence = f"RAS: in {phase}, {subject} {Kind.BEHIND.text}"
-            self._unlisted.append(Finding(Kind.BEHIND, frozenset(), phase, evidence))
+            self._rankless_findings.append(Finding(Kind.BEHIND, frozenset(), phase, evidence))
 
     def findings(self) -> Iterator[Finding]:
         """Yield a finding for each suspect, those of the largest communicator first."""
-        self._compare_launch_counts()
+        # The last block of the text has no heading after it that would end it.
+        self._end_launch_count_block()
         suspects = sorted(self._suspects, key=lambda suspect: -suspect.size)
         for kind, communicator, size, rank, gpu in suspects:
-            if kind is Kind.BEHIND and gpu and gpu in self._ahead:
+            if kind is Kind.BEHIND and gpu and gpu in self._gpus_ahead:
                 continue  # it is only waiting for others in another communicator
             ranks = [rank]
             if size != self.nranks:  # translate the group's rank to the global one
@@ -219,5 +234,6 @@ class RasStatus:
             process = f" (process {gpu.pid} on {gpu.node})" if gpu else ""
             evidence = f"RAS: rank {rank} of {phase}{process} {kind.text}"
             is_dead = gpu is not None and (gpu.node, gpu.pid) in self._dead_processes
-            yield Finding(kind, frozenset(ranks), phase, evidence, kind is Kind.DIED and is_dead)
-        yield from self._unlisted
+            certain = kind is Kind.DIED and is_dead
+            yield Finding(kind, frozenset(ranks), phase, evidence, certain=certain)
+        yield from self._rankless_findings

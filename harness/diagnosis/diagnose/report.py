@@ -33,7 +33,7 @@ def render_diagnosis(result: DiagnoseResult) -> str:
     """Return the diagnosis for stdout, with the labels in a column of their own."""
     margin = " " * _LABEL_WIDTH
     rows = (
-        wrap(text, WIDTH, label.ljust(_LABEL_WIDTH), margin)
+        wrap(text, WIDTH, first_indent=label.ljust(_LABEL_WIDTH), next_indent=margin)
         for label, text in _labelled_rows(result)
     )
     return "".join("\n".join(lines) + "\n" for lines in rows)
@@ -47,5 +47,5 @@ def render_markdown(result: DiagnoseResult) -> str:
 def diagnosis_page(result: DiagnoseResult) -> Page:
     """Return the diagnosis as a page with one section, whose title is the verdict."""
     (verdict, summary), *rows = _labelled_rows(result)
-    blocks = [Text(summary, "lead"), *(Text(f"{label}: {text}") for label, text in rows)]
+    blocks = [Text(summary, look="lead"), *(Text(f"{label}: {text}") for label, text in rows)]
     return Page("Who holds the job up", [Section("verdict", verdict, blocks)])

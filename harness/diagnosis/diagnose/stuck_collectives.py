@@ -24,7 +24,7 @@ MIN_LATE_S = 1.0
 """A shorter delay may be a difference between the hosts' clocks."""
 _MAX_LISTED = 4
 """The highest number of groups, or of differing calls, in one sentence of evidence."""
-_EQUAL_INPUTS = (
+_EQUAL_INPUT_COLLECTIVES = (
     "all_reduce",
     "allreduce",
     "broadcast",
@@ -34,7 +34,7 @@ _EQUAL_INPUTS = (
     "all_gather_into",
 )
 """Prefixes of the collectives to which all ranks must pass the same number of elements."""
-_SYNCHRONIZING = (
+_NEED_ALL_RANKS = (
     "all_reduce",
     "allreduce",
     "all_gather",
@@ -52,6 +52,7 @@ def _make_finding(
     first = min(calls, key=lambda call: call.created_s)
     number = "" if first.is_p2p else f" #{first.number}"
     phase = f"{first.operation}{number} of {first.group}"
+    # Name the call site unless the evidence has it; an unknown one is "", which is in any text.
     site = f" (called at {first.call_site})" if first.call_site not in evidence else ""
     since = f"{datetime.fromtimestamp(first.created_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
     evidence = f"dumps, {phase}{site}: {evidence}"
@@ -69,15 +70,15 @@ class Collectives:
         self._nranks = nranks
         self._groups = dumps.groups.values()
         self._used_groups = {call.group for dump in dumps.by_rank.values() for call in dump.calls}
-        self._last_number: defaultdict[Group, dict[int, int]] = defaultdict(dict)
+        self._last_collective_number: defaultdict[Group, dict[int, int]] = defaultdict(dict)
         """The number of each rank's last collective."""
         for rank, dump in dumps.by_rank.items():
             for call in dump.calls:
                 if not call.is_p2p:
-                    self._last_number[call.group][rank] = call.number
-        self.stale = self._stale_ranks(dumps.by_rank)
+                    self._last_collective_number[call.group][rank] = call.number
+        self.stale_ranks = self._find_stale_ranks(dumps.by_rank)
         self._dumps = self._with_failed_calls_open(
-            {rank: dump for rank, dump in dumps.by_rank.items() if rank not in self.stale}
+            {rank: dump for rank, dump in dumps.by_rank.items() if rank not in self.stale_ranks}
         )
         self._calls: defaultdict[Group, dict[int, dict[int, Call]]] = defaultdict(dict)
         """Collectives by group, number and rank."""
@@ -93,22 +94,23 @@ class Collectives:
                 if not call.is_p2p:
                     self._calls[call.group].setdefault(call.number, {}).setdefault(rank, call)
 
-    def _stale_ranks(self, dumps: dict[int, Dump]) -> set[int]:
+    def _find_stale_ranks(self, dumps: dict[int, Dump]) -> set[int]:
         """Return the ranks whose dump was taken earlier than the others': it lacks a collective
         that has succeeded elsewhere, which it cannot have without them.
         """
+        # For each group, find the last collective that needs all ranks and has succeeded somewhere.
         succeeded: dict[Group, int] = {}
         for rank, dump in dumps.items():
             for call in dump.calls:
-                # gloo does not record success, but later calls of the same rank imply it.
-                last_number = self._last_number[call.group].get(rank, 0)
+                # gloo does not record success, but two later calls of the same rank imply it.
+                last_number = self._last_collective_number[call.group].get(rank, 0)
                 went_on = not call.is_open and call.number + 1 < last_number
-                if (call.is_complete or went_on) and call.operation.startswith(_SYNCHRONIZING):
+                if (call.is_complete or went_on) and call.operation.startswith(_NEED_ALL_RANKS):
                     succeeded[call.group] = max(call.number, succeeded.get(call.group, 0))
         return {
             rank
             for group, number in succeeded.items()
-            for rank, last in self._last_number[group].items()
+            for rank, last in self._last_collective_number[group].items()
             if last < number
         }
 
@@ -117,8 +119,9 @@ class Collectives:
         and return `dumps`. This is needed for gloo, which retires a call that timed out like any
         other.
         """
+        # For each group, find the number of the last collective that all ranks with a dump entered.
         entered_by_all = {}
-        for group, last_numbers in self._last_number.items():
+        for group, last_numbers in self._last_collective_number.items():
             numbers = (last_numbers.get(rank, 0) for rank in self._members(group) if rank in dumps)
             entered_by_all[group] = min(numbers, default=0)
         for rank, dump in dumps.items():
@@ -135,15 +138,18 @@ class Collectives:
         """
         findings = [finding for group in self._calls if (finding := self._check_group(group))]
         findings += self._check_p2p()
+        # Ranks wait, but for no idle rank and no initialization, so they wait for each other.
         if self.stuck_in and not (findings or self._initializing):
             return [self._explain_deadlock()]
         return findings or list(self._late_ranks())
 
     def _members(self, group: Group) -> set[int]:
-        """Return a group's ranks. If they are not listed, those that have ever called it."""
+        """Return a group's ranks. If the dumps do not list them, these are all ranks for the
+        default group, and otherwise those that have ever called it.
+        """
         if group.description == DEFAULT_GROUP and not group.members:
             return set(range(self._nranks))
-        return set(group.members or self._last_number[group])
+        return set(group.members or self._last_collective_number[group])
 
     def _idle_gloo_ranks(self) -> list[int]:
         """Return the ranks that are in some gloo subgroup and have no open call."""
@@ -165,15 +171,18 @@ class Collectives:
         has_completed = any(call.is_complete for call in calls.values())
         if has_completed and not open_numbers:
             return None
+        # Sort the members: without a dump, not yet in this collective (absent), or waiting in it.
         no_dump = {rank for rank in members if rank not in self._dumps}
-        last_numbers = self._last_number[group]
+        last_numbers = self._last_collective_number[group]
         absent = {rank for rank in members - no_dump if last_numbers.get(rank, -1) < number}
         waiting = {rank for rank, call in calls.items() if call.is_open}
         entered = f"{len(calls)} of {len(members)} ranks entered"
         if no_dump:
             entered += f", {len(no_dump)} left no dump"
         if (mismatch := _find_mismatch(calls, len(members), self._signature_counts)) is not None:
+            # The calls differ. That is a certain cause only if some rank still waits.
             return mismatch._replace(certain=mismatch.certain and bool(waiting))
+        # Absent ranks that wait for nothing else are to blame.
         if idle := {rank for rank in absent - self._initializing if rank not in self.stuck_in}:
             evidence = f"{entered}; {format_ranks(idle)} did not, with no other call open"
             # A collective that has ended anywhere may just be newer than the others' dumps.
@@ -184,12 +193,14 @@ class Collectives:
                 certain = False
             return _make_finding(Kind.NEVER_CAME, idle, calls.values(), evidence, certain)
         if absent or any(self.stuck_in[rank] is not calls[rank] for rank in waiting):
-            return None  # some rank is stuck elsewhere
+            return None  # some rank is stuck in an earlier call, so the cause lies there
+        # All ranks with a dump have entered, so suspect those without one.
         if no_dump and not has_completed:
             kind = Kind.NO_TRACE if waiting else Kind.NO_DUMP
             return _make_finding(kind, no_dump, calls.values(), entered)
         if waiting == members:
-            # Unlisted members are known only by their calls, so the first call may lack some.
+            # If a dump lists no members, they are known only by their calls. So in the first
+            # collective an idle rank may be a member that never came.
             if number == 1 and not group.members and (suspects := self._idle_gloo_ranks()):
                 ranks = format_ranks(waiting)
                 evidence = f"{ranks} entered, and gloo does not list the other members"
@@ -197,6 +208,7 @@ class Collectives:
             return _explain_all_waiting(calls, entered, members_are_listed=bool(group.members))
         if not waiting:
             return None
+        # The collective has ended on some ranks, so those that still wait in it are to blame.
         evidence, certain = f"{entered}; it has ended on all others", has_completed and not no_dump
         return _make_finding(Kind.NEVER_RETURNED, waiting, calls.values(), evidence, certain)
 
@@ -212,7 +224,8 @@ class Collectives:
                     continue
                 if peer not in self.stuck_in:
                     kind = Kind.NEVER_CAME if peer in self._dumps else Kind.NO_TRACE
-                    yield _make_finding(kind, [peer], [call], f"rank {rank} waits for rank {peer}")
+                    evidence = f"rank {rank} waits for rank {peer}"
+                    yield _make_finding(kind, ranks=[peer], calls=[call], evidence=evidence)
                 elif rank < peer:  # check each pair once
                     yield from self._check_p2p_pair(rank, call, peer)
 
@@ -262,19 +275,19 @@ class Collectives:
         for group, by_number in self._calls.items():
             for number, calls in by_number.items():
                 entries_s = [call.created_s for call in calls.values()]
-                median_entry_s[group, number], last_entry_s[group, number] = (
-                    median_low(entries_s),
-                    max(entries_s),
-                )
+                median_entry_s[group, number] = median_low(entries_s)
+                last_entry_s[group, number] = max(entries_s)
         for rank, dump in self._dumps.items():
             for previous, call in pairwise(dump.calls):
                 if call.is_p2p:
                     continue
+                # The previous call may have blocked the rank until the last rank entered it.
                 all_entered_s = last_entry_s.get((previous.group, previous.number), 0.0)
                 unblocked_s = max(previous.completed_s, all_entered_s)
                 late_s = call.created_s - max(unblocked_s, median_entry_s[call.group, call.number])
                 if late_s >= MIN_LATE_S:
                     evidence = f"rank {rank} came {late_s:.1f} s after the others, by its own clock"
+                    # Date the finding to when the others began to wait.
                     awaited = call._replace(created_s=call.created_s - late_s)
                     yield _make_finding(Kind.LATE, [rank], [awaited], evidence)
 
@@ -289,19 +302,23 @@ def _explain_all_waiting(calls: dict[int, Call], entered: str, members_are_liste
     rank, and `entered` is the beginning of the evidence. The finding can be certain only if the
     dumps list the group's members.
     """
+    # If only some GPUs have begun the collective, the others hold it up.
     not_started = [rank for rank, call in calls.items() if not call.has_started]
     if 0 < len(not_started) < len(calls):
         evidence = f"{entered}, but no GPU of {format_ranks(not_started)} has begun it"
         finding = _make_finding(Kind.NEVER_CAME, not_started, calls.values(), evidence)
         return finding._replace(advice="see what that GPU still runs, and look for an Xid in dmesg")
     sizes = {call.elements for call in calls.values()}
+    # Some collectives allow different sizes, so this is only a hint.
     if len(sizes) > 1:
         evidence = f"{entered} with {min(sizes):,} to {max(sizes):,} elements, which may be meant"
         finding = _make_finding(Kind.NOBODY_RETURNED, calls, calls.values(), evidence)
         advice = f"see whether each expects what the others send; if so, {finding.kind.advice}"
         return finding._replace(advice=advice)
     evidence = f"{entered}, all alike"
-    return _make_finding(Kind.NOBODY_RETURNED, calls, calls.values(), evidence, members_are_listed)
+    return _make_finding(
+        Kind.NOBODY_RETURNED, calls, calls.values(), evidence, certain=members_are_listed
+    )
 
 
 def _find_mismatch(
@@ -313,13 +330,15 @@ def _find_mismatch(
     """
 
     def weight(side: list[int]) -> tuple[int, int]:
+        """Weigh ranks with equal calls by their count, then by how common that call is."""
         return len(side), signature_counts[calls[side[0]].signature]
 
+    # Which fields must agree depends on the collective: some allow different sizes or dtypes.
     checks = {"operation": Kind.OTHER_COLLECTIVE}
     operation = next(iter(calls.values())).operation
-    if operation.startswith((*_EQUAL_INPUTS, "all_gather", "all_to_all")):
+    if operation.startswith((*_EQUAL_INPUT_COLLECTIVES, "all_gather", "all_to_all")):
         checks["dtypes"] = Kind.OTHER_DTYPE
-    if operation.startswith(_EQUAL_INPUTS) or operation == "all_gather":
+    if operation.startswith(_EQUAL_INPUT_COLLECTIVES) or operation == "all_gather":
         checks["elements"] = Kind.OTHER_SIZE
     for field, kind in checks.items():
         ranks_by_value: defaultdict[object, list[int]] = defaultdict(list)
@@ -335,5 +354,6 @@ def _find_mismatch(
                 for side in sides[:_MAX_LISTED]
             )
             expected = [calls[rank] for rank in majority]
-            return _make_finding(kind, blamed, expected, evidence, len(majority) > group_size / 2)
+            is_absolute_majority = len(majority) > group_size / 2
+            return _make_finding(kind, blamed, expected, evidence, certain=is_absolute_majority)
     return None

@@ -16,13 +16,13 @@ from emucoll.harness.diagnosis.init_analysis.communicators import (
 )
 from emucoll.harness.diagnosis.init_analysis.unfinished import find_stuck_ranks
 
-_KINDS = {
+_FINDING_KIND_BY_TROUBLE = {
     "failed": Kind.FAILED,
     "rank-twice": Kind.RANK_TWICE,
     "sizes-differ": Kind.SIZES_DIFFER,
     "late": Kind.LATE,
 }
-_PHASES = {
+_PHASE_BY_STEP = {
     InitProgress.BEGUN: "bootstrap",
     InitProgress.BOOTSTRAPPED: "topology exchange",
     InitProgress.MAPPED: "connecting",
@@ -36,11 +36,12 @@ class Initializations:
     def __init__(
         self, logs: Logs, truncated: Collection[int], start_times: Mapping[str, str]
     ) -> None:
-        """`truncated` has the numbers of the logs that end within a line, and `start_times` the
-        first time stamp by commId.
+        """Take the largest communicator as the world, which gives the global ranks. `truncated` has
+        the indices of the logs whose last line is cut off, and `start_times` the first time stamp
+        by commId.
         """
         self._logs, self._truncated, self._start_times = logs, truncated, start_times
-        self._index = ProcessIndex(logs.processes)
+        self._process_index = ProcessIndex(logs.processes)
         self._communicators = [communicator for communicator in logs.matched if communicator.nranks]
         world = max(self._communicators, key=lambda comm: comm.nranks or 0, default=None)
         self.nranks = 0 if world is None else world.nranks or 0
@@ -58,9 +59,10 @@ class Initializations:
         """Whether some communicator shares no process with the world, and that cannot be due to
         missing logs: it is as large, or all of the world's ranks are known.
         """
+        # A process that never began an initialization has a log too, although its rank is unknown.
         seen = len(self.processes) + sum(not process.members for process in logs.processes)
         is_torn = any(file.torn > file.rejoined for file in logs.files)
-        self.are_complete = not (truncated or is_torn) and seen >= self.nranks
+        self.logs_are_complete = not (truncated or is_torn) and seen >= self.nranks
         """Whether every rank has a log, and no line is lost."""
 
     def waiting_ranks(self) -> frozenset[int]:
@@ -80,16 +82,18 @@ class Initializations:
         """
         for trouble in self._logs.troubles:
             if trouble.communicator is None:
-                continue
+                continue  # a warning of NCCL that concerns no particular communicator
             communicator = self._logs.matched[trouble.communicator]
             name = communicator.comm_id or trouble.communicator
             ranks = (rank for first, last in trouble.ranks for rank in range(first, last + 1))
             finding = Finding(
-                kind=_KINDS.get(trouble.kind, Kind.NEVER_CAME),
+                # A hang starts as NEVER_CAME, and is refined below.
+                kind=_FINDING_KIND_BY_TROUBLE.get(trouble.kind, Kind.NEVER_CAME),
                 ranks=self._global_ranks(communicator, ranks),
                 phase=f"initialization of communicator {name} ({communicator.nranks} ranks)",
                 evidence=f"NCCL's logs: {trouble.what}",
-                certain=trouble.kind != "late" or self.are_complete,
+                # Who was late is certain only if no log and no line is missing.
+                certain=trouble.kind != "late" or self.logs_are_complete,
                 since=self._start_times.get(communicator.comm_id or ""),
                 advice=trouble.next,
             )
@@ -105,16 +109,19 @@ class Initializations:
         initialization is stuck. Return None if it only seems stuck: it has completed elsewhere, and
         the other ranks have truncated logs or are already `in_collective`.
         """
-        stuck = find_stuck_ranks(communicator, self._index)
+        stuck = find_stuck_ranks(communicator, self._process_index)
         assert stuck is not None
         processes, absent = communicator.processes_by_rank(), stuck.absent.processes
+        # A rank whose log is cut off may only seem to be stuck.
         truncated = {rank for rank in processes if processes[rank].source in self._truncated}
         pending = [rank for rank in stuck.ranks if rank not in truncated]
         is_done_anywhere = communicator.is_done_anywhere
         ranks = self._global_ranks(communicator, pending)
         if is_done_anywhere and all(rank in in_collective for rank in ranks):
             return None
-        finding = finding._replace(phase=f"{_PHASES[stuck.step]} in the {finding.phase}")
+        finding = finding._replace(phase=f"{_PHASE_BY_STEP[stuck.step]} in the {finding.phase}")
+        # First case: the ranks wait in the bootstrap for missing ones. Those are stuck in another
+        # initialization, are in the logs but never came, or have left no trace.
         if stuck.step is InitProgress.BEGUN and stuck.missing:
             if absent and all(process.is_stuck for process in absent):
                 ranks = self._ranks_of_processes(absent)
@@ -122,20 +129,22 @@ class Initializations:
             ranks = self._ranks_of_processes(process for process in absent if not process.is_stuck)
             ranks = ranks or self._global_ranks(communicator, stuck.missing)
             if absent and not stuck.unseen:
-                return finding._replace(ranks=ranks, certain=self.are_complete)
+                return finding._replace(ranks=ranks, certain=self.logs_are_complete)
             return finding._replace(kind=Kind.NO_TRACE, ranks=ranks, certain=False)
+        # Second case: no rank is awaited in the bootstrap, so blame the least advanced ones.
         if stuck.step is InitProgress.MAPPED:
             kind = Kind.STUCK_CONNECTING
         else:
             kind = Kind.NEVER_RETURNED if stuck.ahead or is_done_anywhere else Kind.NOBODY_RETURNED
         # While others have gone on, the rank's last lines may only have stayed in a buffer.
-        certain = self.are_complete and not is_done_anywhere
+        certain = self.logs_are_complete and not is_done_anywhere
         ranks = self._global_ranks(communicator, pending or stuck.ranks)
         return finding._replace(kind=kind, ranks=ranks, certain=certain)
 
     def _global_ranks(self, communicator: Communicator, ranks: Iterable[int]) -> frozenset[int]:
         """Translate ranks of `communicator` to global ranks, leaving out those that are unknown."""
         if communicator.nranks == self.nranks and not communicator.is_child:
+            # It spans the job and is no split, which could reorder the ranks.
             return frozenset(ranks)
         processes = communicator.processes_by_rank()
         return self._ranks_of_processes(processes[rank] for rank in ranks if rank in processes)

@@ -13,12 +13,13 @@ from emucoll.harness.spec.user_text import quoted
 
 PICKLE_BEGINNINGS = tuple(pickle.PROTO + bytes((protocol,)) for protocol in range(2, 6))
 PICKLE_BEGINNINGS += (b"(dp0\n", b"}q\0")  # of a dict in the protocols 0 and 1
-_MAX_GROWTH, _SPARE_BYTES = 64, 256 << 20
+_MAX_MEMORY_PER_BYTE, _SPARE_BYTES = 64, 256 << 20
 """Decoding may take this many bytes of memory for each byte of the file, plus a fixed amount."""
 
 
 class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> NoReturn:
+        """Refuse every class or function that a pickle names, since loading one could run code."""
         raise UsageError(
             f"refused: the pickle names {quoted(f'{module}.{name}')}, and a dump has only plain "
             "data; nothing was run"
@@ -32,8 +33,9 @@ def memory_bounded_by(size: int) -> Iterator[None]:
     pickle can ask for gigabytes.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+    # The first field of statm is the current size of the address space, in pages.
     pages = int(Path("/proc/self/statm").read_bytes().split()[0])
-    bound = pages * resource.getpagesize() + _MAX_GROWTH * size + _SPARE_BYTES
+    bound = pages * resource.getpagesize() + _MAX_MEMORY_PER_BYTE * size + _SPARE_BYTES
     if soft == resource.RLIM_INFINITY or bound < soft:
         resource.setrlimit(resource.RLIMIT_AS, (bound, hard))
     try:

@@ -46,18 +46,21 @@ class _Diagnosis:
         self._host_by_rank = {rank: gpu.node for gpu, rank in files.ras.rank_by_gpu.items()}
         processes = self._inits.processes
         self._host_by_rank |= {rank: process.host for rank, process in processes.items()}
-        self._seen = processes.keys() | self._dumps.by_rank.keys()
-        self._may_be_mixed = self._inits.has_other_jobs or len(self._logs.versions) > 1
-        self._initializing = self._inits.waiting_ranks()
-        self._collectives = Collectives(self._dumps, self._nranks, self._initializing)
+        self._seen_ranks = processes.keys() | self._dumps.by_rank.keys()
+        """The ranks that have an Init line or a dump."""
+        # Logs of several NCCL versions may also be those of several jobs.
+        self._may_be_several_jobs = self._inits.has_other_jobs or len(self._logs.versions) > 1
+        self._initializing_ranks = self._inits.waiting_ranks()
+        self._collectives = Collectives(self._dumps, self._nranks, self._initializing_ranks)
 
     def result(self) -> DiagnoseResult:
         """Return the verdict, or why the files allow none."""
-        read = self._files.read
-        result = DiagnoseResult(ok=True, nranks=self._nranks or None, read=read)
+        files_read = self._files.files_read
+        result = DiagnoseResult(ok=True, nranks=self._nranks or None, read=files_read)
         result.warnings, result.next = list(self._warnings()), COLLECT_ADVICE
-        if all(file.kind == "other" or file.why for file in read):
-            names = [f"{file.file}: {file.why}" if file.why else file.file for file in read]
+        # Only a file that could not be read has a `why`.
+        if all(file.kind == "other" or file.why for file in files_read):
+            names = [f"{file.file}: {file.why}" if file.why else file.file for file in files_read]
             text = "no NCCL log, flight-recorder dump, RAS status or PyTorch timeout could be read"
             if self._files.empty_files:
                 text += f"; {len(self._files.empty_files)} files are empty"
@@ -83,6 +86,7 @@ class _Diagnosis:
         sizes = sorted({len(world.members) for world in worlds if world.members})
         if len(sizes) > 1:
             return f"dumps have {' and '.join(map(str, sizes[:MAX_EVIDENCE]))} ranks"
+        # Logs and RAS may show only a part of the job, but never more ranks than it has.
         for source, nranks in (("logs", self._inits.nranks), ("RAS", self._files.ras.nranks)):
             if sizes and nranks > sizes[0]:
                 return f"dumps have {sizes[0]} ranks, {source} {nranks}"
@@ -93,9 +97,9 @@ class _Diagnosis:
         sources show. Causes precede symptoms, and then the oldest comes first.
         """
         ras, timeouts = self._files.ras, self._files.timeouts
-        from_logs = list(self._inits.findings(self._collectives.stuck_in))
+        from_logs = list(self._inits.findings(in_collective=self._collectives.stuck_in))
         from_dumps, from_ras = self._collectives.findings(), list(ras.findings())
-        if self._initializing and not self._inits.are_complete:
+        if self._initializing_ranks and not self._inits.logs_are_complete:
             from_dumps = _uncertain(from_dumps)  # a missing rank may be initializing, too
         if self._inits.nranks < self._nranks:  # the logs show only subgroups
             from_logs = [finding._replace(ranks=frozenset()) for finding in _uncertain(from_logs)]
@@ -105,8 +109,9 @@ class _Diagnosis:
         findings = [*from_logs, *from_dumps, *from_ras, *timeouts.findings(self._nranks)]
         kinds, missing_counts = {finding.kind for finding in findings}, timeouts.missing_counts
         for index, finding in enumerate(findings):
+            # If some rank has died or failed, it is no surprise that nobody returned.
             is_symptom = finding.kind is Kind.NOBODY_RETURNED and kinds & {Kind.DIED, Kind.FAILED}
-            if is_symptom or self._dumps.unknown_versions or self._may_be_mixed:
+            if is_symptom or self._dumps.unknown_versions or self._may_be_several_jobs:
                 findings[index] = finding._replace(certain=False)
             elif finding.kind is Kind.NO_DUMP and Kind.TIMED_OUT in kinds:
                 # A timeout proves that the others were waiting.
@@ -114,7 +119,7 @@ class _Diagnosis:
             elif finding.kind is Kind.NO_TRACE and len(finding.ranks) in missing_counts:
                 # The store has missed exactly as many ranks, so their files were not just lost.
                 findings[index] = finding._replace(kind=Kind.NEVER_CAME, certain=True)
-        # "~" sorts after every time stamp.
+        # Findings without a time come last: "~" sorts after every time stamp.
         return sorted(
             findings, key=lambda finding: (_KIND_ORDER[finding.kind], finding.since or "~")
         )
@@ -153,12 +158,15 @@ class _Diagnosis:
             if not primary:
                 continue
             ranks = frozenset().union(*(finding.ranks for finding in primary))
+            # Findings of other kinds support these if they name a subset or a superset of the
+            # ranks.
             supporting = [
                 other
                 for other in relevant
                 if other.kind is not kind and (other.ranks <= ranks or other.ranks >= ranks)
             ]
             related = (*primary, *supporting)
+            # Take phase and time from the first finding that has both a time and ranks.
             with_time = (finding for finding in related if finding.since and finding.ranks)
             timed = next(with_time, primary[0])
             merged = primary[0]._replace(ranks=ranks, phase=timed.phase, since=timed.since)
@@ -166,6 +174,7 @@ class _Diagnosis:
             result.evidence += _first_evidence(primary) + _first_evidence(supporting)[:1]
             blamed |= ranks
         self._set_verdict(result, chosen[0], blamed)
+        # RAS may call other ranks behind than the culprits; say why that is no contradiction.
         lagging = (finding.ranks for finding in findings if finding.kind is Kind.BEHIND)
         behind = frozenset().union(*lagging)
         if chosen[0].certain and behind - blamed:
@@ -179,16 +188,16 @@ class _Diagnosis:
         culprit. The summary admits it if the files do not settle the answer. `blamed` has the ranks
         of all culprits.
         """
-        culprit, kind = result.culprits[0], worst.kind
+        culprit, kind, timeouts = result.culprits[0], worst.kind, self._files.timeouts
         result.verdict = "late" if kind is Kind.LATE else "hang"
         result.summary, result.next = culprit.what, worst.advice or kind.advice
         # Unrelated ranks without a trace may just be files that were not collected.
         are_scattered = kind is Kind.NO_TRACE and len(culprit.ranks) > 1 and not culprit.group
-        unseen = set(range(self._nranks)) - self._seen - blamed
-        if kind in (Kind.NO_TRACE, Kind.NO_DUMP) and len(self._seen) < self._nranks / 2:
+        unseen = set(range(self._nranks)) - self._seen_ranks - blamed
+        if kind in (Kind.NO_TRACE, Kind.NO_DUMP) and len(self._seen_ranks) < self._nranks / 2:
             result.verdict, result.culprits = "unknown", []
             result.summary, result.next = f"I can't tell: {self._coverage_text()}", COLLECT_ADVICE
-        elif kind in (Kind.BEHIND, Kind.NO_DUMP) and not any(self._files.timeouts.findings(0)):
+        elif kind in (Kind.BEHIND, Kind.NO_DUMP) and not any(timeouts.findings(nranks=0)):
             result.verdict = "unknown"  # without a timeout, the job may be running or have ended
             result.summary = f"I can't tell whether it hangs; {culprit.what}"
         elif not culprit.ranks or are_scattered:
@@ -201,23 +210,23 @@ class _Diagnosis:
         """Return the culprit for a finding, with what its ranks have in common, or with the process
         of a single rank.
         """
-        ranks, group = finding.ranks, None
+        ranks, in_common = finding.ranks, None
         if len(ranks) == self._nranks:
-            group = "the whole job"
+            in_common = "the whole job"
         elif len(ranks) > 1:
             hosts = describe_common_hosts(ranks, self._host_by_rank, self._nranks)
             process_group = describe_common_group(ranks, self._dumps.groups.values())
             communicators = (name for name, members in self._inits.groups() if members == ranks)
             names = hosts, process_group or next(communicators, None)
-            group = "; ".join(filter(None, names)) or None
+            in_common = "; ".join(filter(None, names)) or None
         subject = format_ranks(ranks)
-        if group:
-            subject += f" ({group})"
+        if in_common:
+            subject += f" ({in_common})"
         elif len(ranks) == 1 and (process := self._inits.processes.get(min(ranks))):
             subject += f" (process {process.host}:{process.pid})"
         return Culprit(
             ranks=sorted(ranks),
-            group=group,
+            group=in_common,
             phase=finding.phase,
             kind=finding.kind.code,
             what=f"{subject}: {finding.kind.text}" if ranks else finding.evidence,
@@ -231,7 +240,9 @@ class _Diagnosis:
         """
         has_calls = any(dump.calls for dump in self._dumps.by_rank.values())
         communicators = self._logs.communicators
+        # An initialization counts if at least one of its ranks has completed it.
         has_inits = any(comm.nranks and comm.seen > comm.incomplete for comm in communicators)
+        # The troubles without a communicator are the warnings of NCCL.
         warnings = [trouble for trouble in self._logs.troubles if trouble.communicator is None]
         result.evidence = [f"NCCL's logs: {trouble.what}" for trouble in warnings[:MAX_EVIDENCE]]
         if errors := self._files.ras.unexplained_errors:
@@ -239,7 +250,7 @@ class _Diagnosis:
                 f"I can't tell: RAS says {errors}, and the lines with ranks are missing"
             )
             result.next = "give the whole output of ncclras -v"
-        elif self._files.ras.is_read and not self._seen:
+        elif self._files.ras.is_read and not self._seen_ranks:
             result.summary = "I can't tell: RAS names no rank, but it also says OK while all wait"
         elif self._logs.folded:
             result.summary = "I can't tell: Ray has left out lines that resemble others"
@@ -251,7 +262,7 @@ class _Diagnosis:
             result.summary = "I can't tell: nobody is seen waiting, in dumps of an unknown format"
         elif not (has_calls or has_inits):
             result.summary = "I can't tell: the files show no whole initialization or collective"
-        elif 2 * len(self._seen) <= self._nranks:
+        elif 2 * len(self._seen_ranks) <= self._nranks:
             result.summary = f"I can't tell: {self._coverage_text()}"
         else:
             checked = {"initialization": has_inits, "collective": has_calls}
@@ -261,20 +272,21 @@ class _Diagnosis:
             result.next = None if has_calls else advice
 
     def _coverage_text(self) -> str:
-        return f"logs and dumps show {len(self._seen):,} of {self._nranks:,} ranks"
+        return f"logs and dumps show {len(self._seen_ranks):,} of {self._nranks:,} ranks"
 
     def _warnings(self) -> Iterator[RunWarning]:
         """Yield warnings about files that are unreadable, missing, stale or of another job."""
-        unread = [file for file in self._files.read if file.why]
+        unread = [file for file in self._files.files_read if file.why]  # `why` it was not read
         unread.sort(key=lambda file: "torn" in (file.why or ""))  # torn files come last
         for file in unread[:MAX_EVIDENCE]:
             yield RunWarning(code="unread", text=f"{file.file}: {file.why}")
         if (more := len(unread) - MAX_EVIDENCE) > 0:
             yield RunWarning(code="unread", text=f"{more:,} more files; --json names them")
         for source, seen in (("dump", self._dumps.by_rank), ("Init line", self._inits.processes)):
+            # A source of which there is nothing at all was not collected, and needs no warning.
             if seen and (missing := set(range(self._nranks)) - seen.keys()):
                 yield RunWarning(code="missing", text=f"no {source} of {format_ranks(missing)}")
-        if stale := self._collectives.stale:
+        if stale := self._collectives.stale_ranks:
             text = f"left out, as older than the others' or of another job: {format_ranks(stale)}"
             yield RunWarning(code="stale", text=f"dumps {text}")
         if empty := self._files.empty_files:
@@ -291,7 +303,7 @@ class _Diagnosis:
                 "within theirs, and nothing is certain; give the files of one job"
             )
             yield RunWarning(code="mixed-jobs", text=text)
-        elif self._may_be_mixed:
+        elif self._may_be_several_jobs:
             releases = ", ".join(list(self._logs.versions)[:MAX_EVIDENCE])
             text = (
                 f"the logs are of the releases {releases}, so nothing is certain: give the files "

@@ -36,22 +36,27 @@ class ProcessIndex:
             self._by_init_count.setdefault(len(_begun_communicators(process)), []).append(process)
 
     def absent_from(self, communicator: Communicator) -> AbsentProcesses:
-        """Return the processes in the logs that should be in `communicator` and are not."""
+        """Return the processes in the logs that should be in `communicator` and are not. They are
+        inferred from the spacing of the ranks in an earlier communicator, or else from how many
+        communicators each process has begun.
+        """
         missing = communicator.missing_ranks()
         if not missing:
             return AbsentProcesses([])
         present = set(communicator.processes_by_rank().values())
+        # Count the communicators that the waiting processes had begun before this one.
         positions = (_begun_communicators(process).index(communicator) for process in present)
         earlier_inits = min(positions, default=0)
         by_rank = _find_missing_by_stride(communicator, missing)
+        # The inference holds only if each such process is stuck, or has not come this far.
         if by_rank and all(
             process.is_stuck or len(_begun_communicators(process)) <= earlier_inits
             for process in by_rank.values()
         ):
             return AbsentProcesses(list(dict.fromkeys(by_rank.values())), by_rank)
-        behind = self._processes_behind(present, earlier_inits, communicator.nranks or 0)
+        behind = self._processes_behind(present, earlier_inits, limit=communicator.nranks or 0)
         if not 0 < len(behind) <= len(missing):
-            return AbsentProcesses([])
+            return AbsentProcesses([])  # none, or too many to be the missing ranks
         # With several missing ranks, it is unknown which process is which.
         return AbsentProcesses(behind, {min(missing): behind[0]} if len(missing) == 1 else {})
 
@@ -65,7 +70,8 @@ class ProcessIndex:
         groups = [group for count, group in self._by_init_count.items() if count <= earlier_inits]
         if sum(map(len, groups)) > limit:
             return []
-        # A present process may appear again in another file; its name shows that, if unique.
+        # A present process may appear again in another file, and must not count as behind. Host and
+        # pid reveal that only if they are unique among the present processes.
         names = {(process.host, process.pid) for process in present}
         excluded = names if len(names) == len(present) else set()
         return [
@@ -74,7 +80,9 @@ class ProcessIndex:
 
 
 def _begun_communicators(process: Process) -> Sequence[Communicator]:
-    """Return the communicators that a process has begun, in order."""
+    """Return the communicators that a process has begun, in order. Those without members are left
+    out: their ranks were moved to another communicator.
+    """
     distinct = dict.fromkeys(member.communicator for member in process.members)
     return [communicator for communicator in distinct if communicator and communicator.members]
 
@@ -96,7 +104,7 @@ def _find_missing_by_stride(communicator: Communicator, missing: set[int]) -> di
         if start is None or end is None:
             continue
         if first == last:  # one rank shows no stride; assume 1 if the sizes are equal
-            stride = 1 if earlier.nranks == communicator.nranks else 0
+            stride = 1 if earlier.nranks == communicator.nranks else 0  # 0 skips it
         else:
             stride = (end - start) // (last - first)
         offset = start - stride * first

@@ -51,8 +51,9 @@ class LogCollector:
         reader = LogReader()
         for line in lines:
             reader.feed(line)
+        log_number = len(self.files)
         for record in reader.records():
-            self._matcher.add(len(self.files), record)
+            self._matcher.add(log_number, record)
         self.files.append(LogFile(name=name, **msgspec.to_builtins(reader.counts)))
         return self.files[-1]
 
@@ -61,10 +62,12 @@ class LogCollector:
         matcher = self._matcher
         matched = matcher.finish()
         process_index = ProcessIndex(matcher.processes)
+        # Ray leaves out ("folds") lines that resemble others, so missing lines prove nothing.
         folded = any(file.folded for file in self.files)
         communicators = describe_communicators(matched, process_index, folded)
         findings = format_warnings(matcher.warnings)
-        if (more := matcher.warning_count - sum(warning.times for warning in matcher.warnings)) > 0:
+        listed_warnings = sum(warning.times for warning in matcher.warnings)
+        if (more := matcher.warning_count - listed_warnings) > 0:
             findings.append(f"{more} more WARN lines")
         return Logs(
             files=self.files,

@@ -52,7 +52,7 @@ class Member:
     nvml_dev: int | None = None
     started: bool = False
     """True if there is a line Init START."""
-    began: tuple[int, int] = (0, 0)
+    start_position: tuple[int, int] = (0, 0)
     """The source and the overall number of the record with Init START. It orders records of the
     same source.
     """
@@ -76,8 +76,8 @@ class Member:
 
     @property
     def done(self) -> bool:
-        """True if the initialization has ended. Timings show this too, since NCCL prints them only
-        afterwards.
+        """True if the initialization has ended. Its line `Init timings` shows this too, since NCCL
+        prints it only afterwards.
         """
         return self.completed or self.init is not None
 
@@ -93,6 +93,7 @@ class Member:
             return InitProgress.DONE
         if self.bootstrap is None:
             return self.last_step
+        # NCCL prints Bootstrap timings when the rank leaves the bootstrap.
         return max(self.last_step, InitProgress.BOOTSTRAPPED)
 
 
@@ -105,7 +106,7 @@ class Process:
     version: str | None = None
     source: int = 0
     """The number of the log that has its lines."""
-    by_address: dict[str, Member] = field(default_factory=dict)
+    member_at_address: dict[str, Member] = field(default_factory=dict)
     """The process's ranks by the address of their communicator. An address may be used again for a
     later communicator.
     """
@@ -140,7 +141,7 @@ class Communicator:
     """
     members: dict[int, Member] = field(default_factory=dict)
     """The initializations by rank."""
-    rivals: dict[int, list[Member]] = field(default_factory=dict)
+    duplicate_claims: dict[int, list[Member]] = field(default_factory=dict)
     """Further processes that claim a rank which another process already has, by rank."""
     nodes: set[int] = field(default_factory=set)
     """The numbers of nodes that its ranks report; more than one if they disagree."""

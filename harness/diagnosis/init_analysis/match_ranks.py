@@ -53,13 +53,13 @@ _PROGRESS_BY_STEP = {"connecting": InitProgress.MAPPED, "connected": InitProgres
 class _Thread:
     """What is known about a thread at the current line."""
 
-    current: Member | None = None
+    current_member: Member | None = None
     """The initialization that the thread is in, or was in last."""
-    unassigned: BootstrapTimings | None = None
+    loose_bootstrap: BootstrapTimings | None = None
     """Bootstrap timings whose Init START was lost. The next Init COMPLETE shows which rank they
     belong to.
     """
-    shared: bool = False
+    is_name_shared: bool = False
     """True if threads of several processes have this name, that is, the same host, process id and
     thread id.
     """
@@ -80,7 +80,7 @@ class RankMatcher:
         self._processes: dict[ProcessName, Process] = {}
         self._bare_versions: Counter[str] = Counter()
         """The numbers of version lines that name no process, by version."""
-        self._strays: list[tuple[Origin, BootstrapTimings]] = []
+        self._bootstraps_without_rank: list[tuple[Origin, BootstrapTimings]] = []
         """Bootstrap timings that could be assigned to no rank, with their threads."""
         self._record_count = 0
         """The number of records so far."""
@@ -100,7 +100,9 @@ class RankMatcher:
         return list(self._processes.values())
 
     def add(self, source: int, record: Record) -> None:
-        """Add one record. `source` is the number of the log that it comes from."""
+        """Apply one record to the process, rank or communicator that it is about. `source` is the
+        number of the log that it comes from.
+        """
         self._record_count += 1
         match record:
             case InitLine():
@@ -110,12 +112,14 @@ class RankMatcher:
             case BootstrapTimings():
                 self._add_bootstrap_timings(source, record)
             case Topology():
-                member = self._process(source, record.origin).by_address.get(record.comm)
+                process = self._process(source, record.origin)
+                member = process.member_at_address.get(record.comm)
+                # A communicator's address may be reused, so the rank has to match, too.
                 if member and member.communicator and member.rank == record.rank:
                     member.communicator.nodes.add(record.nodes)
                     member.last_step = max(member.last_step, InitProgress.MAPPED)
             case StepReached():
-                member = self._thread(source, record.origin).current
+                member = self._thread(source, record.origin).current_member
                 if member is not None and member.is_pending:
                     member.last_step = max(member.last_step, _PROGRESS_BY_STEP[record.step])
             case ProcessSeen():
@@ -127,20 +131,23 @@ class RankMatcher:
 
     def finish(self) -> list[Communicator]:
         """Return all communicators in the order of the logs, except that identified ones precede
-        unidentified ones, and parents precede splits.
+        unidentified ones, and parents precede splits. Bootstrap timings of unknown ranks are
+        collected in one more communicator at the end.
         """
+        # No further line can show whose the remaining Bootstrap timings are.
         for (_, origin), thread in self._threads.items():
-            self.shared_threads += thread.shared
-            self._give_up_unassigned(origin, thread)
+            self.shared_threads += thread.is_name_shared
+            self._give_up_loose_bootstrap(origin, thread)
         self._threads.clear()
         self._adopt_unnamed_members()
         communicators = []
+        # A communicator has one generation for each attempt of the job.
         for generations in self._generations.values():
             _merge_false_restarts(generations)
             communicators += [generation for generation in generations if generation.members]
         communicators.sort(key=lambda communicator: (not communicator.named, communicator.is_child))
-        if self._strays:
-            communicators.append(self._collect_strays())
+        if self._bootstraps_without_rank:
+            communicators.append(self._collect_bootstraps_without_rank())
         return communicators
 
     def versions(self) -> dict[str, int]:
@@ -176,10 +183,11 @@ class RankMatcher:
         """
         if record.level == "DIAG" and record.text.startswith(("[OK]", "[INFO]")):
             return
-        self.warning_count += 1 + record.more
+        self.warning_count += 1 + record.more  # `more` counts warnings that the parser dropped
         process = self._process(source, record.origin)
         if len(process.warnings) < _MAX_PROCESS_WARNINGS:
             process.warnings.append(record)
+        # A warning counts as "after Init" only if that holds for every occurrence of its text.
         after_init = bool(process.members) and all(member.done for member in process.members)
         if (known := self._warnings.get(record.text)) is not None:
             known.times += 1
@@ -190,71 +198,78 @@ class RankMatcher:
     def _add_init_line(self, source: int, line: InitLine) -> None:
         """Add an Init START or COMPLETE, and make its initialization the thread's current one."""
         if line.rank >= line.nranks:
-            return
+            return  # no such rank exists, so the line is damaged
         thread = self._thread(source, line.origin)
         member = self._find_or_create_member(source, line)
-        previous, thread.current = thread.current, member
+        previous, thread.current_member = thread.current_member, member
         # Another initialization of this thread that has not ended, if there is one.
         unfinished = previous if previous and previous is not member and not previous.done else None
         if line.stage == "START":
-            self._give_up_unassigned(line.origin, thread)
+            self._give_up_loose_bootstrap(line.origin, thread)
             if unfinished and unfinished.communicator is member.communicator:
                 # A single thread cannot begin a second rank of a communicator before the first one
                 # is done, so several threads must have this name.
-                thread.shared = True
+                thread.is_name_shared = True
             if not member.started:
-                member.started, member.began = True, (source, self._record_count)
+                member.started, member.start_position = True, (source, self._record_count)
         elif line.stage == "COMPLETE":
             member.completed = True
             if unfinished and not member.started:
                 # Lines between the two initializations are lost. So the Bootstrap timings of the
                 # first one may belong to the second, and are assigned to neither.
-                thread.unassigned = None
+                thread.loose_bootstrap = None
                 if unfinished.bootstrap is not None:
-                    self._strays.append((line.origin, unfinished.bootstrap))
+                    self._bootstraps_without_rank.append((line.origin, unfinished.bootstrap))
                     unfinished.bootstrap = None
-            elif thread.unassigned is not None and member.bootstrap is None and not member.started:
+            elif (
+                thread.loose_bootstrap is not None
+                and member.bootstrap is None
+                and not member.started
+            ):
                 # Only the START of this initialization was lost, so these timings belong to it.
-                member.bootstrap, thread.unassigned = thread.unassigned, None
+                member.bootstrap, thread.loose_bootstrap = thread.loose_bootstrap, None
 
     def _add_init_timings(self, source: int, timings: InitTimings) -> None:
         """Add Init timings to the thread's current initialization. If they do not fit it, find
         another one of the same process, or create one.
         """
         if timings.rank >= timings.nranks:
-            return
+            return  # no such rank exists, so the line is damaged
         thread = self._thread(source, timings.origin)
-        member = thread.current
+        member = thread.current_member
         is_same_rank = member and (member.rank, member.nranks) == (timings.rank, timings.nranks)
         if not (member and is_same_rank and _are_timings_compatible(member.init, timings)):
-            member = thread.current = self._member_for_timings(source, timings)
+            member = thread.current_member = self._member_for_timings(source, timings)
+        # Timings from a torn line may be replaced, complete ones not.
         if member.init is None or not member.init.intact:
             member.init = timings
         member.function = member.function or timings.function
-        if thread.unassigned is not None and member.bootstrap is None:
-            member.bootstrap, thread.unassigned = thread.unassigned, None
+        # Bootstrap timings name no rank, so those that this thread printed before are this rank's.
+        if thread.loose_bootstrap is not None and member.bootstrap is None:
+            member.bootstrap, thread.loose_bootstrap = thread.loose_bootstrap, None
 
     def _add_bootstrap_timings(self, source: int, timings: BootstrapTimings) -> None:
         """Add Bootstrap timings to the thread's current initialization. If that is impossible, keep
         them until a later line shows which rank they belong to.
         """
         thread = self._thread(source, timings.origin)
-        member = thread.current
-        if thread.shared:
-            self._strays.append((timings.origin, timings))
+        member = thread.current_member
+        if thread.is_name_shared:  # any of several processes may have written the line
+            self._bootstraps_without_rank.append((timings.origin, timings))
             return
         if member is not None and member.bootstrap is not None:
             if member.bootstrap == timings:
                 return  # the log has the same line twice
             if not member.bootstrap.intact and _are_timings_compatible(member.bootstrap, timings):
-                member.bootstrap = timings
+                member.bootstrap = timings  # the complete form of a torn line
                 return
         if member is not None and member.bootstrap is None and not member.done:
             member.bootstrap = timings
             return
-        if not _are_timings_compatible(thread.unassigned, timings):
-            self._give_up_unassigned(timings.origin, thread)
-        thread.unassigned = timings
+        # The Init START of these timings was lost. A thread keeps only one such line waiting.
+        if not _are_timings_compatible(thread.loose_bootstrap, timings):
+            self._give_up_loose_bootstrap(timings.origin, thread)
+        thread.loose_bootstrap = timings
 
     # -- threads, processes and communicators
 
@@ -269,24 +284,24 @@ class RankMatcher:
             process = self._processes[name] = Process(origin.host, origin.pid, source=source)
         return process
 
-    def _give_up_unassigned(self, origin: Origin, thread: _Thread) -> None:
-        """Move the thread's unassigned Bootstrap timings to the strays, which belong to no known
-        rank.
+    def _give_up_loose_bootstrap(self, origin: Origin, thread: _Thread) -> None:
+        """Stop waiting for a line that shows whose the thread's unassigned Bootstrap timings are,
+        and file them under no rank.
         """
-        if thread.unassigned is not None:
-            self._strays.append((origin, thread.unassigned))
-            thread.unassigned = None
+        if thread.loose_bootstrap is not None:
+            self._bootstraps_without_rank.append((origin, thread.loose_bootstrap))
+            thread.loose_bootstrap = None
 
     def _find_or_create_member(self, source: int, line: InitLine) -> Member:
         """Return the initialization that an Init line belongs to, creating it where necessary."""
         process = self._process(source, line.origin)
-        known = process.by_address.get(line.comm)
+        known = process.member_at_address.get(line.comm)
         if known is not None and not _may_belong_to(known, line):
             known = None  # an earlier communicator had the same address
-        # A torn line cannot identify a known communicator anew. Nor can COMPLETE after START,
-        # and it even has another form than START if the communicator was grown.
+        # A torn line (it has no stage) adds nothing about which communicator this is. Nor does
+        # COMPLETE after START; for a grown communicator it even has another form than START.
         if known and (line.stage is None or (line.stage == "COMPLETE" and known.started)):
-            return self._update(known, line)
+            return self._copy_line_fields(known, line)
         key = self._communicator_key(process, line)
         if key and known and known.communicator and not known.communicator.named:
             # The initialization began with a torn line, and only this line names its communicator.
@@ -299,23 +314,25 @@ class RankMatcher:
         """Assign an initialization to the communicator with this key, and return it. If that
         communicator already has the same initialization from another source, return that one.
         """
-        self._update(member, line)
+        self._copy_line_fields(member, line)
         communicator = self._find_generation(key, member)
         if (existing := communicator.members.get(member.rank)) is not None:
-            member = self._update(existing, line)
+            member = self._copy_line_fields(existing, line)
         else:
             member.communicator = communicator
             communicator.members[member.rank] = member
+        # Only a communicator that was not split from a parent is identified by its commId.
         if communicator.comm_id is None and line.parent is None:
             communicator.comm_id = line.comm_id
         if line.parent is not None:
-            parent = process.by_address.get(line.parent)
+            parent = process.member_at_address.get(line.parent)
             communicator.is_child = True
             if communicator.parent is None and parent is not None:
                 communicator.parent = parent.communicator
             communicator.color, communicator.child_count = line.color, line.child_count
-        if process.by_address.get(line.comm) is not member:
-            process.by_address[line.comm] = member
+        # At the first line of this initialization, register it with its process.
+        if process.member_at_address.get(line.comm) is not member:
+            process.member_at_address[line.comm] = member
             _record_init_start(process, member)
         return member
 
@@ -326,9 +343,10 @@ class RankMatcher:
         if line.parent is None:
             return None if line.comm_id is None else ("id", line.comm_id, line.nranks)
         split_number = line.child_count
-        parent = process.by_address.get(line.parent)
+        parent = process.member_at_address.get(line.parent)
         communicator = None if parent is None else parent.communicator
         if parent is not None and split_number is None:  # NCCL 2.23 does not print it
+            # Number the splits in the order in which this process made them.
             if line.comm not in parent.children:
                 parent.children.append(line.comm)
             split_number = parent.children.index(line.comm)
@@ -336,18 +354,19 @@ class RankMatcher:
         return ("child", parent_key, split_number, line.color, line.nranks)
 
     def _find_generation(self, key: Key, member: Member) -> Communicator:
-        """Return the communicator's first generation in which this rank is missing, or which
-        already has this very initialization. Create a generation if there is none.
+        """Return the first generation (attempt of the job) of the communicator with this key in
+        which the member's rank is missing, or which already has this very initialization. Create a
+        generation if there is none.
         """
         generations = self._generations.setdefault(key, [])
         for generation in generations:
             existing = generation.members.get(member.rank)
-            if existing is None or _is_same(existing, member):
+            if existing is None or _is_same_initialization(existing, member):
                 return generation
         generations.append(Communicator(key=key, nranks=member.nranks, generation=len(generations)))
         return generations[-1]
 
-    def _update(self, member: Member, line: InitLine) -> Member:
+    def _copy_line_fields(self, member: Member, line: InitLine) -> Member:
         """Copy the process, function and devices of an Init line into `member`, and return it."""
         member.host, member.pid, member.comm = line.origin.host, line.origin.pid, line.comm
         member.function = line.function or member.function
@@ -361,7 +380,7 @@ class RankMatcher:
         communicator.
         """
         process, rank, nranks = self._process(source, timings.origin), timings.rank, timings.nranks
-        untimed = (member for member in process.by_address.values() if member.init is None)
+        untimed = (member for member in process.member_at_address.values() if member.init is None)
         candidates = [
             member for member in untimed if (member.rank, member.nranks) == (rank, nranks)
         ]
@@ -389,6 +408,7 @@ class RankMatcher:
             if communicator.named:
                 named_by_size.setdefault(communicator.nranks, []).append(communicator)
         for generations in self._generations.values():
+            # All generations have the same size, and are either all named or all unnamed.
             named = named_by_size.get(generations[0].nranks, [])
             if generations[0].named or len(named) != 1:
                 continue
@@ -399,10 +419,12 @@ class RankMatcher:
                     if occurrences[rank] == 1 and _adopt_member(named[0], member):
                         del unnamed.members[rank]
 
-    def _collect_strays(self) -> Communicator:
-        """Return a communicator with all Bootstrap timings that could be assigned to no rank."""
+    def _collect_bootstraps_without_rank(self) -> Communicator:
+        """Return a communicator with all Bootstrap timings that could be assigned to no rank. Their
+        real ranks and the size are unknown, so the members are numbered in the order of the lines.
+        """
         communicator = Communicator(key=(UNNAMED,), nranks=None)
-        for number, (origin, timings) in enumerate(self._strays):
+        for number, (origin, timings) in enumerate(self._bootstraps_without_rank):
             member = Member(rank=number, nranks=0, host=origin.host, pid=origin.pid)
             member.bootstrap, member.communicator = timings, communicator
             communicator.members[number] = member
@@ -412,6 +434,7 @@ class RankMatcher:
 def _record_init_start(process: Process, member: Member) -> None:
     """Add an initialization to those that a process has begun."""
     process.members.append(member)
+    # If two files have the same initialization, the process of the first one is kept.
     member.process = member.process or process
 
 
@@ -425,7 +448,7 @@ def _may_belong_to(known: Member, line: InitLine) -> bool:
     return comm_id is None or line.comm_id is None or comm_id == line.comm_id
 
 
-def _is_same(existing: Member, member: Member) -> bool:
+def _is_same_initialization(existing: Member, member: Member) -> bool:
     """Return whether both are the same initialization: equal host, process and address."""
     same_process = (existing.host, existing.pid) == (member.host, member.pid)
     return same_process and existing.comm is not None and existing.comm == member.comm
@@ -434,7 +457,7 @@ def _is_same(existing: Member, member: Member) -> bool:
 def _merge_false_restarts(generations: list[Communicator]) -> None:
     """Merge the generations of one commId into the first, unless the job was really restarted. A
     rank that then occurs twice was claimed by several processes at once, and is recorded in
-    `rivals`.
+    `duplicate_claims`.
     """
     communicator, *others = generations
     if communicator.comm_id is None or any(starmap(_is_restart, pairwise(generations))):
@@ -443,7 +466,7 @@ def _merge_false_restarts(generations: list[Communicator]) -> None:
         for rank, member in other.members.items():
             member.communicator = communicator
             if rank in communicator.members:
-                communicator.rivals.setdefault(rank, []).append(member)
+                communicator.duplicate_claims.setdefault(rank, []).append(member)
             else:
                 communicator.members[rank] = member
         other.members.clear()
@@ -452,20 +475,21 @@ def _merge_false_restarts(generations: list[Communicator]) -> None:
 def _is_restart(before: Communicator, after: Communicator) -> bool:
     """Return whether `after` is a restart of `before`, and not a second claim to the same ranks.
 
-    If a rank is claimed twice, no initialization ends. And the second attempt of a job has the same
-    ranks as the first, and begins after all of them have begun; a single rank is not enough to
-    tell.
+    If a rank is claimed twice, no initialization ends, so a completed one proves a restart.
+    Otherwise a restart must have the same ranks as the first attempt, and begin after all of them
+    have begun; a single rank is not enough to tell.
     """
     if before.is_done_anywhere or after.is_done_anywhere:
         return True
     first, second = before.members.values(), after.members.values()
     # The order of two lines is known only within one log.
-    sources = {source for source, _ in (member.began for member in (*first, *second))}
+    sources = {source for source, _ in (member.start_position for member in (*first, *second))}
     return (
         len(first) > 1
         and len(sources) == 1
         and before.members.keys() == after.members.keys()
-        and max(member.began for member in first) < min(member.began for member in second)
+        and max(member.start_position for member in first)
+        < min(member.start_position for member in second)
     )
 
 
@@ -478,8 +502,9 @@ def _adopt_member(communicator: Communicator, member: Member) -> bool:
         communicator.members[member.rank] = member
         member.communicator, member.adopted = communicator, True
         return True
+    # The rank is there already, so `member` can at most supply its missing timings.
     same_process = (existing.host, existing.pid) == (member.host, member.pid)
-    has_only_timings = member.comm is None
+    has_only_timings = member.comm is None  # only Init START and COMPLETE print the address
     if not (same_process and has_only_timings and existing.init is None):
         return False
     existing.init, existing.adopted = member.init, True
@@ -489,10 +514,10 @@ def _adopt_member(communicator: Communicator, member: Member) -> bool:
 
 def _are_timings_compatible(existing: Timings | None, timings: Timings) -> bool:
     """Return whether `timings` can be the complete form of the torn timings in `existing`, or are
-    the same line again.
+    the same line again. Any timings are compatible with None.
     """
     if existing is None or existing == timings:
         return True
     if existing.intact or (existing.total is not None and existing.total != timings.total):
         return False
-    return existing.parts.items() <= timings.parts.items()
+    return existing.parts.items() <= timings.parts.items()  # all parts so far must be equal

@@ -24,7 +24,7 @@ def rank_ranges(ranks: Iterable[int]) -> list[list[int]]:
 
 
 def format_ranges(ranges: Sequence[Sequence[int]]) -> str:
-    """Return ranges as text for brackets, such as `4-15, 20`."""
+    """Return ranges of [first, last] as short text, such as `4-15, 20`."""
     words = [str(low) if low == high else f"{low}-{high}" for low, high in ranges[:_MAX_RANGES]]
     more = len(ranges) - _MAX_RANGES
     return ", ".join(words) + (f" and {more} more ranges" if more > 0 else "")
@@ -36,6 +36,7 @@ def format_ranks(ranks: Collection[int]) -> str:
     """
     words: list[str] = []
     for low, high in rank_ranges(ranks):
+        # Two consecutive ranks are named singly, three or more as a range.
         words += [f"{low} to {high}"] if high > low + 1 else map(str, range(low, high + 1))
     if len(words) > _MAX_RANGES:
         words = [*words[:_MAX_RANGES], f"{len(words) - _MAX_RANGES} more ranges"]
@@ -70,4 +71,5 @@ def format_hosts(hosts: Iterable[str]) -> str:
 
 def join_words(words: Sequence[str]) -> str:
     """Join words into an enumeration, such as `a, b and c`."""
-    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
+    all_but_last = ", ".join(words[:-1])
+    return " and ".join(filter(None, (all_but_last, *words[-1:])))

@@ -39,7 +39,7 @@ class Meaning:
     relevance: Relevance
 
 
-_MISUSES = (
+_API_MISUSE_TEXTS = (
     *("is NULL", "is not a valid pointer", "already been destroyed", "corrupted comm"),
     *("is invalid", "invalid arguments", "not in a valid", "has invalid", "invalid usage"),
     *("Invalid rank requested", "improper usage", "Invalid config", "was revoked", "invalid root"),
@@ -95,7 +95,7 @@ _CAUSES = {
 """The explanation and the advice for warnings that name the cause of a failure, by a part of their
 text.
 """
-_CONSEQUENCES = (
+_PEER_FAILURE_TEXTS = (
     *("onnection closed by remote peer", "onnection reset by peer", "Broken pipe"),
     *("remote process exited", "onnection refused", "onnection timed out"),
 )
@@ -108,6 +108,7 @@ first one is what NCCL received.
 
 def interpret_warning(warn: Warn) -> Meaning:
     """Return what a warning means, by known parts of its text."""
+    # NCCL prints a wrong magic number if a program that is no rank has connected to it.
     if (magic := _MAGIC.search(warn.text)) is not None:
         protocol, sender = identify_client(int(magic["hex"], 16))
         advice = "keep it away from the ports of the job; NCCL drops it and goes on"
@@ -116,11 +117,11 @@ def interpret_warning(warn: Warn) -> Meaning:
     for part, (explanation, advice) in _CAUSES.items():
         if part in warn.text:
             return Meaning(explanation, advice, Relevance.CAUSE)
-    if any(part in warn.text for part in _CONSEQUENCES):
+    if any(part in warn.text for part in _PEER_FAILURE_TEXTS):
         explanation = "the other side is gone: another rank failed before this one"
         advice = "look for the rank whose warning is another one"
         return Meaning(explanation, advice, Relevance.CONSEQUENCE)
-    if any(part in warn.text for part in _MISUSES):
+    if any(part in warn.text for part in _API_MISUSE_TEXTS):
         return Meaning("misuse of the API", "look at the call in your program", Relevance.CAUSE)
     relevance = Relevance.CAUSE if warn.level == "FATAL" else Relevance.UNKNOWN
     return Meaning(None, "look at the lines before it in this process's log", relevance)
@@ -128,6 +129,7 @@ def interpret_warning(warn: Warn) -> Meaning:
 
 def most_relevant_warning(warns: Iterable[Warn]) -> Warn | None:
     """Return the first of the warnings that best explain why a process failed, if there is any."""
+    # The lowest value is the most relevant: a cause comes before its consequences.
     return min(warns, key=lambda warn: interpret_warning(warn).relevance, default=None)
 
 

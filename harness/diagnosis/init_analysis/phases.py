@@ -52,17 +52,17 @@ _PhaseTimes = tuple[str, dict[int, float], dict[int, float]]
 def describe_communicators(
     communicators: Sequence[Communicator],
     process_index: ProcessIndex | None = None,
-    folded: bool = False,
+    deduplicated_by_ray: bool = False,
 ) -> list[LogCommunicator]:
     """Return a description of each communicator in the given order; its index is its position.
 
     `process_index` has the processes in the logs, some of which may be missing in a communicator.
-    `folded` means that lines were left out of the logs because they resemble others; missing lines
-    then show nothing.
+    `deduplicated_by_ray` means that lines were left out of the logs because they resemble others;
+    missing lines then show nothing.
     """
     indices = {communicator: index for index, communicator in enumerate(communicators)}
     return [
-        _describe_communicator(communicator, indices, process_index, folded)
+        _describe_communicator(communicator, indices, process_index, deduplicated_by_ray)
         for communicator in communicators
     ]
 
@@ -71,10 +71,10 @@ def _describe_communicator(
     communicator: Communicator,
     indices: Mapping[Communicator, int],
     process_index: ProcessIndex | None,
-    folded: bool,
+    deduplicated_by_ray: bool,
 ) -> LogCommunicator:
     """Return the statistics and findings of one communicator. `indices` has the position of every
-    communicator in the result; for the other arguments see `describe_communicators`.
+    communicator in the result. With `process_index`, the processes of missing ranks are looked up.
     """
     members, nranks = communicator.members, communicator.nranks
     phases = [
@@ -84,11 +84,13 @@ def _describe_communicator(
     ]
     late_ranks = find_late_ranks(communicator)
     unseen = [] if nranks is None else _missing_rank_ranges(sorted(members), nranks)
-    stuck = None if folded else find_stuck_ranks(communicator, process_index)
+    # Where Ray has left out lines, a missing Init COMPLETE is no sign of a hang.
+    stuck = None if deduplicated_by_ray else find_stuck_ranks(communicator, process_index)
     pending = [] if stuck is None else [*stuck.ranks, *stuck.ahead]
     inits = {rank: member.init for rank, member in members.items() if member.init}
     totals = {rank: init.total for rank, init in inits.items() if init.total}
     hosts = {member.host for member in members.values()} - {""}
+    # The number of nodes is known only if all ranks agree on it.
     nodes = next(iter(communicator.nodes)) if len(communicator.nodes) == 1 else None
     functions = (member.function for member in members.values() if member.function)
     findings = [
@@ -96,7 +98,7 @@ def _describe_communicator(
         *_unexplained_text(phases),
         *_late_texts(late_ranks.groups),
         *late_ranks.notes,
-        *_unseen_text(communicator, unseen, stuck, folded),
+        *_unseen_text(communicator, unseen, stuck, deduplicated_by_ray),
         *_incomplete_text(stuck, communicator),
         *_host_texts(communicator, nodes, hosts),
         *_device_text(members.values()),
@@ -138,12 +140,13 @@ def _phase_times(communicator: Communicator) -> Iterator[_PhaseTimes]:
     inits = {rank: member.init for rank, member in communicator.members.items() if member.init}
     totals = {rank: init.total for rank, init in inits.items() if init.total is not None}
     intact = {rank: init.parts for rank, init in inits.items() if init.intact}
+    # NCCL's phase `rest` is the remainder, so it stays last.
     logged_names = (name for init in inits.values() for name in init.parts if name != "rest")
     for name in dict.fromkeys((*NCCL_INIT_PHASES, *logged_names, "rest")):
         yield name, {rank: parts[name] for rank, parts in intact.items() if name in parts}, totals
         if name == "bootstrap":
             yield from _bootstrap_phase_times(communicator)
-    yield TOTAL, totals, {}
+    yield TOTAL, totals, {}  # a total is no share of anything
 
 
 def _bootstrap_phase_times(communicator: Communicator) -> Iterator[_PhaseTimes]:
@@ -152,11 +155,12 @@ def _bootstrap_phase_times(communicator: Communicator) -> Iterator[_PhaseTimes]:
     """
     timings = communicator.bootstrap_timings()
     totals = {rank: line.total for rank, line in timings.items() if line.total is not None}
-    yield BOOTSTRAP_TOTAL, totals, {}
+    yield BOOTSTRAP_TOTAL, totals, {}  # a total is no share of anything
     logged_names = (name for line in timings.values() for name in line.parts)
     for name in dict.fromkeys((*BOOTSTRAP_PARTS, *logged_names)):
         seconds = {rank: line.parts[name] for rank, line in timings.items() if name in line.parts}
         yield f"bootstrap.{name}", seconds, totals
+    # The last phase is the time that none of NCCL's timers covers.
     gaps = {rank: max(0.0, totals[rank] - sum(timings[rank].parts.values())) for rank in totals}
     yield UNEXPLAINED, gaps, totals
 
@@ -168,7 +172,8 @@ def _phase_statistics(
     Without `ranks_are_known`, the keys only number the lines of the log.
     """
     values = np.fromiter(seconds.values(), np.float64)
-    # Ten times as fast as np.quantile, and a job has thousands of small communicators.
+    # Interpolating the percentiles is ten times as fast as np.quantile, and a job has thousands of
+    # small communicators.
     last = len(values) - 1
     p50, p99 = np.interp((0.5 * last, 0.99 * last), np.arange(len(values)), np.sort(values))
     sum_of_totals = sum(totals[rank] for rank in seconds if rank in totals)
@@ -194,6 +199,7 @@ def _phase_statistics(
 def _largest_phases_text(phases: Sequence[LogPhase]) -> Iterator[str]:
     """Yield a sentence about the fewest phases that make up half of the initialization."""
     total = next((phase for phase in phases if phase.name == TOTAL), None)
+    # Phases within another one are left out, since their time would count twice.
     parts = [phase for phase in phases if phase.within is None and phase.share]
     if total is None or not parts:
         return
@@ -205,6 +211,7 @@ def _largest_phases_text(phases: Sequence[LogPhase]) -> Iterator[str]:
     text = f"largest phase{'s' if len(largest) > 1 else ''} of Init ({total.mean_s:.3f} s): "
     texts = (f"{part.name} {part.mean_s:.3f} s, {_format_share(part)}" for part in largest)
     text += " and ".join(texts)
+    # A torn line may have kept its total and lost its parts.
     if largest[0].ranks < total.ranks:
         text += f" (parts of {largest[0].ranks} of {total.ranks} ranks)"
     yield f"{text}; together {share:.0%}" if len(largest) > 1 else text
@@ -239,29 +246,35 @@ def _late_texts(groups: Sequence[LateGroup]) -> list[str]:
 
 
 def _unseen_text(
-    communicator: Communicator, gaps: list[list[int]], stuck: StuckRanks | None, folded: bool
+    communicator: Communicator,
+    gaps: list[list[int]],
+    stuck: StuckRanks | None,
+    deduplicated_by_ray: bool,
 ) -> list[str]:
     """Return at most one sentence about the ranks that have no line in the logs, which `gaps` has
-    as ranges. `folded` means that Ray has deduplicated the logs.
+    as ranges.
     """
     seen, nranks = len(communicator.members), communicator.nranks
+    # A communicator without a size only collects the Bootstrap lines of unknown ranks.
     if nranks is None:
         return [
             f"{seen} Bootstrap lines whose rank no line tells: their threads wrote no Init line "
             "that could say it (NCCL_DEBUG_SUBSYS without INIT, or a part of a log)"
         ]
     # Missing ranks are explained if their processes took another rank, or never began.
-    are_explained = stuck is not None and (communicator.rivals or not stuck.unseen)
+    are_explained = stuck is not None and (communicator.duplicate_claims or not stuck.unseen)
     if seen == nranks or are_explained:
         return []
     text = f"{nranks - seen} of {nranks} ranks are unseen ({format_ranges(gaps)}): "
-    if folded:
+    if deduplicated_by_ray:
         return [f"{text}Ray leaves out lines that resemble others; RAY_DEDUP_LOGS=0 keeps them"]
     return [f"{text}not in these logs, which does not say that they failed; give their files too"]
 
 
 def _incomplete_text(stuck: StuckRanks | None, communicator: Communicator) -> list[str]:
-    """Return a sentence about ranks that did not complete their initialization."""
+    """Return a sentence about the ranks that did not complete their initialization, if there are
+    any.
+    """
     if stuck is None:
         return []
     pending = [*stuck.ranks, *stuck.ahead]
@@ -269,7 +282,8 @@ def _incomplete_text(stuck: StuckRanks | None, communicator: Communicator) -> li
         f"{len(pending)} of {len(communicator.members)} ranks that started did not complete in "
         f"these logs ({format_ranges(rank_ranges(pending))})"
     )
-    if stuck.step is not InitProgress.BEGUN:
+    is_past_bootstrap = stuck.step is not InitProgress.BEGUN
+    if is_past_bootstrap:
         text += f": {format_ranks_are(stuck.ranks)} {STUCK_AT_TEXTS[stuck.step]}"
     elif stuck.missing:
         others = "the unseen ones" if stuck.unseen else "those that never began"
@@ -285,7 +299,8 @@ def _host_texts(communicator: Communicator, nodes: int | None, hosts: set[str]) 
     if len(communicator.nodes) > 1:
         counts = ", ".join(map(str, sorted(communicator.nodes)))
         yield f"ranks disagree on the number of nodes: {counts}"
-    if nodes is not None and nodes > len(hosts) > 0 and len(members) == communicator.nranks:
+    all_ranks_are_seen = len(members) == communicator.nranks
+    if nodes is not None and nodes > len(hosts) > 0 and all_ranks_are_seen:
         named = f"{len(hosts)} host{'s' if len(hosts) > 1 else ''}"
         yield f"NCCL counts {nodes} nodes, the lines name {named}: nodes share a host name"
     ring = [members[rank].host for rank in sorted(members) if members[rank].host]
@@ -302,6 +317,7 @@ def _host_texts(communicator: Communicator, nodes: int | None, hosts: set[str]) 
 def _natural_key(host: str) -> list[tuple[int, str]]:
     """Return a key that sorts host names by their numbers, so that n9 comes before n10."""
     tokens = re.findall(r"\d+|\D", f"{host}.")
+    # Numbers and characters become pairs of one type, so that they can be compared.
     return [(int(token), "") if token.isdigit() else (-1, token) for token in tokens]
 
 
@@ -338,9 +354,11 @@ def _caveat_texts(communicator: Communicator, phases: Iterable[LogPhase]) -> Ite
 
 
 def _missing_rank_ranges(ranks: Sequence[int], nranks: int) -> list[list[int]]:
-    """Return the ranks from 0 to nranks - 1 that are not in `ranks`, as ranges ([first, last])."""
+    """Return the ranks from 0 to nranks - 1 that are not in the sorted `ranks`, as ranges ([first,
+    last]).
+    """
     gaps, expected = [], 0
-    for rank in (*ranks, nranks):
+    for rank in (*ranks, nranks):  # nranks closes a gap at the end
         if rank > expected:
             gaps.append([expected, rank - 1])
         expected = rank + 1

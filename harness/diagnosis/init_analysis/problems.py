@@ -67,26 +67,28 @@ def find_troubles(
     descriptions: Sequence[LogCommunicator],
     warnings: Iterable[LoggedWarning],
     process_index: ProcessIndex,
-    folded: bool = False,
+    deduplicated_by_ray: bool = False,
 ) -> list[Trouble]:
     """Return the troubles of a job, the worst first. `descriptions` are those of the
-    `communicators`, in the same order. `folded` means that Ray has deduplicated the logs, so that
-    missing lines are no sign of a hang.
+    `communicators`, in the same order. In logs that are `deduplicated_by_ray`, missing lines are no
+    sign of a hang.
     """
     troubles: list[Trouble] = []
+    # Communicators with one commId but different sizes give one trouble, and no further ones.
     mismatched: set[int] = set()
     for indices in _find_size_mismatches(communicators):
         mismatched.update(indices)
         trouble = _size_mismatch_trouble([communicators[index] for index in indices])
         troubles.append(replace(trouble, communicator=indices[0]))
+    # Each other communicator may be blocked, and may have late ranks.
     secondary = set()  # these only wait for a process that is stuck in another communicator
     for index, communicator in enumerate(communicators):
         if index in mismatched:
             continue
         blocking = []
-        if not folded and communicator.rivals:
+        if not deduplicated_by_ray and communicator.duplicate_claims:
             blocking.append(_duplicate_rank_trouble(communicator))
-        elif not folded and (stuck := find_stuck_ranks(communicator, process_index)):
+        elif not deduplicated_by_ray and (stuck := find_stuck_ranks(communicator, process_index)):
             blocking.append(_explain_hang(communicator, stuck))
             if any(process.is_stuck for process in stuck.absent.processes):
                 secondary.add(index)
@@ -94,6 +96,7 @@ def find_troubles(
         prefix = f"communicator {index}{comm_id}: " if len(communicators) > 1 else ""
         for trouble in (*blocking, *_late_rank_troubles(descriptions[index])):
             troubles.append(replace(trouble, communicator=index, what=prefix + trouble.what))
+    # Add the warnings that no trouble quotes yet.
     reported = " ".join(trouble.what for trouble in troubles)
     unreported = (warning for warning in warnings if warning.warn.text not in reported)
     troubles += _warning_troubles(unreported)
@@ -107,18 +110,21 @@ def find_troubles(
 
 
 def summarize_troubles(
-    troubles: Sequence[Trouble], communicators: Sequence[LogCommunicator], folded: bool = False
+    troubles: Sequence[Trouble],
+    communicators: Sequence[LogCommunicator],
+    deduplicated_by_ray: bool = False,
 ) -> str | None:
-    """Return one sentence: the worst trouble, or that all went well. Return None if the logs are
-    inconclusive. `folded` means that Ray has deduplicated them.
+    """Return one sentence: the worst trouble, that Ray has left out too much to tell, or that all
+    went well. Return None if the logs are inconclusive for another reason.
     """
     if troubles:
         return troubles[0].what
-    if folded:
+    if deduplicated_by_ray:
         return (
             "these logs cannot tell whether all ranks completed: Ray left out lines that resemble "
             "others; RAY_DEDUP_LOGS=0 keeps them"
         )
+    # A communicator without a size only collects the Bootstrap lines of unknown ranks.
     sized = [communicator for communicator in communicators if communicator.nranks is not None]
     if not sized or any(communicator.incomplete for communicator in sized):
         return None
@@ -184,19 +190,22 @@ def _size_mismatch_trouble(sides: Sequence[Communicator]) -> Trouble:
         verb = "says" if len(side.members) == 1 else "say"
         claims.append(f"{format_processes(claimants)} {verb} {side.nranks}")
     text = f"processes of one communicator ({sides[0].comm_id}) disagree on how many ranks it has"
+    text += f": {join_words(claims)}"
     advice = (
         "start all of them with one WORLD_SIZE (nodes × processes per node), and each job with a "
         "port of its own"
     )
-    return _make_trouble("sizes-differ", [], processes, f"{text}: {join_words(claims)}", advice)
+    return _make_trouble(
+        "sizes-differ", ranks=[], processes=processes, description=text, advice=advice
+    )
 
 
 def _duplicate_rank_trouble(communicator: Communicator) -> Trouble:
     """Return the trouble for ranks that are claimed by several processes."""
-    ranks = sorted(communicator.rivals)
+    ranks = sorted(communicator.duplicate_claims)
     processes: list[Process] = []
     for rank in ranks:
-        claimants = (communicator.members[rank], *communicator.rivals[rank])
+        claimants = (communicator.members[rank], *communicator.duplicate_claims[rank])
         processes += [member.process for member in claimants if member.process]
     if len(ranks) == 1:
         text = f"{format_processes(processes)} say that they are {format_ranks(ranks)}"
@@ -224,6 +233,7 @@ def _late_rank_troubles(communicator: LogCommunicator) -> Iterator[Trouble]:
     total_s = longest_s.get("total") or longest_s.get("bootstrap.total") or 0.0
     for group in communicator.late_groups:
         if group.late_s >= MIN_LATE_SHARE * total_s:
+            # A cause is known only if NCCL's own GPU set-up took these ranks longer.
             advice = _LATE_START_ADVICE if group.cause is None else _SLOW_GPU_SETUP_ADVICE
             yield Trouble(kind="late", ranks=group.ranks[:MAX_LISTED], what=group.text, next=advice)
 
@@ -269,6 +279,7 @@ def _explain_by_failure(communicator: Communicator, stuck: StuckRanks) -> Troubl
     failure, or None if there is none.
     """
     present = communicator.processes_by_rank()
+    # Collect the processes by rank: those that are awaited, and those that wait.
     involved = dict(stuck.absent.by_rank)
     involved |= {rank: present[rank] for rank in (*stuck.ranks, *stuck.ahead) if rank in present}
     for process in dict.fromkeys((*stuck.absent.processes, *involved.values())):
@@ -290,6 +301,7 @@ def _explain_by_absent_process(stuck: StuckRanks) -> Trouble | None:
     processes = stuck.absent.processes
     if not processes:
         return None
+    # If it is unknown which process is which rank, name all missing ranks.
     ranks = sorted(stuck.absent.by_rank) or stuck.missing
     pronoun = "it" if len(processes) == 1 else "them"
     absence, advice = "never began this initialization", _stack_advice(processes[0])
@@ -313,7 +325,7 @@ def _explain_by_unseen_ranks(stuck: StuckRanks) -> Trouble | None:
         f"give the log of {format_ranks(stuck.unseen)} too; where there is none, the process never "
         "started or died before it called NCCL: its launcher's log says why"
     )
-    return _make_trouble("hang", stuck.unseen, [], text, advice)
+    return _make_trouble("hang", stuck.unseen, processes=[], description=text, advice=advice)
 
 
 def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
@@ -325,7 +337,7 @@ def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
     is_past_bootstrap = stuck.step is not InitProgress.BEGUN
     if is_past_bootstrap:
         text = f"{format_ranks_are(ranks)} {STUCK_AT_TEXTS[stuck.step]}"
-    elif _prints_bootstrap(communicator):
+    elif _prints_bootstrap_timings(communicator):
         text = f"all {len(ranks)} ranks began, and none is past the bootstrap"
     else:
         text = f"{format_ranks(ranks)} began this initialization and did not complete it"
@@ -334,7 +346,8 @@ def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
     advice = _advice_for_step(communicator, stuck.step, processes)
     # A rank that is past the bootstrap has printed its timings if others have.
     with_timings = {rank for rank, member in members.items() if member.bootstrap}
-    if is_past_bootstrap and with_timings and not with_timings.issuperset(ranks):
+    lacks_timings = any(rank not in with_timings for rank in ranks)
+    if is_past_bootstrap and with_timings and lacks_timings:
         advice = f"the log lacks lines that came before: give the whole one; else {advice}"
     elif not advice.endswith(TRUNCATED_LOG_HINT):
         advice += TRUNCATED_LOG_HINT
@@ -344,13 +357,16 @@ def _explain_by_step(communicator: Communicator, stuck: StuckRanks) -> Trouble:
 def _advice_for_step(
     communicator: Communicator, step: InitProgress, processes: list[Process]
 ) -> str:
-    """Return what to do about ranks that are stuck at this step."""
+    """Return what to do about `processes` that are stuck at this step: in the bootstrap (BEGUN),
+    while connecting (MAPPED), or elsewhere.
+    """
     hosts = {member.host for member in communicator.members.values()}
     if step is InitProgress.BEGUN and len(hosts) > 1:
         return (
             "see whether these hosts reach each other over the interface that the lines "
             "`Bootstrap: Using` name; NCCL_SOCKET_IFNAME chooses another"
         )
+    # Nodes may share a host name, so NCCL's own count of nodes is checked, too.
     if step is InitProgress.MAPPED and (len(hosts) > 1 or max(communicator.nodes, default=1) > 1):
         return (
             "see whether their hosts reach each other over the network that the lines `NET/` name; "
@@ -367,6 +383,7 @@ def _advice_for_step(
 
 
 def _stack_advice(process: Process) -> str:
+    """Return advice on how to see the stack of a process that seems stuck."""
     on_host = f" on {process.host}" if process.host else ""
     return f"see where it is: `py-spy dump --pid {process.pid}`{on_host}{TRUNCATED_LOG_HINT}"
 
@@ -376,9 +393,9 @@ def _format_ranks_wait(ranks: Collection[int]) -> str:
     return f"{format_ranks(ranks)} wait{'s' if len(ranks) == 1 else ''}"
 
 
-def _prints_bootstrap(communicator: Communicator) -> bool:
+def _prints_bootstrap_timings(communicator: Communicator) -> bool:
     """Return whether the ranks' NCCL releases print a line when a rank has left the bootstrap."""
     if communicator.is_child:
-        return False
+        return False  # a split prints no Bootstrap timings
     versions = {process.version or "" for process in communicator.processes_by_rank().values()}
     return any(parse_release(version)[:2] >= _PRINTS_BOOTSTRAP_SINCE for version in versions)

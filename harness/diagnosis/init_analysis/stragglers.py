@@ -76,35 +76,40 @@ def find_late_ranks(communicator: Communicator) -> LateRanks:
     """
     nranks, members = communicator.nranks, communicator.members
     if nranks is None or nranks < 2:
-        return LateRanks([], [], [])
+        return LateRanks(late=[], groups=[], notes=[])
+    # In `recv` a rank waits until the next rank has checked in at the root.
     recvs = {rank: line.parts["recv"] for rank, line in communicator.bootstrap_timings().items()}
     times = {rank: _bootstrap_time(member) for rank, member in members.items()}
     durations = {rank: time for rank, time in times.items() if time is not None}
     long_recvs = {rank: recv for rank, recv in recvs.items() if _is_long(recv, durations[rank])}
     notes = []
     late: dict[int, LateRank] = {}
-    if len(long_recvs) > max(1, len(recvs) / 2):
+    is_long_at_most_ranks = len(long_recvs) > max(1, len(recvs) / 2)
+    if is_long_at_most_ranks:
         notes.append(
             f"recv is long at {len(long_recvs)} of {len(recvs)} ranks: the root, or the way to it, "
             "is slow; no single rank is late by it"
         )
     else:
         late |= _late_by_recv(long_recvs, recvs, durations, nranks)
-    late |= _late_by_duration(members, durations, late)
+    # All ranks leave the bootstrap together, so a short one also shows a late arrival.
+    late |= _late_by_duration(members, durations, known=late)
     if not late and not notes:
         notes += _note_on_ring(communicator)
+    # Keep the delays that matter beside the slowest Init, and group them by arrival time.
     totals = [member.init.total or 0.0 for member in members.values() if member.init is not None]
     threshold_s = MIN_DELAY_SHARE * max(totals, default=0.0)
     stragglers = [straggler for straggler in late.values() if straggler.late_s >= threshold_s]
     stragglers.sort(key=lambda straggler: (-straggler.late_s, straggler.rank))
     waves = _split_into_groups(stragglers)
-    groups = [_describe_group(members, durations, wave, late) for wave in waves]
+    groups = [_describe_group(members, durations, wave, all_late=late) for wave in waves]
     return LateRanks(stragglers, groups, notes)
 
 
 def _bootstrap_time(member: Member) -> BootstrapTime | None:
     """Return the duration of a rank's bootstrap, or None if no line has it. It is taken from the
-    Bootstrap timings, or from the Init timings, since NCCL 2.22 prints no others.
+    Bootstrap timings, or from the Init timings, since NCCL 2.22 prints no others. Those of a split
+    communicator, or of a torn line, are not used.
     """
     if member.bootstrap is not None and member.bootstrap.total is not None:
         return BootstrapTime(member.bootstrap.total, BOOTSTRAP_RESOLUTION_S)
@@ -135,7 +140,7 @@ def _late_by_recv(
     for rank, recv in long_recvs.items():
         usual_s = _median_without(ordered, recv)
         if usual_s is not None and recv < LONG_RECV_FACTOR * usual_s:
-            continue
+            continue  # the other ranks waited about as long
         peer = (rank + 1) % nranks
         seen = peer in durations
         duration_s = durations[rank].seconds
@@ -160,6 +165,7 @@ def _median_without(ordered: Sequence[float], value: float) -> float | None:
         return None
     removed = bisect_left(ordered, value)
     middle = (count - 1) // 2, count // 2
+    # From the removed value on, positions in the shorter list are one further in `ordered`.
     low, high = (ordered[index if index < removed else index + 1] for index in middle)
     return (low + high) / 2
 
@@ -178,9 +184,11 @@ def _late_by_duration(
     behind = {}
     for rank, duration in durations.items():
         late_s = longest_duration.seconds - duration.seconds
-        if _is_long(late_s - longest_duration.rounding_s - duration.rounding_s, longest_duration):
+        least_late_s = late_s - longest_duration.rounding_s - duration.rounding_s
+        if _is_long(least_late_s, longest_duration):
             behind[rank] = late_s
     early = durations.keys() - behind.keys()
+    # If most ranks seem late, the few others may just have been slow themselves.
     if len(behind) > len(early) and not _have_waited(members, early):
         return {}
     late = {}
@@ -203,6 +211,7 @@ def _have_waited(members: Mapping[int, Member], early: Collection[int]) -> bool:
     lines = [line for line in timings if line is not None and line.intact]
     if not lines:
         return len(early) > 1  # without timers, one slow rank alone is no evidence
+    # `recv` and `ring` are the two phases in which a rank waits for others.
     return any(
         max(line.parts["recv"], line.parts["ring"]) >= LONG_WAIT_SHARE * (line.total or 0.0)
         for line in lines
@@ -219,6 +228,7 @@ def _split_into_groups(stragglers: Iterable[LateRank]) -> list[list[LateRank]]:
     groups: list[list[LateRank]] = []
     for straggler in stragglers:
         group = groups[-1] if groups else []
+        # The gap to the previous rank is measured against the group's longest delay.
         if group and group[-1].late_s - straggler.late_s <= MAX_GAP_SHARE * group[0].late_s:
             group.append(straggler)
         else:
@@ -235,23 +245,24 @@ def _describe_group(
     """Describe a `group` of ranks that arrived at about the same time, sorted with the latest
     first. `all_late` has the late ranks of all groups.
     """
-    first_s, last_s = group[-1].late_s, group[0].late_s
+    min_late_s, max_late_s = group[-1].late_s, group[0].late_s
     ranks = sorted(straggler.rank for straggler in group)
     unseen = sorted(straggler.rank for straggler in group if not straggler.seen)
     if len(group) == 1:
-        when = f"came late by about {last_s:.3f} s"
+        when = f"came late by about {max_late_s:.3f} s"
     else:
-        how = "together" if last_s - first_s <= TOGETHER_SHARE * last_s else "one after another"
-        is_same_time = last_s - first_s < MIN_DELAY_S
-        about = f"{last_s:.3f}" if is_same_time else f"{first_s:.3f} to {last_s:.3f}"
+        spread_s = max_late_s - min_late_s
+        how = "together" if spread_s <= TOGETHER_SHARE * max_late_s else "one after another"
+        is_same_time = spread_s < MIN_DELAY_S
+        about = f"{max_late_s:.3f}" if is_same_time else f"{min_late_s:.3f} to {max_late_s:.3f}"
         when = f"came late {how}, by about {about} s"
     punctual = [rank for rank in members if rank not in all_late]
-    cause = _slow_phases_text(members, ranks, punctual, last_s)
+    cause = _slow_phases_text(members, ranks, punctual, max_late_s)
     since = "" if cause is None else f", since {cause}"
     return LateGroup(
         ranks=rank_ranges(ranks),
         unseen_ranks=rank_ranges(unseen),
-        late_s=last_s,
+        late_s=max_late_s,
         text=f"{_ranks_text(members, ranks, unseen)} {when}{since}",
         cause=cause,
         evidence=group[0].text if len(group) == 1 else _group_evidence(durations, group),
@@ -259,8 +270,8 @@ def _describe_group(
 
 
 def _ranks_text(members: Mapping[int, Member], ranks: Sequence[int], unseen: Sequence[int]) -> str:
-    """Return the ranks as text. Their hosts are added if the group consists of whole hosts and the
-    logs show others, too.
+    """Return late `ranks` as the subject of a sentence, with a note on those that are `unseen` in
+    the logs. Their hosts are added if the ranks are all that the logs show of these hosts.
     """
     if len(unseen) == len(ranks):
         return f"{format_ranks(ranks)}, which these logs do not show,"
@@ -268,7 +279,8 @@ def _ranks_text(members: Mapping[int, Member], ranks: Sequence[int], unseen: Seq
     hosts = sorted({members[rank].host for rank in ranks if rank in members})
     other_hosts = {member.host for rank, member in members.items() if rank not in in_group}
     notes = []
-    if len(ranks) > 1 and all(hosts) and other_hosts.isdisjoint(hosts):
+    are_whole_named_hosts = all(hosts) and other_hosts.isdisjoint(hosts)
+    if len(ranks) > 1 and are_whole_named_hosts:
         notes.append(f"all of {format_hosts(hosts)}")
     if unseen:
         notes.append(f"these logs do not show {format_ranks(unseen)}")
@@ -280,6 +292,7 @@ def _group_evidence(durations: Mapping[int, BootstrapTime], group: Iterable[Late
     longest = max(durations, key=lambda rank: durations[rank])
     times = [durations[late.rank].seconds for late in group if late.rank in durations]
     if not times:
+        # No rank of the group is in the logs, so quote what others show about the first two.
         return "; ".join(late.text for late in list(group)[:2])
     low, high = f"{min(times):.3f}", f"{max(times):.3f}"
     return (
@@ -300,6 +313,7 @@ def _slow_phases_text(
         usual_times = _phase_times(members, others, name)
         if late_times and usual_times:
             extra_s[name] = median(late_times) - median(usual_times)
+    # Both medians are rounded, so a difference within twice the rounding error means nothing.
     slow = {name: seconds for name, seconds in extra_s.items() if seconds > 2 * INIT_RESOLUTION_S}
     if sum(slow.values()) < LONG_WAIT_SHARE * late_s:
         return None
@@ -322,7 +336,8 @@ def _note_on_ring(communicator: Communicator) -> list[str]:
     that the logs do not show.
     """
     lines = communicator.bootstrap_timings().values()
-    if not lines or len(communicator.members) == communicator.nranks:
+    all_ranks_are_seen = len(communicator.members) == communicator.nranks
+    if not lines or all_ranks_are_seen:
         return []
     ring_s = median(line.parts["ring"] for line in lines)
     if ring_s < max(MIN_DELAY_S, LONG_WAIT_SHARE * median(line.total or 0.0 for line in lines)):

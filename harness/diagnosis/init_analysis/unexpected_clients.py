@@ -50,6 +50,7 @@ def identify_client(magic: int) -> tuple[str, str]:
             return client
     if "·" not in shown:
         return f'text ("{shown}…")', "a program that takes the port for another one's"
+    # NCCL uses a fixed magic number if NCCL_COMM_ID is set.
     if magic == DEFAULT_COMM_MAGIC:
         return "a rank with NCCL_COMM_ID", "a job, or part of this one, that has it set"
     return "a rank of another communicator", "an older or another job on the same port"

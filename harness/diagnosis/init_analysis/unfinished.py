@@ -49,12 +49,14 @@ def find_stuck_ranks(
     pending = sorted(rank for rank, member in members.items() if member.is_pending)
     if not pending:
         return None
-    # Up to MAPPED each step needs all ranks, so one rank's progress proves that of all.
+    # Until the topology is known (MAPPED), each step needs all ranks. So up to there one rank's
+    # progress proves that of all, even if their lines are lost.
     proven = min(InitProgress.MAPPED, max(member.progress for member in members.values()))
     progress = {rank: max(proven, members[rank].progress) for rank in pending}
     step = min(progress.values())
     absent = process_index.absent_from(communicator) if process_index else AbsentProcesses([])
     missing = sorted(communicator.missing_ranks())
+    # With one absent process for each missing rank, all are accounted for.
     all_known = len(absent.processes) == len(missing)
     return StuckRanks(
         step=step,

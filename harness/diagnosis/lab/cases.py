@@ -74,6 +74,7 @@ def sample_job(set_name: str, seed: int, nranks: int) -> tuple[JobSnapshot, Answ
     identity = f"{set_name} {seed} {nranks}"
     rng, snapshot = random.Random(identity), JobSnapshot(HostMap(nranks, RANKS_PER_HOST), identity)
     recipes = list((HEALTHY if set_name == "healthy" else HANGS).items())
+    # Seeds take the kinds of jobs in turn. A recipe of None means a job without a fault.
     name, recipe = recipes[seed % len(recipes)]
     steps, fault = _sample_script(snapshot, rng), None
     answer = Answer(verdict="healthy", what=name, ranks=[], nranks=nranks)
@@ -81,10 +82,11 @@ def sample_job(set_name: str, seed: int, nranks: int) -> tuple[JobSnapshot, Answ
         step, is_late = rng.choice(recipe.steps), recipe.fault == "late"
         ranks = _sample_victims(rng.choice(recipe.victims), snapshot, steps[step], rng)
         delay_s = rng.uniform(5, 300)  # sampled even if unused, so that seeds keep their jobs
-        fault = Fault(recipe.fault, step, frozenset(ranks), delay_s if is_late else 0.0)
+        fault = Fault(recipe.fault, step, frozenset(ranks), late_s=delay_s if is_late else 0.0)
         answer.verdict = "late" if is_late else "hang"
         # With "rank-twice" a victim claims the rank before its own, and that one is the answer.
         answer.ranks = sorted(rank - 1 if recipe.fault == "rank-twice" else rank for rank in ranks)
+    # `ahead` is how many more collectives a rank enqueues behind one that is stuck.
     ScriptedJob(snapshot, rng, ahead=rng.randrange(4)).run(steps, fault)
     return snapshot, answer
 
@@ -94,19 +96,20 @@ def _sample_script(snapshot: JobSnapshot, rng: random.Random) -> list[Step]:
     store barrier, the initializations, and some training iterations.
     """
     tensor, pipeline, nranks = rng.choice((4, 8)), rng.choice((2, 4)), len(snapshot.processes)
+    # Each of these is the list of all groups along one dimension of the grid.
     tp, dp, pp = (
         [
-            snapshot.add_group(f"mesh_{kind.name}", kind.members(index))
-            for index in range(kind.count)
+            snapshot.add_group(f"mesh_{axis.name}", axis.members(index))
+            for index in range(axis.count)
         ]
-        for kind in make_grid({"tp": tensor, "dp": nranks // tensor // pipeline, "pp": pipeline})
+        for axis in make_grid({"tp": tensor, "dp": nranks // tensor // pipeline, "pp": pipeline})
     )
     world = [snapshot.world]
     iteration = [
-        Step(dp, "_all_gather_base", 1 << 16),
-        Step(tp, "all_reduce", 1 << 20),
-        Step(dp, "_reduce_scatter_base", nranks << 10),
-        Step(world, "all_reduce", 1),
+        Step(dp, "_all_gather_base", elements=1 << 16),
+        Step(tp, "all_reduce", elements=1 << 20),
+        Step(dp, "_reduce_scatter_base", elements=nranks * 1024),
+        Step(world, "all_reduce", elements=1),
     ]
     inits = [Step(groups, INIT) for groups in (world, tp, dp, pp)]
     return [Step(world, STORE_BARRIER), *inits, *iteration * _ITERATIONS]
@@ -120,9 +123,11 @@ def _sample_victims(
     """
     nranks = len(snapshot.processes)
     if shape in ("rank", "two ranks"):
+        # Rank 0 is spared: with the fault "rank-twice" a victim claims the rank before its own.
         return rng.sample(range(1, nranks), 1 if shape == "rank" else 2)
     if shape in ("group", "dimension"):
-        return rng.choice(step.groups if shape == "group" else snapshot.groups[1:]).members
+        _world, *subgroups = snapshot.groups
+        return rng.choice(step.groups if shape == "group" else subgroups).members
     size = RANKS_PER_HOST * (HOSTS_PER_RACK if shape == "rack" else 1)
     first = rng.randrange(0, nranks, size)
     return range(first, first + size)
@@ -134,6 +139,7 @@ def damage_files(files: Iterable[tuple[str, bytes]], seed: int) -> Iterator[tupl
     for name, content in files:
         if rng.random() >= DAMAGED_SHARE:
             yield name, content
-        elif rng.random() < 0.5:
+        elif rng.random() < 0.5:  # half of the damaged files are cut, the others are lost
             kept = content[: int(rng.random() * len(content))]
-            yield name, rng.choice((kept, kept[: kept.rfind(b"\n") + 1]))
+            whole_lines = kept[: kept.rfind(b"\n") + 1]
+            yield name, rng.choice((kept, whole_lines))

@@ -24,7 +24,7 @@ from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.spec.user_text import quoted
 
 EMUCOLL, TORCH = "emucoll", "torch"
-_FOLDER = "{folder}"
+_FOLDER_PLACEHOLDER = "{folder}"
 _BLAMED_BY_TORCH = re.compile(r"(?:missing ranks: \{|Culprit rank )(?P<ranks>\d+(?:, \d+)*)")
 _DOUBTED_BY_TORCH = re.compile(r"missed FR dumps from ranks \(\{(?P<ranks>[\d, ]+)")
 _RANKS = re.compile(r"(?P<first>\d{1,6})(?:-(?P<last>\d{1,6}))?(?P<doubt>\?)?", re.ASCII)
@@ -65,9 +65,9 @@ def run_detector(detector: str, folder: Path, timeout_s: float) -> Detection:
     result = diagnose([str(folder)])
     culprits = result.culprits if result.verdict == "hang" else []
     return Detection(
-        result.verdict == "hang",
-        {rank for culprit in culprits for rank in culprit.ranks},
-        {rank for culprit in culprits if culprit.certain for rank in culprit.ranks},
+        hangs=result.verdict == "hang",
+        named={rank for culprit in culprits for rank in culprit.ranks},
+        certain={rank for culprit in culprits if culprit.certain for rank in culprit.ranks},
     )
 
 
@@ -80,11 +80,11 @@ def _run_torch_analyzer(folder: Path) -> Detection:
 
     def capture(record: logging.LogRecord) -> bool:
         records.append(record)
-        return False
+        return False  # keeps the message from being printed
 
     logger.addFilter(capture)
     try:
-        with pause_gc():  # the analyzer turns it off for good
+        with pause_gc():  # restores the garbage collector, which the analyzer turns off
             analyzer = importlib.import_module("torch.distributed.flight_recorder.fr_trace")
             words = [str(folder / DUMPS), "--prefix", DUMP_PREFIX, "--allow-incomplete-ranks"]
             arguments = analyzer.JobConfig().parse_args(words)
@@ -96,7 +96,7 @@ def _run_torch_analyzer(folder: Path) -> Detection:
         logger.removeFilter(capture)
     certain = _logged_ranks(records, _BLAMED_BY_TORCH)
     named = certain | _logged_ranks(records, _DOUBTED_BY_TORCH)
-    return Detection(bool(named), named, certain)
+    return Detection(hangs=bool(named), named=named, certain=certain)
 
 
 def _logged_ranks(records: list[logging.LogRecord], pattern: re.Pattern[str]) -> set[int]:
@@ -109,8 +109,8 @@ def _run_command(command: str, folder: Path, timeout_s: float) -> Detection:
     """Run a user's detector, and parse the last line of its output. The folder replaces `{folder}`
     in the command, or else is appended.
     """
-    words = [word.replace(_FOLDER, str(folder)) for word in shlex.split(command)]
-    if _FOLDER not in command:
+    words = [word.replace(_FOLDER_PLACEHOLDER, str(folder)) for word in shlex.split(command)]
+    if _FOLDER_PLACEHOLDER not in command:
         words.append(str(folder))
     try:
         with subprocess.Popen(
@@ -125,10 +125,11 @@ def _run_command(command: str, folder: Path, timeout_s: float) -> Detection:
         raise HarnessError(f"no answer within {timeout_s:g} s") from None
     except OSError as error:
         raise HarnessError(f"cannot be started: {error.strerror}") from None
-    line = out.strip().rpartition("\n")[2]
-    if process.returncode and not line:
+    last_line = out.strip().rpartition("\n")[2]
+    # A detector that has printed an answer may exit with any code.
+    if process.returncode and not last_line:
         raise HarnessError(f"exit code {process.returncode}: {err.strip()[-200:]}")
-    return _parse_ranks(line)
+    return _parse_ranks(last_line)
 
 
 def _parse_ranks(line: str) -> Detection:
@@ -141,4 +142,4 @@ def _parse_ranks(line: str) -> Detection:
         ranks = range(int(match["first"]), int(match["last"] or match["first"]) + 1)
         named.update(ranks)
         certain.update(() if match["doubt"] else ranks)
-    return Detection(bool(named), named, certain)
+    return Detection(hangs=bool(named), named=named, certain=certain)

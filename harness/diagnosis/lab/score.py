@@ -46,6 +46,7 @@ def _score(all_trials: list[Trial], detector: str, set_name: str) -> Score:
     """Count the outcomes of one detector on one set of jobs."""
     trials = [trial for trial in all_trials if (trial.detector, trial.set) == (detector, set_name)]
     counts = {name: sum(trial.outcome == name for trial in trials) for name in get_args(Outcome)}
+    # Count the trials in which all right ranks were among those that the detector named.
     includes = sum(trial.includes for trial in trials)
     return Score(
         detector=detector, set=set_name, jobs=len(trials), outcomes=counts, includes=includes
@@ -53,6 +54,7 @@ def _score(all_trials: list[Trial], detector: str, set_name: str) -> Score:
 
 
 def _validate(spec: LabSpec) -> None:
+    """Raise UsageError if an option of `emucoll lab` is invalid."""
     if not 1 <= spec.seeds <= MAX_SEEDS:
         raise UsageError(f"--seeds is {spec.seeds}: expected 1 to {MAX_SEEDS}")
     if not 0 < spec.timeout_s <= MAX_TIMEOUT_S:
@@ -104,7 +106,9 @@ def _run_trials(spec: LabSpec, set_name: str, seed: int) -> Iterator[Trial]:
 
 
 def _grade(detection: Detection, answer: Answer) -> Outcome:
-    """Compare a detector's result with the known answer."""
+    """Compare a detector's result with the known answer. Naming an innocent rank is wrong only if
+    the detector was certain of it.
+    """
     if answer.verdict != "hang":
         return "wrong" if detection.hangs else "right"
     if detection.named == set(answer.ranks):

@@ -39,6 +39,7 @@ _MAX_LAYERS = 3
 """How many layers of compression and archives are unpacked: enough for a compressed file in a
 compressed archive.
 """
+_ZIP_MAGIC = b"PK\x03\x04"
 _TAR_MAGIC_OFFSET = 257
 
 _Stream: TypeAlias = "io.BufferedReader[Any]"
@@ -49,7 +50,7 @@ _UNPACKERS: dict[bytes, Callable[[IO[bytes]], io.BufferedIOBase]] = {
     b"\xfd7zXZ": lzma.LZMAFile,
 }
 """How to unpack each supported compression, by the first bytes of a file."""
-_UNPACK_COMMANDS = {
+_COMMANDS_FOR_UNSUPPORTED_FORMATS = {
     b"(\xb5/\xfd": "zstd -d",
     b"\x04\x22\x4d\x18": "lz4 -d",
     b"7z\xbc\xaf\x27\x1c": "7z x",
@@ -75,7 +76,7 @@ class Content:
         self.first_bytes = stream.peek(_SNIFF_BYTES)[:_SNIFF_BYTES]
         self._encoding = _detect_encoding(self.first_bytes[:512])
         self.ends_within_line = False
-        """Known once all lines were read."""
+        """True if the last line has no line end. Known once all lines were read."""
 
     @property
     def first_text(self) -> str:
@@ -85,7 +86,7 @@ class Content:
     def read(self, limit: int) -> bytes:
         """Return all bytes. Raises UsageError if they cannot be read, or exceed `limit`."""
         data = bytearray()
-        with _reading(self.name):
+        with _read_errors_as_usage_errors(self.name):
             while chunk := self._stream.read1(_CHUNK_BYTES):
                 data += chunk
                 if len(data) > limit:
@@ -94,11 +95,11 @@ class Content:
 
     def lines(self) -> Iterator[str]:
         """Yield the lines without their ends. A carriage return ends a line, too, since progress
-        bars use it. Raises UsageError.
+        bars use it. Raises UsageError. Overlong lines are cut into pieces.
         """
         decoder = codecs.getincrementaldecoder(self._encoding)(errors="replace")
         unfinished = ""
-        with _reading(self.name):
+        with _read_errors_as_usage_errors(self.name):
             while chunk := self._stream.read1(_CHUNK_BYTES):
                 text = unfinished + decoder.decode(chunk)
                 if "\r" in text:
@@ -123,8 +124,10 @@ def list_files(path: Path) -> list[Path]:
         return [path]
     files = []
     for folder, subfolders, names in os.walk(path):
+        # Changing the list in place keeps os.walk out of hidden folders.
         subfolders[:] = (name for name in subfolders if not name.startswith("."))
         files += [os.path.join(folder, name) for name in names if not name.startswith(".")]
+    # Leave out pipes and broken links, and keep the files of a folder together.
     files = sorted(filter(os.path.isfile, files), key=lambda name: name.split(os.sep))
     if not files:
         raise UsageError(f"the directory {str(path)!r} holds no file")
@@ -135,12 +138,12 @@ def unpack_file(path: Path) -> Iterator[Content]:
     """Yield the file's content, or each member if it is an archive. They share one stream, so read
     each before taking the next. Raises UsageError.
     """
-    with _reading(str(path)), path.open("rb", _SNIFF_BYTES) as file:
-        yield from _logs_in_stream(str(path), cast(_Stream, file), _MAX_LAYERS)
+    with _read_errors_as_usage_errors(str(path)), path.open("rb", buffering=_SNIFF_BYTES) as file:
+        yield from _logs_in_stream(str(path), cast(_Stream, file), layers=_MAX_LAYERS)
 
 
 @contextmanager
-def _reading(name: str) -> Iterator[None]:
+def _read_errors_as_usage_errors(name: str) -> Iterator[None]:
     """Turn the errors of a file that is damaged or cannot be read into UsageError."""
     try:
         yield
@@ -155,13 +158,13 @@ def _logs_in_stream(name: str, stream: _Stream, layers: int) -> Iterator[Content
     unpacked.
     """
     header = stream.peek(tarfile.BLOCKSIZE)
-    for magic, command in _UNPACK_COMMANDS.items():
+    for magic, command in _COMMANDS_FOR_UNSUPPORTED_FORMATS.items():
         if header.startswith(magic):
             raise UsageError(f"{name!r} is packed in a way that needs another program: {command}")
     decompress = next((_UNPACKERS[magic] for magic in _UNPACKERS if header.startswith(magic)), None)
     if layers and decompress is not None:
         yield from _logs_in_stream(name, _limit_size(decompress(stream), name), layers - 1)
-    elif layers and header.startswith(b"PK\x03\x04"):
+    elif layers and header.startswith(_ZIP_MAGIC):
         yield from _logs_in_zip(name, stream, layers - 1)
     elif layers and header.startswith(b"ustar", _TAR_MAGIC_OFFSET):
         yield from _logs_in_tar(name, stream, layers - 1)
@@ -175,7 +178,9 @@ def _limit_size(file: io.BufferedIOBase, name: str) -> _Stream:
 
 
 def _logs_in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
-    """Yield each log in a zip archive. Raises UsageError if it cannot be read."""
+    """Yield each log in a zip archive. Raises UsageError if it cannot be read. At most `layers`
+    further layers of compression and archives are unpacked in each member.
+    """
     if not stream.seekable():
         raise UsageError(f"{name!r} is a zip archive, which cannot be read from a pipe: unzip it")
     with zipfile.ZipFile(stream) as archive:
@@ -195,11 +200,13 @@ def _logs_in_zip(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
 
 
 def _logs_in_tar(name: str, stream: _Stream, layers: int) -> Iterator[Content]:
-    """Yield each log in a tar archive."""
-    with tarfile.open(fileobj=stream, mode="r|") as archive:
+    """Yield each log in a tar archive. At most `layers` further layers of compression and archives
+    are unpacked in each member.
+    """
+    with tarfile.open(fileobj=stream, mode="r|") as archive:  # "r|" reads without seeking
         for member in archive:
             file = None if _is_hidden(member.name) else archive.extractfile(member)
-            if file is not None:
+            if file is not None:  # a folder has no content
                 yield from _logs_in_stream(f"{name}:{member.name}", cast(_Stream, file), layers)
 
 
@@ -222,6 +229,9 @@ class _SizeLimitedStream(io.RawIOBase):
         return True
 
     def readinto(self, buffer: object) -> int:
+        """Fill `buffer` with unpacked data, and return the number of bytes. Raises UsageError once
+        the stream exceeds the size limit.
+        """
         try:
             data = self._file.read1(len(cast(memoryview, buffer)))
         except EOFError:  # the file is cut off or still being written: use what is there
@@ -241,7 +251,9 @@ def _detect_encoding(first_bytes: bytes) -> str:
     a zero in nearly every second byte of a log.
     """
     even, odd = first_bytes[::2], first_bytes[1::2]
+    # In ASCII text, the high byte of each UTF-16 character is zero, and the low one never is.
     for high, low, encoding in ((odd, even, "utf-16-le"), (even, odd, "utf-16-be")):
         if low and high.count(0) > len(high) / 2 and 0 not in low:
+            # The codec "utf-16" removes the byte order mark, as "utf-8-sig" does.
             return "utf-16" if first_bytes.startswith(_UTF16_BOMS) else encoding
     return "utf-8-sig"

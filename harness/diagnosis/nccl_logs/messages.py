@@ -36,7 +36,7 @@ TIMINGS_PREFIXES = ("Init ", "Bootstrap ")
 """The beginnings of lines with timings; no other lines of NCCL begin like this."""
 
 _VERSION = re.compile(r"(?P<library>[NR]CCL) version ?:? ?(?P<version>\d+\.\d+\.\d+[\w.+-]*)")
-_COMM = re.compile(
+_COMM_AND_RANK = re.compile(
     r"(?:commDesc: (?P<description>.{0,200}?) |(?:\[Rank \d+\] )?(?:(?P<function>p?nccl\w+) )?)"
     r"comm (?P<comm>0x[0-9a-f]+) rank (?P<rank>\d{1,10}) nranks (?P<nranks>\d{1,10}) "
 )
@@ -61,7 +61,7 @@ _REQUIRED_FIELDS = {"cudaDev", "busId"}
 """The fields that every complete Init line has."""
 _TRAILING_FIELDS = {"commId", "key", "localSize"}
 """Fields of which every complete Init line has one, as the last field or nearly so."""
-_UNKNOWN_FIELD = re.compile(r"[A-Za-z0-9_.+-]{1,40}|[A-Za-z]\w{0,39}(?::|=[\w.+-]{1,40})")
+_PLAUSIBLE_FIELD_WORD = re.compile(r"[A-Za-z0-9_.+-]{1,40}|[A-Za-z]\w{0,39}(?::|=[\w.+-]{1,40})")
 """Matches a word or value of a field that later releases may add: `name 1`, `name: 1`, `name=1`."""
 _FIELD_NAMES = (*_FIELDS, "comm", "rank", "nranks")
 """All known names of fields."""
@@ -133,7 +133,9 @@ def parse(origin: Origin, text: str) -> InitRecord | None:
 
 
 def is_complete(record: InitRecord) -> bool:
-    """Return whether the text that the record was read from was complete."""
+    """Return whether the text that the record was read from was complete. A torn Init line has no
+    stage, and a topology line is parsed only if it has all its fields.
+    """
     if isinstance(record, InitLine):
         return record.stage is not None
     return isinstance(record, Topology) or record.intact
@@ -144,6 +146,7 @@ def is_consistent(record: InitRecord, rounding_s: float = INIT_ROUNDING_S) -> bo
     within `rounding_s`. Bootstrap's parts must not exceed their total, but need not reach it.
     """
     if isinstance(record, InitTimings) and record.total is not None:
+        # The 1e-9 allows for floating-point error in the sum.
         return abs(record.total - sum(record.parts.values())) <= rounding_s + 1e-9
     if isinstance(record, BootstrapTimings) and record.total is not None:
         return sum(record.parts.values()) - record.total <= BOOTSTRAP_ROUNDING_S
@@ -153,15 +156,18 @@ def is_consistent(record: InitRecord, rounding_s: float = INIT_ROUNDING_S) -> bo
 def end_of_complete_parts(text: str) -> int | None:
     """Return the position in a torn timings line after its last complete part, or after its total
     if no part is complete. Return None if even the total is incomplete.
+
+    Such a line ends like `total 1.50 (kernels 0.20, alloc 0.10, …)`.
     """
     form = timings_format(text)
     preamble = form.preamble.match(text)
     if preamble is None or (total := form.total.match(text, preamble.end())) is None:
         return None
-    end, expected = total.end(), set(form.known_parts)
-    while (part := form.part.match(text, end)) is not None and part["name"] in expected:
+    end, remaining_names = total.end(), set(form.known_parts)
+    # A part that is unknown or repeated was cut, or belongs to another line.
+    while (part := form.part.match(text, end)) is not None and part["name"] in remaining_names:
         end = part.end()
-        expected.remove(part["name"])
+        remaining_names.remove(part["name"])
         if part["end"] == ")":
             break
     return end
@@ -174,19 +180,21 @@ def _parse_init_line(origin: Origin, text: str) -> InitLine | None:
     """Return the record for an Init START or COMPLETE, or None if the text is neither. If the text
     was torn, the record has no stage.
     """
-    comm = _COMM.match(text)
+    comm = _COMM_AND_RANK.match(text)
     if comm is None:
         return None
+    # Begin one character early: the blank after `nranks N` may be the one before `- Init`.
     stage = _STAGE.search(text, comm.end() - 1)
-    middle = text[comm.end() : stage.start() if stage else len(text)]
-    fields = _parse_fields(middle) or {}
-    if not (fields.keys() >= _REQUIRED_FIELDS and fields.keys() & _TRAILING_FIELDS):
+    fields_text = text[comm.end() : stage.start() if stage else len(text)]
+    fields = _parse_fields(fields_text) or {}
+    has_all_fields = fields.keys() >= _REQUIRED_FIELDS and fields.keys() & _TRAILING_FIELDS
+    if not has_all_fields:
         # Other text is within the line, or fields are missing: its end belongs to another line.
         stage = None
     if stage is None:
         if _NON_INIT_SUFFIX.search(text):
-            return None
-        fields = {}
+            return None  # lines about Abort, Destroy and Finalize begin like Init lines
+        fields = {}  # the values in a torn line may be cut, or belong to another line
     return InitLine(
         origin=origin,
         stage=None if stage is None else "START" if stage["stage"] == "START" else "COMPLETE",
@@ -198,6 +206,7 @@ def _parse_init_line(origin: Origin, text: str) -> InitLine | None:
         cuda_dev=_optional_int(fields.get("cudaDev")),
         nvml_dev=_optional_int(fields.get("nvmlDev")),
         parent=fields.get("parent"),
+        # Releases of NCCL differ in what they call this field.
         child_count=_optional_int(fields.get("childCount", fields.get("splitCount"))),
         color=_optional_int(fields.get("color")),
         key=_optional_int(fields.get("key")),
@@ -214,9 +223,9 @@ def _parse_fields(text: str) -> dict[str, str] | None:
     words = iter(text.split())
     for name in words:
         if (pattern := _FIELDS.get(name)) is None:
-            if _UNKNOWN_FIELD.fullmatch(name) is None or _is_spliced_word(name):
+            if _PLAUSIBLE_FIELD_WORD.fullmatch(name) is None or _is_spliced_word(name):
                 return None
-            continue
+            continue  # a field that a later release of NCCL may have added
         value = next(words, "")
         if name in fields or pattern.fullmatch(value) is None:
             return None
@@ -249,20 +258,21 @@ def _parse_timings(origin: Origin, text: str) -> Timings | None:
     form = timings_format(text)
     if (preamble := form.preamble.match(text)) is None:
         return None
-    total_s, is_closed = None, False
+    total_s, has_closing_bracket = None, False
     parts: dict[str, float] = {}
+    # The rest reads like `total 1.50 (kernels 0.20, alloc 0.10, …)`.
     if (total := form.total.match(text, preamble.end())) is not None:
         total_s, position = float(total["seconds"]), total.end()
-        while not is_closed and (part := form.part.match(text, position)) is not None:
+        while not has_closing_bracket and (part := form.part.match(text, position)) is not None:
             name, seconds, end = part.groups()
             if name in parts:
                 break  # no part occurs twice in a line, so this one belongs to another
             parts[name] = float(seconds)
-            position, is_closed = part.end(), end == ")"
+            position, has_closing_bracket = part.end(), end == ")"
     if form is BOOTSTRAP_FORMAT:
-        intact = is_closed and all(name in parts for name in BOOTSTRAP_PARTS)
+        intact = has_closing_bracket and all(name in parts for name in BOOTSTRAP_PARTS)
         return BootstrapTimings(origin, total_s, parts, intact)
-    intact = is_closed and all(name in parts for name in INIT_PARTS)
+    intact = has_closing_bracket and all(name in parts for name in INIT_PARTS)
     rank, nranks = int(preamble["rank"]), int(preamble["nranks"])
     return InitTimings(origin, preamble["function"], rank, nranks, total_s, parts, intact)
 
@@ -274,6 +284,7 @@ def parse_bare_version(text: str) -> Version | None:
     """Return the version in a line without a header, at its beginning or behind other text."""
     if (version := parse_version(None, text)) is not None:
         return version
+    # Behind other text, only the full form with `+cuda` is accepted.
     match = _BARE_VERSION.search(text)
     return None if match is None else parse_version(None, match[0])
 

@@ -27,7 +27,7 @@ from emucoll.harness.diagnosis.nccl_logs.messages import (
 )
 from emucoll.harness.diagnosis.nccl_logs.prefixes import (
     Header,
-    Spelling,
+    PrintedName,
     find_headers,
     without_tags,
 )
@@ -59,10 +59,11 @@ _COPY_PASTE_FIXES = str.maketrans(
     {"\u00a0": " ", "\u2007": " ", "\u202f": " ", "\u2013": "-", "\u200b": None, "\ufeff": None}
 )
 """Undoes how browsers and editors change blanks and dashes."""
-_INFO = " NCCL INFO "
+_ESCAPE = "\x1b"
+_NCCL_INFO = " NCCL INFO "
 _RAY_REPEAT_NOTE = re.compile(r"\[repeated (?P<count>\d{1,9})x across cluster\]")
 """Matches Ray's note that it printed only one of several lines that differ in numbers alone."""
-_BARE_HEADER = re.compile(r"NCCL INFO (?P<text>.*)")
+_HEADER_WITHOUT_HOST = re.compile(r"NCCL INFO (?P<text>.*)")
 """Matches a header that has lost the host and the process."""
 
 
@@ -75,18 +76,18 @@ class LogReader:
     """The records in the order of the lines. None is the placeholder of a torn line that has no
     usable field yet; it is filled if the line's end is found.
     """
-    _writers: dict[Spelling, Writer] = field(default_factory=dict)
+    _writers: dict[PrintedName, Writer] = field(default_factory=dict)
     _writer_by_prefix: dict[str, Writer] = field(default_factory=dict)
     """The writers of lines by their beginning up to `NCCL INFO`, if nothing stands in front of the
     host.
     """
-    _last_prefixed: tuple[str, Writer] | None = None
+    _last_prefix_with_leading_text: tuple[str, Writer] | None = None
     """The last prefix that had text in front of the host, and its writer. With time stamps there
     are too many such prefixes to keep all.
     """
-    _torn: TornLines = field(default_factory=TornLines)
+    _torn_lines: TornLines = field(default_factory=TornLines)
     _unwrapper: LineUnwrapper = field(default_factory=LineUnwrapper)
-    _unsure: dict[int, int] = field(default_factory=dict)
+    _unsure_comm_id_weights: dict[int, int] = field(default_factory=dict)
     """The positions of Init records that may consist of two halves, and how much their commId
     counts.
     """
@@ -95,7 +96,7 @@ class LogReader:
     _warning_count: int = 0
     _last_warning_index: int = -1
     """The position of the last warning that was kept."""
-    _mangled: bool = False
+    _has_torn_lines: bool = False
     """True if lines were torn, or written into one another."""
 
     def feed(self, line: str) -> None:
@@ -114,77 +115,88 @@ class LogReader:
         """
         for line in self._unwrapper.flush():
             self._read_line(line)
+        # The last warning that was kept carries the number of those that were not.
         if (dropped_warnings := self._warning_count - MAX_WARNINGS) > 0:
             last = self._records[self._last_warning_index]
             if isinstance(last, Warn):
                 self._records[self._last_warning_index] = replace(last, more=dropped_warnings)
         writers = list(self._writers.values())
-        records, dropped = resolve_records(self._records, writers, self._unsure, self._mangled)
+        records, dropped = resolve_records(
+            self._records, writers, self._unsure_comm_id_weights, self._has_torn_lines
+        )
         self.counts.damaged += dropped
-        self._records, self._writers = [], {}
+        self._records, self._writers = [], {}  # free their memory
         return records
 
     def _read_line(self, line: str) -> None:
-        """Read a line that is no longer wrapped. It may have several headers, or none."""
+        """Parse one unwrapped line into records. A header is NCCL's `HOST:PID:TID [DEVICE] NCCL
+        LEVEL`. A line has several if processes wrote into each other's lines, and none if it is
+        another program's or the end of a torn line.
+        """
         self._line_number += 1
         # Fast path: most lines are plain ASCII with one header, and begin like an earlier line.
-        prefix_end = line.find(_INFO)
+        prefix_end = line.find(_NCCL_INFO)
         if prefix_end > 0 and (writer := self._cached_writer(line, line[:prefix_end])) is not None:
-            text = line[prefix_end + len(_INFO) :]
-            if "NCCL " not in text and "\x1b" not in text and text.isascii():
+            text = line[prefix_end + len(_NCCL_INFO) :]
+            if "NCCL " not in text and _ESCAPE not in text and text.isascii():
                 self.counts.nccl_lines += 1
                 writer.lines += 1
                 self._read_info(writer, text, own_text=text)
                 return
+        # "CCL" matches both NCCL and AMD's RCCL.
         may_be_nccl = "CCL" in line or "- Init " in line or "[FATAL ERROR]" in line
-        if not (may_be_nccl or self._torn.heads or self._torn.doubtful):
-            return
+        if not (may_be_nccl or self._torn_lines.waiting_heads or self._torn_lines.doubtful_lines):
+            return  # no torn line waits for its end, so this line is of no use
         if not line.isascii():
             line = line.translate(_COPY_PASTE_FIXES)
-        if "\x1b" in line:
+        if _ESCAPE in line:
             line = _ANSI_ESCAPES.sub("", line)
         leading_text, headers = find_headers(line) if may_be_nccl else (line, [])
         if not headers:
             self._read_without_header(line, may_be_nccl)
             return
         self.counts.nccl_lines += len(headers)
-        self._mangled = self._mangled or len(headers) > 1
+        self._has_torn_lines = self._has_torn_lines or len(headers) > 1
+        # Ray prints only one of several similar lines, with a note of how many there were.
         if (ray_note := _RAY_REPEAT_NOTE.search(headers[-1].text)) is not None:
             self.counts.folded += int(ray_note["count"]) - 1
         self._join_tail(leading_text)  # text in front of the host may be the end of a torn line
         for header in headers:
             self._read_with_header(header)
         if prefix_end > 0 and len(headers) == 1:  # remember the prefix for the fast path
-            writer = self._writers[headers[0].spelling]
+            writer = self._writers[headers[0].printed_name]
+            # Prefixes with leading text, such as time stamps, are too many to keep all.
             if not leading_text:
                 self._writer_by_prefix[line[:prefix_end]] = writer
             elif headers[0].level == "INFO":
-                self._last_prefixed = line[:prefix_end], writer
+                self._last_prefix_with_leading_text = line[:prefix_end], writer
 
     def _cached_writer(self, line: str, prefix: str) -> Writer | None:
         """Return the writer of an earlier line with the same `prefix` in front of `NCCL INFO`, or
         None if `line` needs a full search for headers.
         """
-        if self._last_prefixed is not None:
-            last_prefix, writer = self._last_prefixed
+        if self._last_prefix_with_leading_text is not None:
+            last_prefix, writer = self._last_prefix_with_leading_text
             if prefix == last_prefix:
                 # Text in front of the host may be a torn line's tail, or come with a note of Ray.
-                needs_search = self._torn.heads or self._torn.doubtful or "[repeated " in line
-                return None if needs_search else writer
+                has_torn_heads = self._torn_lines.waiting_heads or self._torn_lines.doubtful_lines
+                return None if has_torn_heads or "[repeated " in line else writer
         return self._writer_by_prefix.get(prefix)
 
     def _read_with_header(self, header: Header) -> None:
-        """Read NCCL's text after one header."""
-        writer = self._writers.get(header.spelling)
+        """Count a line for the thread that its header names, and parse NCCL's text after the header
+        as information or as a warning.
+        """
+        writer = self._writers.get(header.printed_name)
         if writer is None:
-            name = header.spelling
+            name = header.printed_name
             origin = Origin(name.tag, name.host, name.pid, name.tid)
             writer = self._writers[name] = Writer(name, origin)
             self._records.append(ProcessSeen(writer.origin))
         writer.lines += 1
         if header.level == "INFO":
             self._read_info(writer, header.text, header.own_text)
-        elif header.level != "OTHER":
+        elif header.level != "OTHER":  # OTHER stands for levels that are not read, such as TRACE
             self._warning_count += 1
             if self._warning_count <= MAX_WARNINGS:
                 self._last_warning_index = len(self._records)
@@ -201,13 +213,15 @@ class LogReader:
             self._records.append(version)
         elif may_be_nccl and self._read_bare_init_line(text):
             return
-        elif may_be_nccl and (header := _BARE_HEADER.search(text)) is not None:
-            self._mangled = True
+        elif may_be_nccl and (header := _HEADER_WITHOUT_HOST.search(text)) is not None:
+            self._has_torn_lines = True
             record = parse(UNKNOWN_ORIGIN, header["text"])
             if _is_torn(header["text"], record):
-                # It yields no record, but its tail must not be joined to another head.
-                head = Head(UNKNOWN_ORIGIN, header["text"], self._line_number, None, record)
-                self._torn.add(head)
+                # Without a host the line gives no record. It is kept so that its end is not
+                # joined to another torn line.
+                no_index = None
+                head = Head(UNKNOWN_ORIGIN, header["text"], self._line_number, no_index, record)
+                self._torn_lines.add(head)
         else:
             self._join_tail(text)
 
@@ -217,8 +231,8 @@ class LogReader:
         """
         line = parse_bare_init_line(UNKNOWN_ORIGIN, text) if "- Init " in text else None
         if line is not None:
-            self._mangled = True
-            self._count(line)
+            self._has_torn_lines = True
+            self._count_line(line)
             self._records.append(line)
         return line is not None
 
@@ -226,6 +240,7 @@ class LogReader:
         """Parse the text after `NCCL INFO`. `own_text` is the part of `text` that certainly belongs
         to this line; the rest may be the host name of a line that was written into it.
         """
+        # These lines show that a rank is connecting, unless an Init line was written into them.
         if text.startswith(("Channel ", "Connected all")) and "- Init " not in text:
             self._add_step(writer, text)
             return
@@ -233,6 +248,7 @@ class LogReader:
             self._records.append(version)
             return
         record = parse(writer.origin, text)
+        # The text is of no known kind, but may have an Init line that lost its header.
         if record is None and self._read_bare_init_line(text):
             return
         if isinstance(record, Topology):
@@ -246,7 +262,8 @@ class LogReader:
             self._add_timings(writer, text, record)
 
     def _add_step(self, writer: Writer, text: str) -> None:
-        """Record that a thread is connecting or has connected, once: NCCL prints a line for every
+        """Record that a thread is connecting (a line `Channel … via …`) or has connected
+        (`Connected all …`). Each step is recorded once, although NCCL prints a line for every
         channel.
         """
         step: Literal["connecting", "connected"] = "connected"
@@ -263,13 +280,14 @@ class LogReader:
         """Add a complete Init START or COMPLETE. Shortly after a torn Init line its commId is
         doubtful, since it may be the end of that line.
         """
-        self._count(line)
-        nearby_heads = self._torn.heads_near(self._line_number)
+        self._count_line(line)
+        nearby_heads = self._torn_lines.heads_near(self._line_number)
+        # Torn timings lines do not matter here, since they have no commId.
         sure = all(head.text.startswith(TIMINGS_PREFIXES) for head in nearby_heads)
         if not sure:
-            self._unsure[len(self._records)] = WEIGHT_DOUBTFUL
+            self._unsure_comm_id_weights[len(self._records)] = WEIGHT_DOUBTFUL
         if line.stage == "START":
-            writer.step = None
+            writer.step = None  # a new initialization has not begun to connect
         writer.record_claim(line, sure)
         self._records.append(line)
 
@@ -277,9 +295,12 @@ class LogReader:
         """Add a timings line that looks complete. If it may be spliced from two lines, keep only
         the fields that certainly belong to it.
         """
-        self._count(timings)
+        self._count_line(timings)
         consistent = is_consistent(timings)
-        rivals = self._torn.competing_heads(timings, text, self._line_number) if consistent else []
+        # Rivals are torn lines nearby, whose missing end may be the end of this line.
+        rivals = (
+            self._torn_lines.competing_heads(timings, text, self._line_number) if consistent else []
+        )
         if consistent and not rivals:
             self._records.append(timings)
             return
@@ -300,25 +321,29 @@ class LogReader:
         """Add the `partial` record of a torn line, which is replaced if the line's end is found. A
         `doubtful` line looks complete, but may end with the tail of another one.
         """
-        self._mangled = True
+        self._has_torn_lines = True
         if isinstance(partial, InitLine):
             writer.record_claim(partial, sure=False)
         head = Head(writer.origin, text, self._line_number, len(self._records), partial)
         self._records.append(partial)
-        self._torn.add(head, doubtful)
+        self._torn_lines.add(head, doubtful)
 
     def _join_tail(self, text: str) -> None:
-        """Join `text` to the torn line that it ends, if there is one."""
-        if (joined := self._torn.join(text)) is None:
+        """If `text` is the end (tail) of an earlier torn line (head), replace the partial record of
+        that line by the complete one.
+        """
+        if (joined := self._torn_lines.join(text)) is None:
             return
         head, record = joined
-        if head.record_index is not None:
+        if head.record_index is not None:  # a head that has lost its host has no record
             self.counts.rejoined += 1
-            self._count(record)
+            self._count_line(record)
             self._records[head.record_index] = record
-            self._unsure[head.record_index] = WEIGHT_JOINED
+            # A joined line counts least in the later vote on commIds.
+            self._unsure_comm_id_weights[head.record_index] = WEIGHT_JOINED
 
-    def _count(self, record: InitRecord) -> None:
+    def _count_line(self, record: InitRecord) -> None:
+        """Add a record to the count of lines of its kind."""
         counts = self.counts
         counts.init_lines += isinstance(record, InitLine)
         counts.init_timings += isinstance(record, InitTimings)

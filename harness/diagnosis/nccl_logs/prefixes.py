@@ -60,15 +60,15 @@ _TAG = re.compile(
     r"|\S{1,64}(?= ?>> *$)|^\S{1,255}(?= *\| )"  # schedulers that prefix the worker; docker compose
 )
 """Matches the label with which a launcher marks the lines of a process."""
-_TAG_BEFORE = re.compile(rf"(?:{_TAG.pattern})[: ]*$")
+_TAG_AT_END = re.compile(rf"(?:{_TAG.pattern})[: ]*$")
 
 
-class Spelling(msgspec.Struct, frozen=True, gc=False):
+class PrintedName(msgspec.Struct, frozen=True, gc=False):
     """The thread that wrote a line, as this line names it."""
 
     tag: str
     """The text in front of the host's name that has the form of a launcher's label."""
-    rest: str
+    other_text: str
     """Any other text there: a log collector's name for the process, or another program's text."""
     host: str
     pid: int
@@ -78,7 +78,7 @@ class Spelling(msgspec.Struct, frozen=True, gc=False):
 class Header(msgspec.Struct, frozen=True, gc=False):
     """One `HOST:PID:TID … NCCL LEVEL` in a line, and the text after it."""
 
-    spelling: Spelling
+    printed_name: PrintedName
     level: Level
     where: str | None
     """The file and line in NCCL's source, which warnings name."""
@@ -90,25 +90,27 @@ class Header(msgspec.Struct, frozen=True, gc=False):
 
 
 def find_headers(line: str) -> tuple[str, list[Header]]:
-    """Return the text in front of the first header's host, and all headers in order. A line has
-    several if another one was written into it before it ended.
+    """Return the text in front of the first header's host, and all headers in order. A header is
+    `HOST:PID:TID [DEVICE] NCCL LEVEL`; a line has several if another one was written into it before
+    it ended.
     """
+    # A match begins at `:PID`, so the host name is the end of the text in front of it.
     matches = [match for match in _HEADER.finditer(line) if _is_header(match)]
     if not matches:
         return line, []
     headers = []
     leading_text, host = _split_off_host(line[: matches[0].start()])
-    tag, rest = _extract_tags(leading_text[:_MAX_PREFIX_LENGTH])
+    tag, other_text = _extract_tags(leading_text[:_MAX_PREFIX_LENGTH])
     for match, following in zip(matches, [*matches[1:], None], strict=True):
         text = line[match.end() : len(line) if following is None else following.start()]
         own_text, next_host = (text, "") if following is None else _split_off_host(text)
-        spelling = Spelling(tag, rest, host, int(match["pid"]), int(match["tid"] or 0))
+        printed_name = PrintedName(tag, other_text, host, int(match["pid"]), int(match["tid"] or 0))
         level = "FATAL" if match["fatal"] else _LEVELS[match["level"]]
-        headers.append(Header(spelling, level, match["where"], text, own_text))
+        headers.append(Header(printed_name, level, match["where"], text, own_text))
         if following is not None:
             # A launcher's label in front of a line applies to everything in this line.
-            tag = next_tag[0].strip(": ") if (next_tag := _TAG_BEFORE.search(own_text)) else tag
-            host, rest = next_host, ""
+            tag = next_tag[0].strip(": ") if (next_tag := _TAG_AT_END.search(own_text)) else tag
+            host, other_text = next_host, ""
     return leading_text, headers
 
 
@@ -117,6 +119,7 @@ def without_tags(line: str) -> str:
     belongs to the line itself is kept, since the end of a torn line may begin with one.
     """
     while match := _TAG.match(line) or _TIME.match(line) or _LOGGER_DECORATION.match(line):
+        # Remove the separator after it too, and at most one blank.
         line = line[match.end() :].lstrip(":|>").removeprefix(" ")
     return line
 
@@ -125,10 +128,10 @@ def _is_header(match: re.Match[str]) -> bool:
     """Return whether a match is a header. A time in front of a text that mentions NCCL looks
     similar, but has no thread or device.
     """
-    if match["fatal"]:
+    if match["fatal"]:  # RCCL's `[FATAL ERROR]` stands in place of a level
         return match["tid"] is not None
     level = match["level"]
-    needs_tid = level != "DIAG"
+    needs_tid = level != "DIAG"  # NCCL prints its diagnostics without a thread id
     if level not in _LEVELS or (match["tid"] is not None) != needs_tid:
         return False
     return match["device"] is not None or level in _LEVELS_WITHOUT_DEVICE
@@ -138,13 +141,16 @@ def _split_off_host(text: str) -> tuple[str, str]:
     """Split the text in front of a process id into what precedes the host's name, and this name. A
     time that is directly followed by the name is no part of it.
     """
+    # Take the longest run of characters at the end that a host name may have.
     window = text[-_MAX_HOST_LENGTH:]
     host = window[len(window.rstrip(_HOST_CHARACTERS)) :]
     if host[:1].isdigit():  # it may begin with the seconds of a time stamp
+        # Look further back, so that the date, hours and minutes are in view, too.
         window = text[-_MAX_HOST_LENGTH - len("2026-01-01 00:00:") :]
         host_start = len(window) - len(host)
         for stamp in _TIME.finditer(window):
-            if stamp.start() <= host_start < stamp.end() < len(window):
+            runs_into_host = stamp.start() <= host_start < stamp.end()
+            if runs_into_host and stamp.end() < len(window):
                 host = window[stamp.end() :]
     host = host.lstrip("._-")
     return text[: len(text) - len(host)], host
@@ -152,10 +158,10 @@ def _split_off_host(text: str) -> tuple[str, str]:
 
 @lru_cache(1024)
 def _extract_tags(prefix: str) -> tuple[str, str]:
-    """Return the labels in the text in front of a line, and what else stands there. Times are left
-    out.
+    """Return the launcher's labels (such as `[rank3]`) in the text in front of a line, and what
+    else stands there. Times and what loggers add are left out.
     """
     if not prefix:
         return "", ""
-    rest = _TAG.sub("", _LOGGER_DECORATION.sub("", _TIME.sub("", prefix)))
-    return " ".join(_TAG.findall(prefix)), " ".join(rest.split()).strip(":|>- ")
+    other_text = _TAG.sub("", _LOGGER_DECORATION.sub("", _TIME.sub("", prefix)))
+    return " ".join(_TAG.findall(prefix)), " ".join(other_text.split()).strip(":|>- ")

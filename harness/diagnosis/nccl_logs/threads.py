@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from emucoll.harness.diagnosis.nccl_logs.prefixes import Spelling
+from emucoll.harness.diagnosis.nccl_logs.prefixes import PrintedName
 from emucoll.harness.diagnosis.nccl_logs.records import InitLine, Origin
 
 MAX_ACCIDENTAL_LINES = 2
@@ -37,13 +37,13 @@ RankKey: TypeAlias = tuple[str, int, int]
 
 @dataclass(slots=True, eq=False)
 class Writer:
-    """One spelling of a thread's name, and statistics of the lines that have it."""
+    """A thread's name as some lines print it, and statistics of the lines that have it."""
 
-    spelling: Spelling
+    printed_name: PrintedName
     origin: Origin
-    """The thread that the spelling names if it is taken literally."""
+    """The thread that the name means if it is taken literally."""
     lines: int = 0
-    """The number of lines with this spelling."""
+    """The number of lines with this name."""
     claims: Claims = field(default_factory=dict)
     """The ranks that these lines claim."""
     lines_by_rank: dict[RankKey, int] = field(default_factory=dict)
@@ -52,8 +52,8 @@ class Writer:
     """The last step of the current initialization."""
 
     def record_claim(self, line: InitLine, sure: bool) -> None:
-        """Add what an Init line claims. `sure` is False if its commId may come from another
-        line.
+        """Count an Init line as evidence that this writer is the rank which the line names. Its
+        commId is noted only if it is `sure`, that is, if it cannot come from another line.
         """
         rank_key = (line.comm, line.rank, line.nranks)
         self.lines_by_rank[rank_key] = self.lines_by_rank.get(rank_key, 0) + 1
@@ -62,20 +62,22 @@ class Writer:
 
 
 class ThreadResolver:
-    """Assigns each spelling of a source to the thread that it means."""
+    """Assigns each printed name of a source to the thread that it means."""
 
-    def __init__(self, writers: Sequence[Writer], mangled: bool) -> None:
-        """`mangled` means that lines of this log were torn or interleaved."""
+    def __init__(self, writers: Sequence[Writer], has_torn_lines: bool) -> None:
+        """Find the real thread of each writer, and of each rank. A writer is a thread's name as
+        some lines print it, which may be garbled.
+        """
         self._thread_by_origin: dict[int, Origin | None] = {}
         """The thread by the `id` of a writer's origin; None if it is ambiguous. Origins of
         different writers can be equal, so they cannot be keys themselves.
         """
         self._lines: Counter[tuple[str, str, int]] = Counter()
         """The number of lines of each process."""
-        host_names = _HostNames(writers, mangled)
+        host_names = _HostNames(writers, has_torn_lines)
         by_ids: dict[tuple[int, int], list[Writer]] = defaultdict(list)
         for writer in writers:
-            by_ids[writer.spelling.pid, writer.spelling.tid].append(writer)
+            by_ids[writer.printed_name.pid, writer.printed_name.tid].append(writer)
         for same_ids in by_ids.values():
             self._resolve_writers(same_ids, host_names)
         # A thread's name may precede the end of another thread's line, so ranks go by vote.
@@ -89,6 +91,7 @@ class ThreadResolver:
 
     def thread_of(self, origin: Origin) -> Origin | None:
         """Return the thread that a writer's origin stands for, or None if that is ambiguous."""
+        # The key is the identity, since different writers can have equal origins.
         return self._thread_by_origin[id(origin)]
 
     def thread_of_rank(self, line: InitLine) -> Origin | None:
@@ -102,17 +105,22 @@ class ThreadResolver:
         return self._lines[origin.tag, origin.host, origin.pid] <= MAX_ACCIDENTAL_LINES
 
     def _resolve_writers(self, same_ids: Sequence[Writer], host_names: "_HostNames") -> None:
-        """Assign writers with equal process and thread ids to threads, by host and tag."""
+        """Find the real thread of each writer in `same_ids`, which all have one process id and
+        thread id: first its host, then its launcher's label (tag). The thread is None if either is
+        ambiguous.
+        """
+        # A single writer has no other host names to be compared with.
         hosts = _group_by_host(same_ids) if len(same_ids) > 1 else {}
         endings = _HostSuffixIndex(hosts)
         by_host: dict[str | None, list[Writer]] = defaultdict(list)
         for writer in same_ids:
-            by_host[host_names.resolve_host(writer.spelling.host, hosts, endings)].append(writer)
+            real_host = host_names.resolve_host(writer.printed_name.host, hosts, endings)
+            by_host[real_host].append(writer)
         for host, writers in by_host.items():
             for writer, tag in zip(writers, _resolve_tags(writers), strict=True):
                 thread = None
                 if host is not None and tag is not None:
-                    thread = Origin(tag, host, writer.spelling.pid, writer.spelling.tid)
+                    thread = Origin(tag, host, writer.printed_name.pid, writer.printed_name.tid)
                 if thread == writer.origin:
                     thread = writer.origin  # the same object, so that records need not be copied
                 self._thread_by_origin[id(writer.origin)] = thread
@@ -142,14 +150,14 @@ def _group_by_host(writers: Iterable[Writer]) -> dict[str, _Host]:
     """Combine the writers that name the same host."""
     hosts: dict[str, _Host] = {}
     for writer in writers:
-        host = hosts.setdefault(writer.spelling.host, _Host())
+        host = hosts.setdefault(writer.printed_name.host, _Host())
         host.lines += writer.lines
         for comm_id, ranks in writer.claims.items():
             host.claims.setdefault(comm_id, set()).update(ranks)
     return hosts
 
 
-def _have_conflict(first: Claims, second: Claims) -> bool:
+def _claims_conflict(first: Claims, second: Claims) -> bool:
     """Return whether two sets of claims have different ranks in the same communicator."""
     return any(second[comm_id].isdisjoint(first[comm_id]) for comm_id in first if comm_id in second)
 
@@ -157,12 +165,15 @@ def _have_conflict(first: Claims, second: Claims) -> bool:
 class _HostNames:
     """The host names of a source, and the number of lines that have each."""
 
-    def __init__(self, writers: Iterable[Writer], mangled: bool) -> None:
-        self._mangled = mangled
+    def __init__(self, writers: Iterable[Writer], has_torn_lines: bool) -> None:
+        """Count the lines of each host name, and note the patterns (such as `gpu-#`) of the names
+        that are too frequent to be garbled.
+        """
+        self._has_torn_lines = has_torn_lines
         self._lines: Counter[str] = Counter()
         for writer in writers:
-            self._lines[writer.spelling.host] += writer.lines
-        self._name_patterns = {
+            self._lines[writer.printed_name.host] += writer.lines
+        self._frequent_name_patterns = {
             _mask_numbers(name)
             for name, lines in self._lines.items()
             if lines > MAX_ACCIDENTAL_LINES
@@ -173,27 +184,31 @@ class _HostNames:
     ) -> str | None:
         """Return the real host for which the possibly garbled `name` stands, or None if several are
         possible. `hosts` has the names in lines with the same process and thread ids; it is empty
-        if there is only one such spelling.
+        if there is only one such name.
         """
         is_rare = self._lines[name] <= MAX_ACCIDENTAL_LINES
         # First case: the name is a real one with another program's text glued to its front.
         for ending in (name[start:] for start in range(1, len(name))):
             if ending in hosts:
                 glued, real = hosts[name], hosts[ending]
-                is_frequent = real.lines >= glued.lines * (1 if is_rare else MIN_LINE_COUNT_RATIO)
-                if is_frequent and not _have_conflict(glued.claims, real.claims):
+                min_ratio = 1 if is_rare else MIN_LINE_COUNT_RATIO
+                is_frequent = real.lines >= glued.lines * min_ratio
+                # Names that claim different ranks of a communicator are different hosts.
+                if is_frequent and not _claims_conflict(glued.claims, real.claims):
                     return ending
             elif is_rare and self._lines[ending] > MIN_LINE_COUNT_RATIO * MAX_ACCIDENTAL_LINES:
-                return ending
-        if not is_rare or name not in hosts or _mask_numbers(name) in self._name_patterns:
+                return ending  # a frequent host, although in lines with other ids
+        # The name is real if it is frequent, has no rival, or differs from a frequent name only in
+        # its numbers.
+        if not is_rare or name not in hosts or _mask_numbers(name) in self._frequent_name_patterns:
             return name
         # Second case: the name is what a tear left of a real one.
         candidates = [
             host
             for host in endings.best_matches(name)
             # Even without torn lines, the first line of a file may have lost its beginning.
-            if (self._mangled or host.endswith(name))
-            and not _have_conflict(hosts[name].claims, hosts[host].claims)
+            if (self._has_torn_lines or host.endswith(name))
+            and not _claims_conflict(hosts[name].claims, hosts[host].claims)
         ]
         if len(candidates) > 1:
             return None
@@ -219,12 +234,14 @@ class _HostSuffixIndex:
         most two, since that is enough to see that it is ambiguous. If nothing is left of a name,
         every host matches.
         """
+        # The index is built at the first use, since most logs never need it.
         if self._by_ending is None:
             self._by_ending = defaultdict(list)
             for host in self._hosts:
                 for start in range(len(host) + 1):
                     if len(same_ending := self._by_ending[host[start:]]) < 2:
                         same_ending.append(host)
+        # Try the longest ending first, and the empty one last.
         endings = (name[start:] for start in range(len(name) + 1))
         return next((self._by_ending[end] for end in endings if end in self._by_ending), [])
 
@@ -240,14 +257,14 @@ def _resolve_tags(writers: Sequence[Writer]) -> list[str | None]:
     processes apart: if lines with different texts claim different ranks of a communicator.
     """
     if len(writers) == 1:
-        return [writers[0].spelling.tag]
-    tags = _resolve_names([(writer.spelling.tag, writer.lines) for writer in writers])
+        return [writers[0].printed_name.tag]
+    tags = _resolve_names([(writer.printed_name.tag, writer.lines) for writer in writers])
     if not _has_conflict_within_tag(writers, tags):
         return tags
-    rests = [(writer.spelling.rest, writer.lines) for writer in writers]
+    other_texts = [(writer.printed_name.other_text, writer.lines) for writer in writers]
     return [
-        None if tag is None or rest is None else f"{tag} {rest}".strip()
-        for tag, rest in zip(tags, _resolve_names(rests), strict=True)
+        None if tag is None or other_text is None else f"{tag} {other_text}".strip()
+        for tag, other_text in zip(tags, _resolve_names(other_texts), strict=True)
     ]
 
 
@@ -257,17 +274,18 @@ def _has_conflict_within_tag(writers: Sequence[Writer], tags: Sequence[str | Non
     """
     first_claims: dict[tuple[str | None, str], tuple[str, set[int]]] = {}
     for writer, tag in zip(writers, tags, strict=True):
-        rest = writer.spelling.rest
+        other_text = writer.printed_name.other_text
         for comm_id, ranks in writer.claims.items():
-            other_rest, other_ranks = first_claims.setdefault((tag, comm_id), (rest, ranks))
-            if other_rest != rest and other_ranks.isdisjoint(ranks):
+            first_text, other_ranks = first_claims.setdefault((tag, comm_id), (other_text, ranks))
+            if first_text != other_text and other_ranks.isdisjoint(ranks):
                 return True
     return False
 
 
 def _resolve_names(texts: Sequence[tuple[str, int]]) -> list[str | None]:
-    """Return the name that each text stands for. The texts come with the number of lines that have
-    them; a text in many lines is a name.
+    """Return the label that each text in front of a line stands for, or None where that is
+    ambiguous. The texts come with the number of lines that have them. A text in many lines is a
+    real label; a rare one may be a label with other text behind it.
     """
     lines: dict[str, int] = defaultdict(int)
     for text, count in texts:
@@ -277,15 +295,15 @@ def _resolve_names(texts: Sequence[tuple[str, int]]) -> list[str | None]:
 
 
 def _leading_name(text: str, names: Set[str]) -> str | None:
-    """Return the name that `text` begins with, if another program's text follows it. A text that
-    contains no known name is a name itself, since a process may have written only little. Return
-    None if several names are possible.
+    """Return the label among the known `names` that `text` begins with; the rest is another
+    program's text. A text that begins with none is a label itself, since a process may have written
+    only little. Return None if several are possible.
     """
     if not names or text in names:
         return text
-    if not text:
+    if not text:  # the line has lost its label
         return next(iter(names)) if len(names) == 1 else None
-    if names == {""}:
+    if names == {""}:  # this process has no label, so all of the text is another program's
         return ""
     words = text.split(" ")
     prefixes = (" ".join(words[:count]) for count in range(len(words) - 1, 0, -1))

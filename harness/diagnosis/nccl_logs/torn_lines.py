@@ -82,16 +82,18 @@ class Head:
 class TornLines:
     """The torn lines of one source."""
 
-    heads: list[Head] = field(default_factory=list)
+    waiting_heads: list[Head] = field(default_factory=list)
     """Heads that wait for their tails."""
-    doubtful: list[Head] = field(default_factory=list)
+    doubtful_lines: list[Head] = field(default_factory=list)
     """Lines that look complete, but may be a head with another line's tail."""
     can_join: bool = True
     """False once heads were dropped; tails are then no longer joined."""
 
     def add(self, head: Head, doubtful: bool = False) -> None:
-        """Let `head` wait for its tail. With `doubtful`, it is a line that looks complete."""
-        heads = self.doubtful if doubtful else self.heads
+        """Keep the beginning of a torn line (`head`) until its end (tail) is found. With
+        `doubtful`, it is a line that looks complete, but may end with the tail of another one.
+        """
+        heads = self.doubtful_lines if doubtful else self.waiting_heads
         heads.append(head)
         if len(heads) > MAX_HEADS:
             # A tail may belong to the head that is dropped here, so joining is no longer safe.
@@ -100,13 +102,15 @@ class TornLines:
 
     def heads_near(self, line_number: int) -> list[Head]:
         """Return the heads that are at most `NEAR_LINES` before this line."""
-        return [head for head in self.heads if head.line_number >= line_number - NEAR_LINES]
+        return [head for head in self.waiting_heads if head.line_number >= line_number - NEAR_LINES]
 
     def competing_heads(self, timings: Timings, text: str, line_number: int) -> list[Head]:
         """Return the nearby torn lines to which the end of the timings line `text` could belong. If
         there are any, `text` may be spliced from two lines.
         """
         form = timings_format(text)
+        # A torn line can be ruled out by its numbers only if no torn line was forgotten, and all
+        # parts of `timings` have known names.
         can_rule_out = self.can_join and timings.parts.keys() <= form.known_parts
         return [
             head
@@ -117,16 +121,18 @@ class TornLines:
         ]
 
     def join(self, tail: str) -> tuple[Head, InitRecord] | None:
-        """Return the head that `tail` belongs to and the record of the joined line, or None if
-        there is no such head or more than one.
+        """Find the torn line (head) whose missing end is at the beginning of `tail`, and stop
+        waiting for it. Return it with the record of the joined line, or None if there is no such
+        head or more than one.
         """
-        if not self.can_join or not (self.heads or self.doubtful):
+        if not self.can_join or not (self.waiting_heads or self.doubtful_lines):
             return None
         if (match := _TAIL.match(tail)) is None:
             return None
         tail = match[0]
-        heads = [(head, _certain_length(head.text)) for head in self.heads]
-        heads += [(head, 0) for head in self.doubtful]
+        # Each head comes with the earliest position at which it may have been cut.
+        heads = [(head, _certain_length(head.text)) for head in self.waiting_heads]
+        heads += [(head, 0) for head in self.doubtful_lines]
         fitting = [
             (head, record)
             for head, min_length in heads
@@ -136,10 +142,12 @@ class TornLines:
         if len(fitting) != 1 or not is_consistent(fitting[0][1], JOINED_ROUNDING_S):
             return None
         head, record = fitting[0]
-        if "(" in tail and any(head is other for other in self.doubtful):
-            return None  # such a head has no number that could contradict a wrong tail
-        self.heads = [other for other in self.heads if other is not head]
-        self.doubtful = [other for other in self.doubtful if other is not head]
+        if "(" in tail and any(head is other for other in self.doubtful_lines):
+            # The tail has the whole list of parts, and a doubtful head has no number that could
+            # contradict a wrong tail.
+            return None
+        self.waiting_heads = [other for other in self.waiting_heads if other is not head]
+        self.doubtful_lines = [other for other in self.doubtful_lines if other is not head]
         return head, record
 
 
@@ -148,6 +156,7 @@ def _candidate_prefixes(text: str, tail: str, min_length: int) -> Iterator[str]:
     unknown, since text of another line may follow it; it is not before `min_length`.
     """
     is_timings_head = text.startswith(TIMINGS_PREFIXES)
+    # The tail of an Init line can only continue an Init line, and only at its end.
     if tail.endswith(("START", "COMPLETE")):
         if not is_timings_head:
             yield text
@@ -167,8 +176,9 @@ def _candidate_prefixes(text: str, tail: str, min_length: int) -> Iterator[str]:
 
 
 def _certain_length(text: str) -> int:
-    """Return how many characters of a torn timings line are surely complete. A blank at their end
-    is not counted, since it may belong to another text.
+    """Return how many characters of a torn timings line are surely complete: up to its last
+    complete part, or else up to the word `total`. A blank at their end is not counted, since it may
+    belong to another text.
     """
     preamble = _PREAMBLE.match(text)
     end = end_of_complete_parts(text) or (0 if preamble is None else preamble.end())
@@ -196,10 +206,12 @@ def _may_continue_head(head: Head, timings: Timings) -> bool:
         return True  # all its numbers may have ended up in the other line
     names, complete_count = list(timings.parts), len(torn.parts)
     if names[:complete_count] != list(torn.parts) or complete_count >= len(names):
-        return False
+        return False  # the parts are in another order, or none is left for the torn line
     cut_part, *later_parts = names[complete_count:]
+    # This is what the part that was cut must have taken, if the later parts are the head's.
     later_s = sum(timings.parts[name] for name in later_parts)
     missing_s = torn.total - sum(torn.parts.values()) - later_s
+    # The cut may lie within that number, so the head may have its first digits.
     partial = _PARTIAL_NUMBER.match(head.text, end_of_complete_parts(head.text) or 0)
     first_digits = "" if partial is None else partial["number"]
     if isinstance(timings, InitTimings):

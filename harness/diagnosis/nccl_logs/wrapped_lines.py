@@ -34,21 +34,23 @@ class _WrapStyle:
 
     width: int
     """The column at which the text was wrapped."""
-    hard: bool
+    cuts_words: bool
     """True if words were cut at that column, False if lines were broken at blanks."""
 
     def join(self, line: str, last_piece: str, next_piece: str) -> str | None:
         """Return `line` continued by `next_piece`, or None if the line had ended. `last_piece` is
         the part of `line` that stood in the previous row.
         """
-        if self.hard:
+        if self.cuts_words:
             was_full = len(last_piece) == self.width
         else:
             next_word = next_piece.partition(" ")[0]
             was_full = len(last_piece) + 1 + len(next_word) > self.width
+        # A line has ended if its row had room left, or the next row is empty or begins a new line
+        # of NCCL.
         if not (was_full and next_piece) or _NCCL_LINE_START.match(without_tags(next_piece)):
             return None
-        separator = "" if self.hard or last_piece.endswith(" ") else " "
+        separator = "" if self.cuts_words or last_piece.endswith(" ") else " "
         return line + separator + next_piece
 
 
@@ -65,15 +67,18 @@ class LineUnwrapper:
     """The last piece of the current line."""
 
     def feed(self, piece: str) -> Sequence[str]:
-        """Take in the next piece, and return the lines that are complete now."""
-        if self._style is None:
+        """Take in the next row of the text, and return the unwrapped lines that are complete now.
+        The first rows are held back as a sample, which shows how the text was wrapped.
+        """
+        if self._style is None:  # the text is not wrapped
             return (piece,)
         if self._style == "unknown":
+            # The sample begins at the first line of NCCL or RCCL.
             if not self._sample and "CCL" not in piece:
                 return (piece,)
             self._sample.append(piece)
             return self._process_sample() if len(self._sample) >= SAMPLE_LINES else ()
-        return self._add(self._style, piece)
+        return self._append_piece(self._style, piece)
 
     def flush(self) -> Sequence[str]:
         """Return the remaining lines when the text has ended."""
@@ -91,9 +96,9 @@ class LineUnwrapper:
         self._style = style = _detect_wrap_style(pieces)
         if style is None:
             return pieces
-        return [line for piece in pieces for line in self._add(style, piece)]
+        return [line for piece in pieces for line in self._append_piece(style, piece)]
 
-    def _add(self, style: _WrapStyle, piece: str) -> Sequence[str]:
+    def _append_piece(self, style: _WrapStyle, piece: str) -> Sequence[str]:
         """Append a piece to the current line if the line continues in it. Otherwise return the
         current line, and begin a new one.
         """
@@ -109,14 +114,17 @@ class LineUnwrapper:
 
 def _detect_wrap_style(pieces: Sequence[str]) -> _WrapStyle | None:
     """Return how these lines were wrapped, or None if they were not."""
-    if sum(" NCCL INFO " not in piece for piece in pieces) < 2:  # too few can be continuations
+    possible_continuations = sum(" NCCL INFO " not in piece for piece in pieces)
+    if possible_continuations < 2:
         return None
+    # In a wrapped text the longest row shows the column.
     width = max((len(piece) for piece in pieces), default=0)
     complete, cut = _count_complete_and_cut(pieces)
     if not cut or width > MAX_COLUMNS:
         return None
-    for hard in (True, False):
-        style = _WrapStyle(width, hard)
+    # Try both styles, and take the first one that repairs the cut lines.
+    for cuts_words in (True, False):
+        style = _WrapStyle(width, cuts_words)
         unwrapper = LineUnwrapper(_style=style)
         lines = [line for piece in pieces for line in unwrapper.feed(piece)]
         lines += unwrapper.flush()
@@ -132,12 +140,13 @@ def _count_complete_and_cut(lines: Iterable[str]) -> tuple[int, int]:
     """Return how many lines of NCCL's initialization are complete, and how many are cut off."""
     complete = cut = 0
     for line in lines:
-        for header in find_headers(line)[1]:
+        _, headers = find_headers(line)
+        for header in headers:
             record = parse(UNKNOWN_ORIGIN, header.text)
             if isinstance(record, Topology):
-                continue
+                continue  # its end is not parsed, so a cut would not show
             if record is not None and is_complete(record) and is_consistent(record):
                 complete += 1
             elif record is not None or header.text.startswith(("Init ti", "Bootstrap ti")):
-                cut += 1
+                cut += 1  # a timings line may be cut too early to give a record
     return complete, cut
