@@ -53,6 +53,7 @@ def _is_listening(address: Address) -> bool:
     """Return whether a socket listens at the address, according to the kernel's tables; True if
     they cannot be read.
     """
+    # The tables write addresses as IP:PORT in hexadecimal. A listener on a wildcard counts, too.
     port = f"{address.port:04X}"
     matching = {f"{format_proc_ip(ip)}:{port}" for ip in (address.host, "0.0.0.0", "::")}
     if not address.is_ipv6:  # a dual-stack listener is listed with the IPv4-mapped address
@@ -73,8 +74,8 @@ def _is_listening(address: Address) -> bool:
 
 
 def format_proc_ip(ip: str) -> str:
-    """Return the IP address as /proc/net/tcp and tcp6 write it: in words of the host's
-    byte order.
+    """Return the IP address as /proc/net/tcp and tcp6 write it on a little-endian machine: in
+    hexadecimal, with the bytes of each 32-bit word reversed. 127.0.0.1 becomes 0100007F.
     """
     packed = ipaddress.ip_address(ip).packed
     return "".join(
@@ -94,7 +95,7 @@ def _read_unique_id(path: str) -> UniqueId:
     except OSError as error:
         raise UsageError(f"--unique-id {path}: {error.strerror}") from None
     if len(data) != UNIQUE_ID_BYTES:
-        with contextlib.suppress(ValueError):
+        with contextlib.suppress(ValueError):  # no hexadecimal either: reported below
             data = bytes.fromhex(data.decode())
     if len(data) != UNIQUE_ID_BYTES:
         raise UsageError(
@@ -105,9 +106,9 @@ def _read_unique_id(path: str) -> UniqueId:
 
 
 def _resolve_address(flag: str, text: str) -> Address:
-    """Return the loopback address that the value of an option names, looked up if it is a name.
+    """Return the address that `text`, the HOST:PORT given to the option `flag`, resolves to.
 
-    Raises UsageError if there is none.
+    Raises UsageError unless it is a loopback address.
     """
     host, _, port = text.rpartition(":")
     number = int(port)

@@ -29,7 +29,7 @@ _WHEELS = ("nvidia-nccl-cu12", "nvidia-nccl-cu13")
 _WHEEL_FILE = f"nvidia/nccl/lib/{_SONAME}"
 _SUCCESS = 0
 _INVALID_USAGE = 5
-_NO_INTERFACE = "no socket interface"
+_NO_INTERFACE_TEXT = "no socket interface"
 """What the error text of releases up to 2.23 contains when no interface is usable. They report that
 as an internal error.
 """
@@ -61,7 +61,9 @@ def find_library(path: str | None = None) -> Path:
 
 
 def find_interface(address: str) -> str:
-    """Return the interface that has this address. All of 127.0.0.0/8 is on `lo`, unlisted."""
+    """Return the name of the network interface that has this address. If none lists it, return
+    `lo`, which has all of 127.0.0.0/8 but lists only 127.0.0.1.
+    """
     import psutil
 
     interfaces = psutil.net_if_addrs().items()
@@ -104,6 +106,7 @@ class LibncclRoot:
     """
 
     def __init__(self, library: Path, interface: str = "lo") -> None:
+        """Load `library`, and have its roots listen on `interface`. Raises UsageError."""
         os.environ["NCCL_SOCKET_IFNAME"] = f"={interface}"  # without = NCCL takes it for a prefix
         self._library = library
         self._interface = interface
@@ -131,7 +134,8 @@ class LibncclRoot:
         buffer = ctypes.create_string_buffer(UNIQUE_ID_BYTES)
         self._check("ncclGetUniqueId", self._get_unique_id(buffer))
         unique_id = UniqueId.unpack(buffer.raw)
-        # With NCCL_COMM_ID set, 2.18 still picks a random magic, so the variable is checked too.
+        # With NCCL_COMM_ID set, even in an nccl.conf, NCCL uses a fixed magic. 2.18 still picks a
+        # random one, so the variable is checked too.
         if unique_id.magic == DEFAULT_COMM_MAGIC or os.environ.get("NCCL_COMM_ID"):
             raise UsageError(
                 "NCCL_COMM_ID is set, in the environment or in an nccl.conf: libnccl then starts "
@@ -157,7 +161,9 @@ class LibncclRoot:
         message = f"{function} of {self._library} failed: {text}" + (
             f": {detail}" if detail else ""
         )
-        if result == _INVALID_USAGE or _NO_INTERFACE in detail.lower():
+        # NCCL reports a missing network interface as invalid usage, and up to 2.23 as an internal
+        # error that only its text reveals.
+        if result == _INVALID_USAGE or _NO_INTERFACE_TEXT in detail.lower():
             family = os.environ.get("NCCL_SOCKET_FAMILY")
             suffix = f" of family {family} (NCCL_SOCKET_FAMILY)" if family else ""
             raise UsageError(
@@ -171,4 +177,5 @@ class LibncclRoot:
         if last_error is None:
             return ""
         last_error.restype = ctypes.c_char_p
+        # The argument is a communicator, and there is none here.
         return str(last_error(None).decode(errors="replace"))

@@ -33,7 +33,7 @@ def _disable_dns_lookups() -> None:
     nsswitch.conf.
     """
     configure = getattr(ctypes.CDLL(None), "__nss_configure_lookup", None)
-    if configure is not None:
+    if configure is not None:  # other C libraries don't have it
         configure(b"hosts", b"files")
 
 
@@ -41,15 +41,16 @@ class TorchStore:
     """The libuv server of the installed PyTorch, on a port of the address `source`."""
 
     def __init__(self, source: str) -> None:
-        """Start the server. Raises UsageError if PyTorch is missing, HarnessError if the server
-        fails.
+        """Start the server on a free port of the IP address `source`. Raises UsageError if PyTorch
+        is missing, HarnessError if the server fails.
         """
         require_torch()
-        _disable_dns_lookups()
+        _disable_dns_lookups()  # the server would wait for a look-up of each client's name
         import torch
         from torch.distributed import TCPStore
 
         self.version = f"PyTorch {torch.__version__}"
+        # Without a socket of ours the server would listen on every address.
         listening = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         try:
             listening.bind((source, 0))
@@ -71,4 +72,4 @@ class TorchStore:
 
     def close(self) -> None:
         """End the server."""
-        self._store = None
+        self._store = None  # its threads end when the object is freed

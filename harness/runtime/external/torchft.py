@@ -28,19 +28,19 @@ from emucoll.wire.address import Address
 HOST = "127.0.0.1"
 """The address on which the servers listen."""
 
-_MODULE = "_torchft"
-_EXTENSION = f"{_MODULE}*.so"
+_MODULE_NAME = "_torchft"
+_EXTENSION_GLOB = f"{_MODULE_NAME}*.so"
 _REMEDY = "`pip install --no-deps --target DIR torchft==0.2.0` gets one, and DIR is then its path"
-_MESSAGES = {
+_FIELDS_BY_MESSAGE = {
     "QuorumMember": "replica_id address store_address step world_size shrink_only data",
     "QuorumResult": "quorum_id replica_rank replica_world_size recover_src_manager_address "
     "recover_src_replica_rank recover_dst_replica_ranks store_address max_step max_replica_rank "
     "max_world_size heal replica_ids",
 }
 """The fields of torchft's messages that Python sees in 0.2.0."""
-_HANDLES = "reconfigure_handles"
+_NIGHTLY_FIELD = "reconfigure_handles"
 """The field that the nightly's QuorumResult has in addition."""
-_DIST_INFO = re.compile(r"(torchft(?:_nightly)?)-([^-]+)\.dist-info")
+_DIST_INFO_PATTERN = re.compile(r"(?P<package>torchft(?:_nightly)?)-(?P<version>[^-]+)\.dist-info")
 
 
 class Release(NamedTuple):
@@ -105,7 +105,8 @@ class Torchft:
         with tempfile.TemporaryDirectory() as scratch:  # the file isn't needed once it is loaded
             extension = _find_extension(path, Path(scratch))
             self._module = _load(path, extension)
-            self.release = _detect_release(path, self._module, extension.parent.parent)
+            installed = extension.parent.parent  # it is INSTALLED/torchft/_torchft….so
+            self.release = _detect_release(path, self._module, installed)
 
     def start(self, server: Lighthouse | Manager) -> RunningServer:
         """Start a server in this process and return it.
@@ -143,25 +144,29 @@ class Torchft:
 
 
 def _find_extension(path: str, scratch: Path) -> Path:
-    """Return the extension at `path` that this Python can load. The extension of a wheel is
-    unpacked into `scratch`. Raises UsageError.
+    """Return the file of torchft's extension module that this Python can load. `path` is that file,
+    a wheel, or a folder in which torchft is installed. A wheel is unpacked into `scratch`. Raises
+    UsageError.
     """
     given = Path(path)
     if is_file(given) and given.suffix != ".whl":
-        candidates = [given] if given.match(_EXTENSION) else []
+        candidates = [given] if given.match(_EXTENSION_GLOB) else []
     elif given.exists():
         folder = _unpack(given, scratch) if given.is_file() else given
-        candidates = [*folder.glob(f"torchft/{_EXTENSION}"), *folder.glob(_EXTENSION)]
+        candidates = [*folder.glob(f"torchft/{_EXTENSION_GLOB}"), *folder.glob(_EXTENSION_GLOB)]
     else:
         raise UsageError(f"there is no torchft at {path}: no such file or folder. {_REMEDY}")
     if not candidates:
-        raise UsageError(f"{path} has no {_EXTENSION}, where torchft's lighthouse is. {_REMEDY}")
+        raise UsageError(
+            f"{path} has no {_EXTENSION_GLOB}, where torchft's lighthouse is. {_REMEDY}"
+        )
     for extension in candidates:
-        if extension.name.removeprefix(_MODULE) in EXTENSION_SUFFIXES:
+        # The suffix names the Python that it was built for: .cpython-311-x86_64-linux-gnu.so.
+        if extension.name.removeprefix(_MODULE_NAME) in EXTENSION_SUFFIXES:
             return extension
     raise UsageError(
         f"{path}: {candidates[0].name} is for another Python; this one loads "
-        f"{_MODULE}{EXTENSION_SUFFIXES[0]}. {_REMEDY}, with the pip of this Python"
+        f"{_MODULE_NAME}{EXTENSION_SUFFIXES[0]}. {_REMEDY}, with the pip of this Python"
     )
 
 
@@ -172,7 +177,7 @@ def _unpack(wheel: Path, scratch: Path) -> Path:
     try:
         with zipfile.ZipFile(wheel) as archive:
             for name in archive.namelist():
-                if Path(name).match(_EXTENSION) or Path(name).match("*.dist-info/METADATA"):
+                if Path(name).match(_EXTENSION_GLOB) or Path(name).match("*.dist-info/METADATA"):
                     archive.extract(name, scratch)
     except (OSError, zipfile.BadZipFile) as error:
         raise UsageError(f"{wheel} can't be read as a wheel: {error}. {_REMEDY}") from None
@@ -180,8 +185,10 @@ def _unpack(wheel: Path, scratch: Path) -> Path:
 
 
 def _load(path: str, extension: Path) -> Any:
-    """Load the extension into this process and return its module. Raises UsageError."""
-    spec = importlib.util.spec_from_file_location(_MODULE, extension)
+    """Load the file `extension` into this process and return its module. Raises UsageError, which
+    names `path`, as the user has given it.
+    """
+    spec = importlib.util.spec_from_file_location(_MODULE_NAME, extension)
     assert spec is not None and spec.loader is not None
     try:
         module = importlib.util.module_from_spec(spec)
@@ -200,21 +207,23 @@ def _detect_release(path: str, module: Any, installed: Path) -> Release:
     dist-info in the folder `installed`, if there is exactly one. Raises UsageError if the messages
     differ from those that emucoll knows.
     """
-    has_handles = hasattr(getattr(module, "QuorumResult", None), _HANDLES)
-    quorum_fields = _MESSAGES["QuorumResult"] + (f" {_HANDLES}" if has_handles else "")
-    for message, names in {**_MESSAGES, "QuorumResult": quorum_fields}.items():
+    # The nightly differs from 0.2.0 in one more field of QuorumResult, `reconfigure_handles`.
+    has_handles = hasattr(getattr(module, "QuorumResult", None), _NIGHTLY_FIELD)
+    for message, names in _FIELDS_BY_MESSAGE.items():
+        if has_handles and message == "QuorumResult":
+            names += f" {_NIGHTLY_FIELD}"
         fields = {name for name in dir(getattr(module, message, None)) if not name.startswith("_")}
-        if changed := sorted(fields ^ set(names.split())):
+        if changed := sorted(fields ^ set(names.split())):  # missing or unknown ones
             raise UsageError(
                 f"{path} is a torchft that emucoll can't speak with: {message} differs in "
                 f"{', '.join(changed)} from those of 0.2.0 and the nightly of 2026.10.26. {_REMEDY}"
             )
     releases = [
-        _DIST_INFO.fullmatch(folder.name) for folder in installed.glob("torchft*.dist-info")
+        _DIST_INFO_PATTERN.fullmatch(folder.name) for folder in installed.glob("torchft*.dist-info")
     ]
     match releases:
         case [re.Match() as only]:
-            name = f"{only[1].replace('_', '-')} {only[2]}"
+            name = f"{only['package'].replace('_', '-')} {only['version']}"
         case _:  # none, or several that were installed one over the other
             name = f"torchft with the messages of {'the nightly' if has_handles else '0.2.0'}"
     return Release(name, has_handles)

@@ -37,14 +37,17 @@ def combine(before: Offset, after: Offset) -> Offset:
 
 
 def align(outcome: Outcome, offsets: Mapping[str, Offset]) -> None:
-    """Count all times of a completed run from the start of its first worker. `offsets` are by
-    process.
+    """Put the times in a completed run's `outcome` on one clock. `offsets` has the offset of each
+    process's clock from the controller's.
+
+    Each worker has counted durations from its own start. Afterwards they count from the start of
+    the earliest worker, and timestamps are those of the controller's clock.
     """
     began = {
         name: report.began - offsets[name].monotonic_s for name, report in outcome.finished.items()
     }
-    first = min(began.values())
-    start_lag_s = {name: began_at - first for name, began_at in began.items()}
+    earliest = min(began.values())
+    start_lag_s = {name: began_at - earliest for name, began_at in began.items()}
     outcome.formation_s = max(
         seconds + start_lag_s[name] for name, seconds in outcome.formed_s.items()
     )
@@ -68,7 +71,7 @@ def _delay_groups(groups: messages.GroupResults, late_s: float) -> messages.Grou
 
 def _delay_gather(gather: messages.AllGatherResults, late_s: float) -> messages.AllGatherResults:
     """Return the report of an AllGather with its times `late_s` later."""
-    if gather.began_s is None:
+    if gather.began_s is None:  # no rank of this worker took part
         return gather
     return replace(gather, began_s=gather.began_s + late_s, ended_s=gather.ended_s + late_s)
 
@@ -77,6 +80,7 @@ def _shift_recording(report: _Report, offset: Offset) -> _Report:
     """Return a report whose spans and samples are on the controller's clock."""
     spans, series = report.spans, dict(report.series)
     if spans is not None:
+        # The times at which the spans begin and end are packed as arrays of float64.
         begins, ends = (
             np.frombuffer(packed) - offset.monotonic_s for packed in (spans.begins, spans.ends)
         )
@@ -86,7 +90,7 @@ def _shift_recording(report: _Report, offset: Offset) -> _Report:
             begins=begins.tobytes(),
             ends=ends.tobytes(),
         )
-    if "t" in series:
+    if "t" in series:  # the time of day of each sample
         series["t"] = [time_s - offset.time_of_day_s for time_s in series["t"]]
     return replace(report, spans=spans, series=series)
 
@@ -94,6 +98,7 @@ def _shift_recording(report: _Report, offset: Offset) -> _Report:
 def round_up_resolution_s(uncertainty_s: float) -> float:
     """Return the least of 1, 2, 5, 10, 20 … µs that is not below the uncertainty, in seconds."""
     power = math.floor(math.log10(max(uncertainty_s, 1e-6)))
+    # Parsing "5e-6" gives the float nearest to it, which 5 * 10**-6 does not.
     steps = (float(f"{digit}e{power}") for digit in (1, 2, 5, 10))
     return next(step for step in steps if step >= uncertainty_s)
 
@@ -104,6 +109,7 @@ def coarsen(result: RunResult, resolution_s: float) -> None:
     """
 
     def rounded(seconds: float | None, min_steps: int = 0) -> float | None:
+        """Round to a multiple of the resolution, at least `min_steps` times it; 0 and None stay."""
         if not seconds:
             return seconds
         steps = max(min_steps, round(seconds / resolution_s))
@@ -114,12 +120,17 @@ def coarsen(result: RunResult, resolution_s: float) -> None:
         replace(phase, **{name: rounded(getattr(phase, name)) for name in times})
         for phase in result.phases
     ]
+    # Nested phases are left out of the total, since their time is part of their parent's.
     top_level = [phase for phase in result.phases if phase.within is None]
     result.mean_total_s = rounded(sum(phase.mean_s or 0.0 for phase in top_level))
-    result.total_s, result.resolution_s = rounded(result.total_s, 1), resolution_s
+    result.total_s, result.resolution_s = rounded(result.total_s, min_steps=1), resolution_s
     if result.formation is not None:
-        result.formation = replace(result.formation, seconds=rounded(result.formation.seconds, 1))
+        formation_s = rounded(result.formation.seconds, min_steps=1)
+        result.formation = replace(result.formation, seconds=formation_s)
     result.allgathers = [
-        replace(gather, seconds=rounded(gather.seconds, 1)) for gather in result.allgathers
+        replace(gather, seconds=rounded(gather.seconds, min_steps=1))
+        for gather in result.allgathers
     ]
-    result.groups = [replace(kind, seconds=rounded(kind.seconds, 1)) for kind in result.groups]
+    result.groups = [
+        replace(kind, seconds=rounded(kind.seconds, min_steps=1)) for kind in result.groups
+    ]

@@ -49,21 +49,25 @@ class Host:
         self._processes: dict[str, Process] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._probe_listeners: list[asyncio.Server] = []
-        self._source = ""
-        self._overflows = listen_overflows()
+        self._source_address = ""
+        """The first address of this host's ranks, from which connections to others are probed."""
+        self._listen_overflows = listen_overflows()
         self._records_file = os.memfd_create("records")
-        self._ended: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
+        """A file in memory, from which this host's workers read the addresses of all ranks."""
+        self._end_reason: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> int:
         """Serve the controller until the run is over for any reason, and return the exit code."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            if signal.getsignal(number) is not signal.SIG_IGN:
+            if signal.getsignal(number) is not signal.SIG_IGN:  # under nohup it stays ignored
                 loop.add_signal_handler(number, self._end, f"it was told to end by {number.name}")
         if self._token.ends_with_stdin:
+            # Nothing more is written to stdin, so it becomes readable only when it is closed.
             loop.add_reader(0, self._end, "what had started it has ended")
         self._start_task(self._serve_controller())
-        reason = await self._ended
+        reason = await self._end_reason  # None if the controller has ended the run normally
+
         loop.remove_reader(0)
         for task in self._tasks:
             task.cancel()
@@ -79,8 +83,8 @@ class Host:
 
     def _end(self, reason: str | None) -> None:
         """Make `run` return. `reason` describes a failure; it is None if the run is over."""
-        if not self._ended.done():
-            self._ended.set_result(reason)
+        if not self._end_reason.done():
+            self._end_reason.set_result(reason)
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background. If it raises, this host leaves the run."""
@@ -103,20 +107,20 @@ class Host:
         self._end(None)
 
     async def _send_heartbeats(self) -> None:
-        """Send heartbeats for as long as the lease holds."""
+        """Send heartbeats, and leave the run once the controller has been silent for LEASE_S."""
         while time.monotonic() - self._rpc.last_received_at < LEASE_S:
             self._rpc.send(host_messages.Heartbeat())
             await asyncio.sleep(HEARTBEAT_S)
         self._end(f"the controller has not been heard for {LEASE_S:g} s")
 
     def _handle(self, message: messages.AnyMessage) -> None:
-        """Act on one message, without waiting."""
+        """Act on one message of the controller. What takes time is done in a task of its own."""
         match message:
             case host_messages.Ping():
                 pong = host_messages.Pong(
                     monotonic_s=time.monotonic(),
                     time_of_day_s=time.time(),
-                    listen_overflows=self._overflows,
+                    listen_overflows=self._listen_overflows,
                 )
                 self._rpc.send(pong)
             case host_messages.ProbeHost():
@@ -128,7 +132,8 @@ class Host:
             case host_messages.SendSignal():
                 self._processes[message.name].signal(signal.Signals[message.signal])
             case messages.Records():
-                # One copy for all workers of this host, which open it by its path in /proc.
+                # Keep one copy of all ranks' addresses, and answer with its path in /proc. The
+                # controller passes that on to this host's workers.
                 os.pwrite(self._records_file, message.addresses or b"", 0)
                 file = f"/proc/{os.readlink('/proc/self')}/fd/{self._records_file}"
                 self._rpc.send(messages.Records(addresses=None, file=file))
@@ -139,23 +144,25 @@ class Host:
         """
         with suppress(OSError):  # hosts need not share the folder
             await asyncio.to_thread(os.chdir, request.folder)  # an automount takes seconds
-        look_in(request.folder)
+        look_in(request.folder)  # for the user's own modules
         machine = read_machine()
         addresses = probe.rank_addresses(request.network, request.ipv6, self._token.controller)
-        self._source = next(iter(addresses), "")
-        for address in addresses[len(self._probe_listeners) :]:  # a host may be probed again
-            self._probe_listeners.append(
-                await asyncio.start_server(lambda _, peer: peer.close(), address, 0, backlog=4096)
-            )
-        ports = machine.port_low or 0, machine.port_high or 0
-        # In a thread, since a shared file system can take longer than a heartbeat may be missing.
+        self._source_address = next(iter(addresses), "")
+
+        # Each address gets a listener. If the host was probed before, some have one already.
+        for address in addresses[len(self._probe_listeners) :]:
+            listener = await asyncio.start_server(_hang_up, address, port=0, backlog=4096)
+            self._probe_listeners.append(listener)
+
+        low, high = machine.port_low or 0, machine.port_high or 0  # the ephemeral ports
+        # Files are read in threads: a slow shared file system must not hold up the heartbeats.
         facts = host_messages.HostFacts(
             software=await asyncio.to_thread(probe.read_software, request.modules),
             machine=machine,
             kernel_id=probe.kernel_id(),
             addresses=addresses,
             all_addresses=list(probe.own_addresses()),
-            ports_in_use=await asyncio.to_thread(probe.count_ports_in_use, addresses, *ports),
+            ports_in_use=await asyncio.to_thread(probe.count_ports_in_use, addresses, low, high),
             probe_ports=[server.sockets[0].getsockname()[1] for server in self._probe_listeners],
             ignored_code=await asyncio.to_thread(describe_ignored_files),
         )
@@ -169,14 +176,14 @@ class Host:
             try:
                 async with asyncio.timeout(PROBE_TIMEOUT_S):
                     _, peer = await asyncio.open_connection(
-                        address, port, local_addr=(self._source, 0)
+                        address, port, local_addr=(self._source_address, 0)
                     )
                 peer.close()
-            except OSError as error:
+            except OSError as error:  # this includes TimeoutError, which has no errno
                 timed_out = f"no answer within {PROBE_TIMEOUT_S:g} s"
                 failures[address] = os.strerror(error.errno) if error.errno else timed_out
 
-        await asyncio.gather(*(connect(*target) for target in targets))
+        await asyncio.gather(*(connect(address, port) for address, port in targets))
         self._rpc.send(host_messages.ConnectionFailures(failures=failures))
 
     async def _spawn(self, names: list[str]) -> None:
@@ -194,10 +201,16 @@ class Host:
         code = await process.wait()
         if self._launcher.lost is not None:
             raise HarnessError("the process that forks its workers was ended")
-        self._overflows = listen_overflows()
+        # The controller asks after the run whether any accept queue has overflowed until now.
+        self._listen_overflows = listen_overflows()
         self._rpc.send(
             host_messages.Exited(name=process.name, code=code, last_output=process.output_tail())
         )
+
+
+def _hang_up(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Close a connection that another host has opened only to see that it can."""
+    writer.close()
 
 
 def run_host(token: JoinToken) -> int:
@@ -211,14 +224,16 @@ def run_host(token: JoinToken) -> int:
 
 
 def _read_join_token() -> JoinToken:
-    """Read the join token from stdin. If there is none, print the reason and exit."""
+    """Read the join token from stdin. If none comes within LEASE_S seconds, print the likely reason
+    and exit.
+    """
     has_input = sys.stdin and select.select([0], [], [], LEASE_S)[0]
     line = sys.stdin.readline() if has_input else ""
     try:
         return msgspec.json.decode(line, type=JoinToken)
-    except msgspec.ValidationError:
+    except msgspec.ValidationError:  # it is JSON, but has other fields
         sys.stderr.write("the controller is another version of emucoll\n")
-    except msgspec.DecodeError:
+    except msgspec.DecodeError:  # it is no JSON at all, as an empty line
         sys.stderr.write("the launcher must pass stdin on: kubectl exec needs -i, ssh no -n\n")
     raise SystemExit(USAGE)
 
@@ -227,8 +242,9 @@ def main() -> NoReturn:
     """Run a host's process from its start to its end."""
     os.environ.update(SINGLE_THREAD_ENV)
     token = _read_join_token()
+    # Fork the process that will fork the workers. Only that new process gets a socket here.
     if (control := fork_here()) is not None:
-        serve(control)  # this is the new fork server, which never returns
+        serve(control)  # never returns
     raise SystemExit(run_host(token))
 
 

@@ -34,7 +34,7 @@ from emucoll.harness.spec.launch import Launch
 
 ROUND_TRIPS = 8
 """The round trips of which the quickest gives a clock's offset."""
-END_TIMEOUT_S, HURRIED_END_S = 4.0, 1.0
+END_TIMEOUT_S, SHORT_END_TIMEOUT_S = 4.0, 1.0
 """The seconds that launchers have to end by themselves: usually, and if a host is missing."""
 HEARTBEAT_TIMEOUT_S = MAX_MISSED_HEARTBEATS * HEARTBEAT_S
 _Answer = TypeVar(
@@ -47,7 +47,7 @@ class RemoteProcess(Process):
 
     def __init__(self, spawned: host_messages.Spawned, host: str, rpc: ControllerSocket) -> None:
         """Stand for a process that `host` has started."""
-        super().__init__(spawned.name, spawned.pid, io.BytesIO())
+        super().__init__(spawned.name, spawned.pid, log=io.BytesIO())  # the real log is on its host
         self.output = ""
         self._host, self._rpc = host, rpc
 
@@ -81,6 +81,7 @@ class RemoteSite:
         """Listen at the address `bind`. Raises UsageError and HarnessError."""
         self._launch = launch
         self._launcher = choose_launcher(launch)
+        # Hosts that the user starts (attach) cannot be handed random keys, and derive them instead.
         self._keys = keys_from_environment() if launch.kind == "attach" else Keys.make()
         self.rpc = ControllerSocket(
             context, bind, self._may_register, self._keys, launch.control_port
@@ -90,8 +91,9 @@ class RemoteSite:
         self.loss: HostLoss | None = None
         """The first loss of a host."""
         self._hosts: dict[str, _Host] = {}
-        self._messages: asyncio.Queue[tuple[str, messages.AnyMessage]] = asyncio.Queue()
-        self._started: asyncio.Queue[Process | None] = asyncio.Queue()
+        self._process_messages: asyncio.Queue[tuple[str, messages.AnyMessage]] = asyncio.Queue()
+        self._started_processes: asyncio.Queue[Process | None] = asyncio.Queue()
+        """None is queued when the start is cancelled or a host is lost."""
         self._tasks = [
             asyncio.create_task(self._listen()),
             asyncio.create_task(self._exchange_heartbeats()),
@@ -104,12 +106,13 @@ class RemoteSite:
         Raises UsageError for a host that cannot take part, HarnessError if one does not come.
         """
         launcher, deadline = self._launcher, time.monotonic() + self._launch.timeout_s
+        # The launcher fills in each host's name.
         launcher.start(
             JoinToken(name="", controller=self.rpc.endpoint, credentials=self._keys.credentials)
         )
-        while len(self._hosts) != launcher.count:
+        while len(self._hosts) != launcher.count:  # Ray's count is None at first
             for name, output in launcher.failures().items():
-                if name not in self._hosts:
+                if name not in self._hosts:  # once it has registered, its heartbeats decide
                     raise UsageError(_explain_failed_start(name, self._redact_keys(output)))
             self._raise_if_lost()
             if time.monotonic() > deadline:
@@ -121,7 +124,7 @@ class RemoteSite:
                     f"host {name} has another version of emucoll, with protocol {host.protocol} "
                     f"instead of {messages.PROTOCOL}: install the same on all hosts"
                 )
-        # Sorting by length first puts node2 before node10.
+        # Hosts that attach have no given order. Sorting by length first puts node2 before node10.
         return launcher.names or sorted(self._hosts, key=lambda name: (len(name), name))
 
     def _redact_keys(self, output: str) -> str:
@@ -133,8 +136,9 @@ class RemoteSite:
     def _explain_missing_hosts(self) -> str:
         """Return who has not registered in time, and what to look at."""
         missing = [name for name in self._launcher.names if name not in self._hosts]
-        problem = f"host {', '.join(missing[:8])} did not register"
-        if not missing:
+        if missing:
+            problem = f"host {', '.join(missing[:8])} did not register"
+        else:  # the launcher does not know the hosts' names
             registered = f" ({', '.join(list(self._hosts)[:8])})" if self._hosts else ""
             expected = self._launcher.count or "the"
             problem = f"only {len(self._hosts)} of {expected} hosts{registered} registered"
@@ -158,19 +162,22 @@ class RemoteSite:
                 answer = await self._hosts[name].answers.get()
         except TimeoutError:
             self._mark_lost(name, "it sends heartbeats, and does not answer")
-        self._raise_if_lost()
+        self._raise_if_lost()  # also after the timeout, which has marked the host as lost
         assert isinstance(answer, kind), "a host is asked one thing at a time"
         return answer
 
     async def measure_clock(self, name: str) -> Offset:
-        """Return the offset of a host's clocks by the quickest of some round trips."""
+        """Return how far a host's clocks are ahead of ours. As in NTP, the host is assumed to read
+        them in the middle of a round trip, and the quickest of several trips is the most accurate.
+        """
         offsets = []
         for _ in range(ROUND_TRIPS):
-            sent = time.monotonic()
+            sent_at = time.monotonic()
             pong = await self.ask(name, host_messages.Ping(), host_messages.Pong)
-            half_s = (time.monotonic() - sent) / 2
-            middle = sent + half_s
-            offsets.append(Offset(pong.monotonic_s - middle, pong.time_of_day_s - middle, half_s))
+            half_trip_s = (time.monotonic() - sent_at) / 2
+            middle = sent_at + half_trip_s
+            monotonic_s, time_of_day_s = pong.monotonic_s - middle, pong.time_of_day_s - middle
+            offsets.append(Offset(monotonic_s, time_of_day_s, uncertainty_s=half_trip_s))
         return min(offsets, key=lambda offset: offset.uncertainty_s)
 
     async def aclose(self) -> None:
@@ -180,9 +187,10 @@ class RemoteSite:
         self.rpc.send_to_all([HOST_PREFIX + name for name in self._hosts], messages.Stop())
         for task in self._tasks:
             task.cancel()
+        # The launcher of a missing host may never end by itself, so it is not waited for as long.
         has_all_hosts = self.loss is None and len(self._hosts) == self._launcher.count
         try:
-            await self._launcher.end(END_TIMEOUT_S if has_all_hosts else HURRIED_END_S)
+            await self._launcher.end(END_TIMEOUT_S if has_all_hosts else SHORT_END_TIMEOUT_S)
         finally:
             self.rpc.close()
 
@@ -194,22 +202,25 @@ class RemoteSite:
         """
         by_host: dict[str, list[str]] = {}
         for name in names:
-            by_host.setdefault(self.places[name][0], []).append(name)
+            host, _address = self.places[name]
+            by_host.setdefault(host, []).append(name)
         for host, processes in by_host.items():
             self.rpc.send(HOST_PREFIX + host, host_messages.Spawn(names=processes))
         for _ in names:
-            if (process := await self._started.get()) is None:  # cancelled, or a host is lost
+            # None means that the start was cancelled, or that a host is lost.
+            if (process := await self._started_processes.get()) is None:
                 self._raise_if_lost()
                 return
             yield process
 
     def cancel_start(self) -> None:
         """Stop waiting for processes. Those that still start end with their host's process."""
-        self._started.put_nowait(None)
+        self._started_processes.put_nowait(None)  # makes `start` return
 
     def source_address(self, name: str) -> str:
         """Return the address at which a process listens, and from which it connects."""
-        return self.places[name][1]
+        _host, address = self.places[name]
+        return address
 
     def address_owners(self, workers: Sequence[str]) -> dict[str, str]:
         """Return the host of each IPv4 address of these workers. IPv6 addresses are left out, since
@@ -220,14 +231,18 @@ class RemoteSite:
 
     async def receive(self) -> tuple[str, messages.AnyMessage]:
         """Return the next message of a worker or server, with its name."""
-        return await self._messages.get()
+        return await self._process_messages.get()
 
     def send_records(self, records: messages.Records, workers: Sequence[str]) -> None:
-        """Send the addresses once to each host, which answers with the file in which its workers
-        find them. For a million ranks they are 28 MB.
+        """Give all workers the addresses that all ranks have published.
+
+        For a million ranks these are 28 MB, so they are sent only once to each host. It answers
+        with the file in which its workers find them, and that answer is passed on to the workers.
         """
-        hosts = [HOST_PREFIX + name for name in self._hosts]
-        self.rpc.send_to_all(workers if records.addresses is None else hosts, records)
+        if records.addresses is None:  # there is nothing to store
+            self.rpc.send_to_all(workers, records)
+        else:
+            self.rpc.send_to_all([HOST_PREFIX + name for name in self._hosts], records)
 
     def common_loss(self, pids: dict[str, int]) -> HostLoss | None:
         """Return the first loss of a host; None if all are alive."""
@@ -238,15 +253,16 @@ class RemoteSite:
     def _may_register(self, process: str) -> bool:
         """Return whether a process of this name, which has shown the run's keys, may register."""
         if process.startswith(HOST_PREFIX):
+            # A host may have any name, as long as some are missing or their number is unknown.
             return len(self._hosts) != self._launcher.count
-        return process in self.places
+        return process in self.places  # a worker or server must have been assigned to a host
 
     async def _listen(self) -> None:
         """Act on the hosts' messages, and pass all others on to the controller."""
         while True:
             sender, message = await self.rpc.receive()
             if not sender.startswith(HOST_PREFIX):
-                self._messages.put_nowait((sender, message))
+                self._process_messages.put_nowait((sender, message))
             elif isinstance(message, messages.Hello):
                 self._hosts[sender.removeprefix(HOST_PREFIX)] = _Host(message.protocol)
             else:
@@ -259,11 +275,12 @@ class RemoteSite:
         match message:
             case host_messages.Spawned() if not host.is_lost:
                 host.processes[message.name] = RemoteProcess(message, name, self.rpc)
-                self._started.put_nowait(host.processes[message.name])
+                self._started_processes.put_nowait(host.processes[message.name])
             case host_messages.Exited() if not host.is_lost:
                 host.processes[message.name].output = message.last_output
                 host.processes[message.name].record_exit(message.code)
-            case messages.Records():  # it names the file in which the host has stored them
+            case messages.Records():
+                # The host has stored all ranks' addresses in a file. Tell its workers the path.
                 workers = [process for process in host.processes if process.startswith("worker")]
                 self.rpc.send_to_all(workers, message)
             case messages.Broken():
@@ -276,12 +293,13 @@ class RemoteSite:
                 host.answers.put_nowait(message)
 
     async def _exchange_heartbeats(self) -> None:
-        """Renew the hosts' leases, and mark silent hosts as lost. Missed heartbeats are counted
-        instead of seconds, so that a controller that was itself stalled blames no host.
+        """Send heartbeats to the hosts, which exit after LEASE_S seconds without one, and mark
+        silent hosts as lost. Missed heartbeats are counted instead of seconds, so that a controller
+        that was itself stalled blames no host.
         """
         while True:
             for name, host in self._hosts.items():
-                host.missed_heartbeats += 1
+                host.missed_heartbeats += 1  # each message from the host resets it
                 if host.missed_heartbeats > MAX_MISSED_HEARTBEATS:
                     self._mark_lost(
                         name, f"no heartbeat came from it for {HEARTBEAT_TIMEOUT_S:g} s"
@@ -304,8 +322,9 @@ class RemoteSite:
             return
         host.is_lost = True
         self.loss = self.loss or HostLoss(name, reason)
+        # None wakes `ask` and `start`, which then raise.
         host.answers.put_nowait(None)
-        self._started.put_nowait(None)
+        self._started_processes.put_nowait(None)
         for process in host.processes.values():
             process.record_exit(-signal.SIGKILL)
 
@@ -316,12 +335,13 @@ class RemoteSite:
 
 def _explain_failed_start(host: str, output: str) -> str:
     """Return why a host's command has ended before it registered, from what it has printed."""
-    elsewhere = "or name an interpreter that has it with --remote-python"
+    or_other_python = "or name an interpreter that has it with --remote-python"
+    # The first pattern that matches counts. If only a submodule is missing, emucoll is there.
     causes = {
         r"No module named '?emucoll\.": f"has another version of emucoll: install this one "
-        f"there, {elsewhere}",
+        f"there, {or_other_python}",
         r"No module named": f"has no emucoll, or not all that it needs: install it "
-        f"there, {elsewhere}",
+        f"there, {or_other_python}",
         r"Unknown option: -P": "has a Python before 3.11: name another with --remote-python",
         r"python.*(No such file|not found)|No such file.*python": "has no Python at this path: "
         "name one with --remote-python",

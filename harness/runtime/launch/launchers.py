@@ -42,7 +42,9 @@ class LauncherProcess:
         stdout: int | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        """Start the command with one line on its stdin, which stays open. Raises UsageError."""
+        """Start the command with `line` on its stdin, which stays open. Its stderr goes to a log,
+        and so does its stdout unless `stdout` is given. Raises UsageError.
+        """
         self.log = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `end`
         try:
             self.process = subprocess.Popen(
@@ -52,7 +54,7 @@ class LauncherProcess:
                 stdout=stdout or self.log,
                 stderr=self.log,
                 env=environment,
-                start_new_session=True,
+                start_new_session=True,  # no Ctrl-C, and no terminal to ask for a password
             )
         except OSError as error:
             self.log.close()
@@ -66,14 +68,14 @@ class LauncherProcess:
         assert self.process.stdin is not None
         self.process.stdin.close()
         for wait_s, number in ((timeout_s, signal.SIGTERM), (0.5, signal.SIGKILL)):
-            for _ in range(round(wait_s / POLL_S)):
+            for _ in range(round(wait_s / POLL_S)):  # wait without blocking the event loop
                 if self.process.poll() is None:
                     await asyncio.sleep(POLL_S)
             if self.process.poll() is None:
-                with suppress(PermissionError):  # as under sudo
+                with suppress(PermissionError):  # under sudo it belongs to root
                     os.killpg(self.process.pid, number)
         with suppress(subprocess.TimeoutExpired):
-            self.process.wait(1.0)
+            self.process.wait(timeout=1.0)
         if self.process.stdout is not None:
             self.process.stdout.close()
         self.log.close()
@@ -83,7 +85,6 @@ class HostLauncher:
     """A launcher that starts nothing, for hosts that attach; the base of the others."""
 
     def __init__(self) -> None:
-        """Begin without hosts."""
         self.names: list[str] = []
         """The hosts in their order, as far as they are known before they register."""
         self.count: int | None = None
@@ -91,11 +92,13 @@ class HostLauncher:
         self._children: list[LauncherProcess] = []
 
     def start(self, token: JoinToken) -> None:
-        """Start each host's process, and pass it `token` with its name. Raises UsageError."""
+        """Start each host's process, and pass it `token` with its name. Raises UsageError. This
+        base class starts nothing: its hosts are started by the user.
+        """
 
     def failures(self) -> dict[str, str]:
         """Return the last output of each host whose command has ended. Raises UsageError if the
-        launcher as a whole has.
+        launcher as a whole has ended. This base class runs no commands.
         """
         return {}
 
@@ -113,8 +116,8 @@ class TemplateLauncher(HostLauncher):
         command: list[str],
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        """`templates` has a command with `{host}` and `{command}` in it for each host. They run in
-        `environment`, or in this process's own.
+        """`templates` has for each host a shell-like line such as `ssh {host} {command}`, into
+        which `command` is filled. They run in `environment`, or in this process's own.
         """
         super().__init__()
         self.names, self.count = list(templates), len(templates)
@@ -153,8 +156,9 @@ class RayLauncher(HostLauncher):
     def start(self, token: JoinToken) -> None:
         """Start Ray's driver, with the request and the join token on its stdin."""
         request = msgspec.json.encode({**self._request, "token": token})
+        # It runs as a script, so that Ray sends its code along to nodes that lack emucoll.
         argv = [sys.executable, "-P", str(Path(__file__).with_name("ray_driver.py"))]
-        self._children.append(LauncherProcess(argv, request, subprocess.PIPE))
+        self._children.append(LauncherProcess(argv, request, stdout=subprocess.PIPE))
 
     def failures(self) -> dict[str, str]:
         """Read the driver's new events, and return the last output of each host that has failed.
@@ -163,9 +167,11 @@ class RayLauncher(HostLauncher):
         [driver] = self._children
         assert driver.process.stdout is not None
         os.set_blocking(driver.process.stdout.fileno(), False)
+        # This is checked before reading, so that an error that it wrote last is not missed.
         has_ended = driver.process.poll() is not None
         output = driver.process.stdout.read() or b""
         *lines, self._partial_line = (self._partial_line + output).split(b"\n")
+        # Each line is a JSON object: the chosen hosts, a fatal error, or one host's failure.
         for event in map(json.loads, lines):
             if "hosts" in event:
                 self.names, self.count = event["hosts"], len(event["hosts"])
@@ -189,6 +195,7 @@ def choose_launcher(launch: Launch) -> HostLauncher:
             return RayLauncher(launch, command)
         case "command":
             return TemplateLauncher(dict.fromkeys(launch.hosts, launch.launcher), command)
+    # What remains is "attach:N": the user starts N hosts.
     launcher = HostLauncher()
     launcher.count = int(launch.launcher.removeprefix("attach:"))
     return launcher
@@ -198,21 +205,26 @@ def host_command(launch: Launch) -> list[str]:
     """Return the command that each host runs. It finds its modules where the controller does."""
     python_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     paths = [os.path.abspath(path) for path in python_path if path]
-    if Path(emucoll.__file__).parents[1] == Path.cwd():  # a checkout, as `emucoll check` runs them
+    # `emucoll check` runs other revisions from their checkouts, without installing them.
+    is_imported_from_cwd = Path(emucoll.__file__).parents[1] == Path.cwd()
+    if is_imported_from_cwd:
         paths.insert(0, os.getcwd())
-    variables = ["env", f"PYTHONPATH={os.pathsep.join(paths)}"] if paths else []
+    env_prefix = ["env", f"PYTHONPATH={os.pathsep.join(paths)}"] if paths else []
     python = launch.remote_python or sys.executable
-    return [*variables, python, "-P", "-m", "emucoll.harness.runtime.launch.host"]
+    return [*env_prefix, python, "-P", "-m", "emucoll.harness.runtime.launch.host"]
 
 
 def fill_template(template: str, host: str, command: Sequence[str]) -> list[str]:
-    """Return the words of a template for one host. `{command}` by itself becomes the command's
-    words; within a longer word, as that of `sh -c`, they are quoted for a shell. So they are
-    after `ssh`, which hands them to one.
+    """Return the argv that a template such as `srun -w {host} {command}` gives for one host.
+
+    `{command}` as a word by itself becomes several arguments. It becomes one string, quoted for a
+    shell, where a shell will read it: within a longer word (`sh -c '…'`), and anywhere after `ssh`.
     """
     argv: list[str] = []
     for word in shlex.split(template):
-        filled = word.replace("{host}", host).replace("{command}", shlex.join(command))
         is_after_ssh = any(os.path.basename(earlier) == "ssh" for earlier in argv)
-        argv += command if word == "{command}" and not is_after_ssh else [filled]
+        if word == "{command}" and not is_after_ssh:
+            argv += command
+        else:
+            argv.append(word.replace("{host}", host).replace("{command}", shlex.join(command)))
     return argv

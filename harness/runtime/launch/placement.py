@@ -78,11 +78,13 @@ class Distribution:
         layouts = [host.layout for host in self.hosts if host.layout is not None]
         shares = contiguous_ranges(count for layout in layouts for count in layout.ranks_per_worker)
         windows = tuple(host.window for host in self.hosts for _ in range(host.workers))
-        return Placement(shares, max(filter(None, windows), default=None), windows)
+        largest_window = max(filter(None, windows), default=None)  # None stands for no limit
+        return Placement(shares, largest_window, windows)
 
     @property
     def places(self) -> dict[str, tuple[str, str]]:
         """The host and the address of each process, by its name."""
+        # A host's workers take its addresses in turn.
         workers = (
             (host.name, host.addresses[index % len(host.addresses)])
             for host in self.hosts
@@ -96,6 +98,7 @@ class Distribution:
     @property
     def cores(self) -> int:
         """The cores of all hosts, those of one machine counted once."""
+        # Hosts with the same kernel are containers, which cannot have more than their machine has.
         by_kernel: dict[str, int] = {}
         for host in self.hosts:
             machine, kernel = host.facts.machine, host.facts.kernel_id
@@ -105,7 +108,11 @@ class Distribution:
 
 
 def distribute(demand: Demand, hosts: Mapping[str, HostFacts], servers_on: str) -> Distribution:
-    """Return the layout of a run over the hosts. Raises UsageError, PreflightRefused among them."""
+    """Divide a run's ranks among the hosts in proportion to what each can hold, and plan each
+    host's workers. `servers_on` is the host of the root and the store.
+
+    Raises PreflightRefused if the ranks don't fit, and UsageError if --workers is too small.
+    """
     whole_run = ResourceUsage(demand=demand, machine=hosts[servers_on].machine, costs=Costs())
     # A host's ranks are planned as if the servers were external. The servers' limits come last.
     host_demand = replace(
@@ -116,20 +123,25 @@ def distribute(demand: Demand, hosts: Mapping[str, HostFacts], servers_on: str) 
         ipv6=False,
         workers=None,
     )
+
+    # Find how many ranks each host can hold.
     machines = _machines_for_ranks(hosts, servers_on, whole_run.server_memory_bytes)
     capacities = {
         name: _host_capacity(
-            host_demand, facts, machines[name], whole_run.roots if name == servers_on else 0
+            host_demand, facts, machines[name], roots=whole_run.roots if name == servers_on else 0
         )
         for name, facts in hosts.items()
     }
     _validate_capacity(demand.nranks, capacities)
+
+    # Give each host its ranks, workers and start window.
     ranks = apportion(demand.nranks, [capacity.ranks for capacity in capacities.values()])
     shares = []
     for name, count, workers in zip(hosts, ranks, _worker_counts(demand, ranks), strict=True):
         own_demand = replace(host_demand, nranks=count, workers=workers)
         share = _lay_out_host(name, hosts[name], machines[name], capacities[name], own_demand)
         shares.append(replace(share, window=_start_window(share, whole_run)))
+
     limits = _all_limits(shares, whole_run, servers_on)
     refusals = [
         f"\nhost {name}, {limit.name}: {limit.because}; remedy: {limit.remedy}"
@@ -140,7 +152,7 @@ def distribute(demand: Demand, hosts: Mapping[str, HostFacts], servers_on: str) 
         raise PreflightRefused(
             f"{demand.nranks:,} ranks don't fit these hosts.{''.join(refusals[:MAX_HOSTS_NAMED])}"
         )
-    return Distribution(shares, shares[list(hosts).index(servers_on)], limits)
+    return Distribution(shares, next(share for share in shares if share.name == servers_on), limits)
 
 
 def apportion(total: int, weights: Sequence[int]) -> list[int]:
@@ -148,6 +160,7 @@ def apportion(total: int, weights: Sequence[int]) -> list[int]:
     weight_sum = sum(weights) or 1
     counts = [total * weight // weight_sum for weight in weights]
     remainders = [total * weight % weight_sum for weight in weights]
+    # What is left after rounding down goes to those that have lost most by it.
     by_remainder = sorted(range(len(weights)), key=lambda index: -remainders[index])
     for index in by_remainder[: total - sum(counts)]:
         counts[index] += 1
@@ -157,17 +170,21 @@ def apportion(total: int, weights: Sequence[int]) -> list[int]:
 def _machines_for_ranks(
     hosts: Mapping[str, HostFacts], servers_on: str, server_bytes: int
 ) -> dict[str, Machine]:
-    """Return each host as its ranks may use it: with its part of a machine's memory, less that of
-    the servers, and without ports, which `_host_capacity` counts.
+    """Return the resources of each host that are left for its ranks.
+
+    Containers on one machine divide its memory equally, and the host `servers_on` loses
+    `server_bytes` to the servers. The range of ports is removed, since ports are counted apart.
     """
-    sharing = Counter(facts.kernel_id for facts in hosts.values())
+    hosts_per_kernel = Counter(facts.kernel_id for facts in hosts.values())
     machines = {}
     for name, facts in hosts.items():
         taken = server_bytes if name == servers_on else 0
         free = facts.machine.memory_available_bytes
+        if free is not None:
+            free = max(0, free // hosts_per_kernel[facts.kernel_id] - taken)
         machines[name] = replace(
             facts.machine,
-            memory_available_bytes=free and max(0, free // sharing[facts.kernel_id] - taken),
+            memory_available_bytes=free,
             cgroup_memory_used_bytes=(facts.machine.cgroup_memory_used_bytes or 0) + taken,
             port_low=None,
             port_high=None,
@@ -176,48 +193,53 @@ def _machines_for_ranks(
 
 
 def _host_capacity(host_demand: Demand, facts: HostFacts, machine: Machine, roots: int) -> Capacity:
-    """Return how many ranks a host can hold beside `roots` roots. `machine` is the part of the host
-    that its ranks may use.
+    """Return how many ranks a host can hold beside `roots` roots, and which limit decides that.
+    `machine` is the part of the host that its ranks may use.
     """
-    listener_ports = (
-        ResourceUsage(demand=host_demand, machine=facts.machine, costs=Costs()).half_port_range
-        or INT_MAX
-    )
+    # First find how many ranks the ports allow. The kernel gives half of the ephemeral ports of
+    # each address to listeners. If their range is unknown, they set no limit.
+    usage = ResourceUsage(demand=host_demand, machine=facts.machine, costs=Costs())
+    listener_ports = usage.half_port_range or INT_MAX
     taken = facts.ports_in_use + SPARE_PORTS + roots
     listeners = max(1, host_demand.listeners_per_rank)
     if host_demand.uses_store != "none":
         listeners *= host_demand.bring_ups  # the ports of earlier bring-ups are still in TIME_WAIT
-    per_address = max(0, listener_ports - taken) // listeners
-    by_ports = per_address * len(facts.addresses)
-    fullest = choose_layout(replace(host_demand, nranks=max(1, by_ports)), machine)
-    if not fullest.fits:  # another resource runs out before the ports do
-        most = fullest.largest_that_fits
-        limit = choose_layout(replace(host_demand, nranks=most + 1), machine).blocking_limits[0]
-        return Capacity(most, limit.name, f"{limit.because}; remedy: {limit.remedy}", per_address)
+    ranks_per_address = max(0, listener_ports - taken) // listeners
+    ranks_by_ports = ranks_per_address * len(facts.addresses)
+
+    layout = choose_layout(replace(host_demand, nranks=max(1, ranks_by_ports)), machine)
+    if not layout.fits:  # another resource runs out before the ports do
+        max_ranks = layout.largest_that_fits
+        one_too_many = choose_layout(replace(host_demand, nranks=max_ranks + 1), machine)
+        limit = one_too_many.blocking_limits[0]
+        advice = f"{limit.because}; remedy: {limit.remedy}"
+        return Capacity(max_ranks, limit.name, advice, ranks_per_address)
     advice = (
         f"{len(facts.addresses)} × ({listener_ports:,} ports of an address for listeners - "
         f"{taken:,} in use, in TIME_WAIT or spare) ÷ {listeners} for each rank; remedy: sysctl -w "
         "net.ipv4.ip_local_port_range='1024 65535', or more addresses within --network; "
         "TIME_WAIT ends a minute after the last run"
     )
-    return Capacity(by_ports, "ports", advice, per_address)
+    return Capacity(ranks_by_ports, "ports", advice, ranks_per_address)
 
 
 def _validate_capacity(nranks: int, capacities: Mapping[str, Capacity]) -> None:
     """Raise PreflightRefused if the hosts together cannot hold the ranks."""
-    if (most := sum(capacity.ranks for capacity in capacities.values())) < nranks:
+    if (total := sum(capacity.ranks for capacity in capacities.values())) < nranks:
         lines = [
             f"\nhost {name} holds {capacity.ranks:,}, by its {capacity.limit}: {capacity.advice}"
             for name, capacity in list(capacities.items())[:MAX_HOSTS_NAMED]
         ]
         raise PreflightRefused(
-            f"{nranks:,} ranks don't fit these hosts, which hold {most:,}: take more "
+            f"{nranks:,} ranks don't fit these hosts, which hold {total:,}: take more "
             f"hosts.{''.join(lines)}"
         )
 
 
 def _worker_counts(demand: Demand, ranks: list[int]) -> Sequence[int | None]:
-    """Divide --workers among hosts that have these numbers of ranks; None for each without it."""
+    """Divide --workers among hosts that have these numbers of ranks. Without that option return
+    None for each host, whose workers are then chosen automatically.
+    """
     if demand.workers is None:
         return [None] * len(ranks)
     used_hosts = sum(count > 0 for count in ranks)
@@ -225,6 +247,7 @@ def _worker_counts(demand: Demand, ranks: list[int]) -> Sequence[int | None]:
         raise UsageError(
             f"--workers is {demand.workers}: expected at least {used_hosts}, one for each host"
         )
+    # Each host has one worker for its first rank. The rest go by the ranks beyond the first.
     extra_workers = apportion(demand.workers - used_hosts, [max(0, count - 1) for count in ranks])
     return [1 + extra for extra in extra_workers]
 
@@ -234,9 +257,12 @@ def _lay_out_host(
 ) -> HostShare:
     """Return a host's share, with equally many workers on each address that its ranks need."""
     if not host_demand.nranks:
-        return HostShare(name, facts, capacity, 0, facts.addresses[:1], None)
-    addresses = facts.addresses[: ceil_div(host_demand.nranks, capacity.ranks_per_address)]
+        # It keeps one address, since the servers may run on it.
+        return HostShare(name, facts, capacity, ranks=0, addresses=facts.addresses[:1], layout=None)
+    addresses_needed = ceil_div(host_demand.nranks, capacity.ranks_per_address)
+    addresses = facts.addresses[:addresses_needed]
     layout = choose_layout(host_demand, machine)
+    # Round the workers up to a multiple of the addresses.
     if missing_workers := -layout.workers % len(addresses):
         layout = choose_layout(
             replace(host_demand, workers=layout.workers + missing_workers), machine
@@ -250,18 +276,24 @@ def _start_window(share: HostShare, whole_run: ResourceUsage) -> int | None:
     """
     if share.layout is None:
         return None
-    most = share.layout.ranks_per_worker[0]
-    window, demand = share.layout.window or most, whole_run.demand
-    if demand.windowable and demand.window is None and whole_run.store_capacity < whole_run.nranks:
-        usable = int(whole_run.store_capacity * whole_run.costs.store_share)
-        window = min(window, max(MIN_START_WINDOW, usable * most // whole_run.nranks))
-    return window if window < most else None
+    max_worker_ranks = share.layout.ranks_per_worker[0]  # the first worker has the most
+    window = share.layout.window or max_worker_ranks
+    may_choose_window = whole_run.demand.windowable and whole_run.demand.window is None
+    # Each forming rank holds a connection to the store, which may lack descriptors for all at once.
+    if may_choose_window and whole_run.store_capacity < whole_run.nranks:
+        store_clients = int(whole_run.store_capacity * whole_run.costs.store_share)  # with a margin
+        clients_per_worker = store_clients * max_worker_ranks // whole_run.nranks
+        window = min(window, max(MIN_START_WINDOW, clients_per_worker))
+    return window if window < max_worker_ranks else None
 
 
 def _all_limits(
     shares: list[HostShare], whole_run: ResourceUsage, servers_on: str
 ) -> list[tuple[str, Limit]]:
-    """Return the limits of the servers, and those of each host's ranks."""
+    """Return the resource limits that were checked, each with the name of its host: first those of
+    the servers, then those of each host's ranks.
+    """
+    # Count the ranks that form their ring at the same time.
     forming = sum(host.window * host.workers if host.window else host.ranks for host in shares)
     if forming < whole_run.nranks:  # the servers see only the ranks within the start windows
         workers = sum(host.workers for host in shares)
@@ -271,6 +303,8 @@ def _all_limits(
     ]
     for host in shares:
         for limit in host.layout.limits if host.layout is not None else ():
-            if limit.name not in (*_SERVER_LIMITS, "source_addresses") and limit.have is not None:
+            # "source_addresses" counts those of 127.0.0.0/8, which ranks on hosts don't use.
+            applies_to_host = limit.name not in (*_SERVER_LIMITS, "source_addresses")
+            if applies_to_host and limit.have is not None:  # None: the host's limit is unknown
                 limits.append((host.name, limit))
     return limits

@@ -29,14 +29,17 @@ MAX_ADDRESSES = 16
 
 def own_addresses() -> dict[str, str]:
     """Return the addresses at which others may reach this host, each with its interface."""
-    is_up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    return {
-        entry.address: name
-        for name, entries in psutil.net_if_addrs().items()
-        for entry in entries
-        if entry.family in (socket.AF_INET, socket.AF_INET6) and name.partition(":")[0] in is_up
-        if not ((ip := ipaddress.ip_address(entry.address)).is_loopback or ip.is_link_local)
-    }
+    interfaces_up = {name for name, state in psutil.net_if_stats().items() if state.isup}
+    interface_by_address = {}
+    for name, entries in psutil.net_if_addrs().items():
+        if name.partition(":")[0] not in interfaces_up:  # an alias, eth0:1, has eth0's state
+            continue
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6):
+                ip = ipaddress.ip_address(entry.address)
+                if not (ip.is_loopback or ip.is_link_local):
+                    interface_by_address[entry.address] = name
+    return interface_by_address
 
 
 def addresses_in(network: str) -> list[str]:
@@ -46,17 +49,20 @@ def addresses_in(network: str) -> list[str]:
 
 
 def controller_address(network: str | None) -> str:
-    """Return where a controller on this host listens: in the ranks' network if it is in it, else on
-    the interface of the default route, and by IPv4 before IPv6.
+    """Return the address at which a controller on this host listens: one in the ranks' `network` if
+    it has one. Otherwise the interface of the default route is preferred, and IPv4 to IPv6.
     """
     if network is not None and (in_network := addresses_in(network)):
         return in_network[0]
     routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()]
-    default = [interface for interface, destination, *_ in routes if destination == "00000000"]
-    interfaces = own_addresses()
-    return min(
-        interfaces, key=lambda ip: (interfaces[ip] not in default, ":" in ip), default="127.0.0.1"
-    )
+    # The default route has the destination 0.0.0.0, which the file writes in hexadecimal.
+    default_interfaces = [name for name, destination, *_ in routes if destination == "00000000"]
+    interface_by_address = own_addresses()
+
+    def preferred_first(address: str) -> tuple[bool, bool]:
+        return interface_by_address[address] not in default_interfaces, ":" in address  # IPv6 last
+
+    return min(interface_by_address, key=preferred_first, default="127.0.0.1")
 
 
 def rank_addresses(network: str | None, ipv6: bool, controller: str) -> list[str]:
@@ -73,13 +79,15 @@ def rank_addresses(network: str | None, ipv6: bool, controller: str) -> list[str
     ):
         udp.connect((host.strip("[]"), int(port)))  # chooses a route, and sends nothing
         return [udp.getsockname()[0]]
+    # There is no route to the controller in this IP version, so take any address of that version.
     return [address for address in own_addresses() if (":" in address) == ipv6][:1]
 
 
 def count_ports_in_use(addresses: Sequence[str], low: int, high: int) -> int:
-    """Return the most ports that one of the addresses has in use, TIME_WAIT included, of those from
-    `low` to `high` that the kernel gives to listeners: every second one.
+    """Return how many of the ports for listeners are in use or in TIME_WAIT, on the busiest of
+    `addresses`. `low` to `high` is the range of ephemeral ports.
     """
+    # The kernel gives listeners the ports at odd offsets in the range, and connections the others.
     for_listeners = range(low + 1, high + 1, 2)
     used: dict[str, set[int]] = defaultdict(set)
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
@@ -102,16 +110,20 @@ def kernel_id() -> str:
 
 
 def with_user_imports(modules: Sequence[str]) -> list[str]:
-    """Return the user's modules, which this process has imported, and those of the user's that they
-    import in turn. Installed packages other than their own are left out.
+    """Return the names in `modules`, and of all modules of the user's that they import, directly or
+    not. This process must have imported them already.
+
+    An installed module counts as the user's only if it is in the same package as one of `modules`.
     """
-    user_modules, packages = list(modules), {name.partition(".")[0] for name in modules}
-    for importer in user_modules:  # which grows meanwhile
+    user_modules = list(modules)
+    user_packages = {name.partition(".")[0] for name in modules}
+    for importer in user_modules:  # modules that are appended below are visited, too
         for name in _names_imported_by(sys.modules[importer]):
             file = getattr(sys.modules.get(name), "__file__", None)
             if name in user_modules or file is None or not is_users_file(file):
                 continue
-            if "-packages/" not in file or name.partition(".")[0] in packages:
+            is_installed = "-packages/" in file  # site-packages or dist-packages
+            if not is_installed or name.partition(".")[0] in user_packages:
                 user_modules.append(name)
     return user_modules
 
@@ -123,8 +135,9 @@ def _names_imported_by(module: ModuleType) -> Iterator[str]:
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
-                written = "." * node.level + (node.module or "")
-                origin = importlib.util.resolve_name(written, module.__package__)
+                relative_name = "." * node.level + (node.module or "")
+                origin = importlib.util.resolve_name(relative_name, module.__package__)
+                # In `from a import b`, b may be a submodule.
                 yield from (origin, *(f"{origin}.{alias.name}" for alias in node.names))
 
 
@@ -142,6 +155,7 @@ def read_software(modules: Sequence[str]) -> Software:
 def _source_digest() -> str:
     """Return a digest of all of emucoll's Python files."""
     digest = hashlib.blake2s(digest_size=4)
+    # In a checkout, emucoll/harness is a link.
     for folder, _, names in sorted(os.walk(Path(emucoll.__file__).parent, followlinks=True)):
         for name in sorted(names):
             if name.endswith(".py"):
@@ -196,8 +210,8 @@ def validate_addresses(hosts: Mapping[str, HostFacts], network: str | None) -> N
                 f"{', '.join(facts.all_addresses[:8]) or 'none'}"
             )
         for address in facts.addresses:
-            if owners.setdefault(address, host) != host:
+            if (first_owner := owners.setdefault(address, host)) != host:
                 raise UsageError(
-                    f"hosts {owners[address]} and {host} both have the address {address}: "
+                    f"hosts {first_owner} and {host} both have the address {address}: "
                     "name each machine once, or choose with --network one in which they differ"
                 )

@@ -24,12 +24,15 @@ class HostActor:
     """Runs one command on its node."""
 
     def run(self, command: list[str], token: dict[str, Any]) -> str | None:
-        """Run the command to its end, and return its last lines if it has failed."""
+        """Run the command to its end with the join `token` on its stdin, and return its last lines
+        if it has failed.
+        """
         pipe = subprocess.PIPE
         with subprocess.Popen(
             command, bufsize=0, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT
         ) as host:
             assert host.stdin is not None and host.stdout is not None
+            # If Ray kills this actor, the pipe closes, and that ends the command, too.
             host.stdin.write(json.dumps({**token, "ends_with_stdin": True}).encode() + b"\n")
             lines = host.stdout.read().decode(errors="replace").splitlines()
         return "\n".join(lines[-3:]) if host.returncode else None
@@ -43,13 +46,14 @@ def _choose_nodes(nodes: list[dict[str, Any]], chosen: list[str]) -> dict[str, s
     pairs = sorted((node["NodeManagerHostname"], node["NodeManagerAddress"]) for node in usable)
     by_address = {address: address for _, address in pairs}
     # If host names are not unique, the addresses serve as names.
-    by_name = dict(pairs) if len(dict(pairs)) == len(pairs) else by_address
+    has_unique_names = len(dict(pairs)) == len(pairs)
+    by_name = dict(pairs) if has_unique_names else by_address
     if len(by_name) < 2:
         raise LookupError(
             f"the cluster has only one machine with CPUs, or none ({', '.join(by_name)}): "
             "add nodes, or run there without --launcher"
         )
-    known = by_name | by_address
+    known = by_name | by_address  # the user may choose a node by either
     for name in chosen:
         if name not in known:
             raise LookupError(f"{name} is no node with CPUs: choose among {', '.join(by_name)}")
@@ -59,38 +63,46 @@ def _choose_nodes(nodes: list[dict[str, Any]], chosen: list[str]) -> dict[str, s
 def _run_actors(
     ray: Any, nodes: dict[str, str], request: dict[str, Any], emit: Callable[..., None]
 ) -> None:
-    """Run the command on each node, and `emit` its failures until stdin ends."""
+    """Run the request's command on each node, and `emit` its failures until stdin ends. `nodes` has
+    the address of each node by its name.
+    """
+    # Each node has a resource "node:ADDRESS". Claiming a little of it pins an actor to that node.
     bundles = [{"CPU": CPU_CLAIM, f"node:{address}": CPU_CLAIM} for address in nodes.values()]
     group = ray.util.placement_group(bundles, strategy="STRICT_SPREAD")
     strategy = ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy
-    remote = ray.remote(num_cpus=CPU_CLAIM)(HostActor)
+    actor_class = ray.remote(num_cpus=CPU_CLAIM)(HostActor)
     actors = [
-        remote.options(scheduling_strategy=strategy(group, index)).remote()
+        actor_class.options(scheduling_strategy=strategy(group, index)).remote()
         for index in range(len(nodes))
     ]
     running = {
         actor.run.remote(request["command"], {**request["token"], "name": name}): name
         for name, actor in zip(nodes, actors, strict=True)
     }
-    while not select.select([sys.stdin], [], [], 0.1)[0]:  # readable only at its end
-        for ended in ray.wait(list(running), timeout=0)[0]:
+    # Poll every 0.1 s. Stdin becomes readable only when the controller closes it.
+    while not select.select([sys.stdin], [], [], 0.1)[0]:
+        ended_calls, _still_running = ray.wait(list(running), timeout=0)
+        for ended in ended_calls:
             try:
                 failure = ray.get(ended)
-            except ray.exceptions.RayError as error:
+            except ray.exceptions.RayError as error:  # the actor itself has failed
                 failure = str(error).strip().splitlines()[-1]
             name = running.pop(ended)
             if failure is not None:
                 emit(host=name, failure=failure)
-    if running:
+    if running:  # give the commands a moment to end by themselves
         ray.wait(list(running), num_returns=len(running), timeout=2)
 
 
 def main() -> None:
     """Join the Ray cluster, and run the host's command of the request on stdin on its nodes."""
-    request, events_descriptor = json.loads(sys.stdin.readline()), os.dup(1)
-    os.dup2(2, 1)  # Ray prints, too
+    request = json.loads(sys.stdin.readline())
+    # Keep the real stdout for our events, and send whatever Ray prints to stderr.
+    events_descriptor = os.dup(1)
+    os.dup2(2, 1)
 
     def emit(**event: object) -> None:
+        """Report an event to the controller, as one line of JSON."""
         os.write(events_descriptor, json.dumps(event).encode() + b"\n")
 
     has_token = {"RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"} & os.environ.keys()

@@ -20,4 +20,5 @@ def distribution_lines(distribution: Distribution) -> list[str]:
         assigned = host.ranks, host.workers, host.window or None
         servers = "servers" if host is distribution.servers_on else ""
         rows.append((host.name, address, *hardware, *capacity, *assigned, servers))
+    # The last column has no heading. The first two hold words, and are flush left.
     return text_lines(Table((*head, ""), rows, words=2))

@@ -37,7 +37,7 @@ from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.loading import is_path
 
-TIME_WAIT_S, PROBE_PAUSE_S = 65.0, 5.0
+MAX_PORT_WAIT_S, PROBE_PAUSE_S = 65.0, 5.0
 """The seconds that a run waits for the ports of the run before it, and between two probes."""
 _T = TypeVar("_T")
 
@@ -50,15 +50,18 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     validate_run(resolved)
     with lock_directory(spec.out):
         tcp_run = TcpRun(resolved, progress)
-        tcp_run.charge_local_work()
+        tcp_run.time_local_work_if_costly()
         multi_host = _MultiHostRun(resolved, tcp_run, progress)
         _with_hosts(spec, multi_host.run)
-        return tcp_run.finish(multi_host.adapt)
+        return tcp_run.finish(multi_host.add_hosts_to_result)
 
 
 def preflight(resolved: Resolved) -> Distribution:
-    """Return how the run would be distributed among its hosts. Raises what `run` raises."""
-    return _with_hosts(resolved.spec, lambda site: _probe_and_distribute(site, resolved, None))
+    """Start and probe the hosts, and return how the run would be distributed among them. Raises
+    UsageError and HarnessError.
+    """
+    spec = resolved.spec
+    return _with_hosts(spec, lambda site: _probe_and_distribute(site, resolved, progress=None))
 
 
 def _with_hosts(spec: Spec, work: Callable[[RemoteSite], Awaitable[_T]]) -> _T:
@@ -78,14 +81,14 @@ def _with_hosts(spec: Spec, work: Callable[[RemoteSite], Awaitable[_T]]) -> _T:
             with record_signals(lambda: loop.call_soon_threadsafe(working.cancel)) as signals:
                 async with aclosing(site):
                     result = await working
-        if signals:
+        if signals:  # one came too late to cancel the work, as while the hosts were stopped
             raise asyncio.CancelledError
         return result
 
     raise_descriptor_limit()
     try:
         return asyncio.run(main())
-    except asyncio.CancelledError:
+    except asyncio.CancelledError:  # only a signal cancels the work
         raise KeyboardInterrupt from None
 
 
@@ -107,12 +110,13 @@ async def _probe_and_distribute(
         # In a thread, so that the heartbeats go on meanwhile.
         return await asyncio.to_thread(distribute, demand, hosts, servers_on)
 
-    distribution, give_up_at = None, time.monotonic() + TIME_WAIT_S
+    distribution, give_up_at = None, time.monotonic() + MAX_PORT_WAIT_S
     while distribution is None:
         hosts = await _probe_hosts(site, names, spec, launch.network)
         try:
             distribution = await distribute_over(hosts)
         except PreflightRefused:
+            # In a series of runs, the ports of the previous one will soon leave TIME_WAIT.
             if not (progress and progress.expects_more_runs) or time.monotonic() >= give_up_at:
                 raise
             # This raises if the ranks would not fit even with all ports free.
@@ -121,6 +125,7 @@ async def _probe_and_distribute(
             )
             progress.note("waiting for ports that are still in use")
             await asyncio.sleep(PROBE_PAUSE_S)
+    # Only now is the number of workers known. --inject may name one that does not exist.
     check_killed_workers(spec, len(distribution.placement.shares))
     if (unreachable := await _find_unreachable_host(site, distribution)) is not None:
         raise UsageError(f"{unreachable.what}: {unreachable.next}\n{unreachable.evidence}")
@@ -133,6 +138,7 @@ async def _probe_hosts(
     """Return each host's software, resources and addresses. Raises UsageError if they cannot
     work together.
     """
+    # An algorithm of the user's is named `module:name`. All hosts must have the same code for it.
     algorithms = (spec.plan, spec.formation, spec.allgather)
     modules = probe.with_user_imports(
         [name.partition(":")[0] for name in algorithms if name and is_path(name)]
@@ -143,9 +149,10 @@ async def _probe_hosts(
     answers = await asyncio.gather(
         *(site.ask(name, request, host_messages.HostFacts) for name in names)
     )
-    hosts, ours = dict(zip(names, answers, strict=True)), probe.read_software(modules)
+    hosts, our_software = dict(zip(names, answers, strict=True)), probe.read_software(modules)
     for name, facts in hosts.items():
-        probe.validate_software(name, facts.software, ours)
+        probe.validate_software(name, facts.software, our_software)
+        # Warn, for the first host only, of cached machine code that it does not trust.
         if facts.ignored_code is not None and not has_remark(WARNING_CODE):
             remark(f"on host {name}, {facts.ignored_code}", WARNING_CODE)
     probe.validate_addresses(hosts, network)
@@ -174,6 +181,7 @@ async def _find_unreachable_host(site: RemoteSite, distribution: Distribution) -
     ]
     if not failed:
         return None
+    # The error is about the first failure, and lists some more as evidence.
     name, address, _ = failed[0]
     machine = hosts[owners[address]].machine
     return RunError(
@@ -208,11 +216,14 @@ class _MultiHostRun:
         self._offsets: dict[str, clocks.Offset] = {}
         self._full_queues: list[FullQueue] = []
         self._unreachable: RunError | None = None
+        # `run` sets these two.
         self._distribution: Distribution
         self._outcome: Outcome
 
     async def run(self, site: RemoteSite) -> None:
-        """Probe the hosts and run the ranks, between two measurements of the clocks."""
+        """Probe the hosts, run the ranks on them, and put the reported times on one clock. The
+        hosts' clocks are measured before and after the run.
+        """
         tcp_run = self._tcp_run
         self._progress.note(f"waiting for the hosts at {site.rpc.endpoint}")
         distribution = await _probe_and_distribute(site, self._resolved, self._progress)
@@ -223,17 +234,19 @@ class _MultiHostRun:
         tcp_run.warn_of_deadline(max(layouts, key=lambda layout: layout.estimates.seconds))
         tcp_run.environment = replace(tcp_run.environment, cores=distribution.cores)
         site.places, servers = distribution.places, distribution.servers_on
-        # One after the other: round trips that wait for each other are less certain.
+
+        # Hosts are measured one by one, since round trips that wait for each other are less exact.
         self._offsets = {
             host.name: await site.measure_clock(host.name) for host in distribution.hosts
         }
-        # The answer has the count of accept queue overflows on the servers' host.
+        # A `Pong` has the count of accept queue overflows, which is compared after the run.
         before = await site.ask(servers.name, host_messages.Ping(), host_messages.Pong)
-        outcome = self._outcome = await tcp_run.control(
+        outcome = self._outcome = await tcp_run.run_ranks(
             distribution.placement, servers.facts.machine, site
         )
         if isinstance(outcome.trouble, Interruption):
             return
+
         with suppress(HarnessError):  # a lost host, which is reported below
             for name, offset in self._offsets.items():
                 self._offsets[name] = clocks.combine(offset, await site.measure_clock(name))
@@ -242,17 +255,20 @@ class _MultiHostRun:
             self._full_queues = find_full_queue(
                 exceeded, before.listen_overflows, after.listen_overflows
             )
+            # A hang or a failed rank may be due to a network that has broken during the run.
             if isinstance(outcome.trouble, DeadlineMissed | RankFailure):
                 self._unreachable = await _find_unreachable_host(site, distribution)
-        # Ranks often notice a lost host before its heartbeats are missed. They are not the cause.
+        # Ranks often fail on a lost host before its heartbeats are missed. The host is the cause.
         if site.loss is not None:
             outcome.trouble, self._unreachable = site.loss, None
         if outcome.trouble is None:
             offsets = {name: self._offsets[host] for name, (host, _) in site.places.items()}
             clocks.align(outcome, offsets)
 
-    def adapt(self, result: RunResult) -> None:
-        """Add the hosts to the result, and round its times to the accuracy of their clocks."""
+    def add_hosts_to_result(self, result: RunResult) -> None:
+        """Add the hosts to the result, name the host in its error, and round its times to the
+        accuracy of the hosts' clocks.
+        """
         distribution, places = self._distribution, self._distribution.places
         result.hosts = [
             Host(
@@ -268,15 +284,17 @@ class _MultiHostRun:
         ]
         add_full_queues(result, self._full_queues)
         if (error := result.error) is not None:
+            # An error that names no worker may name a server as its peer: "root" or "store".
             process = str(error.peer) if error.worker is None else f"worker {error.worker}"
             if process in places:
-                result.error = replace(error, host=places[process][0])
+                host_name, _address = places[process]
+                result.error = replace(error, host=host_name)
             if (unreachable := self._unreachable) is not None:
                 cause = f"{unreachable.what}, as it could before the run ({unreachable.evidence})"
                 result.error = replace(
                     error, cause=cause, next=unreachable.next, host=unreachable.host
                 )
-        if result.total_s:
+        if result.total_s:  # the run has completed
             result.saturated = result.saturated or self._is_a_host_saturated(result.total_s)
             worst_s = max(host.clock_uncertainty_s for host in result.hosts)
             clocks.coarsen(result, clocks.round_up_resolution_s(worst_s))
@@ -286,7 +304,9 @@ class _MultiHostRun:
         hosts, places = self._distribution.hosts, self._distribution.places
         cpu_s = {host.name: 0.0 for host in hosts}
         for name, report in self._outcome.finished.items():
-            cpu_s[places[name][0]] += report.work.cpu_s or 0.0
+            host_name, _address = places[name]
+            cpu_s[host_name] += report.work.cpu_s or 0.0
+        # A worker can keep one core busy, so a host uses as many as it has workers, at most.
         return any(
             cpu_s[host.name] > SATURATED_SHARE * total_s * min(host.workers, host.layout.base.cores)
             for host in hosts

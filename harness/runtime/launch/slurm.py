@@ -13,7 +13,7 @@ SRUN = (
 """One task with all CPUs and memory that the job has on its node, and none of its GPUs. With a step
 for each node, a failure can be attributed to its node.
 """
-_KEPT_VARIABLES = (
+_KEPT_PREFIXES = (
     "SLURM_CLUSTER",
     "SLURM_CONF",
     "SLURM_CONTAINER",
@@ -36,6 +36,7 @@ def step_templates(chosen: Sequence[str]) -> dict[str, str]:
     """Return the template of the srun command for each of the chosen nodes, or for all nodes of the
     allocation if none is chosen. Raises UsageError.
     """
+    # Only a heterogeneous job has several lists, one for each of its components.
     lists = _node_lists()
     templates: dict[str, str] = {}
     for component, (variable, node_list) in enumerate(lists.items()):
@@ -71,7 +72,7 @@ def step_environment() -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith(("SLURM_", "SRUN_")) or name.startswith(_KEPT_VARIABLES)
+        if not name.startswith(("SLURM_", "SRUN_")) or name.startswith(_KEPT_PREFIXES)
     }
 
 
@@ -80,6 +81,7 @@ def _node_lists() -> dict[str, str]:
     heterogeneous job has several. Raises UsageError.
     """
     lists: dict[str, str] = {}
+    # The components are numbered from 0 on, so `len(lists)` is the number of the next one.
     while node_list := os.environ.get(variable := f"SLURM_JOB_NODELIST_HET_GROUP_{len(lists)}"):
         lists[variable] = node_list
     if len(lists) > 1:

@@ -53,6 +53,7 @@ class Process:
         """Wait until the process has ended. Return its exit code, or the negative number of the
         signal that ended it.
         """
+        # The future is shared, so a waiter that is cancelled must not cancel it for the others.
         return await asyncio.shield(self._exit_code)
 
     def record_exit(self, code: int) -> None:
@@ -77,8 +78,8 @@ class Process:
                 os.kill(self.pid, number)
 
     async def wait_or_kill(self, timeout_s: float) -> bool:
-        """Wait until the process has ended, and kill it after `timeout_s` seconds. Return whether
-        it ended by itself.
+        """Wait until the process has ended, and kill it after `timeout_s` seconds. Close its log,
+        and return whether it ended by itself.
         """
         try:
             async with asyncio.timeout(timeout_s):
@@ -105,21 +106,22 @@ class Launcher:
 
     def __init__(self, modules: Mapping[str, str] = RUN_MODULES) -> None:
         """`modules` has the module to run for each role: the first word of a process's name."""
-        self._modules = modules
+        self._module_by_role = modules
         self._fork_server: ForkServerHandle | None = None
         self._connection: socket.socket | None = None
         self._partial_line = b""
         self.lost: ProcessLoss | None = None
         """How the fork server has ended; None while it runs. Its end kills all processes."""
-        self._pending: _PendingStart | None = None
+        self._pending_start: _PendingStart | None = None
         self._processes: dict[int, Process] = {}
 
     async def start(self, name: str, endpoint: str, token: str) -> Process:
-        """Start the process `name`, which connects to the controller at `endpoint`. Only one call
-        may be in progress at a time. Raises HarnessError.
+        """Have the fork server start the process `name`, which connects to the controller at
+        `endpoint` and shows it `token`. Only one call may be in progress at a time. Raises
+        HarnessError.
         """
-        module = self._modules[name.partition(" ")[0]]
-        if self.lost is not None:
+        module = self._module_by_role[name.partition(" ")[0]]  # the role of "worker 3" is "worker"
+        if self.lost is not None:  # the fork server has ended
             raise HarnessError(f"{name} could not be started: {self._describe_fork_server_exit()}")
         loop = asyncio.get_running_loop()
         environment = {**os.environ, **SINGLE_THREAD_ENV, TOKEN_VARIABLE: token}
@@ -128,7 +130,7 @@ class Launcher:
             try:
                 connection = self._connect()
                 log = stack.enter_context(tempfile.TemporaryFile())
-                self._pending = _PendingStart(name, log, loop.create_future())
+                self._pending_start = _PendingStart(name, log, loop.create_future())
                 # If the fork server has ended, `_read_replies` reports that.
                 with contextlib.suppress(ConnectionError):
                     request_process(
@@ -139,7 +141,7 @@ class Launcher:
             except OSError as error:
                 text = f"the processes of the run could not be started: {error.strerror}"
                 raise HarnessError(text) from None
-            process = await self._pending.started
+            process = await self._pending_start.started  # `_read_replies` completes it
             stack.pop_all()  # the log belongs to the process now
             return process
 
@@ -161,13 +163,14 @@ class Launcher:
         """Abort a start that is in progress. A fork server that was started for this run alone is
         terminated, since it may be importing for a long time yet.
         """
-        if self._fork_server is not shared_fork_server() and self._is_starting():
+        has_own_fork_server = self._fork_server is not shared_fork_server()
+        if has_own_fork_server and self._is_starting():
             assert self._fork_server is not None
             self._fork_server.terminate()
 
     def _is_starting(self) -> bool:
         """Return whether a process was requested that has not started yet."""
-        return self._pending is not None and not self._pending.started.done()
+        return self._pending_start is not None and not self._pending_start.started.done()
 
     def _read_replies(self) -> None:
         """Read from the fork server which processes have started, ended or failed to start."""
@@ -178,6 +181,7 @@ class Launcher:
             chunk = b""
         if not chunk:
             self._on_fork_server_exit()
+        # Each line is "ended PID CODE", "forked PID" or "failed WHY".
         *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
         for line in lines:
             event, _, details = line.decode().partition(" ")
@@ -185,15 +189,17 @@ class Launcher:
                 pid, code = map(int, details.split())
                 self._processes[pid].record_exit(code)
             elif event == "forked":
-                assert self._pending is not None
-                process = Process(self._pending.name, int(details), self._pending.log)
+                assert self._pending_start is not None
+                process = Process(self._pending_start.name, int(details), self._pending_start.log)
                 self._processes[process.pid] = process
-                self._pending.started.set_result(process)
+                self._pending_start.started.set_result(process)
             else:
                 self._fail_start(details)
 
     def _on_fork_server_exit(self) -> None:
-        """Kill all processes, since their exits cannot be noticed without the fork server."""
+        """Record that the fork server has ended, and fail a start that is in progress. All
+        processes are killed, since their exits cannot be noticed without the fork server.
+        """
         assert self._connection is not None and self._fork_server is not None
         asyncio.get_running_loop().remove_reader(self._connection)
         for process in self._processes.values():
@@ -205,7 +211,7 @@ class Launcher:
             self._fail_start(self._describe_fork_server_exit())
 
     def _describe_fork_server_exit(self) -> str:
-        """Return why the fork server has ended."""
+        """Return why the fork server has ended: its last output, or else how it exited."""
         assert self.lost is not None
         ended = f"the process that forks it {describe_exit(self.lost.exit_code)}"
         return self.lost.last_output or ended
@@ -217,13 +223,13 @@ class Launcher:
 
     def _fail_start(self, reason: str) -> None:
         """Raise a HarnessError where the start of the requested process is awaited."""
-        assert self._pending is not None
-        text = f"{self._pending.name} could not be started: {reason}"
-        self._pending.started.set_exception(HarnessError(text))
+        assert self._pending_start is not None
+        text = f"{self._pending_start.name} could not be started: {reason}"
+        self._pending_start.started.set_exception(HarnessError(text))
 
     def close(self) -> None:
-        """Close the run's connection, after all processes have ended. Any that still run are
-        killed.
+        """Close the run's connection to the fork server, which then kills those of the run's
+        processes that are left.
         """
         if self._connection is not None and self._fork_server is not None:
             asyncio.get_running_loop().remove_reader(self._connection)
@@ -266,6 +272,7 @@ class SourceAddresses:
             address = f"127.{octet(1, 255)}.{octet(256)}.{octet(1, 255)}"
             reservation = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
             try:
+                # An abstract Unix socket (the name begins with NUL) is a machine-wide lock.
                 reservation.bind(f"\0emucoll/{address}")
             except OSError:  # another run has this address
                 reservation.close()

@@ -30,7 +30,9 @@ class LoadedEngine(NamedTuple):
 
 @cache
 def load_engine(role: str) -> LoadedEngine:
-    """Return a role's compiled loop. The first call after an installation compiles it."""
+    """Return the compiled event loop of a "worker" or the "store", or why this machine cannot have
+    it. The first call after an installation compiles it into a cache on disk.
+    """
     if platform.machine() != "x86_64":
         obstacle = f"the compiled engine is for x86-64, and this is {platform.machine()}"
         return LoadedEngine(None, obstacle)
@@ -40,14 +42,15 @@ def load_engine(role: str) -> LoadedEngine:
         return LoadedEngine(None, f"llvmlite cannot be loaded ({error}): install it")
     serve, allocate = LOOPS[role]
     memory = allocate(0)  # compiling needs only the types of the arrays
-    if not machine_code.is_kept(serve, memory):
+    if not machine_code.is_kept(serve, memory):  # it is not in the cache yet
+        # A child process compiles it, and can hand it over only through the cache.
         if not machine_code.can_keep(serve):
             return LoadedEngine(
                 None,
                 "no folder can keep the compiled engine: name one that only you can write with "
                 "XDG_CACHE_HOME",
             )
-        with suppress(OSError):
+        with suppress(OSError):  # any failure shows in the check below
             _compile_in_child(serve, memory)
         if not machine_code.is_kept(serve, memory):
             return LoadedEngine(
@@ -55,23 +58,23 @@ def load_engine(role: str) -> LoadedEngine:
                 "the engine could not be compiled and kept: see that numba can be imported, and "
                 "that the disk has room",
             )
-    return LoadedEngine(machine_code.compile_once(serve, memory))
+    return LoadedEngine(machine_code.compile_once(serve, memory))  # this only loads it now
 
 
 def _compile_in_child(serve: Callable[..., int], memory: Sequence[Array]) -> None:
-    """Compile the loop into the cache. numba's 130 MiB must not be in what workers are
-    forked from.
+    """Compile the loop `serve` into the cache on disk, for arrays like those in `memory`. A child
+    process does it, so that workers, which are forked from this one, don't inherit numba's 130 MiB.
     """
     from emucoll.machine_code import compile_once
 
-    if not (child := os.fork()):
+    if (child_pid := os.fork()) == 0:
         try:
             compile_once(serve, memory)
         finally:
             os._exit(0)
     try:
-        os.waitpid(child, 0)
+        os.waitpid(child_pid, 0)
     except SystemExit:  # raised by the fork server's handler of SIGTERM
-        os.kill(child, signal.SIGKILL)
-        os.waitpid(child, 0)
+        os.kill(child_pid, signal.SIGKILL)
+        os.waitpid(child_pid, 0)
         raise

@@ -58,10 +58,12 @@ def _set_priority(is_server: bool) -> None:
     A server doesn't interrupt the workers, though (SCHED_BATCH). If every message woke it at once,
     it would find a single message each time, and take half as much CPU again for each rank.
     """
-    if is_server and os.sched_getscheduler(0) == os.SCHED_OTHER:
+    if is_server and os.sched_getscheduler(0) == os.SCHED_OTHER:  # the user has chosen no policy
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     base_niceness = os.getpriority(os.PRIO_PROCESS, 0)
-    try:  # workers try it too, to learn whether the servers were allowed to
+    # To lower the niceness takes a privilege. Workers try it too, only to learn whether the servers
+    # could: if not, workers become nicer instead; if so, they undo the attempt.
+    try:
         os.setpriority(os.PRIO_PROCESS, 0, base_niceness + SERVER_NICENESS)
     except PermissionError:
         if not is_server:

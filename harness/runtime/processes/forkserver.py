@@ -52,7 +52,7 @@ def request_process(connection: socket.socket, request: ProcessRequest, log: int
     the process has ended.
     """
     line = json.dumps(request).encode() + b"\n"
-    sent = socket.send_fds(connection, [line], [log])
+    sent = socket.send_fds(connection, [line], [log])  # it may send only a part of the line
     connection.sendall(line[sent:])
 
 
@@ -67,13 +67,17 @@ def serve(control: socket.socket) -> NoReturn:
     its connection over `control`.
     """
     _set_process_name("forking")
-    request = ForkServer(control).serve()  # returns in each child, and at last in the fork server
+    # Like fork, this returns in each child, with its request. In the fork server it returns None
+    # when all is over.
+    request = ForkServer(control).serve()
     if request is None:
         os._exit(0)  # there is no output to flush and nothing to clean up
+
     preloaded_modules = len(sys.modules)
     importlib.import_module(request.module).main(request.endpoint, request.name)
     if len(sys.modules) > preloaded_modules:
-        sys.exit()  # a user's modules or a real server may need their cleanup
+        # It has imported a user's modules, PyTorch or the like, which may need a normal exit.
+        sys.exit()
     # The interpreter's own end would free all modules, and so copy their shared pages. That takes
     # longer than a short run.
     atexit._run_exitfuncs()
@@ -89,9 +93,10 @@ class ForkServer:
         """`control` is the socket over which the connections of runs come."""
         self._control = control
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._runs: dict[int, socket.socket] = {}
+        """The pipe through which SIGCHLD wakes `poll`."""
+        self._run_by_descriptor: dict[int, socket.socket] = {}
         """The connection of each run, by its descriptor."""
-        self._running: dict[int, int] = {}
+        self._run_descriptor_by_pid: dict[int, int] = {}
         """The descriptor of the run to which a process belongs, by process id."""
         self._poll = select.poll()
 
@@ -110,19 +115,24 @@ class ForkServer:
                 for descriptor, _ in self._poll.poll():
                     if descriptor == self._wake_read:
                         self._report_exits()
-                    elif descriptor != self._control.fileno():
-                        if (request := self._fork_requested(self._runs[descriptor])) is not None:
+                    elif descriptor == self._control.fileno():
+                        if not self._accept_run():  # the control socket was closed
+                            return None
+                    else:
+                        request = self._fork_requested(self._run_by_descriptor[descriptor])
+                        if request is not None:  # this is the new process
                             return request
-                    elif not self._accept_run():
-                        return None
         finally:
-            self._kill_and_wait(self._running)
+            # In a new process the table has been cleared, so it kills none of its siblings.
+            self._kill_and_wait(self._run_descriptor_by_pid)
 
     def _accept_run(self) -> bool:
-        """Take the connection of one more run. Return False when no more can come."""
+        """Receive the connection of one more run, as a descriptor over the control socket. Return
+        False if that socket was closed, so that no more can come.
+        """
         _, descriptors, _, _ = socket.recv_fds(self._control, bufsize=1, maxfds=1)
         for descriptor in descriptors:
-            self._runs[descriptor] = socket.socket(fileno=descriptor)
+            self._run_by_descriptor[descriptor] = socket.socket(fileno=descriptor)
             self._poll.register(descriptor, select.POLLIN)
         return bool(descriptors)
 
@@ -132,18 +142,21 @@ class ForkServer:
 
         If the run's connection has ended, kill the run's processes instead.
         """
-        received = _receive(run)
+        received = _receive_request(run)
         if received is None:
             self._poll.unregister(run)
-            del self._runs[run.fileno()]
-            pids = [pid for pid, owner in self._running.items() if owner == run.fileno()]
-            self._kill_and_wait(pids)
+            del self._run_by_descriptor[run.fileno()]
+            owners = self._run_descriptor_by_pid
+            self._kill_and_wait(pid for pid, owner in owners.items() if owner == run.fileno())
             run.close()
             return None
         request, log = received
+
+        # Load the machine code of a worker or store before the fork, so that all share it.
         compiled = importlib.import_module("emucoll.harness.runtime.processes.compiled_loops")
         if (role := request.name.partition(" ")[0]) in compiled.LOOPS:
-            compiled.load_engine(role)  # before the fork, so that all processes share it
+            compiled.load_engine(role)
+
         # The new process must not get a signal before it has set its handlers.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         try:
@@ -151,11 +164,11 @@ class ForkServer:
         except OSError as error:
             _send_line(run, f"failed {error.strerror}")
         else:
-            if not pid:
+            if pid == 0:
                 self._close_inherited()
                 _set_up_child(request, log)
                 return request
-            self._running[pid] = run.fileno()
+            self._run_descriptor_by_pid[pid] = run.fileno()
             _send_line(run, f"forked {pid}")
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
@@ -165,11 +178,11 @@ class ForkServer:
     def _report_exits(self) -> None:
         """Notify each run which of its processes have ended."""
         os.read(self._wake_read, 4096)  # empty the pipe
-        while self._running:
+        while self._run_descriptor_by_pid:
             pid, status = os.waitpid(-1, os.WNOHANG)
-            if not pid:
+            if not pid:  # all others are still running
                 return
-            run = self._runs[self._running.pop(pid)]
+            run = self._run_by_descriptor[self._run_descriptor_by_pid.pop(pid)]
             _send_line(run, f"ended {pid} {os.waitstatus_to_exitcode(status)}")
 
     def _kill_and_wait(self, pids: Iterable[int]) -> None:
@@ -177,26 +190,26 @@ class ForkServer:
         for pid in list(pids):
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
-            del self._running[pid]
+            del self._run_descriptor_by_pid[pid]
 
     def _close_inherited(self) -> None:
         """Close, in a new process, the sockets and handlers that belong to the fork server."""
         signal.set_wakeup_fd(-1)
         for number in (signal.SIGCHLD, signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
-        self._running.clear()
-        for connection in (self._control, *self._runs.values()):
+        self._run_descriptor_by_pid.clear()  # or `serve` would kill this process's siblings
+        for connection in (self._control, *self._run_by_descriptor.values()):
             connection.close()
         for descriptor in (self._wake_read, self._wake_write):
             os.close(descriptor)
 
 
 def _set_up_child(request: ProcessRequest, log: int) -> None:
-    """Take over the folder, environment, cores and log that a child of the controller
-    would have.
+    """Give this newly forked process the folder, environment and cores of the controller, as if
+    that had started it. Its output goes to the descriptor `log`.
     """
-    os.setpgid(0, 0)
-    for target in (1, 2):
+    os.setpgid(0, 0)  # a process group of its own, so that Ctrl-C reaches the controller alone
+    for target in (1, 2):  # stdout and stderr
         os.dup2(log, target)
     os.close(log)
     os.environ.clear()
@@ -206,7 +219,8 @@ def _set_up_child(request: ProcessRequest, log: int) -> None:
     with suppress(OSError):
         os.sched_setaffinity(0, request.cores)
     _set_process_name(request.name)
-    if "numpy.random" in sys.modules:  # `random` seeds itself anew after a fork
+    # Python's `random` seeds itself anew after a fork, but numpy's generator does not.
+    if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
 
 
@@ -216,18 +230,19 @@ def _set_process_name(name: str) -> None:
         comm.write(name)
 
 
-def _receive(run: socket.socket) -> tuple[ProcessRequest, int] | None:
+def _receive_request(run: socket.socket) -> tuple[ProcessRequest, int] | None:
     """Read the next request and the descriptor of its log. Return None if the run is over."""
     line, logs = b"", []
     with suppress(ConnectionError):
         while not line.endswith(b"\n"):
-            chunk, descriptors, _, _ = socket.recv_fds(run, 1 << 16, 1)
+            chunk, descriptors, _, _ = socket.recv_fds(run, bufsize=1 << 16, maxfds=1)
             if not chunk:
                 break
             line += chunk
             logs += descriptors
-        else:
+        else:  # the line is complete
             return ProcessRequest(*json.loads(line)), logs[0]
+    # The connection has ended, perhaps in the middle of a request.
     for log in logs:
         os.close(log)
     return None
@@ -235,14 +250,16 @@ def _receive(run: socket.socket) -> tuple[ProcessRequest, int] | None:
 
 def _send_line(run: socket.socket, line: str) -> None:
     """Send a run's controller one line."""
-    with suppress(ConnectionError):  # the run has ended, which `_receive` notices
+    with suppress(ConnectionError):  # the run has ended, which `_receive_request` notices
         run.sendall(f"{line}\n".encode())
 
 
 def main() -> None:
-    """Serve one run from an interpreter of its own."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    """Run the fork server in an interpreter of its own. The argument on the command line is the
+    descriptor of its control socket.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the controller handles Ctrl-C
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # on the way out it kills its children
     gc.disable()
     preload_modules()
     gc.freeze()  # a collection would write to shared pages, and so copy them

@@ -50,6 +50,7 @@ class ForkServerHandle:
         ours, theirs = socket.socketpair()
         with theirs:
             try:
+                # A descriptor can only be sent along with at least one byte of data.
                 socket.send_fds(self._control, [b"."], [theirs.fileno()])
             except OSError:
                 ours.close()
@@ -120,7 +121,7 @@ def fork_here() -> socket.socket | None:
     if _shared_fork_server is not None:
         return None
     preload_modules()
-    if len(os.listdir("/proc/self/task")) > 1:  # a fork would not copy the other threads
+    if len(os.listdir("/proc/self/task")) > 1:  # it has other threads, which a fork would not copy
         return None
     gc.freeze()  # a collection would write to shared pages, and so copy them
     with defer_signals(), ExitStack() as stack:
@@ -130,8 +131,8 @@ def fork_here() -> socket.socket | None:
             pid = os.fork()
         except OSError:  # the start of a run tries again, and reports the error
             return None
-        stack.pop_all()
-        if not pid:
+        stack.pop_all()  # the fork has succeeded: keep the sockets and the log open
+        if pid == 0:
             ours.close()
             _drop_inherited_state(theirs, log)
             return theirs
@@ -150,14 +151,18 @@ def _wait_for_exit(pid: int) -> int:
 
 
 def _drop_inherited_state(control: socket.socket, log: IO[bytes]) -> None:
-    """Drop, in the new process, everything that a fresh interpreter would not have."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+    """Make a fork server that was forked from the command resemble one in a fresh interpreter. Of
+    its descriptors it keeps only `control`, and its output goes to `log`.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the controller handles Ctrl-C
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # on the way out it kills its children
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # under nohup it stays ignored
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
     sys.unraisablehook = sys.__unraisablehook__
-    os.setpgid(0, 0)
+    os.setpgid(0, 0)  # a process group of its own
+
     null = os.open(os.devnull, os.O_RDWR)
+    # The targets 0, 1 and 2 are stdin, stdout and stderr.
     for target, descriptor in enumerate((null, log.fileno(), log.fileno())):
         os.dup2(descriptor, target)
     log.close()
@@ -165,5 +170,7 @@ def _drop_inherited_state(control: socket.socket, log: IO[bytes]) -> None:
         if int(name) > 2 and int(name) != control.fileno():
             with suppress(OSError):  # the listing's own descriptor is closed already
                 os.close(int(name))
+
+    # A fresh one is started with -P, which keeps the command's own folder out of the path.
     if not sys.flags.safe_path:
-        del sys.path[0]  # the command's own folder
+        del sys.path[0]

@@ -44,7 +44,9 @@ class Helper:
     """A process `python -m MODULE ARGUMENTS`, with pipes to its stdin and stdout."""
 
     def __init__(self, module: str, *arguments: object) -> None:
-        """Start the process. Raises HarnessError."""
+        """Start `python -m module arguments`, with pipes to its stdin and stdout, and its stderr in
+        a temporary file. Raises HarnessError.
+        """
         self._module = module
         self._buffer = b""
         with contextlib.ExitStack() as stack:
@@ -56,14 +58,14 @@ class Helper:
                         stdin=subprocess.PIPE,
                         stdout=subprocess.PIPE,
                         stderr=self._log,
-                        process_group=0,
+                        process_group=0,  # so that Ctrl-C reaches only this process
                     )
                     assert self._process.stdin is not None and self._process.stdout is not None
                     self._stdin, self._stdout = self._process.stdin, self._process.stdout
                     stack.callback(self._kill_and_close)
             except OSError as error:
                 raise HarnessError(f"{module} could not be started: {error.strerror}") from None
-            stack.pop_all()
+            stack.pop_all()  # it has started: from here on `__exit__` cleans up
 
     def __enter__(self) -> "Helper":
         """Return the helper itself."""
@@ -119,13 +121,14 @@ class Helper:
         """Wait up to `timeout_s` seconds for output or for the process's end, and return whether
         either came.
         """
-        if b"\n" in self._buffer:
+        if b"\n" in self._buffer:  # a whole line has been read already
             return True
         readable, _, _ = select.select([self._stdout], [], [], timeout_s)
         return bool(readable)
 
     def log(self, start: int) -> bytes:
         """Return what the process has written to stderr, from the byte `start` on."""
+        # The process shares the file's offset, so reading must not move it.
         descriptor = self._log.fileno()
         return os.pread(descriptor, os.fstat(descriptor).st_size - start, start)
 

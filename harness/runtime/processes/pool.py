@@ -49,13 +49,16 @@ class ProcessPool(ExitStack):
         """Return `function(request)` for each request, in order. The function must be defined at
         the top level of a module, and be the same in all calls on one pool.
 
-        `on_result` receives the number of results so far and each result as it arrives. If it
-        raises, all processes are killed. So they are if the function raises (UsageError or
-        HarnessError), or if a process is lost or times out (HarnessError).
+        `on_result` receives the number of results so far and each result as it arrives.
+
+        Raises UsageError or HarnessError if the function does, and HarnessError if a process is
+        lost or times out. Any exception, also one from `on_result`, kills all processes.
         """
-        path = f"{function.__module__}:{function.__name__}"
+        function_path = f"{function.__module__}:{function.__name__}"
         while len(self._helpers) < min(self.max_processes, len(requests)):
-            self._helpers.append(self.enter_context(Helper(__name__, path, os.getcwd())))
+            # Each process runs this module's `main`, and ends when the pool is closed.
+            helper = Helper(__name__, function_path, os.getcwd())
+            self._helpers.append(self.enter_context(helper))
         idle: SimpleQueue[Helper] = SimpleQueue()
         for helper in self._helpers:
             idle.put(helper)
@@ -69,9 +72,11 @@ class ProcessPool(ExitStack):
             finally:
                 idle.put(helper)
             if "error" in reply:
-                raise (UsageError if reply["is_usage_error"] else HarnessError)(reply["error"])
+                error_type = UsageError if reply["is_usage_error"] else HarnessError
+                raise error_type(reply["error"])
             return _from_json_value(reply["result"], result_type)
 
+        # There is one thread for each process, to wait for its replies.
         with ThreadPoolExecutor(len(self._helpers)) as threads:
             try:
                 futures = [threads.submit(call_in_idle_process, request) for request in requests]
@@ -96,9 +101,12 @@ def _from_json_value(value: object, target_type: type[ResultT]) -> ResultT:
 
 
 def main(function_path: str, folder: str) -> None:
-    """Answer the requests on stdin with the function `module:name`, until stdin ends."""
+    """Answer the requests on stdin with the function `module:name`, until stdin ends. The user's
+    own modules are also looked for in `folder`.
+    """
     init_helper()
     function = pkgutil.resolve_name(function_path)
+    # The function has one parameter, whose annotation says how to decode a request.
     request_type, _result_type = get_type_hints(function).values()
     look_in(folder)
     for line in sys.stdin:

@@ -28,17 +28,17 @@ def record_signals(callback: Callable[[], object] = lambda: None) -> Iterator[li
         received.append(number)
         callback()
 
-    previous = {}
+    previous_handlers = {}
     try:
         if threading.current_thread() is threading.main_thread():  # no other may set handlers
             for number in INTERRUPT_SIGNALS:
                 # None stands for a handler that was not set from Python, and cannot be restored.
                 if (handler := signal.getsignal(number)) not in (None, signal.SIG_IGN):
-                    previous[number] = handler
+                    previous_handlers[number] = handler
                     signal.signal(number, record)
         yield received
     finally:
-        for number, handler in previous.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
@@ -55,10 +55,13 @@ def interrupt_between_events(loop: VirtualLoop, end: Callable[[], object]) -> It
     def end_now() -> None:
         nonlocal has_ended
         has_ended = True
-        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the alarm
         end()
 
     def on_signal() -> None:
+        """At the first signal, end after the current event, and set an alarm in case that event
+        takes too long.
+        """
         if len(received) == 1:
             loop.call_first(end_now)
             signal.signal(signal.SIGALRM, interrupt_event)
@@ -73,6 +76,6 @@ def interrupt_between_events(loop: VirtualLoop, end: Callable[[], object]) -> It
         try:
             yield
         finally:
-            if received:
+            if received:  # only then was the alarm set
                 signal.setitimer(signal.ITIMER_REAL, 0)
                 signal.signal(signal.SIGALRM, previous_alarm_handler)

@@ -58,10 +58,11 @@ class LocalSite:
         self, context: zmq.asyncio.Context, bind: str, ip: str, modules: Mapping[str, str]
     ) -> None:
         """Listen for the processes at the address `bind`. `ip` is the IP version of their source
-        addresses, and `modules` is as for `Launcher`. Raises HarnessError.
+        addresses, "4" or "6". `modules` has the module to run for each role, such as "worker".
+        Raises HarnessError.
         """
-        self._expected: set[str] = set()
-        self.rpc = ControllerSocket(context, bind, self._expected.__contains__)
+        self._expected_names: set[str] = set()
+        self.rpc = ControllerSocket(context, bind, lambda name: name in self._expected_names)
         self._ip = ip
         self._launcher = Launcher(modules)
         self._is_cancelled = False
@@ -70,7 +71,7 @@ class LocalSite:
 
     async def start(self, names: Sequence[str]) -> AsyncIterator[Process]:
         """Fork these processes one by one, and yield each. Raises HarnessError."""
-        self._expected.update(names)
+        self._expected_names.update(names)  # only these may register with the controller
         for name in names:
             if not self._is_cancelled:
                 yield await self._launcher.start(name, self.rpc.endpoint, self.rpc.token)
@@ -101,7 +102,9 @@ class LocalSite:
         self.rpc.send_to_all(workers, records)
 
     def common_loss(self, pids: dict[str, int]) -> ProcessLoss | None:
-        """Return the loss of the fork server and add it to `pids`; None if it still runs."""
+        """Return how the fork server has ended, which has ended all processes; None if it still
+        runs. If it has ended, its id is added to `pids`, the run's process ids by name.
+        """
         if self._launcher.lost is not None and self._launcher.pid is not None:
             pids[FORK_SERVER_NAME] = self._launcher.pid
         return self._launcher.lost

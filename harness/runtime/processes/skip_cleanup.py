@@ -43,9 +43,9 @@ def abandon_on_interrupt(simulation: object) -> Iterator[None]:
 
 
 def abandon(simulation: object) -> None:
-    """Keep `simulation` from being freed, if this process ends soon."""
+    """Keep `simulation` from being freed, which takes seconds, if this process is about to end."""
     if _may_abandon:
-        _abandoned.append(simulation)
+        _abandoned.append(simulation)  # this reference keeps it alive
         gc.freeze()  # the garbage collector need not look through it either
 
 

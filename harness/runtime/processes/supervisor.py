@@ -26,7 +26,7 @@ class Supervisor(ABC):
         self._done = asyncio.Event()
         """The subclass sets this to end `_supervise`."""
         self._stopping = False
-        self._starting = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
         self._timers: list[asyncio.TimerHandle] = []
 
@@ -56,7 +56,7 @@ class Supervisor(ABC):
 
     @abstractmethod
     async def _shut_down(self) -> None:
-        """Stop all processes, by way of `_wait_for_exits`."""
+        """Stop all processes, and wait until they have ended. It must call `_wait_for_exits`."""
 
     def _catch_signals(self) -> AbstractContextManager[list[int]]:
         """Return a context in which signals call `_on_interrupt`. It yields their numbers."""
@@ -86,7 +86,7 @@ class Supervisor(ABC):
 
     async def _start_processes(self, names: Sequence[str]) -> None:
         """Start these processes, unless all are being stopped. Raises HarnessError."""
-        async with self._starting:  # the fork server's client handles one request at a time
+        async with self._start_lock:  # the fork server's client handles one request at a time
             async for process in self._site.start(names):
                 self._processes[process.name] = process
                 self._pids[process.name] = process.pid
@@ -111,7 +111,8 @@ class Supervisor(ABC):
         """
         if not self._stopping:
             self._stop_processes()
-        async with self._starting:  # a process that is being started is then in `_processes`
+        # Wait for a start that is in progress, so that its process is in `_processes`, too.
+        async with self._start_lock:
             waits = [process.wait_or_kill(timeout_s) for process in self._processes.values()]
         ended_in_time = dict(zip(self._processes, await asyncio.gather(*waits), strict=True))
         return [name for name, in_time in ended_in_time.items() if not in_time]

@@ -30,7 +30,8 @@ def read_process_cpu_s(pid: int) -> float:
     """Return the user and system time of another process so far, in seconds. This clock counts
     nanoseconds, where /proc has steps of 10 ms. Raises OSError if there is no such process.
     """
-    return time.clock_gettime((~pid << 3) | _PROCESS_CLOCK)  # as clock_getcpuclockid(3) does
+    # This is Linux's encoding of a process's CPU clock, as clock_getcpuclockid(3) returns it.
+    return time.clock_gettime((~pid << 3) | _PROCESS_CLOCK)
 
 
 def peak_rss_bytes() -> int:

@@ -30,7 +30,7 @@ CONNECT_TRIES = 20
 """After how many refused connects, 0.1 s apart, a controller that was never reached
 counts as gone.
 """
-LAST_MESSAGE_S = 0.5
+READ_STOP_GRACE_S = 0.5
 """The seconds that a process on another host has to read a `Stop` that came just before the end of
 its connection.
 """
@@ -57,12 +57,15 @@ class RpcClient:
         `Hello`. `credentials` default to those in the environment. With `connect_timeout_s`, a
         controller that does not listen yet is waited for so long.
         """
+        # The credentials are the run's token. Between hosts two CURVE keys follow it: the
+        # controller's public key and the clients' secret key.
         token, *keys = (credentials or os.environ.pop(TOKEN_VARIABLE, "")).split(" ")
         self.last_received_at = time.monotonic()
         """When the last frame came from the controller."""
         self._endpoint, self._connect_timeout_s = endpoint, connect_timeout_s
         self._is_encrypted, self._partial_message = bool(keys), bytearray()
         self.process_name = process
+
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.DEALER)
         self._socket.linger = 1000  # milliseconds
@@ -73,35 +76,41 @@ class RpcClient:
             self._socket.curve_secretkey = secret_key
             self._socket.curve_publickey = zmq.curve_public(secret_key)
             self._socket.tcp_keepalive, self._socket.tcp_keepalive_idle = 1, KEEPALIVE_S
-        self._socket.ipv6 = "[" in endpoint
+        self._socket.ipv6 = "[" in endpoint  # as in tcp://[::1]:4711
+
+        # The process exits when the controller is gone. Refused connects count as a sign of that,
+        # unless the controller is allowed to come late.
         events = zmq.EVENT_DISCONNECTED
         if connect_timeout_s is None:
             events |= zmq.EVENT_CONNECT_RETRIED
         self._monitor = self._socket.get_monitor_socket(events)
         self._disconnect_watcher = asyncio.create_task(self._exit_when_disconnected())
+
         self._socket.connect(endpoint)
-        self._last_sent: Awaitable[object]
+        self._latest_send: Awaitable[object]
         self._registered = False
+        """True once the controller has sent a message, which shows that it accepted the `Hello`."""
         host = socket.gethostname()
         self.send(Hello(protocol=PROTOCOL, token=token, process=process, host=host, loop=loop_name))
 
     def send(self, message: AnyMessage) -> None:
         """Hand a message to ZeroMQ, whose own thread sends it however busy the event loop is."""
         data = encode(message)
+        # ZeroMQ encrypts a frame in one go, so a large one would hold up the heartbeats.
         for frame in zmq_auth.split(data) if self._is_encrypted else [data]:
-            self._last_sent = self._socket.send(frame)
+            self._latest_send = self._socket.send(frame)
 
     async def receive(self) -> AnyMessage:
         """Return the controller's next message.
 
-        Raises HarnessError if the controller does not answer the Hello within
-        REGISTRATION_TIMEOUT_S seconds, or sends something unreadable.
+        Raises HarnessError if it is unreadable, or if the first message, which answers this
+        process's Hello, does not come in time. Later messages are awaited without a limit.
         """
         timeout_s = self._connect_timeout_s or REGISTRATION_TIMEOUT_S
         data = None
         try:
             async with asyncio.timeout(None if self._registered else timeout_s):
-                while data is None:
+                while data is None:  # a large message comes in several frames
                     data = zmq_auth.join(self._partial_message, await self._socket.recv())
                     self.last_received_at = time.monotonic()
         except TimeoutError:
@@ -119,9 +128,12 @@ class RpcClient:
         CONNECT_TRIES tries.
         """
         for _ in range(CONNECT_TRIES):
-            if (await recv_monitor_message(self._monitor))["event"] != zmq.EVENT_CONNECT_RETRIED:
+            event = (await recv_monitor_message(self._monitor))["event"]
+            if event != zmq.EVENT_CONNECT_RETRIED:  # the only other event is a disconnection
                 break
-        await asyncio.sleep(LAST_MESSAGE_S if self._is_encrypted else 0)
+        # Between hosts, where connections are encrypted, a `Stop` may have come just before the
+        # disconnection. If it is read in this time, `close` cancels this task.
+        await asyncio.sleep(READ_STOP_GRACE_S if self._is_encrypted else 0)
         reason = "has gone" if self._registered else "is not there, or has other keys"
         with suppress(OSError):
             os.write(2, f"the controller at {self._endpoint} {reason}\n".encode())
@@ -129,7 +141,7 @@ class RpcClient:
 
     async def close(self) -> None:
         """Send the queued messages and disconnect."""
-        await self._last_sent
+        await self._latest_send  # ZeroMQ sends in order, so it has all earlier frames then
         self._disconnect_watcher.cancel()
         self._socket.disable_monitor()
         self._monitor.close(linger=0)

@@ -33,7 +33,9 @@ class JoinToken(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def keys_from_environment() -> Keys:
-    """Return the keys of a run whose hosts are started by others. Raises UsageError."""
+    """Derive a run's keys from the secret that the user has given to the controller and all hosts
+    (`--launcher attach`). Raises UsageError if it is missing or too short.
+    """
     secret = os.environ.get(SECRET_VARIABLE, "").strip()
     if len(secret) < MIN_SECRET_CHARACTERS:
         raise UsageError(

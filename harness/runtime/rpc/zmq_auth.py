@@ -15,9 +15,9 @@ MAX_FRAME_BYTES = PIECE_BYTES + 1024
 """The largest frame that is accepted from a network."""
 MAX_MESSAGE_BYTES = 256 * 1024 * 1024
 """The largest message that either side accepts."""
-_MORE = b"\xc1"
+_MORE_PIECES_MARK = b"\xc1"
 """Begins each piece but the last. No message begins so: msgpack never uses this byte."""
-_LAST = b"\xc0"
+_LAST_PIECE_MARK = b"\xc0"
 """Begins the last piece of several; it is msgpack's nil."""
 
 
@@ -30,8 +30,9 @@ class Keys(NamedTuple):
 
     @classmethod
     def make(cls, secret: bytes | None = None) -> "Keys":
-        """Derive the keys from a shared `secret`, or from a random one."""
+        """Derive a run's token and two CURVE keys from a shared `secret`, or from a random one."""
         seed = secrets.token_bytes(32) if secret is None else secret
+        # BLAKE2's personalization string makes three independent values of one seed.
         token, controller, client = (
             hashlib.blake2s(seed, person=purpose).digest()
             for purpose in (b"token", b"server", b"client")
@@ -59,25 +60,27 @@ class AllowedKeys:
 
 
 def split(data: bytes) -> list[bytes]:
-    """Return an encoded message as frames of bounded size; a short one stays as it is."""
+    """Return an encoded message as frames of bounded size; a short one stays as it is. Each
+    piece of a long one begins with a byte that tells `join` whether more pieces follow.
+    """
     if len(data) <= PIECE_BYTES:
         return [data]
     starts = range(0, len(data), PIECE_BYTES)
-    *first, last = (data[start : start + PIECE_BYTES] for start in starts)
-    return [*(_MORE + piece for piece in first), _LAST + last]
+    *earlier, last = (data[start : start + PIECE_BYTES] for start in starts)
+    return [*(_MORE_PIECES_MARK + piece for piece in earlier), _LAST_PIECE_MARK + last]
 
 
 def join(buffer: bytearray, frame: bytes) -> bytes | None:
     """Return the message that `frame` completes; None if more pieces are to come. `buffer`
     holds a sender's pieces meanwhile. Raises ValueError for a message that is too large.
     """
-    if frame[:1] not in (_MORE, _LAST):
+    if frame[:1] not in (_MORE_PIECES_MARK, _LAST_PIECE_MARK):  # a whole message in one frame
         return frame
     buffer += memoryview(frame)[1:]
     if len(buffer) > MAX_MESSAGE_BYTES:
         buffer.clear()
         raise ValueError(f"a message has more than {MAX_MESSAGE_BYTES} bytes")
-    if frame[:1] == _MORE:
+    if frame[:1] == _MORE_PIECES_MARK:
         return None
     message = bytes(buffer)
     buffer.clear()

@@ -98,6 +98,8 @@ class Controller(Supervisor):
         self.spec = spec = resolved.spec
         self.placement = placement
         self.outcome = Outcome(pids=self._pids)
+
+        # Servers that the user has started already get no process of this run.
         self._external_store, self._external_root = external_store(spec), external_root(spec)
         external = external_servers(spec)
         self._servers = [name for name in resolved.servers if name not in external]
@@ -108,33 +110,38 @@ class Controller(Supervisor):
         self._on_progress = on_progress
         self._on_pids = on_pids
         self._on_rendezvous = on_rendezvous
+
         self._magic = secrets.randbits(64)
-        self._comm = secrets.token_hex(4)
-        self._done_workers: set[str] = set()
-        """The workers that are done, and hold their results back."""
+        self._comm_id = secrets.token_hex(4)
+        """The handshake's magic number and the communicator's id; both are new at each restart."""
+        self._workers_holding_results: set[str] = set()
+        """On several hosts, the workers that are done and send their results once all are."""
         self._ready_servers: dict[str, messages.ServerReady] = {}
         self._addresses: dict[str, bytes] = {}
-        self._interrupts = 0
+        """The packed addresses of the ranks' listeners, by worker."""
+        self._interrupt_count = 0
         self.interrupted_late = False
         """True if the user interrupted the run after all was done, so that the outcome doesn't show
         it.
         """
         self._attempt = 0
+        """The number of restarts so far."""
+
         self.stack_poll = StackPoll(
             self._workers,
             spec.nranks,
-            lambda name: self._site.rpc.send(name, messages.DumpStacks()),
-            lambda name: self._processes[name].signal(signal.SIGURG),
+            send_request=lambda name: self._site.rpc.send(name, messages.DumpStacks()),
+            interrupt=lambda name: self._processes[name].signal(signal.SIGURG),
         )
         self.outcome.stacks = self.stack_poll.reports
-        self._board = current_board()
-        is_third_party_killed = any(
-            isinstance(fault, ServerKill) and self._server_kind(fault.server) != fault.server
+        self._live_board = current_board()
+        kills_third_party_server = any(
+            isinstance(fault, ServerKill) and self._is_third_party(fault.server)
             for fault in spec.inject
         )
-        self._kill_at_check_ins = (spec.nranks + 1) // 2 if is_third_party_killed else None
+        self._kill_at_check_ins = (spec.nranks + 1) // 2 if kills_third_party_server else None
         """The number of check-ins at which the controller kills libnccl's root or PyTorch's store
-        (fault injection); None for never. emucoll's own servers kill themselves.
+        (fault injection): half of the ranks, or None for never. emucoll's own kill themselves.
         """
 
     # -- the run as a whole
@@ -152,8 +159,8 @@ class Controller(Supervisor):
                 site = stack.enter_context(closing(local))
             self._site = site
             await self._supervise(self.spec.deadline_s)
-        # Some signals may have come too late for the event loop to handle them.
-        self.interrupted_late |= len(signals) > self._interrupts
+        # Signals that were recorded but not counted came too late for the event loop.
+        self.interrupted_late |= len(signals) > self._interrupt_count
         return self.outcome
 
     async def _launch(self) -> None:
@@ -162,7 +169,7 @@ class Controller(Supervisor):
         try:
             await self._start_processes([*self._servers, *self._workers])
         except HarnessError as error:
-            if not self._stopping:
+            if not self._stopping:  # otherwise the start was cancelled on purpose
                 self._handle_event(HarnessFailure(str(error)))
             return
         if not self._stopping:
@@ -180,26 +187,29 @@ class Controller(Supervisor):
             self._handle_event(Joined(name))
 
     async def _shut_down(self) -> None:
-        """Wait until every process has stopped, and kill those that take too long."""
+        """Wait until every process has stopped, and kill those that take too long. Then record in
+        the outcome what unexpected clients have sent to the controller.
+        """
         self.stack_poll.finish()
         timeout_s = STOP_TIMEOUT_S + STOP_S_PER_RANK * self.spec.nranks
-        killed = await self._wait_for_exits(INTERRUPTED_STOP_S if self._is_aborted() else timeout_s)
-        if not self._is_aborted():  # otherwise it is not the processes' fault
+        if self._is_interrupted_or_host_lost():
+            timeout_s = INTERRUPTED_STOP_S
+        killed = await self._wait_for_exits(timeout_s)
+        if not self._is_interrupted_or_host_lost():  # otherwise it is not the processes' fault
             self.outcome.killed += killed
         self.outcome.strangers = self._site.rpc.ignored_messages
         self.outcome.turned_away = self._site.rpc.rejected_connections
 
-    def _is_aborted(self) -> bool:
-        """Return whether the user has interrupted the run, or a whole host was lost."""
+    def _is_interrupted_or_host_lost(self) -> bool:
         return isinstance(self.state.trouble, Interruption | HostLoss)
 
     # -- messages, exits and signals
 
     def _on_interrupt(self) -> None:
         """End the run because of a signal. A second signal kills all processes at once."""
-        self._interrupts += 1
-        self.interrupted_late = self.state.stage is Stage.DONE
-        if self._interrupts > 1:
+        self._interrupt_count += 1
+        self.interrupted_late = self.state.stage is Stage.DONE  # the outcome is final by then
+        if self._interrupt_count > 1:
             for process in self._processes.values():
                 process.kill()
         self._handle_event(Interrupted())
@@ -216,7 +226,8 @@ class Controller(Supervisor):
             # Exits are expected now, except that of a server whose report is still awaited.
             await asyncio.sleep(GRACE_S)  # the report may be on its way
             owes_report = process.name in self._servers and process.name not in self.outcome.servers
-            if not (owes_report and self.state.stage is Stage.CLOSING):
+            is_report_awaited = owes_report and self.state.stage is Stage.CLOSING
+            if not is_report_awaited:
                 return
         loss = self._site.common_loss(self.outcome.pids)
         self._handle_event(loss or ProcessLoss(process.name, code, process.output_tail()))
@@ -233,7 +244,7 @@ class Controller(Supervisor):
     def _on_message(self, name: str, message: messages.AnyMessage) -> None:
         """Keep what a process reports, and turn it into an event of the run."""
         match message:
-            case messages.Hello(protocol=messages.PROTOCOL):
+            case messages.Hello(protocol=messages.PROTOCOL):  # it speaks our version
                 self.outcome.loop = message.loop
                 self._report_if_joined(name)
             case messages.Hello():
@@ -253,15 +264,16 @@ class Controller(Supervisor):
                 self._handle_event(IsReady(name))
             case messages.Progress():
                 self._handle_progress(name, message)
-            case messages.Formed():
+            case messages.Formed():  # all ranks of this worker have their place in the ring
                 self._addresses[name] = message.addresses
                 self.outcome.formed_s[name] = message.seconds
                 self.outcome.formation_s = max(self.outcome.formation_s or 0.0, message.seconds)
                 self._handle_event(AllFormed(name))
             case messages.Done():
-                self._done_workers.add(name)
-                if len(self._done_workers) == len(self._workers):
-                    self._done_workers.clear()
+                # On several hosts no results may load the network until all ranks have finished.
+                self._workers_holding_results.add(name)
+                if len(self._workers_holding_results) == len(self._workers):
+                    self._workers_holding_results.clear()
                     self._send_to_workers(messages.Collect())
             case messages.Finished():
                 self.outcome.finished[name] = message
@@ -271,8 +283,9 @@ class Controller(Supervisor):
                 self._handle_event(Reported(name))
             case messages.RankStacks():
                 self.stack_poll.add(name, message)
-            case Vitals() if self._board is not None:
-                self._board.post_vitals(name, message)
+            case Vitals() if self._live_board is not None:
+                self._live_board.post_vitals(name, message)
+            # The next three answer `Dump`, which is sent when a run hangs.
             case messages.StuckKeys():
                 self.outcome.stuck_keys = message.keys
             case messages.RootStall():
@@ -295,7 +308,7 @@ class Controller(Supervisor):
         self.outcome.progress[name] = progress
         checked_in = (report.checked_in for report in self.outcome.progress.values())
         if self._kill_at_check_ins is not None and sum(checked_in) >= self._kill_at_check_ins:
-            self._kill_at_check_ins = None
+            self._kill_at_check_ins = None  # kill only once
             for fault in self.spec.inject:
                 if isinstance(fault, ServerKill):
                     self._processes[fault.server].kill()
@@ -305,6 +318,7 @@ class Controller(Supervisor):
 
     def _handle_event(self, event: Event) -> None:
         """Pass an event to the state machine, and carry out the instructions that it returns."""
+        # The outcome names the last stage in which the ranks worked: where the run ended or failed.
         if self.state.stage not in (Stage.DIAGNOSING, Stage.DONE):
             self.outcome.stage = self.state.stage
         for instruction in self.state.handle(event):
@@ -320,17 +334,18 @@ class Controller(Supervisor):
                 self._restart()
             case Instruction.START:
                 self._start_ranks()
-            case Instruction.SEND_RECORDS:
+            case Instruction.SEND_RECORDS:  # what workers verify the AllGathers' data against
                 records = messages.Records(addresses=self._published_addresses())
                 self._site.send_records(records, self._workers)
-            case Instruction.BEGIN:
+            case Instruction.BEGIN:  # the AllGathers
                 self._send_to_workers(messages.Begin())
                 self._on_progress(self)  # the time left is counted from here
-            case Instruction.DUMP:
+            case Instruction.DUMP:  # the run hangs: ask everyone what they wait for
                 self._site.rpc.send_to_all(self._servers, messages.Dump())
-                self.stack_poll.start()  # first: the run ends with the answers to Dump
+                # The run ends once all workers have answered `Dump`, so stacks are requested first.
+                self.stack_poll.start()
                 self._send_to_workers(messages.Dump())
-            case Instruction.WAIT_GRACE:
+            case Instruction.WAIT_GRACE:  # for further failures, before one is blamed
                 self._call_later(GRACE_S, self._handle_event, TimeUp())
             case Instruction.WAIT_DUMP:
                 timeout_s = DUMP_TIMEOUT_S + self.stack_poll.extra_s
@@ -348,7 +363,7 @@ class Controller(Supervisor):
         outcome.finished, outcome.progress, outcome.waiting = {}, {}, {}
         self._addresses = {}
         self._attempt += 1
-        self._magic, self._comm = secrets.randbits(64), secrets.token_hex(4)
+        self._magic, self._comm_id = secrets.randbits(64), secrets.token_hex(4)
         self._send_setups()
 
     def _send_to_workers(self, message: messages.AnyMessage) -> None:
@@ -359,44 +374,49 @@ class Controller(Supervisor):
         spec = self.spec
         for server in self._servers:
             self._site.rpc.send(server, self._server_setup(server))
+        # A start window limits how many ranks of a worker form the ring at once. Only a run on
+        # several hosts has a different one for each worker.
         windows = self.placement.windows or [self.placement.window] * len(self._workers)
-        killed = {fault.worker for fault in spec.inject if isinstance(fault, WorkerKill)}
+        workers_to_kill = {fault.worker for fault in spec.inject if isinstance(fault, WorkerKill)}
         for index, name in enumerate(self._workers):
-            share = self.placement.shares[index]
+            ranks = self.placement.shares[index]
             setup = messages.Setup(
                 spec=spec,
-                first=share.start,
-                count=len(share),
+                first=ranks.start,
+                count=len(ranks),
                 source=self._site.source_address(name),
                 window=windows[index],
                 workers=len(self._workers),
                 magic=self._magic,
-                comm=self._comm,
+                comm=self._comm_id,
                 report_check_ins=self._kill_at_check_ins is not None,
-                kill_at_first_block=index in killed,
+                kill_at_first_block=index in workers_to_kill,
                 folder=os.getcwd(),
                 keep_store=self._keep_store,
                 attempt=self._attempt,
                 charges=self._charges,
                 record=spec.is_recorded,
-                live=self._board is not None,
+                live=self._live_board is not None,
             )
             self._site.rpc.send(name, setup)
 
     def _server_setup(self, server: str) -> messages.ServerSetup:
         """Return the setup of the root or the store."""
         spec = self.spec
-        kind = self._server_kind(server)
-        formations = (1 + len(spec.groups)) * (1 + spec.restarts)
-        _, _, library = spec.root.partition(":")
+        # A rank sets one key for each ring that it forms: that of all ranks and one for each kind
+        # of process group, and all of them again at each restart.
+        keys_per_rank = (1 + len(spec.groups)) * (1 + spec.restarts)
+        _, _, library = spec.root.partition(":")  # --root libnccl:PATH
         is_killed = any(
             isinstance(fault, ServerKill) and fault.server == server for fault in spec.inject
         )
         formation = self._formation
         # With several roots, the first rank of each checks in with the previous one too.
         check_ins = spec.nranks + (self._resolved.nroots if self._resolved.nroots > 1 else 0)
+        # The controller kills libnccl's root and PyTorch's store; emucoll's own kill themselves.
+        kills_itself = is_killed and not self._is_third_party(server)
         return messages.ServerSetup(
-            kind=kind,
+            kind=self._server_kind(server),
             nranks=spec.nranks,
             formation=self._resolved.formation_name,
             nroots=self._resolved.nroots,
@@ -410,13 +430,12 @@ class Controller(Supervisor):
             handshake_s=spec.handshake_s,
             deadline_s=spec.deadline_s,
             hop_delay_s=spec.hop_delay_s,
-            compiled_keys=0 if spec.driver == "python" else spec.nranks * formations,
+            compiled_keys=0 if spec.driver == "python" else spec.nranks * keys_per_rank,
             record=spec.is_recorded,
-            # emucoll's own server kills itself after half of the check-ins.
-            kill_at=(check_ins + 1) // 2 if is_killed and kind == server else None,
+            kill_at=(check_ins + 1) // 2 if kills_itself else None,  # halfway through
             workers=self._site.address_owners(self._workers),
             external=bool(spec.external_ranks),
-            live=self._board is not None,
+            live=self._live_board is not None,
         )
 
     def _server_kind(self, server: str) -> str:
@@ -427,16 +446,22 @@ class Controller(Supervisor):
             return "libnccl"
         return "torch" if server == "store" and self.spec.store == "torch" else server
 
+    def _is_third_party(self, server: str) -> bool:
+        """Return whether the "root" is libnccl's, or the "store" PyTorch's."""
+        return self._server_kind(server) in ("libnccl", "torch")
+
     def _start_ranks(self) -> None:
         """Send the servers' addresses to the workers, whose ranks then start, and publish them for
         external ranks.
         """
         root, store = self._ready_servers.get("root"), self._ready_servers.get("store")
+        # Each server was started by this run, or beforehand by the user (external), or not at all.
         store_address = None if store is None else store.address
         if self._external_store is not None:
             store_address = pack_address(self._external_store)
         ids, check_in_bytes = b"", None
         if root is not None:
+            # The roots report their NCCL unique ids, one after another, as their address.
             ids, check_in_bytes = root.address, root.check_in_bytes
         elif self._external_root is not None:
             ids, check_in_bytes = self._external_root.pack(), self._formation.check_in.size
@@ -453,12 +478,15 @@ class Controller(Supervisor):
         self._send_to_workers(start)
 
     def _rendezvous(self, start: messages.Start) -> Rendezvous:
-        """Return what external ranks need to find the others."""
+        """Return what external ranks (other programs that take part as ranks) need to find the
+        others: the servers' addresses, and for each the environment that torchrun would set.
+        """
         roots = unpack_unique_ids(start.unique_ids)
         store = None if start.store is None else unpack_address(start.store)
         master = store or roots[0].root
-        hosts = self.spec.host_map
-        common = {
+        magic = roots[0].magic if roots else self._magic  # a unique id brings its own
+        ranks_on_same_host = self.spec.host_map.beside
+        shared_variables = {
             "WORLD_SIZE": str(self.spec.nranks),
             "MASTER_ADDR": master.host,
             "MASTER_PORT": str(master.port),
@@ -466,26 +494,26 @@ class Controller(Supervisor):
         return Rendezvous(
             nranks=self.spec.nranks,
             external_ranks=list(self.spec.external_ranks),
-            magic=f"{roots[0].magic if roots else self._magic:#018x}",
-            comm=self._comm,
+            magic=f"{magic:#018x}",
+            comm=self._comm_id,
             roots=[str(root.root) for root in roots],
             unique_ids=[root.pack().hex() for root in roots],
             check_in_bytes=start.check_in_bytes,
             store=None if store is None else str(store),
             environment=[
-                common
+                shared_variables
                 | {
                     "RANK": str(rank),
-                    "LOCAL_RANK": str(hosts.beside(rank).index(rank)),
-                    "LOCAL_WORLD_SIZE": str(len(hosts.beside(rank))),
+                    "LOCAL_RANK": str(ranks_on_same_host(rank).index(rank)),
+                    "LOCAL_WORLD_SIZE": str(len(ranks_on_same_host(rank))),
                 }
                 for rank in self.spec.external_ranks
             ],
         )
 
     def _published_addresses(self) -> bytes | None:
-        """Return the addresses that the workers published, in rank order; None if no record holds
-        any.
+        """Return the packed addresses of all ranks' listeners, in rank order; None if no AllGather
+        of the plan carries addresses.
         """
         if not any(gather.addresses for gather in self._resolved.plan.gathers):
             return None

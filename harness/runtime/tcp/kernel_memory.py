@@ -27,7 +27,9 @@ class KernelMemory:
 
 
 def _read_socket_bytes() -> int | None:
-    """Return the bytes in buffers and slabs, or None if the kernel does not reveal them."""
+    """Return the kernel's memory for all TCP sockets: their buffers, and their own structures (in
+    slab caches). None if it cannot be read; only root may read /proc/slabinfo.
+    """
     try:
         buffers = _buffer_bytes(Path("/proc/net/sockstat").read_text())
         return buffers + _slab_bytes(Path("/proc/slabinfo").read_text())
@@ -39,7 +41,7 @@ def _buffer_bytes(sockstat: str) -> int:
     """Return the bytes in TCP buffers. Raises ValueError if sockstat has no line about TCP."""
     for line in sockstat.splitlines():
         words = line.split()
-        if words and words[0] == "TCP:":
+        if words and words[0] == "TCP:":  # TCP: inuse 4 orphan 0 tw 9 alloc 5 mem PAGES
             return int(words[words.index("mem") + 1]) * os.sysconf("SC_PAGE_SIZE")
     raise ValueError("no TCP line in sockstat")
 

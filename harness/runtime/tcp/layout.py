@@ -36,57 +36,69 @@ from emucoll.plans.steps import Gather
 
 
 def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
-    """Return what a run needs of the machine."""
+    """Return what a run needs of the machine: descriptors, ports, servers and time. The counts are
+    for one rank.
+    """
     spec, plan = resolved.spec, resolved.plan
     nranks, formation, groups = spec.nranks, plan.formation, resolved.groups
-    # The world communicator and each kind of group have a ring and listeners of their own.
+
+    # The world communicator and each kind of process group have a ring and listeners of their own.
     group_kinds = len(groups.initialized)
     communicators = 1 + group_kinds
     ring_descriptors = (formation.formed_descriptors + len(plan.listeners)) * communicators
     store_descriptors = int(can_keep_store_open(resolved, machine))
-    # Rounds with peers: one message out at a time, and perhaps one from each peer ahead.
+
+    # Point-to-point messages take a connection each. An AllGather with peers outside the ring
+    # (bruck) sends one at a time, while each peer may have connected early. A barrier has one
+    # connection out and one in.
     peers = max((len(gather.schedule.peers(nranks)) for gather in plan.gathers), default=0)
     barrier_rounds = _barrier_rounds(resolved)
     p2p_descriptors = max(1 + peers if peers else 0, 2 if barrier_rounds else 0)
     barriers = communicators if groups.runs_full_init else 1
-    # The last rank of a root is staggered the longest.
+
+    # NCCL staggers the check-ins at a root, so the root's last rank waits the longest.
     root_ranks = ceil_div(nranks, max(1, resolved.nroots))
     stagger_s = formation.stagger_s(
         root_ranks - 1, root_ranks, spec.uid_stagger_threshold, spec.uid_stagger_rate
     )
-    forms_beside_pytorch = groups.calls_new_group and isinstance(groups.formation, TcpStoreRing)
-    least_s, expected_s = last_start_s(spec.start_skew)
+    least_skew_s, expected_skew_s = last_start_s(spec.start_skew)
+
+    # PyTorch's start-up and its new_group keep a connection to the store. A group whose ring forms
+    # through the store opens a second one.
+    has_framework_start_up = plan.front is not None
+    has_second_connection = groups.calls_new_group and isinstance(groups.formation, TcpStoreRing)
     world_gathers = (_gather_demand(gather, nranks, spec.steps) for gather in plan.gathers)
     return Demand(
         nranks=nranks,
         gathers=(*world_gathers, *_group_gather_demands(resolved)),
         formed_descriptors=ring_descriptors + store_descriptors + p2p_descriptors,
-        unformed_descriptors=formation.unformed_descriptors + int(plan.front is not None),
+        unformed_descriptors=formation.unformed_descriptors + int(has_framework_start_up),
         listeners_per_rank=(formation.listeners + len(plan.listeners)) * communicators,
         p2p_connections_per_rank=barrier_rounds * barriers + 2 * group_kinds,
         has_groups=bool(spec.groups),
         group_roots=len(resolved.groups.roots),
-        uses_store=_server_kind(resolved, "store"),
-        uses_root=_server_kind(resolved, "root"),
+        uses_store=_server_use(resolved, "store"),
+        uses_root=_server_use(resolved, "root"),
+        # Where the formation can have several roots, None stands for as many as the ranks need.
         nroots=spec.roots if formation.ranks_per_root else resolved.nroots,
         ranks_per_root=formation.ranks_per_root,
         threads_per_root=int(spec.root.startswith("libnccl")),
         store_descriptors_per_unformed_rank=int("store" in resolved.servers),
-        store_descriptors_per_rank=int(groups.calls_new_group) + int(forms_beside_pytorch),
+        store_descriptors_per_rank=int(groups.calls_new_group) + int(has_second_connection),
         windowable=formation.windowable,
         local_s=estimate_s(resolved, machine.cores_allowed or machine.cores_online or 1),
         bring_ups=spec.restarts + 1,
         stagger_s=stagger_s,
-        least_skew_s=least_s,
-        skew_s=expected_s,
-        latency_s=_latency_s(resolved),
+        least_skew_s=least_skew_s,
+        skew_s=expected_skew_s,
+        latency_s=_min_delay_wait_s(resolved),
         ipv6=spec.ip == "6",
         workers=spec.workers,
         window=spec.start_window,
     )
 
 
-def _server_kind(resolved: Resolved, name: str) -> Server:
+def _server_use(resolved: Resolved, name: str) -> Server:
     """Return whether the run needs the "root" or "store", and if so, whether it is external."""
     if name not in resolved.servers:
         return "none"
@@ -94,13 +106,16 @@ def _server_kind(resolved: Resolved, name: str) -> Server:
 
 
 def _gather_demand(gather: Gather, nranks: int, steps: int | None) -> GatherDemand:
-    """Return what one AllGather needs of the machine."""
+    """Return what one AllGather needs of the machine. With `steps`, only its first rounds run."""
     schedule, rounds = gather.schedule, gather.rounds(nranks, steps)
-    traffic = schedule.traffic(nranks, rounds, 1)
+    any_block_bytes = 1  # only the numbers of blocks and messages are used
+    traffic = schedule.traffic(nranks, rounds, any_block_bytes)
+    is_cut_short = rounds < schedule.rounds(nranks)
+    has_peers_outside_ring = bool(schedule.peers(nranks))  # they get many records in one message
     return GatherDemand(
         record_bytes=gather.record_bytes,
-        blocks=traffic.blocks if rounds < schedule.rounds(nranks) else None,
-        piece_bytes=PEER_CHUNK_BYTES if schedule.peers(nranks) else None,
+        blocks=traffic.blocks if is_cut_short else None,  # None: one from every other rank
+        piece_bytes=PEER_CHUNK_BYTES if has_peers_outside_ring else None,
         cut_through=schedule.flow == "cut-through",
         messages_per_block=traffic.messages / traffic.blocks if traffic.blocks else 1.0,
     )
@@ -110,11 +125,14 @@ def _group_gather_demands(resolved: Resolved) -> Iterator[GatherDemand]:
     """Return what the AllGathers of process groups need. All groups of a kind run at once."""
     spec, plan = resolved.spec, resolved.plan
     for kind in resolved.groups.initialized:
-        if resolved.groups.formation is None:  # ncclCommSplit first gathers all ranks' colors
-            colors = Gather("", plan.gathers[0].schedule, SPLIT_INFO_BYTES)
-            yield _gather_demand(colors, spec.nranks, None)
+        # Groups without a formation come from ncclCommSplit, which first gathers all ranks' colors.
+        if resolved.groups.formation is None:
+            schedule = plan.gathers[0].schedule
+            colors = Gather(phase="", schedule=schedule, record_bytes=SPLIT_INFO_BYTES)
+            yield _gather_demand(colors, spec.nranks, steps=None)
         for gather in plan.gathers:
             demand = _gather_demand(gather, kind.size, spec.steps)
+            # None would be read as a block from each rank of the run, instead of the group.
             blocks = kind.size - 1 if demand.blocks is None else demand.blocks
             yield replace(demand, blocks=blocks)
 
@@ -128,22 +146,23 @@ def _barrier_rounds(resolved: Resolved) -> int:
     return (resolved.spec.host_map.most - 1).bit_length()  # ceil(log2(ranks of the fullest host))
 
 
-FORMATION_HOPS = 3
+MIN_FORMATION_HOPS = 3
 """The least number of messages that wait for each other while a ring forms: check-in, answer,
 hello.
 """
 
 
-def _latency_s(resolved: Resolved) -> float:
-    """Return the least number of seconds that ranks wait for delayed messages, however fast the
-    machine is.
+def _min_delay_wait_s(resolved: Resolved) -> float:
+    """Return the least number of seconds that ranks wait for messages that `--hop-delay`
+    holds back, however fast the machine is.
     """
     spec = resolved.spec
     if not spec.hop_delay_s:
         return 0.0
     nranks, inter_host_s = spec.nranks, spec.hop_delay_s
     intra_host_s = inter_host_s if spec.intra_host_delay_s is None else spec.intra_host_delay_s
-    seconds = FORMATION_HOPS * intra_host_s + _barrier_rounds(resolved) * intra_host_s
+    # For a lower bound, the ring's formation and the barrier count with the delay within a host.
+    seconds = MIN_FORMATION_HOPS * intra_host_s + _barrier_rounds(resolved) * intra_host_s
     for gather in resolved.plan.gathers:
         hops = gather.hops(nranks, spec.steps)
         # From neighbour to neighbour a record leaves its host once in ranks_per_host hops. How
@@ -158,13 +177,13 @@ def deadline_warning(spec: Spec, layout: Layout) -> RunWarning | None:
     """Return a warning if the run is expected to take longer than its deadline. The run is not
     rejected, because the estimate can be wrong.
     """
-    estimates, deadline = layout.estimates, f"and --deadline is {spec.deadline_s:g} s"
+    estimates, deadline_clause = layout.estimates, f"and --deadline is {spec.deadline_s:g} s"
     if estimates.low_s > spec.deadline_s:
-        text = f"this takes {estimates.low_s:.0f} s or more, {deadline}"
+        text = f"this takes {estimates.low_s:.0f} s or more, {deadline_clause}"
     elif estimates.seconds > spec.deadline_s:
         text = (
             f"this takes about {estimates.seconds:.0f} s ({estimates.low_s:.0f} to "
-            f"{estimates.high_s:.0f} s), {deadline}"
+            f"{estimates.high_s:.0f} s), {deadline_clause}"
         )
     else:
         return None
@@ -173,7 +192,7 @@ def deadline_warning(spec: Spec, layout: Layout) -> RunWarning | None:
 
 def lay_out(resolved: Resolved, machine: Machine | None = None) -> Layout:
     """Return the layout of the run on this machine, whether it fits or not."""
-    raise_descriptor_limit()
+    raise_descriptor_limit()  # as the run's processes will do
     machine = machine or read_machine()
     return choose_layout(resource_demand(resolved, machine), machine)
 
@@ -194,7 +213,8 @@ def can_keep_store_open(resolved: Resolved, machine: Machine) -> bool:
     """Return whether all ranks can keep the connection to the store that PyTorch opens.
     The store needs a descriptor for each of them.
     """
-    if resolved.plan.front is None and not resolved.groups.calls_new_group:
+    has_framework_start_up = resolved.plan.front is not None
+    if not (has_framework_start_up or resolved.groups.calls_new_group):  # nothing opens it
         return False
     needed = resolved.spec.nranks + Costs().reserve_descriptors
     return machine.nofile_hard is None or needed <= machine.nofile_hard
@@ -205,6 +225,7 @@ def place_ranks(layout: Layout) -> Placement:
     be in formation at once.
     """
     shares = contiguous_ranges(layout.ranks_per_worker)
+    # A window that has room for all ranks of the largest worker limits nothing.
     is_windowed = layout.window is not None and layout.window < max(map(len, shares))
     return Placement(shares, layout.window if is_windowed else None)
 

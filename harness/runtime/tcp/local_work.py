@@ -30,21 +30,24 @@ machines.
 
 def estimate_s(resolved: Resolved, cores: float) -> float:
     """Return about how many seconds the local work of all ranks takes on this number of cores.
-    Charged work takes one rank's time twice: once to time it, and once while the ranks wait for
-    that time.
+
+    Work that is too much for every rank to run is charged instead. That takes one rank's time
+    twice: once to time it, and once while all ranks sleep for that time.
     """
     ranks_per_core = resolved.spec.nranks / cores
     return ITERATION_S * resolved.iterations * (2 if is_charged(resolved) else ranks_per_core)
 
 
 def is_charged(resolved: Resolved) -> bool:
-    """Return whether the local work is too much to be run by every rank."""
+    """Return whether the ranks' local work (CPU loops, such as those over all peers) is too much to
+    be run by every rank. It is then timed on one rank, and all sleep for that time.
+    """
     return resolved.spec.nranks * resolved.iterations > MAX_EXECUTED_ITERATIONS
 
 
 def measure_charges(resolved: Resolved) -> dict[str, float]:
-    """Return by phase the seconds of local work that each rank is charged; empty if ranks run their
-    own loops. Raises the errors of `time_one_rank`.
+    """Return by phase the seconds that each rank sleeps in place of its local work; empty if the
+    work is little enough for all to run it. Raises the errors of `time_one_rank`.
     """
     return time_one_rank(resolved.spec) if is_charged(resolved) else {}
 

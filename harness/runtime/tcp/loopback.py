@@ -34,8 +34,9 @@ def run(
             for limit in layout.warnings
         ]
         tcp_run.warn_of_deadline(layout)
-        tcp_run.charge_local_work()
+        tcp_run.time_local_work_if_costly()
+        # If the kernel's count of overflows rises during the run, an accept queue was full.
         overflows_before = listen_overflows()
-        asyncio.run(tcp_run.control(place_ranks(layout), machine))
+        asyncio.run(tcp_run.run_ranks(place_ranks(layout), machine))
         full_queues = find_full_queue(layout.warnings, overflows_before, listen_overflows())
         return tcp_run.finish(lambda result: add_full_queues(result, full_queues))

@@ -45,7 +45,7 @@ from emucoll.harness.runtime.tcp.layout import (
 from emucoll.harness.runtime.tcp.local_work import is_charged, measure_charges
 from emucoll.harness.spec.resolved import Resolved
 
-PAUSE_S_PER_WORKER = 2e-4
+PROGRESS_PAUSE_S_PER_WORKER = 2e-4
 """The least seconds between two updates of the progress, for each worker: an update reads the
 reports of all.
 """
@@ -73,11 +73,12 @@ class TcpRun:
         self._charges: dict[str, float] = {}
         self._spec = resolved.spec
         self._time_left = StageTimeLeft()
-        self._stage: Stage | None = None
-        self._sampled_at = self._updated_at = 0.0
-        self._kernel: KernelMemory
+        self._shown_stage: Stage | None = None
+        self._kernel_sampled_at = self._progress_shown_at = 0.0
+        # `run_ranks` sets these three.
+        self._kernel_memory: KernelMemory
         self._controller: Controller
-        self._measured: EngineMeasurements
+        self._measurements: EngineMeasurements
 
     def warn_of_deadline(self, layout: Layout) -> None:
         """Warn the user at once if the run is expected to outlast its deadline."""
@@ -85,64 +86,71 @@ class TcpRun:
             self._progress.note(f"WARNING {warning.code}: {warning.text}")
             self.warnings.append(warning)
 
-    def charge_local_work(self) -> None:
-        """Time one rank's local work, if it is too much for every rank to do."""
+    def time_local_work_if_costly(self) -> None:
+        """Time one rank's local work, if it is too much for every rank to do. The ranks will then
+        sleep for that time instead (they are charged it).
+        """
         if is_charged(self._resolved):
             self._progress.note("timing one rank's local work, which all ranks are charged")
         self._charges = measure_charges(self._resolved)
 
-    async def control(
+    async def run_ranks(
         self, placement: Placement, machine: Machine, site: Site | None = None
     ) -> Outcome:
-        """Empty the run's folder, and run the ranks on `site` or on this machine. `machine` is that
-        of the servers.
+        """Empty the run's folder, run the ranks on `site` or on this machine, and return what all
+        processes have reported. `machine` is the one on which the root and the store run.
         """
-        self._kernel = KernelMemory()
+        self._kernel_memory = KernelMemory()
         resolved, cpu_before_s = self._resolved, cpu_s()
         if self._spec.out is not None:
             prepare_directory(self._spec.out)
         keep_store = can_keep_store_open(resolved, machine)
-        if resolved.plan.front is not None and not keep_store:
+        has_framework_start_up = resolved.plan.front is not None
+        if has_framework_start_up and not keep_store:
             text = (
                 f"ranks close their connection to the store once formed, which PyTorch keeps: the "
                 f"store cannot hold {self._spec.nranks} of them with {machine.nofile_hard} "
                 "descriptors"
             )
             self.warnings.append(RunWarning(code="store-not-kept", text=text))
-        if (board := current_board()) is not None:
+        if (board := current_board()) is not None:  # the user watches a live page
             board.begin_run(f"{self._spec.nranks:,} ranks, {self._spec.label}", is_simulated=False)
+
         self._controller = Controller(
             resolved,
             placement,
-            self._show_progress,
-            self._report_pids,
-            self._report_rendezvous,
-            self._charges,
-            keep_store,
+            on_progress=self._show_progress,
+            on_pids=self._report_pids,
+            on_rendezvous=self._report_rendezvous,
+            charges=self._charges,
+            keep_store=keep_store,
         )
         loop = asyncio.get_running_loop()
+        # `emucoll stacks` may ask at any time where the ranks wait.
         with offer_stacks(lambda answer: loop.call_soon_threadsafe(self._collect_stacks, answer)):
             outcome = await self._controller.run(site)
-        self._kernel.sample()
-        workers_loop = outcome.loop or self.environment.loop
-        self._measured = EngineMeasurements(
+
+        self._kernel_memory.sample()
+        workers_loop = outcome.loop or self.environment.loop  # uvloop or asyncio
+        self._measurements = EngineMeasurements(
             environment=msgspec.structs.replace(self.environment, loop=workers_loop),
             controller_cpu_s=cpu_s() - cpu_before_s,
-            kernel_socket_bytes=self._kernel.peak_bytes if site is None else None,
+            # This kernel's memory says nothing about ranks on other hosts.
+            kernel_socket_bytes=self._kernel_memory.peak_bytes if site is None else None,
             warnings=self.warnings,
             charges=self._charges,
         )
         return outcome
 
     def finish(self, adapt: Callable[[RunResult], None]) -> RunResult:
-        """Return the result after `control`, changed by `adapt`, and save it if the spec names a
-        folder.
+        """Return the result after `run_ranks`, changed by `adapt`, and save it if the spec names a
+        folder. A Ctrl-C that came too late to end this run is raised again if more runs follow.
         """
         controller = self._controller
         if self._spec.out is not None:
-            remove_rendezvous(self._spec.out)
+            remove_rendezvous(self._spec.out)  # external ranks cannot join any more
         result = finish_run(
-            self._resolved, controller.placement, controller.outcome, self._measured, adapt
+            self._resolved, controller.placement, controller.outcome, self._measurements, adapt
         )
         if controller.interrupted_late and self._progress.expects_more_runs:
             # This run is complete, but the command that it is a part of is not, and has to end.
@@ -160,7 +168,8 @@ class TcpRun:
     def _report_pids(self, pids: dict[str, int]) -> None:
         """Report the process ids on stderr and in the output folder."""
         if self._spec.launch is not None:
-            pids = {"controller": os.getpid()}  # the others' ids mean other processes on this host
+            # Workers and servers run on other hosts. Here, their ids name unrelated processes.
+            pids = {"controller": os.getpid()}
         text = ", ".join(f"{name} {pid}" for name, pid in pids.items())
         self._progress.note(f"process ids: {text}")
         self._on_pids(pids)
@@ -179,7 +188,7 @@ class TcpRun:
             f"external ranks {ranks} of {rendezvous.nranks} may come: {', '.join(servers[:4])}, "
             f"magic {rendezvous.magic}, communicator {rendezvous.comm}"
         )
-        for unique_id in rendezvous.unique_ids[:1]:
+        for unique_id in rendezvous.unique_ids[:1]:  # if any; the saved file has all of them
             self._progress.note(f"unique id {unique_id}")
         for environment in rendezvous.environment[:MAX_EXTERNAL_SHOWN]:
             words = (f"{name}={value}" for name, value in sorted(environment.items()))
@@ -188,37 +197,37 @@ class TcpRun:
             save_rendezvous(rendezvous, self._spec.out)
 
     def _show_progress(self, controller: Controller) -> None:
-        """Show the progress. The controller calls this after each progress message, and from time
-        to time without one.
+        """Show the progress, and sample the kernel's memory for sockets. The controller calls this
+        after each progress message, and from time to time without one.
         """
         now = time.monotonic()
         stage, workers = controller.state.stage, len(controller.placement.shares)
-        if stage is self._stage and now - self._updated_at < PAUSE_S_PER_WORKER * workers:
+        is_new_stage = stage is not self._shown_stage
+        # An update reads the reports of all workers, so with more workers it is made less often.
+        min_pause_s = PROGRESS_PAUSE_S_PER_WORKER * workers
+        if not is_new_stage and now - self._progress_shown_at < min_pause_s:
             return
-        self._updated_at = now
-        if now - self._sampled_at > KERNEL_SAMPLE_INTERVAL_S or stage is not self._stage:
-            self._sampled_at, self._stage = now, stage
-            self._kernel.sample()
+        self._progress_shown_at = now
+        if is_new_stage or now - self._kernel_sampled_at > KERNEL_SAMPLE_INTERVAL_S:
+            self._kernel_sampled_at, self._shown_stage = now, stage
+            self._kernel_memory.sample()
         if stage in (Stage.DIAGNOSING, Stage.DONE):
             return  # the processes are being stopped; their last reports stay shown
+
         reports = controller.outcome.progress.values()
-        phases: Counter[str] = Counter()
+        ranks_by_phase: Counter[str] = Counter()
         for report in reports:
-            phases.update(report.phases)
+            ranks_by_phase.update(report.phases)
+        nranks = self._spec.nranks
         if stage is Stage.FORMING:
-            share = formed_share(
-                self._spec.nranks,
-                phases,
-                sum(report.checked_in for report in reports),
-                sum(report.formed for report in reports),
-                not self._resolved.plan.formation.windowable,  # then all ranks form together
-            )
+            checked_in = sum(report.checked_in for report in reports)
+            formed = sum(report.formed for report in reports)
+            all_form_together = not self._resolved.plan.formation.windowable
+            share_done = formed_share(nranks, ranks_by_phase, checked_in, formed, all_form_together)
         else:
-            share = share_with_groups(
-                sum(report.share for report in reports) / workers,
-                sum(report.gathered for report in reports),
-                self._spec.nranks,
-                bool(self._spec.groups),
-            )
-        left_s = self._time_left.left_s(stage, share, now)
-        self._progress.update(phases, self._spec.nranks, stage.value, share, left_s)
+            allgather_share = sum(report.share for report in reports) / workers
+            finished_ranks = sum(report.gathered for report in reports)
+            has_groups = bool(self._spec.groups)
+            share_done = share_with_groups(allgather_share, finished_ranks, nranks, has_groups)
+        left_s = self._time_left.left_s(stage, share_done, now)
+        self._progress.update(ranks_by_phase, nranks, stage.value, share_done, left_s)

@@ -54,29 +54,29 @@ class Server:
         self._network: TcpNetwork | None = None
         self._roots: list[RootServer] = []
         self._store: StoreServer | None = None
-        self._compiled: CompiledStore | None = None
-        self._torch: TorchStore | None = None
+        self._compiled_store: CompiledStore | None = None
+        self._torch_store: TorchStore | None = None
         self._store_listener: TcpListener | None = None
         """The listener of emucoll's own store."""
         self._tasks: list[asyncio.Task[None]] = []
         self._checked_in = 0
         self._cpu_before_s = 0.0
         self._listeners: list[TcpListener] = []
-        self._series = TimeSeries(self._counts)
+        self._series = TimeSeries(self._series_columns)
         self._spans: SpanLog | None = None
         self._clients = ServerClients(setup.workers, setup.external)
 
     def start(self) -> messages.ServerReady:
-        """Start listening and return the addresses."""
+        """Start listening and return the addresses. A recorded or live run is sampled from here."""
         ready = self._start_listening()
         self._cpu_before_s = cpu_s()
         if self._setup.record:
-            self._tasks.append(asyncio.create_task(self._sample()))
+            self._tasks.append(asyncio.create_task(self._sample_periodically()))
         if self._setup.live:
             self._tasks.append(asyncio.create_task(self._send_vitals()))
         return ready
 
-    def renew(self, setup: messages.ServerSetup) -> messages.ServerReady:
+    def restart(self, setup: messages.ServerSetup) -> messages.ServerReady:
         """Serve ranks that start anew. The store goes on with the keys that it has, while the roots
         are replaced by new ones. Return the addresses.
         """
@@ -86,7 +86,7 @@ class Server:
     def _start_listening(self) -> messages.ServerReady:
         """Start the kind of server that the setup names, and return where it listens."""
         if self._setup.record:
-            self._spans = SpanLog(self._setup.nranks, PER_CLIENT)
+            self._spans = SpanLog(self._setup.nranks, PER_CLIENT)  # with room for each rank's spans
         start_by_kind = {
             "store": self._start_store,
             "root": self._start_roots,
@@ -96,15 +96,15 @@ class Server:
         return start_by_kind[self._setup.kind]()
 
     def _start_store(self) -> messages.ServerReady:
-        """Start emucoll's own store, unless it runs already."""
+        """Start emucoll's own store, unless it runs already, and return where it listens."""
         setup = self._setup
         if self._store_listener is None:
             self._network = make_network(setup.source, setup.hop_delay_s)
             self._store = StoreServer(
                 TcpClock(),
                 setup.handshake_s,
-                self._kill_at_check_in,
-                is_stranger=self._clients.is_stranger,
+                self._kill_self_if_due,  # is given the number of clients at each new one
+                is_stranger=self._clients.is_unexpected,
             )
             self._store_listener = self._network.listen()
             self._clients.watch(self._store_listener)
@@ -113,14 +113,14 @@ class Server:
             fast_path = None
             if self._suits_compiled_loop() and (loop := load_engine("store").loop):
                 memory = allocate(setup.compiled_keys, setup.workers)
-                self._compiled = CompiledStore(
+                self._compiled_store = CompiledStore(
                     loop, memory, self._store, self._network, self._store_listener
                 )
-                fast_path = partial(self._compiled.serve, setup.handshake_s)
+                fast_path = partial(self._compiled_store.serve, setup.handshake_s)
             serving = self._store.serve(self._store_listener, fast_path)
             self._tasks.append(asyncio.create_task(self._serve_or_report(serving)))
         assert self._store is not None
-        self._store.spans = self._spans
+        self._store.spans = self._spans  # each restart of the ranks has a new log
         return messages.ServerReady(address=pack_address(self._store_listener.address))
 
     def _suits_compiled_loop(self) -> bool:
@@ -128,23 +128,26 @@ class Server:
         their addresses, and no hop delay or injected fault.
         """
         setup = self._setup
-        is_plain = not (setup.external or setup.hop_delay_s) and setup.kill_at is None
-        return bool(setup.compiled_keys and setup.workers and is_plain)
+        is_enabled = setup.compiled_keys > 0  # it is 0 with --driver python
+        knows_all_clients = bool(setup.workers) and not setup.external
+        return is_enabled and knows_all_clients and not setup.hop_delay_s and setup.kill_at is None
 
     def _start_torch(self) -> messages.ServerReady:
         """Start PyTorch's store, unless it runs already."""
         from emucoll.harness.runtime.external.torch_store import TorchStore
 
-        if self._torch is None:
-            self._torch = TorchStore(self._setup.source)
+        if self._torch_store is None:
+            self._torch_store = TorchStore(self._setup.source)
         return messages.ServerReady(
-            address=pack_address(self._torch.address), version=self._torch.version
+            address=pack_address(self._torch_store.address), version=self._torch_store.version
         )
 
     def _start_roots(self) -> messages.ServerReady:
-        """Start all roots in this process, each with a listener of its own."""
+        """Start the roots of the world communicator and of all process groups in this process,
+        each with a listener of its own. Return their unique ids in that order.
+        """
         layout = layout_of_size(self._setup.check_in_bytes)
-        if self._network is None:
+        if self._network is None:  # it is kept over restarts of the ranks
             self._network = make_network(self._setup.source, self._setup.hop_delay_s)
         network = self._network
         nranks, nroots = self._setup.nranks, self._setup.nroots
@@ -152,7 +155,8 @@ class Server:
             self._start_root(network, layout, nranks, iroot, nroots, self._spans)
             for iroot in range(nroots)
         ]
-        ids += [self._start_root(network, layout, *root) for root in self._setup.group_roots]
+        for group_size, iroot, group_nroots in self._setup.group_roots:
+            ids.append(self._start_root(network, layout, group_size, iroot, group_nroots))
         return messages.ServerReady(address=b"".join(ids), check_in_bytes=layout.size)
 
     def _start_root(
@@ -164,8 +168,8 @@ class Server:
         nroots: int,
         spans: SpanLog | None = None,
     ) -> bytes:
-        """Start one of `nroots` roots for a communicator of `nranks` ranks, and return its unique
-        id.
+        """Start root number `iroot` of the `nroots` of a communicator of `nranks` ranks, and return
+        its unique id. `layout` is the format of the ranks' check-in messages.
 
         Roots of process groups record no `spans`, because their ranks have other numbers.
         """
@@ -199,23 +203,27 @@ class Server:
 
         nccl = LibncclRoot(find_library(self._setup.library), find_interface(self._setup.source))
         version = version_text(nccl.version())
-        layout = layout_for(nccl.version())
+        layout = layout_for(nccl.version())  # the format of this release's check-in message
         self._check_nccl_release(version, layout)
-        roots = self._setup.nroots + len(self._setup.group_roots)
-        ids = b"".join(nccl.unique_id().pack() for _ in range(roots))
+        root_count = self._setup.nroots + len(self._setup.group_roots)
+        # Each call of ncclGetUniqueId starts one root.
+        ids = b"".join(nccl.unique_id().pack() for _ in range(root_count))
         return messages.ServerReady(
             address=ids, check_in_bytes=layout.size, version=f"NCCL {version}"
         )
 
     def _check_nccl_release(self, version: str, layout: CheckInLayout) -> None:
-        """Raise UsageError if the roots of this NCCL release can't do what is asked for."""
+        """Raise UsageError if the roots of this NCCL release can't do what is asked for. `layout`
+        is the format of its check-in message.
+        """
         setup = self._setup
-        if setup.several_roots and not layout.has_roots:
+        supports_several_roots, waits_for_all_ranks = layout.has_roots, layout.collects
+        if setup.several_roots and not supports_several_roots:
             raise UsageError(
                 f"NCCL {version} knows one root alone, and formation {setup.formation} asks for "
                 "several: use NCCL 2.23 or later, or a formation or plan of one root"
             )
-        if layout.collects and setup.windowed:
+        if waits_for_all_ranks and setup.windowed:
             raise UsageError(
                 f"the root of NCCL {version} answers nobody before all {setup.nranks} ranks have "
                 "come, and with a start window they don't come all at once. Leave "
@@ -233,16 +241,18 @@ class Server:
             self._rpc.send(messages.Broken(kind="harness", what=what))
 
     def _count_check_in(self, _root_check_ins: int) -> None:
-        """Count one more check-in with any of the roots."""
+        """Count one more check-in over all roots, for fault injection. The calling root's own count
+        is not needed.
+        """
         self._checked_in += 1
-        self._kill_at_check_in(self._checked_in)
+        self._kill_self_if_due(self._checked_in)
 
-    def _kill_at_check_in(self, check_ins: int) -> None:
+    def _kill_self_if_due(self, check_ins: int) -> None:
         """End this process if the fault injection asks for it at this number of check-ins."""
         if check_ins == self._setup.kill_at:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    async def _sample(self) -> None:
+    async def _sample_periodically(self) -> None:
         """Take a sample every SAMPLE_INTERVAL_S seconds, until cancelled."""
         while True:
             self._series.sample()
@@ -251,7 +261,8 @@ class Server:
     async def _send_vitals(self) -> None:
         """Send what a live page shows of this server, until cancelled."""
         while True:
-            counts = self._counts()
+            counts = self._series_columns()
+            # Levels rise and fall, like the length of a queue. Totals only grow.
             levels: dict[str, float] = {MEMORY: rss_bytes()}
             if "accept_queue" in counts:
                 levels["accept queue"] = counts.pop("accept_queue")
@@ -259,7 +270,7 @@ class Server:
             self._rpc.send(Vitals(at_s=TcpClock().now(), totals=totals, levels=levels))
             await asyncio.sleep(VITALS_INTERVAL_S)
 
-    def _counts(self) -> dict[str, float]:
+    def _series_columns(self) -> dict[str, float]:
         """Return the server's columns for its time series; none for libnccl or PyTorch's store."""
         counts: dict[str, float] = {}
         if servers := self._own_servers():
@@ -278,7 +289,8 @@ class Server:
         """Return the MAX_STUCK_KEYS keys that most clients of emucoll's own store wait for, each
         with their number.
         """
-        if self._compiled is not None and (stuck := self._compiled.stuck_waits()):
+        # Clients wait in the compiled loop until it hands over to the Python store.
+        if self._compiled_store is not None and (stuck := self._compiled_store.stuck_waits()):
             return stuck[:MAX_STUCK_KEYS]
         return [] if self._store is None else self._store.state.stuck_waits()[:MAX_STUCK_KEYS]
 
@@ -286,7 +298,7 @@ class Server:
         """Return what keeps emucoll's own root from serving its ranks; of several roots, the one
         that has lost the most time. None if no root is still serving.
         """
-        if not self._roots:  # a store's listener has no root
+        if not self._roots:  # this process serves a store, or libnccl's roots
             return None
         now = TcpClock().now()
         stalls = [
@@ -300,15 +312,15 @@ class Server:
         """Return what the server did since it was ready."""
         counters = None if self._network is None else self._network.counters
         if self._setup.record:
-            self._series.sample()
+            self._series.sample()  # so that the series reaches to the end
         work = measure_work(counters, self._cpu_before_s)
         report = report_servers(self._own_servers(), work, self._spans, self._series.columns)
-        strangers = self._clients.strangers
+        unexpected = self._clients.unexpected_addresses
         return msgspec.structs.replace(
             report,
-            compiled_requests=0 if self._compiled is None else self._compiled.requests,
-            strangers=list(strangers),
-            stranger_count=strangers.in_all,
+            compiled_requests=0 if self._compiled_store is None else self._compiled_store.requests,
+            strangers=list(unexpected),
+            stranger_count=unexpected.in_all,
             stranger_requests=0 if self._store is None else self._store.stranger_requests,
         )
 
@@ -318,8 +330,8 @@ class Server:
             task.cancel()
         if self._network is not None:
             self._network.close()
-        if self._torch is not None:
-            self._torch.close()
+        if self._torch_store is not None:
+            self._torch_store.close()
 
 
 async def _serve(rpc: RpcClient, setup: messages.ServerSetup) -> None:
@@ -333,9 +345,9 @@ async def _serve(rpc: RpcClient, setup: messages.ServerSetup) -> None:
         kind = "usage" if isinstance(error, UsageError) else "harness"
         rpc.send(messages.Broken(kind=kind, what=str(error)))
     while not isinstance(message := await rpc.receive(), messages.Stop):
-        if isinstance(message, messages.ServerSetup):
-            rpc.send(server.renew(message))
-        elif isinstance(message, messages.Dump):
+        if isinstance(message, messages.ServerSetup):  # the ranks are brought up again
+            rpc.send(server.restart(message))
+        elif isinstance(message, messages.Dump):  # the run hangs
             rpc.send(messages.StuckKeys(keys=server.stuck_keys()))
             if (stall := server.stall_report()) is not None:
                 rpc.send(stall)

@@ -27,6 +27,7 @@ class StackPoll:
         self.reports: dict[str, RankStacks] = {}
         """The answers to the last request, by worker."""
         self.extra_s = EXTRA_S_PER_RANK * nranks
+        """The seconds that workers get in addition, for reading the frames of all ranks."""
         self._workers = workers
         self._send_request, self._interrupt = send_request, interrupt
         self._callbacks: list[Callable[[], object]] = []
@@ -41,6 +42,8 @@ class StackPoll:
         for name in self._workers:
             self._send_request(name)
         loop = asyncio.get_running_loop()
+        # Workers that stay silent are interrupted by a signal, and then get as long again.
+        # `extra_s` allows for reading the frames of many ranks.
         self._timers = [
             loop.call_later(BLOCKED_AFTER_S + self.extra_s, self._interrupt_unresponsive),
             loop.call_later(2 * BLOCKED_AFTER_S + self.extra_s, self.finish),
@@ -53,7 +56,7 @@ class StackPoll:
                 self._interrupt(name)
 
     def add(self, name: str, report: RankStacks) -> None:
-        """Keep a worker's answer."""
+        """Keep a worker's answer, and finish if it was the last one missing."""
         self.reports[name] = report
         if len(self.reports) == len(self._workers):
             self.finish()

@@ -58,11 +58,11 @@ from emucoll.trace import IDLE, Metered, Trace, current_rank
 from emucoll.wire.address import unpack_address
 from emucoll.wire.nccl import layout_of_size, unpack_unique_ids
 
-FIRST_PROGRESS_S, PROGRESS_INTERVAL_S = 0.05, 0.5
+MIN_PROGRESS_PAUSE_S, MAX_PROGRESS_PAUSE_S = 0.05, 0.5
 """The shortest and the longest pause between two progress messages, in seconds."""
 CHECK_IN_POLL_S = 0.002
 """The pause between two progress messages while a fault waits for a number of check-ins."""
-PROGRESS_SHARE = 0.05
+PAUSE_SHARE_OF_STAGE = 0.05
 """The pause between two progress messages as a share of the time that the stage has taken so far.
 A stage of two seconds needs as many messages for its time left as one of ten.
 """
@@ -84,19 +84,24 @@ class Worker:
         self._rpc = rpc
         self._setup = setup
         self._spec = setup.spec
-        look_in(setup.folder)
+        look_in(setup.folder)  # the spec may name modules of the user's that lie there
         self._resolved = resolved = resolve(self._spec)
         self._plan = resolved.plan
         self._faults = RankFaults(self._spec, self._plan)
+
+        # What measures the ranks, and the network and the clock that they share.
         self._trace = Trace(setup.count)
         if setup.record:
             self._trace.spans = SpanLog(setup.count)
-        self._series = TimeSeries(self._counts)
+        self._series = TimeSeries(self._series_columns)
         self._network = make_network(setup.source, self._spec.hop_delay_s, self._trace.to_loop)
         self._clock = TcpClock()
         self._admission_phase = self._trace.phase(ADMISSION)
         self._skew_phase = self._trace.phase(START_SKEW)
         self._skew_timers: list[asyncio.TimerHandle] = []
+
+        # The ranks. A rank's slot is its index within this worker.
+        # The large factor gives each pair of seed and worker random numbers of its own.
         jitter = random.Random(self._spec.seed * 1_000_003 + setup.first)
         self._ranks = [
             Rank(
@@ -123,71 +128,76 @@ class Worker:
             self._on_rank_formed,
             engine,
         )
+
+        # External ranks are other programs. They keep their slots, but never run here.
         external = set(self._spec.external_ranks)
         self._start_order = [rank.slot for rank in self._ranks if rank.rank not in external]
         """The slots of the ranks that run here, in the order in which they start."""
-        self._rank_count = len(self._start_order)
+        self._own_rank_count = len(self._start_order)
         """The number of ranks that run here: all of the worker's but the external ones."""
         for rank in self._ranks:
             if rank.rank in external:
                 rank.phase = self._trace.phase(EXTERNAL)
+
+        # The state of the run.
         self._tasks: dict[int, DirectTask] = {}
         """The tasks of the ranks that run, by slot."""
         self._totals_s = array("d", bytes(8 * setup.count))
+        """The total time of each rank, by slot; 0 until it has finished."""
         self._all_formed = Gate()
-        self._failed = False
-        self._started = self._started_at = self._gather_began = 0.0
+        self._is_ending = False
+        """True once a rank has failed or the worker is closed. No further rank starts then."""
+        self._began_at = self._began_time_of_day = self._gather_began_at = 0.0
         """When the ranks started (by their clock, and as the time of day), and when the AllGathers
         began. Each is 0 until then.
         """
-        self._admitted = self._formed = self._gathered = 0
-        self._reads_before = self._writes_before = self._sent_before = 0
-        self._cpu_before, self._core_wait_before = cpu_s(), core_wait_s()
+        self._admitted_count = self._formed_count = self._finished_count = 0
+        self._reads_before = self._writes_before = self._bytes_sent_before = 0
+        self._cpu_before_s, self._core_wait_before_s = cpu_s(), core_wait_s()
         self._idle_rss_bytes: int | None = None
         self._results: messages.Finished
         self._progress_task: asyncio.Task[None] | None = None
+        # The CPU time of tasks that a rank creates is to count as that rank's.
         asyncio.get_running_loop().set_task_factory(_metered_task)
 
     def _make_engine(self) -> Engine | None:
-        """Return the compiled engine, unless the spec or this machine rules it out."""
+        """Return the compiled engine, which runs ring AllGathers in machine code. Return None if
+        the spec or this machine rules it out; Python runs them then.
+        """
         if self._spec.driver == "python" or self._spec.hop_delay_s:
             return None
         compiled, self._engine_obstacle = load_engine("worker")
         if compiled is None:
             return None
-        if {gather.schedule.flow for gather in self._plan.gathers} == {"cut-through"}:
-            # A new connection's window is 64 KiB, and the sender cuts its segments to half of it.
+        flows = {gather.schedule.flow for gather in self._plan.gathers}
+        if flows == {"cut-through"}:
+            # All AllGathers are pipelined rings, which send many blocks in one piece. A new
+            # connection's window is only 64 KiB, and the sender cuts its segments to half of it.
             self._network.receive_buffer_bytes = PIECE_BYTES
+        # On one host, pieces are merged until just enough are in flight to keep its cores busy.
         is_one_host = self._spec.launch is None
-        pieces = PIECES_PER_CORE * len(os.sched_getaffinity(0)) if is_one_host else None
-        return Engine(compiled, self._network, self._trace, self._in_ring_order, pieces)
+        min_pieces = PIECES_PER_CORE * len(os.sched_getaffinity(0)) if is_one_host else None
+        return Engine(compiled, self._network, self._trace, self._in_ring_order, min_pieces)
 
     # -- the controller's messages, in the order in which they come
 
     def handle(self, message: messages.AnyMessage) -> None:
-        """Act on one message of the controller. Messages come in the order of the run's stages."""
+        """Act on one message of the controller."""
         match message:
             case messages.Start():
                 self._start(message)
-            case messages.Collect():
+            case messages.Collect():  # on several hosts: all workers have finished
                 self._rpc.send(self._results)
-            case messages.Records(
-                file=str(file)
-            ):  # on several hosts: one copy for all workers of a host
+            case messages.Records(file=str(file)):
+                # On several hosts, all workers of a host read the ranks' addresses from one file.
                 self._prepare_records(Path(file).read_bytes())
             case messages.Records():
                 self._prepare_records(message.addresses)
             case messages.Begin():
-                self._gather_began = self._clock.now()
-                counters = self._network.counters
-                self._reads_before, self._writes_before = counters.reads, counters.writes
-                self._sent_before = counters.bytes_sent
-                self._all_formed.open()
-                if not self._rank_count:
-                    self._finish()
+                self._begin_allgathers()
             case messages.DumpStacks():
                 self.send_stacks()
-            case messages.Dump():
+            case messages.Dump():  # the run hangs: report whom each rank waits for
                 self._rpc.send(waiting_ranks(self._ranks, self._trace, self._totals_s))
             case _:
                 raise AssertionError(f"unexpected {type(message).__name__}")
@@ -195,6 +205,7 @@ class Worker:
     def _start(self, start: messages.Start) -> None:
         """Start the ranks, now that it is known where the servers are."""
         roots = unpack_unique_ids(start.unique_ids)
+        # The job is what every rank knows at its start. A root's unique id brings its own magic.
         job = self._resolved.job(
             magic=roots[0].magic if roots else self._setup.magic,
             comm=self._setup.comm,
@@ -204,26 +215,42 @@ class Worker:
             attempt=self._setup.attempt,
         )
         self._initialization.start(job, unpack_unique_ids(start.group_ids))
+
+        # Memory, CPU and time are measured from here.
         self._idle_rss_bytes = rss_bytes()
-        self._cpu_before, self._core_wait_before = cpu_s(), core_wait_s()
-        self._started = self._clock.now()
-        self._started_at = time.time()
+        self._cpu_before_s, self._core_wait_before_s = cpu_s(), core_wait_s()
+        self._began_at = self._clock.now()
+        self._began_time_of_day = time.time()
         self._progress_task = asyncio.create_task(self._report_progress())
-        leaders = self._put_leaders_first(len(roots))
-        initial_ranks = (self._setup.window or self._setup.count) + leaders
-        self._admit_first(min(initial_ranks, self._rank_count))
-        if not self._rank_count:
+
+        # Fill the start window. Each rank that has formed its ring then admits the next one.
+        leader_count = self._put_leaders_first(nroots=len(roots))
+        initial_ranks = (self._setup.window or self._setup.count) + leader_count
+        self._admit_first(min(initial_ranks, self._own_rank_count))
+        if not self._own_rank_count:  # all are external, so no rank will send this
             self._rpc.send(self._formed_message())
 
+    def _begin_allgathers(self) -> None:
+        """Release the ranks that wait for all others to form, and count the traffic from here."""
+        self._gather_began_at = self._clock.now()
+        counters = self._network.counters
+        self._reads_before, self._writes_before = counters.reads, counters.writes
+        self._bytes_sent_before = counters.bytes_sent
+        self._all_formed.open()
+        if not self._own_rank_count:  # all are external, so no rank will finish here
+            self._finish()
+
     def _put_leaders_first(self, nroots: int) -> int:
-        """Order the ranks for their start: first the leaders, for which all others wait, then the
-        rest in ascending order. Return the number of leaders, which are not counted in the start
-        window.
+        """Order the ranks for their start: first the leaders, then the rest in ascending order.
+        Leaders are the ranks that publish the roots' unique ids, for which all others wait.
+
+        Return the number of this worker's leaders, which are not counted in the start window.
         """
-        if self._plan.front is None:
+        framework_start_up = self._plan.front
+        if framework_start_up is None:  # all ranks are given the ids, so none leads
             return 0
         first, count = self._setup.first, self._setup.count
-        leaders = set(self._plan.front.leaders(self._spec.nranks, nroots))
+        leaders = set(framework_start_up.leaders(self._spec.nranks, nroots))
         self._start_order.sort(key=lambda slot: (first + slot not in leaders, slot))
         return sum(first <= leader < first + count for leader in leaders)
 
@@ -232,19 +259,20 @@ class Worker:
         started are served in between, as they would be if every rank had a process of its own.
         """
         for _ in range(min(count, MAX_ADMITTED_PER_TURN)):
-            self._admit()
-        if count > MAX_ADMITTED_PER_TURN and not self._failed:
+            self._admit_next_rank()
+        if count > MAX_ADMITTED_PER_TURN and not self._is_ending:
             asyncio.get_running_loop().call_soon(self._admit_first, count - MAX_ADMITTED_PER_TURN)
 
-    def _admit(self) -> None:
-        """Let the next rank start. A rank that must never start (fault injection) is admitted too,
-        and keeps its place in the window as a dead host would.
+    def _admit_next_rank(self) -> None:
+        """Let the next rank start, at once or after its start skew. A rank that must never start
+        (fault injection) is admitted too, and keeps its place in the window as a dead host would.
         """
-        if self._admitted == self._rank_count or self._failed:
+        if self._admitted_count == self._own_rank_count or self._is_ending:
             return
-        rank = self._ranks[self._start_order[self._admitted]]
-        self._admitted += 1
-        self._trace.wall[self._admission_phase][rank.slot] = self._clock.now() - self._started
+        rank = self._ranks[self._start_order[self._admitted_count]]
+        self._admitted_count += 1
+        waited_s = self._clock.now() - self._began_at
+        self._trace.wall[self._admission_phase][rank.slot] = waited_s
         if self._faults.never_starts(rank.rank):
             rank.phase = self._trace.phase(NEVER_STARTED)
             return
@@ -253,58 +281,62 @@ class Worker:
             self._launch(rank)
             return
         rank.phase = self._skew_phase
-        loop = asyncio.get_running_loop()
-        self._skew_timers.append(
-            loop.call_later(late_s, self._launch_late, rank, self._clock.now())
-        )
+        loop, admitted_at = asyncio.get_running_loop(), self._clock.now()
+        self._skew_timers.append(loop.call_later(late_s, self._launch_late, rank, admitted_at))
 
     def _launch_late(self, rank: Rank, admitted_at: float) -> None:
-        """Start a rank after its intended delay, unless the run has failed meanwhile."""
-        if not self._failed:
+        """Record how long a rank was delayed by its start skew, and start it, unless the run has
+        failed meanwhile.
+        """
+        if not self._is_ending:
             now = self._clock.now()
             self._trace.wall[self._skew_phase][rank.slot] = now - admitted_at
             if self._trace.spans is not None:
-                self._trace.spans.add(rank.slot, self._skew_phase, None, admitted_at, now)
+                no_peer = None
+                self._trace.spans.add(rank.slot, self._skew_phase, no_peer, admitted_at, now)
             self._launch(rank)
 
     def _launch(self, rank: Rank) -> None:
-        """Run a rank as a task of its own."""
+        """Run a rank as a task of its own, whose CPU time is metered as that rank's."""
         rank.phase = self._trace.phase(IDLE)
         self._tasks[rank.slot] = DirectTask(Metered(self._run_rank(rank), rank))
 
     async def _run_rank(self, rank: Rank) -> None:
-        """Run the whole plan on one rank. Record its total time, and report a failure."""
+        """Run the whole plan on one rank. Record its total time, and report a failure. The
+        last rank to finish reports the results of all.
+        """
         wall = self._trace.wall
         # The rank's own time begins after its wait for admission and its start skew.
         began = (
-            self._started
+            self._began_at
             + wall[self._admission_phase][rank.slot]
             + wall[self._skew_phase][rank.slot]
         )
         try:
             await self._initialization.run(rank)
-        except (Exception, SystemExit) as error:
+        except (Exception, SystemExit) as error:  # a user's code may call sys.exit
             self._report_rank_failure(rank, error)
             return
         finally:
             del self._tasks[rank.slot]
+        # `excused_s` is how much too late this busy process woke the rank from an intended sleep.
         self._totals_s[rank.slot] = self._clock.now() - began - rank.excused_s
-        self._gathered += 1
-        if self._gathered == self._rank_count:
+        self._finished_count += 1
+        if self._finished_count == self._own_rank_count:
             self._finish()
 
     def _since_start_s(self) -> float:
         """Return the seconds since the ranks were started."""
-        return self._clock.now() - self._started
+        return self._clock.now() - self._began_at
 
     async def _on_rank_formed(self, rank: Rank) -> None:
         """Count a rank that has formed and admit the next one, then wait until all ranks of the run
         have formed.
         """
-        self._formed += 1
-        if self._formed == self._rank_count:
+        self._formed_count += 1
+        if self._formed_count == self._own_rank_count:
             self._rpc.send(self._formed_message())
-        self._admit()
+        self._admit_next_rank()
         with rank.span("bootstrap.barrier", peer="all"):
             await self._all_formed
 
@@ -314,11 +346,13 @@ class Worker:
         )
 
     def _prepare_records(self, addresses: bytes | None) -> None:
-        """Prepare the records against which the AllGathers are verified, and report to be ready."""
-        self._initialization.make_tables(addresses, self._rank_count)
-        if self._in_ring_order or any(
-            gather.schedule.flow == "cut-through" for gather in self._plan.gathers
-        ):
+        """Prepare the records against which the AllGathers are verified, and report to be ready.
+        `addresses` are those of all ranks' listeners, which the records contain.
+        """
+        self._initialization.make_tables(addresses, self._own_rank_count)
+        # A pipelined ring needs ring order, so that many blocks travel in one piece.
+        is_pipelined = any(gather.schedule.flow == "cut-through" for gather in self._plan.gathers)
+        if self._in_ring_order or is_pipelined:
             self._serve_in_ring_order()
         self._rpc.send(messages.Prepared())
 
@@ -327,6 +361,7 @@ class Worker:
         previous worker only when none of them has data. Blocks then pass through the worker in
         large pieces.
         """
+        # Each rank has a `Ring`: its connections to the next and the previous rank.
         rings = [ring for ring in self._initialization.rings if ring is not None]
         priorities: list[tuple[Channel, float]] = []  # the lowest is served first
         for position, ring in enumerate(rings):
@@ -339,7 +374,7 @@ class Worker:
 
     def send_stacks(self, running: FrameType | None = None) -> None:
         """Report where the ranks wait. `running` is the frame that a signal has interrupted."""
-        if not self._started:
+        if not self._began_at:  # no rank has started yet
             self._rpc.send(messages.RankStacks())
             return
         first, job = self._setup.first, self._initialization.job
@@ -351,7 +386,7 @@ class Worker:
         return Vitals(
             at_s=self._clock.now(),
             totals={
-                "ranks formed": self._formed,
+                "ranks formed": self._formed_count,
                 "connections": counters.connects,
                 "messages": counters.messages,
                 "bytes": counters.bytes_sent,
@@ -369,7 +404,7 @@ class Worker:
         sampled_at = -math.inf
         while True:
             now = self._clock.now()
-            if now - sampled_at >= PROGRESS_INTERVAL_S:
+            if now - sampled_at >= MAX_PROGRESS_PAUSE_S:
                 sampled_at = now
                 if self._setup.record:
                     self._series.sample()
@@ -379,9 +414,13 @@ class Worker:
             if progress != last_progress:
                 self._rpc.send(progress)
                 last_progress = progress
-            in_stage_s = now - (self._gather_began or self._started)
-            pause_s = min(PROGRESS_INTERVAL_S, max(FIRST_PROGRESS_S, PROGRESS_SHARE * in_stage_s))
-            pause_s = max(pause_s, self._setup.workers / MAX_REPORTS_PER_S)
+            # Short stages report more often than long ones, and many workers less often than few.
+            in_stage_s = now - (self._gather_began_at or self._began_at)
+            pause_s = max(MIN_PROGRESS_PAUSE_S, PAUSE_SHARE_OF_STAGE * in_stage_s)
+            pause_s = max(
+                min(MAX_PROGRESS_PAUSE_S, pause_s), self._setup.workers / MAX_REPORTS_PER_S
+            )
+            # A fault that is injected at a number of check-ins needs that number without delay.
             await asyncio.sleep(CHECK_IN_POLL_S if self._setup.report_check_ins else pause_s)
 
     def _progress(self) -> messages.Progress:
@@ -390,22 +429,25 @@ class Worker:
         """
         phases = count_phases(self._ranks, self._totals_s, self._trace.names)
         share = 0.0
-        if self._gather_began:
-            sent = self._network.counters.bytes_sent - self._sent_before
-            share = self._initialization.gathered_share(sent / max(1, self._rank_count))
+        if self._gather_began_at:
+            sent_bytes = self._network.counters.bytes_sent - self._bytes_sent_before
+            sent_bytes_per_rank = sent_bytes / max(1, self._own_rank_count)
+            share = self._initialization.gathered_share(sent_bytes_per_rank)
         return messages.Progress(
             phases=phases,
             checked_in=count_checked_in(phases, self._plan.front),
-            formed=self._formed,
-            gathered=self._gathered,
+            formed=self._formed_count,
+            gathered=self._finished_count,
             share=share,
         )
 
     def _report_rank_failure(self, rank: Rank, error: BaseException) -> None:
-        """Report the first failure of a rank, and the first wrong block if there was one before."""
-        if self._failed:
+        """Report a rank's exception to the controller, unless one was reported before. If an
+        AllGather has delivered wrong data earlier, mention that too.
+        """
+        if self._is_ending:
             return
-        self._failed = True
+        self._is_ending = True
         failed = rank_failure_report(rank, error)
         if wrong := self._initialization.first_wrong():
             failed = msgspec.structs.replace(failed, what=f"{failed.what}; before that: {wrong}")
@@ -418,7 +460,8 @@ class Worker:
         try:
             results = self._finished_message()
             self._results = msgspec.structs.replace(results, engine_obstacle=self._engine_obstacle)
-            self._rpc.send(self._results if self._spec.launch is None else messages.Done())
+            is_one_host = self._spec.launch is None
+            self._rpc.send(self._results if is_one_host else messages.Done())
         except Exception as error:
             # This runs in the last rank's task, which nobody awaits: the error would be lost.
             reason = f"could not report its results: {type(error).__name__}: {error}"
@@ -430,43 +473,45 @@ class Worker:
         """Return the results of all ranks."""
         trace, counters = self._trace, self._network.counters
         now = self._clock.now()
-        trace.to_loop()
+        trace.to_loop()  # book the running rank's CPU time; what follows belongs to no rank
         if self._setup.record:
             self._series.sample()
         work = measure_work(
             counters,
-            self._cpu_before,
+            self._cpu_before_s,
             connections=counters.connects,
             idle_rss_bytes=self._idle_rss_bytes,
         )
         assert work.cpu_s is not None
-        cpu = dict(zip(trace.names, trace.cpu, strict=True))
+        cpu_by_phase = dict(zip(trace.names, trace.cpu, strict=True))
         # Whatever CPU time belongs to no phase of a rank is the event loop's.
-        cpu["loop"] = work.cpu_s - sum(seconds for name, seconds in cpu.items() if name != "loop")
+        ranks_cpu_s = sum(seconds for name, seconds in cpu_by_phase.items() if name != "loop")
+        cpu_by_phase["loop"] = work.cpu_s - ranks_cpu_s
         return report_ranks(
             trace,
             self._initialization,
             self._totals_s,
             work,
-            ranks=self._rank_count,
+            ranks=self._own_rank_count,
             skewed=self._spec.start_skew is not None,
-            began=self._started,
+            began=self._began_at,
             ended=now,
-            cpu_s=cpu,
-            core_wait_s=core_wait_s() - self._core_wait_before,
+            cpu_s=cpu_by_phase,
+            core_wait_s=core_wait_s() - self._core_wait_before_s,
+            # The network knows the highest descriptor number, and these start at 0.
             peak_descriptors=self._network.peak_descriptors + 1,
             held_descriptors=self._network.held_descriptors,
             reads=counters.reads - self._reads_before,
             writes=counters.writes - self._writes_before,
             series=self._series.columns,
-            started_at=self._started_at,
+            started_at=self._began_time_of_day,
         )
 
-    def _counts(self) -> dict[str, float]:
+    def _series_columns(self) -> dict[str, float]:
         """Return the worker's columns for its time series."""
         return {
-            "formed": float(self._formed),
-            "done": float(self._gathered),
+            "formed": float(self._formed_count),
+            "done": float(self._finished_count),
             "descriptors": float(self._network.held_descriptors),
         }
 
@@ -480,7 +525,7 @@ class Worker:
 
     def close(self) -> None:
         """Cancel all ranks and reset all connections."""
-        self._failed = True
+        self._is_ending = True
         for handle in self._skew_timers:
             handle.cancel()
         for task in list(self._tasks.values()):
@@ -506,10 +551,11 @@ async def _serve(rpc: RpcClient, setup: messages.Setup) -> None:
     """Run the worker's ranks, and bring them up anew at each further setup, until the controller
     stops the process.
     """
-    worker = _prepare(rpc, setup)
+    worker = _prepare(rpc, setup)  # None if that failed; the controller then sends `Stop`
 
     def report_blocking_rank(_number: int, frame: FrameType | None) -> None:
-        # Outside a rank the event loop turns and will answer, and the socket may be in use.
+        """Send the stacks from a signal handler, if a rank is blocking the event loop."""
+        # If no rank is running, the loop will answer by itself, and may be using the socket now.
         if worker is not None and current_rank(asyncio.get_running_loop()) is not None:
             worker.send_stacks(frame)
 
@@ -522,7 +568,7 @@ async def _serve(rpc: RpcClient, setup: messages.Setup) -> None:
             if isinstance(message, messages.Setup):  # a restart: the same ranks begin anew
                 if worker is not None:
                     worker.close()
-                worker = None
+                worker = None  # free the old ranks before the new ones are made
                 gc.collect()  # automatic collection is off in this process
                 worker = _prepare(rpc, message)
             elif worker is not None:
