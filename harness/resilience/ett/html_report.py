@@ -9,11 +9,13 @@ from emucoll.harness.resilience.ett.schema import Curve, EttResult
 
 
 def ett_page(result: EttResult) -> Page:
-    """Return the page that `emucoll ett` saves beside its result."""
+    """Return the HTML page that `emucoll ett` saves beside its result: the description of the
+    training profile, a chart of effective training time, and the command's text output.
+    """
     blocks: list[Block] = []
     if result.points:
-        profile = None if result.profile is None else Text(result.profile, "quiet")
-        blocks = [profile, Chart("ett", _ett_figure(result), 440)]
+        description = None if result.profile is None else Text(result.profile, look="quiet")
+        blocks = [description, Chart("ett", _ett_figure(result), height_px=440)]
     sections = chart_sections(blocks, render_ett(result))
     environment = environment_section(result, inputs=result.inputs)
     return Page("Effective training time (projected)", [*sections, environment])
@@ -36,6 +38,7 @@ def _ett_figure(result: EttResult) -> Json:
         )
         for index, curve in enumerate(_calculate_curves(result))
     ]
+    # The error bars span the 5 % and 95 % quantiles of simulated jobs.
     requested = charts.scatter(
         "markers",
         name="as asked for, with 90 % of jobs",
@@ -50,8 +53,8 @@ def _ett_figure(result: EttResult) -> Json:
 
 
 def _calculate_curves(result: EttResult) -> list[Curve]:
-    """Calculate the curves, which the result does not store. There are none if they need a profile
-    or plan that is not on this machine.
+    """Calculate the chart's curves anew from the spec, since the result does not store them. There
+    are none if the spec names a profile or plan that is not on this machine (UsageError).
     """
     from emucoll.harness.resilience.ett.training_time import calculate_curves  # slow to import
 

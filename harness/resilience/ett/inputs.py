@@ -8,6 +8,7 @@ replica. Raises UsageError for inputs that exclude each other.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeAlias
 
 from emucoll.errors import UsageError
@@ -73,7 +74,7 @@ class Inputs:
     spares: int = 0
     warnings: list[RunWarning] = field(default_factory=list)
     """The warnings about a measured job, and about what it has replaced."""
-    listed: list[Input] = field(default_factory=list)
+    recorded: list[Input] = field(default_factory=list)
     """The numbers that the report shows, with their origins."""
 
 
@@ -93,7 +94,7 @@ class _InputSources:
     measured: Mapping[str, float]
     measured_source: str
     """Where the measured values come from, in words."""
-    listed: list[Input] = field(default_factory=list)
+    recorded: list[Input] = field(default_factory=list)
 
     def __contains__(self, key: str) -> bool:
         """Return whether the profile has this key."""
@@ -102,23 +103,33 @@ class _InputSources:
     def value(
         self, key: str, flag: str, given: float | None, default: float = 0.0, unit: str | None = "s"
     ) -> float:
-        """Return the value of `key` from the first source that has it, and record it. `given` is
-        the value of the option `flag`, or None.
+        """Return the value of `key` from the first source that has it: the command line, a measured
+        job, the profile, the default. Record it with its origin for the report.
+
+        `given` is the value of the command-line option `flag`, or None if it was not given.
         """
         if given is not None:
-            return self.record(key, given, unit, "flag", flag)
+            return self.record(key, given, unit, origin="flag", because=flag)
         if key in self.measured:
-            return self.record(key, self.measured[key], unit, "measured", self.measured_source)
+            return self.record_measured(key, self.measured[key], unit)
         if key in self.profile_values:
             return self.from_profile(key, unit)
         return self.record(key, default, unit, "default", "neither flag nor profile gives it")
 
+    def record_measured(self, key: str, value: float, unit: str | None) -> float:
+        """Record for the report that a fault-tolerant job measured this value, and return it."""
+        return self.record(key, value, unit, origin="measured", because=self.measured_source)
+
     def from_profile(self, key: str, unit: str | None = "s") -> float:
-        """Return the profile's value of `key`, and record it."""
+        """Return the number that `pick` chooses from the profile's range for `key`, and record it
+        for the report.
+        """
         value = self.profile_values[key]
+        # A profile gives each value a published source, or else the reason for assuming it.
         because = f"assumption: {value.why}" if value.source is None else value.why
         bounds = (value.low, value.high) if value.low < value.high else (None, None)
-        return self.record(key, self.pick(value), unit, "profile", because, bounds)
+        number = self.pick(value)
+        return self.record(key, number, unit, origin="profile", because=because, bounds=bounds)
 
     def record(
         self,
@@ -129,39 +140,48 @@ class _InputSources:
         because: str,
         bounds: tuple[float | None, float | None] = (None, None),
     ) -> float:
-        """Record a value and its origin unless it is recorded already, and return the value."""
+        """Add a value to the inputs that the report lists, unless it is there already, and return
+        it.
+
+        `origin` is the kind of source, `because` explains the source in words, and `bounds` is the
+        range of an uncertain value.
+        """
         low, high = bounds
         entry = Input(
             name=key, value=value, low=low, high=high, unit=unit, origin=origin, because=because
         )
-        if entry not in self.listed:
-            self.listed.append(entry)
+        if entry not in self.recorded:
+            self.recorded.append(entry)
         return value
 
 
 def make_inputs(
     spec: EttSpec, profile: Profile | None, pick: ValuePicker = nominal_value
 ) -> Inputs:
-    """Return all numbers that the model needs. `pick` chooses a number from each profile value.
-    Raises UsageError if the inputs exclude each other or are out of bounds.
+    """Return all numbers that the model needs, each from the first source that has it: an option,
+    the fault-tolerant job that `--recovery` names, the profile, a default.
+
+    `pick` chooses a number from the range of each profile value. Raises UsageError if the inputs
+    exclude each other or are out of bounds.
     """
     profile_values = {} if profile is None else profile.values
-    job = None if spec.recovery is None else read_recovery(spec.recovery)
+    ft_job = None if spec.recovery is None else read_recovery(spec.recovery)
     measured, measured_source = {}, ""
-    if job is not None:
-        measured = _measured_inputs(job, profile_values)
-        measured_source = f"mean of {pluralize(job.failures, 'failure')} in {spec.recovery}"
+    if ft_job is not None:
+        measured = _measured_inputs(ft_job, profile_values)
+        measured_source = f"mean of {pluralize(ft_job.failures, 'failure')} in {spec.recovery}"
     sources = _InputSources(profile_values, pick, measured, measured_source)
-    # The report lists the inputs in the order in which they are looked up.
-    lookup = sources.value
+    # Both take a profile's key, an option's name and value, and a default. The report lists the
+    # inputs in the order in which they are looked up.
+    seconds, unitless = partial(sources.value, unit="s"), partial(sources.value, unit=None)
     if not spec.n and "n" not in sources:
         raise UsageError(
             f"-n is missing, and profile {spec.profile} has no n: expected numbers of GPUs, as in "
             "-n 16384,98304"
         )
-    sizes = spec.n or (int(sources.from_profile("n", "GPUs")),)
+    sizes = spec.n or (int(sources.from_profile("n", unit="GPUs")),)
     gpus_per_node = int(
-        lookup("gpus_per_node", "--gpus-per-node", spec.gpus_per_node, DEFAULT_GPUS_PER_NODE, None)
+        unitless("gpus_per_node", "--gpus-per-node", spec.gpus_per_node, DEFAULT_GPUS_PER_NODE)
     )
     rate, observed_failures = _choose_rate(spec, sources, gpus_per_node)
     write_time_s, period_s = _choose_write_time(spec, sources)
@@ -175,32 +195,36 @@ def make_inputs(
         write_s=write_time_s,
         shortest_period_s=period_s,
         interval_s=_choose_interval(spec, sources, write_time_s),
-        detection_s=lookup("recovery.detection", "--detection", spec.detection_s),
-        restart_s=lookup("recovery.restart", "--restart", spec.restart_s),
-        init_s=0.0 if spec.plan else lookup("recovery.init", "--init", spec.init_s),
-        stall_s=lookup("isolation.stall", "--stall", spec.stall_s),
-        confined_share=lookup(
-            "isolation.confined_share", "--confined-share", spec.confined_share, 1.0, None
+        detection_s=seconds("recovery.detection", "--detection", spec.detection_s),
+        restart_s=seconds("recovery.restart", "--restart", spec.restart_s),
+        # With a plan, the initialization time is projected later, for each size.
+        init_s=0.0 if spec.plan else seconds("recovery.init", "--init", spec.init_s),
+        stall_s=seconds("isolation.stall", "--stall", spec.stall_s),
+        confined_share=unitless(
+            "isolation.confined_share", "--confined-share", spec.confined_share, default=1.0
         ),
-        replicas=int(lookup("replicas", "--isolation", spec.isolation, DEFAULT_REPLICAS, None)),
-        job_length_s=lookup("job_length", "--job-length", spec.job_length_s, DEFAULT_JOB_LENGTH_S),
-        listed=sources.listed,
+        replicas=int(unitless("replicas", "--isolation", spec.isolation, DEFAULT_REPLICAS)),
+        job_length_s=seconds("job_length", "--job-length", spec.job_length_s, DEFAULT_JOB_LENGTH_S),
+        recorded=sources.recorded,
     )
-    if spec.isolation is not None or job is not None:
+    # Failures are isolated to one replica only on request. A measured job implies the request.
+    if spec.isolation is not None or ft_job is not None:
         inputs.isolation = inputs.replicas
-    if job is not None:
-        out_s = measured["isolation.out"]
-        inputs.out_s = sources.record("isolation.out", out_s, "s", "measured", measured_source)
-        if spares := job.recovery.isolation.spares:
-            inputs.spares = int(sources.record("spares", spares, None, "measured", measured_source))
-        inputs.warnings = [*job.warnings, _describe_replacements(inputs)]
+    if ft_job is not None:
+        out_s = measured["isolation.out"]  # for how long a failure takes a replica's capacity away
+        inputs.out_s = sources.record_measured("isolation.out", out_s, unit="s")
+        if spares := ft_job.recovery.isolation.spares:
+            inputs.spares = int(sources.record_measured("spares", spares, unit=None))
+        inputs.warnings = [*ft_job.warnings, _describe_replacements(inputs)]
     _check_inputs(inputs)
     return inputs
 
 
 def _check_inputs(inputs: Inputs) -> None:
-    """Raise UsageError if a time is too long, or a size has fewer GPUs than there are replicas."""
-    for entry in inputs.listed:
+    """Raise UsageError if a time is too long, or a job has fewer GPUs than replicas.
+    `inputs.isolation` is the number of replicas, or None without isolation of failures.
+    """
+    for entry in inputs.recorded:
         if entry.unit == "s" and entry.value > MAX_TIME_S:
             raise UsageError(
                 f"{entry.name} is {entry.value:g} s: expected at most {MAX_TIME_S:g} s"
@@ -213,33 +237,36 @@ def _check_inputs(inputs: Inputs) -> None:
             )
 
 
-def _measured_inputs(job: MeasuredJob, profile_values: Mapping[str, Value]) -> dict[str, float]:
-    """Return the inputs that a fault-tolerant job has measured, by name.
+def _measured_inputs(ft_job: MeasuredJob, profile_values: Mapping[str, Value]) -> dict[str, float]:
+    """Return the inputs that a fault-tolerant job has measured, by their keys in a profile: how
+    long all replicas stall after a failure, how long the failed one is out, and their number.
 
-    It has measured isolation only, and not how long the whole job takes to restart. The time that a
-    replica took to return stands in for that, unless the profile has a restart time.
+    Such a job loses single replicas, so it does not show how long the whole job takes to restart.
+    The time that a replica took to return stands in for that, unless the profile has a restart
+    time.
     """
-    isolation = job.recovery.isolation
-    assert isolation.measured_out_s is not None
+    isolation = ft_job.recovery.isolation
+    assert isolation.measured_out_s is not None, "a measured job always has this time"
     values = {
         "isolation.stall": isolation.stall_s,
         "isolation.out": isolation.measured_out_s,
         "replicas": float(isolation.replicas),
     }
     if "recovery.restart" not in profile_values:
-        values["recovery.restart"] = job.recovery.restart_s
+        values["recovery.restart"] = ft_job.recovery.restart_s
     return values
 
 
 def _describe_replacements(inputs: Inputs) -> RunWarning:
     """Return the warning that lists which inputs a measured job has replaced, and which not."""
     assumed, directory = inputs.profile_values, inputs.spec.recovery
-    measured = {entry.name: entry.value for entry in inputs.listed if entry.origin == "measured"}
+    measured = {entry.name: entry.value for entry in inputs.recorded if entry.origin == "measured"}
     changes = [
         f"{name} {assumed[name].value:.4g} -> {measured[name]:.4g}{unit}"
         for name, unit in (("isolation.stall", " s"), ("replicas", ""))
         if name in measured and name in assumed
     ]
+    # The restart time comes from the measured job only if no option and no profile gives one.
     if "recovery.restart" in measured:
         text = (
             f"the job in {directory} has measured isolation only. Neither --restart nor a profile "
@@ -249,6 +276,7 @@ def _describe_replacements(inputs: Inputs) -> RunWarning:
         if changes:
             text += f". It replaces the profile's {', '.join(changes)}"
         return RunWarning(code="recovery-replaces", text=text)
+    # Without the measurement, a failed replica would be out for as long as a restart takes.
     downtime_s = inputs.detection_s + inputs.restart_s + inputs.init_s
     changes.append(f"the time that a replica is out {downtime_s:.4g} -> {inputs.out_s:.4g} s")
     text = (
@@ -268,56 +296,61 @@ def _choose_rate(
     key, unit = "failures.per_1000_node_days", "per 1,000 node-days"
     given = spec.failures_per_1000_node_days
     count_key, mtbf_key = "failures.count", "failures.mean_time_between"
-    if given is not None or not (count_key in sources or mtbf_key in sources):
-        return sources.value(key, "--failures-per-1000-node-days", given, 0.0, unit), None
-    nodes = nodes_of(int(sources.from_profile("n", "GPUs")), gpus_per_node)
+    profile_implies_rate = count_key in sources or mtbf_key in sources
+    if given is not None or not profile_implies_rate:
+        return sources.value(key, "--failures-per-1000-node-days", given, unit=unit), None
+    # The profile describes the failures of one job of `n` GPUs, by their count within an observed
+    # time or by the mean time between them. Convert that to a rate per node.
+    nodes = nodes_of(int(sources.from_profile("n", unit="GPUs")), gpus_per_node)
     observed_failures = None
     if count_key in sources:
-        observed_failures = int(sources.from_profile(count_key, None))
-        rate = per_1000_node_days(
-            observed_failures, nodes, sources.from_profile("failures.observed")
-        )
+        observed_failures = int(sources.from_profile(count_key, unit=None))
+        observed_s = sources.from_profile("failures.observed")
+        rate = per_1000_node_days(observed_failures, nodes, observed_s)
         because = f"failures.count / (failures.observed x {nodes} nodes)"
     else:
         rate = per_1000_node_days_of(sources.from_profile(mtbf_key), nodes)
         because = f"1 / (failures.mean_time_between x {nodes} nodes)"
     if rate > MAX_RATE:
         raise UsageError(f"the profile's rate is {rate:g} {unit}: expected at most {MAX_RATE:g}")
-    return sources.record(key, rate, unit, "calculated", because), observed_failures
+    return sources.record(key, rate, unit, origin="calculated", because=because), observed_failures
 
 
 def _choose_write_time(spec: EttSpec, sources: _InputSources) -> tuple[float, float]:
-    """Return the seconds that a checkpoint takes to write, and the shortest period in seconds that
-    the storage keeps up with.
+    """Return the seconds that a checkpoint takes to write, and the shortest period between
+    checkpoints that the storage keeps up with (0 if the storage is unknown).
 
-    An option for the size or the bandwidth takes precedence over the write time in the profile.
+    The write time is either stated, or calculated from the checkpoint's size and the storage's
+    bandwidth. An option for one of these two takes precedence over a write time in the profile.
     """
     size_flag, bandwidth_flag = spec.checkpoint_size_bytes, spec.storage_bandwidth
-    by_flags = size_flag is not None or bandwidth_flag is not None
+    has_storage_flag = size_flag is not None or bandwidth_flag is not None
+    is_calculated = has_storage_flag or "checkpoint.size" in sources
     given = spec.checkpoint_write_s
-    if given is not None or not (by_flags or "checkpoint.size" in sources):
+    if given is not None or not is_calculated:
         return sources.value("checkpoint.write", "--checkpoint-write", given), 0.0
     if size_flag is None and "checkpoint.size" not in sources:
         raise UsageError("--storage-bandwidth needs --checkpoint-size, or a profile that has it")
     if bandwidth_flag is None and "storage.sustained" not in sources:
         raise UsageError("--checkpoint-size needs --storage-bandwidth, or a profile that has it")
-    size = sources.value("checkpoint.size", "--checkpoint-size", size_flag, 0.0, "bytes")
+    size = sources.value("checkpoint.size", "--checkpoint-size", size_flag, unit="bytes")
     sustained = sources.value(
-        "storage.sustained", "--storage-bandwidth", bandwidth_flag, 0.0, "bytes/s"
+        "storage.sustained", "--storage-bandwidth", bandwidth_flag, unit="bytes/s"
     )
     peak, burst = sustained, 0.0  # the storage takes the first `burst` bytes at its peak rate
+    # The profile's peak rate belongs to its own storage, which --storage-bandwidth replaces.
     if "storage.peak" in sources and bandwidth_flag is None:
-        peak = max(sustained, sources.from_profile("storage.peak", "bytes/s"))
+        peak = max(sustained, sources.from_profile("storage.peak", unit="bytes/s"))
         if "storage.burst" in sources:
-            burst = sources.from_profile("storage.burst", "bytes")
+            burst = sources.from_profile("storage.burst", unit="bytes")
     write_time_s = write_s(size, sustained, peak, burst)
     formula = "checkpoint.size / storage.sustained"
     if burst:
         formula = "storage.burst at storage.peak, the rest at storage.sustained"
-    sources.record("checkpoint.write", write_time_s, "s", "calculated", formula)
-    if peak > sustained:
+    sources.record("checkpoint.write", write_time_s, unit="s", origin="calculated", because=formula)
+    if peak > sustained:  # the report also shows the best case, which the model does not use
         fastest = "all at storage.peak: no write of this size is faster"
-        sources.record("checkpoint.write at peak", size / peak, "s", "calculated", fastest)
+        sources.record("checkpoint.write at peak", size / peak, "s", "calculated", because=fastest)
     return write_time_s, shortest_period_s(size, sustained)
 
 
@@ -326,7 +359,8 @@ def _choose_interval(spec: EttSpec, sources: _InputSources, write_time_s: float)
     interval.
     """
     key, flag = "checkpoint.interval", "--checkpoint-interval"
-    if spec.best_interval or (spec.checkpoint_interval_s is None and key not in sources):
+    is_stated = spec.checkpoint_interval_s is not None or key in sources
+    if spec.best_interval or not is_stated:  # `best_interval` is --checkpoint-interval auto
         return None
     interval = sources.value(key, flag, spec.checkpoint_interval_s)
     if interval == 0 and write_time_s > 0:

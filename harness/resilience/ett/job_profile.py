@@ -62,22 +62,27 @@ def load_profile(name: str) -> Profile:
     """Return the profile with this name, or the one in this file (a name that ends in `.toml` or
     contains a slash). Raises UsageError.
     """
-    if not name.endswith(".toml") and "/" not in name and name not in bundled_names(FOLDER):
+    is_file = name.endswith(".toml") or "/" in name
+    if not is_file and name not in bundled_names(FOLDER):
         raise unknown_name_error("training profile", name, bundled_names(FOLDER))
-    profile = read(FOLDER, name, LAYOUT, set(LAYOUT))
-    _check_key_combinations(profile.values, name)
+    profile = read(FOLDER, name, LAYOUT, optional=set(LAYOUT))
+    _check_values(profile.values, name)
     return profile
 
 
-def _check_key_combinations(values: Mapping[str, Value], name: str) -> None:
-    """Raise UsageError if a key lacks another one that it needs, or if keys exclude each other."""
+def _check_values(values: Mapping[str, Value], name: str) -> None:
+    """Raise UsageError if a key of the profile `name` lacks another one that it needs, if keys
+    exclude each other, or if a value is out of bounds. A value may be a range, from `low` to
+    `high`.
+    """
+    # These keys are different ways to state the failure rate.
     rates = [key for key in _RATE_KEYS if key in values]
     if len(rates) > 1:
         raise UsageError(f"{name}: {rates[1]} and {rates[0]}: expected one of them, not both")
-    for key, others in _KEY_DEPENDENCIES.items():
-        for other in others:
-            if key in values and other not in values:
-                raise UsageError(f"{name}: {key}: expected {other} beside it")
+    for key, needed_keys in _KEY_DEPENDENCIES.items():
+        for needed in needed_keys:
+            if key in values and needed not in values:
+                raise UsageError(f"{name}: {key}: expected {needed} beside it")
     rate = values.get("failures.per_1000_node_days")
     if rate is not None and rate.high > MAX_RATE:
         raise UsageError(

@@ -16,7 +16,7 @@ from emucoll.training.recovery import FailureCost, Recovery
 SCHEMA = "emucoll.ft/1"
 """The schema of the results that are read here."""
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]
-_CAVEATS = ("replicas-dropped", "not-recovered", "quorum-timeout", "slow-healing")
+_INHERITED_WARNING_CODES = ("replicas-dropped", "not-recovered", "quorum-timeout", "slow-healing")
 """The warnings of a job that also hold for what is calculated from it."""
 
 
@@ -81,6 +81,7 @@ def read_recovery(directory: str) -> MeasuredJob:
         raise UsageError(
             f"--recovery {directory}: that job has not begun, or its result is damaged ({error})"
         ) from None
+    # `out_s` is the time until a lost replica worked again, and None if it never did.
     if all(failure.out_s is None for failure in job.failures):
         if job.error is not None:
             cause = "" if job.error.cause is None else f": {job.error.cause}"
@@ -92,7 +93,8 @@ def read_recovery(directory: str) -> MeasuredJob:
             f"--recovery {directory}: no replica was lost there and came back; expected a job with "
             "--inject replica=1:kill@5s,back=3s or the like"
         )
-    # Results of emucoll 0.2.0 have the lost capacity of the whole job only.
+    # Degraded time is capacity that was missing while the others trained on. Results of emucoll
+    # 0.2.0 have it for the whole job only, so each failure gets an equal share of it.
     mean_degraded_s = max(0.0, job.parts.degraded) / len(job.failures)
     costs = [
         FailureCost(
@@ -103,12 +105,16 @@ def read_recovery(directory: str) -> MeasuredJob:
         for failure in job.failures
     ]
     recovery = Recovery.of(costs, job.spec.replicas, job.spec.spares)
-    return MeasuredJob(recovery, len(costs), _collect_warnings(job, directory))
+    return MeasuredJob(recovery, failures=len(costs), warnings=_collect_warnings(job, directory))
 
 
 def _collect_warnings(job: _Job, directory: str) -> list[RunWarning]:
     """Return the reasons to doubt what the job in `directory` has measured."""
-    texts = {warning.code: warning.text for warning in job.warnings if warning.code in _CAVEATS}
+    texts = {
+        warning.code: warning.text
+        for warning in job.warnings
+        if warning.code in _INHERITED_WARNING_CODES
+    }
     if job.error is not None:
         texts["job-failed"] = f"the job failed: {job.error.what}"
     if job.restores:
@@ -116,6 +122,7 @@ def _collect_warnings(job: _Job, directory: str) -> list[RunWarning]:
             "the job lost all replicas at once and went back to a checkpoint, which is counted "
             "here as several cheap failures of one replica; measure isolation with single losses"
         )
+    # Only results of emucoll 0.2.0 lack `degraded_s`.
     if any(failure.degraded_s is None for failure in job.failures):
         texts["old-accounting"] = (
             "emucoll 0.2.0 wrote this result, and counted some stalls as training; run the job "

@@ -34,6 +34,7 @@ def render_ett(result: EttResult) -> str:
         _points_table(result.points),
         _breakdown_table(shown),
         *map(_gains_table, shown),
+        # `parts` and `worth` are the JSON keys of the two kinds of tables above.
         f"parts and worth of {len(omitted)} more sizes: see --json" if omitted else None,
         warning_notes(result),
         _LIMITATIONS,
@@ -49,19 +50,23 @@ def _inputs_table(inputs: Sequence[Input]) -> Part:
     for entry in inputs:
         numbers = map(format_number, (entry.value, entry.low, entry.high))
         rows.append((entry.name, *numbers, entry.unit or "", entry.origin))
+        # The other origins, a flag and the default, need no explanation.
         if entry.origin in ("profile", "calculated", "measured"):
             sources.append((entry.name, entry.because))
     head = ("input", "value", "low", "high", "unit", "from")
+    # `also_words` names the columns that are aligned as text rather than as numbers.
     return [Table(head, rows, also_words=("unit", "from")), Notes(sources)]
 
 
 def _points_table(points: Sequence[EttPoint]) -> Table:
-    """Return the effective training time at each size, by the model and by its cross-checks."""
+    """Return the effective training time (ett) at each number of GPUs: by the exact formula, with
+    its quantiles; to first order; by Monte Carlo simulation (`played`); and without isolation.
+    """
     head = ["n", "nodes", "plan", "replicas", "mtbf\n(h)", "interval\n(s)", "ett", "low\n(5 %)"]
     head += ["high\n(95 %)", "first\norder", "played", "not\nisolated"]
     rows: list[Row] = []
     for point in points:
-        job = point.n, point.nodes, point.plan, point.isolation
+        job = point.n, point.nodes, point.plan, point.isolation  # the last is a count of replicas
         mtbf_hours = None if point.mtbf_s is None else f"{point.mtbf_s / 3600:.4g}"
         interval_s = point.checkpoint_interval_s
         interval = "never" if interval_s is None else f"{interval_s:.1f}"
@@ -69,6 +74,7 @@ def _points_table(points: Sequence[EttPoint]) -> Table:
         variants = point.monte_carlo, point.without_isolation
         variant_shares = [None if variant is None else f"{variant.ett:.4f}" for variant in variants]
         rows.append((*job, mtbf_hours, interval, *shares, *variant_shares))
+    # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
     return Table(head, rows, words=0, is_data=True)
 
 
@@ -92,7 +98,9 @@ def _gains_table(point: EttPoint) -> Table | None:
 
 
 def _describe_setup(point: EttPoint) -> str:
-    """Return the words that follow a number of GPUs, such as ` with ncclx-2025, 12 replicas`."""
+    """Return the words that follow a number of GPUs, such as ` with ncclx-2025, 12 replicas`.
+    `point.isolation` is the number of replicas, or None without isolation of failures.
+    """
     plan = "" if point.plan is None else f" with {printable(point.plan)}"
     replicas = "" if point.isolation is None else f", {point.isolation} replicas"
     return plan + replicas

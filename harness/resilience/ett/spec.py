@@ -70,14 +70,15 @@ def check(spec: EttSpec) -> None:
     if len(spec.n) > MAX_SIZES:
         raise UsageError(f"-n names {len(spec.n)} sizes: expected at most {MAX_SIZES}")
     for n in spec.n:
-        _check_bounds("-n", n, 1, INT_MAX)
-    _check_bounds("--gpus-per-node", spec.gpus_per_node, 1, INT_MAX)
-    _check_bounds("--failures-per-1000-node-days", spec.failures_per_1000_node_days, 0, MAX_RATE)
-    _check_bounds("--isolation", spec.isolation, 2, INT_MAX)
-    _check_bounds("--confined-share", spec.confined_share, 0, 1)
-    _check_bounds("--monte-carlo", spec.monte_carlo, 0, MAX_FAILURES)
-    _check_bounds("--seed", spec.seed, 0, 2**63 - 1)
-    _check_bounds("--storage-bandwidth", spec.storage_bandwidth, 1, 2**63 - 1)
+        _check_bounds("-n", n, low=1, high=INT_MAX)
+    _check_bounds("--gpus-per-node", spec.gpus_per_node, low=1, high=INT_MAX)
+    rate = spec.failures_per_1000_node_days
+    _check_bounds("--failures-per-1000-node-days", rate, low=0, high=MAX_RATE)
+    _check_bounds("--isolation", spec.isolation, low=2, high=INT_MAX)  # a number of replicas
+    _check_bounds("--confined-share", spec.confined_share, low=0, high=1)
+    _check_bounds("--monte-carlo", spec.monte_carlo, low=0, high=MAX_FAILURES)
+    _check_bounds("--seed", spec.seed, low=0, high=2**63 - 1)
+    _check_bounds("--storage-bandwidth", spec.storage_bandwidth, low=1, high=2**63 - 1)
     _check_effort(spec)
     times = {
         "--checkpoint-write": spec.checkpoint_write_s,
@@ -101,13 +102,17 @@ def check(spec: EttSpec) -> None:
 
 
 def _check_effort(spec: EttSpec) -> None:
-    """Raise UsageError if the lists together ask for more than can be calculated in an hour."""
+    """Raise UsageError if the sizes (`n`) and plans together ask for more than can be calculated in
+    an hour. Each combination of them simulates `monte_carlo` failures.
+    """
+    # An empty list still makes one combination: the profile's size, or no plan.
     points = max(1, len(spec.n)) * max(1, len(spec.plan))
     if points * spec.monte_carlo > MAX_FAILURES_IN_ALL:
         raise UsageError(
             f"{points} sizes and plans with --monte-carlo {spec.monte_carlo} each are too many: "
             f"expected at most {MAX_FAILURES_IN_ALL:,} failures in all"
         )
+    # A plan's initialization time comes from simulating its ranks, whose number is limited.
     if spec.plan and spec.n:
         check_simulated_ranks(max(spec.n))
 
@@ -128,6 +133,8 @@ def _check_combinations(spec: EttSpec) -> None:
         raise UsageError(
             "--init and --plan: a plan says how long init takes; leave one of them out"
         )
+    # A measured job (--recovery) implies isolation, and a profile may give the replicas for which
+    # the gain of isolation is reported.
     if spec.isolation is None and spec.recovery is None and spec.profile is None:
         for flag, value in (("--stall", spec.stall_s), ("--confined-share", spec.confined_share)):
             if value is not None:

@@ -91,7 +91,9 @@ class Case:
     """The shortest interval that the storage keeps up with, in seconds."""
 
     def chosen_interval_s(self) -> float:
-        """Return the seconds of work between two checkpoint writes."""
+        """Return the seconds of work between two checkpoint writes: the interval that was asked
+        for, or else the best one that the storage keeps up with.
+        """
         if self.interval_s is not None:
             return self.interval_s
         if self.isolation is None:
@@ -113,8 +115,9 @@ class Case:
         return isolated_parts(self.job, self.isolation, self.chosen_interval_s())
 
     def first_order(self) -> float:
-        """Return the effective training time by the first-order approximation. If no interval was
-        asked for, use the interval that is best by this approximation.
+        """Return the effective training time by the first-order approximation. If no checkpoint
+        interval was asked for, use Young's, which is the best by this approximation. No interval is
+        shorter than the storage keeps up with.
         """
         interval = self.interval_s
         if self.isolation is None:
@@ -157,10 +160,11 @@ def calculate_ett(spec: EttSpec) -> EttResult:
     """Return the effective training time at every size. Raises UsageError."""
     inputs, profile = _load_inputs(spec)
     points = [
-        _calculate_point(inputs, profile, build_case(inputs, n, plan, inputs.isolation))
+        _calculate_point(inputs, profile, build_case(inputs, n, plan, replicas=inputs.isolation))
         for n in inputs.sizes
-        for plan in spec.plan or (None,)
+        for plan in spec.plan or (None,)  # without plans, one point for each size
     ]
+    # The initialization times that were projected from plans are reported as inputs, too.
     init_times = [
         Input(
             name=f"init, {point.plan}, {point.n} ranks",
@@ -180,7 +184,7 @@ def calculate_ett(spec: EttSpec) -> EttResult:
         ok=True,
         warnings=_collect_warnings(inputs, points),
         profile=None if profile is None else profile.text,
-        inputs=[*inputs.listed, *init_times],
+        inputs=[*inputs.recorded, *init_times],
         causes=_failures_by_cause(inputs),
         points=points,
     )
@@ -195,14 +199,16 @@ def calculate_curves(spec: EttSpec) -> list[Curve]:
     inputs, _ = _load_inputs(spec)
     sizes = sorted(inputs.sizes)
     if not spec.plan:  # with plans, each further size would need a slow projection
+        # Each replica needs at least one GPU.
         smallest = max(inputs.replicas, min(SMALLEST_CURVE_SIZE, *sizes))
         largest = max(2 * max(sizes), smallest)
         sizes = sorted({*map(int, np.geomspace(smallest, largest, CURVE_POINTS)), *sizes})
-    variants = {f"isolation, {inputs.replicas} replicas": inputs.replicas, "no isolation": None}
+    isolated_name = f"isolation, {inputs.replicas} replicas"
+    replicas_by_curve = {isolated_name: inputs.replicas, "no isolation": None}
     curves = []
     for plan in spec.plan or (None,):
         prefix = "" if plan is None else f"{plan}, "
-        for name, replicas in variants.items():
+        for name, replicas in replicas_by_curve.items():
             possible = [n for n in sizes if replicas is None or n >= replicas]
             etts = [build_case(inputs, n, plan, replicas).ett() for n in possible]
             curves.append(Curve(name=prefix + name, n=possible, ett=etts, dashed=replicas is None))
@@ -218,6 +224,7 @@ def build_case(inputs: Inputs, n: int, plan: str | None, replicas: int | None) -
     if plan is not None and spec.cluster is not None:
         job_init_s = _cached_init_s(plan, spec.cluster, n, spec.validation)
         if replicas is not None:
+            # After an isolated failure, only the ranks of one replica initialize again.
             replica_size = max(1, n // replicas)
             replica_init_s = _cached_init_s(plan, spec.cluster, replica_size, spec.validation)
     job = model.Job(
@@ -237,12 +244,15 @@ def build_case(inputs: Inputs, n: int, plan: str | None, replicas: int | None) -
             measured_out_s=inputs.out_s,
             spares=inputs.spares,
         )
+    # A checkpoint period is the write and the interval of work that follows it.
     shortest_interval_s = max(0.0, inputs.shortest_period_s - inputs.write_s)
     return Case(n, plan, job, isolation, inputs.interval_s, shortest_interval_s)
 
 
 def _calculate_point(inputs: Inputs, profile: Profile | None, case: Case) -> EttPoint:
-    """Return all results for one size and plan."""
+    """Return all results for one size and plan: the effective training time (ett) with its spread
+    and cross-checks, where the time goes, and what changes to the job would gain.
+    """
     spec, job, ett = inputs.spec, case.job, case.ett()
     # Each size has a random generator of its own, so that its results do not depend on which
     # other sizes are calculated.
@@ -262,7 +272,8 @@ def _calculate_point(inputs: Inputs, profile: Profile | None, case: Case) -> Ett
         plan=case.plan,
         isolation=inputs.isolation,
         ett=ett,
-        # Where jobs are so short that most see no failure, even `low` can lie above the mean.
+        # The range must contain the mean, `ett`. Where jobs are so short that most see no failure,
+        # even the 5 % quantile can lie above it.
         low=min(low, ett),
         high=max(high, ett),
         first_order=case.first_order(),
@@ -284,15 +295,18 @@ def _calculate_point(inputs: Inputs, profile: Profile | None, case: Case) -> Ett
 def _ett_quantiles(
     inputs: Inputs, profile: Profile | None, case: Case, rng: np.random.Generator
 ) -> tuple[float, float]:
-    """Return the bounds between which 90 % of jobs lie, given chance and the ranges in the profile.
-    All jobs use the interval of `case`, since it has to be chosen before the true values are known.
+    """Simulate many jobs, and return the bounds between which the effective training time of 90 %
+    of them lies. Jobs differ by chance, and by inputs sampled from the ranges in the profile.
+
+    All jobs use the checkpoint interval of `case`, since it has to be chosen before the true values
+    are known.
     """
     has_ranges = any(value.low < value.high for value in inputs.profile_values.values())
     samples = INPUT_SAMPLES if has_ranges else 1
     etts = []
     for _ in range(samples):
-        sampled_inputs = make_inputs(inputs.spec, profile, partial(_sample_from_range, rng))
-        sampled = build_case(sampled_inputs, case.n, case.plan, sampled_inputs.isolation)
+        sampled_inputs = make_inputs(inputs.spec, profile, pick=partial(_sample_from_range, rng))
+        sampled = build_case(sampled_inputs, case.n, case.plan, replicas=sampled_inputs.isolation)
         etts.append(
             jobs_effective(
                 sampled.job,
@@ -301,6 +315,7 @@ def _ett_quantiles(
                 rng,
                 jobs=SIMULATED_JOBS // samples,
                 isolation=sampled.isolation,
+                # A rate that was estimated from few failures is uncertain itself.
                 counted=sampled_inputs.observed_failures,
             )
         )
@@ -324,14 +339,17 @@ def _failures_by_cause(inputs: Inputs) -> dict[str, int]:
 def _run_monte_carlo(
     inputs: Inputs, case: Case, rng: np.random.Generator
 ) -> MonteCarloResult | None:
-    """Return the result of the Monte Carlo run, or None if there are no failures to simulate."""
-    failures = inputs.spec.monte_carlo
+    """Simulate random failures as a check of the closed formula, and return the effective training
+    time with its standard error. Return None if there are no failures to simulate.
+    """
+    failures = inputs.spec.monte_carlo  # the number that --monte-carlo asks for
     if not failures or math.isinf(case.job.mtbf_s):
         return None
     if case.isolation is None:
         simulated = play(case.job, case.chosen_interval_s(), failures, rng)
     else:
         simulated = play_isolated(case.job, case.isolation, case.chosen_interval_s(), failures, rng)
+    # The simulation knows no causes. Share its failures among them in the profile's proportions.
     if causes := _failures_by_cause(inputs):
         weights = np.array(list(causes.values()), dtype=float)
         counts = rng.multinomial(simulated.failures, weights / weights.sum())
@@ -342,7 +360,9 @@ def _run_monte_carlo(
 
 
 def _checkpoint_periods(job: model.Job) -> CheckpointPeriods:
-    """Return the best checkpoint periods by different authors' formulas."""
+    """Return the best checkpoint periods (work and write together) by different authors' formulas.
+    A job that never fails has none.
+    """
     if math.isinf(job.mtbf_s):
         return CheckpointPeriods()
     return CheckpointPeriods(
@@ -360,6 +380,8 @@ def _gains_of_changes(inputs: Inputs, case: Case) -> list[ChangeGain]:
     gains = []
     for name, text, changed in _possible_changes(inputs, case):
         ett, saved = changed.ett(), 0.0
+        # The same work takes `current_ett / ett` times as long with the change. A job that hardly
+        # progresses would take for ever: nothing is saved if both do, and `ett` has a floor.
         if max(current_ett, ett) > _NEGLIGIBLE_ETT:
             saved = gpu_hours * (1.0 - current_ett / max(ett, _NEGLIGIBLE_ETT))
         gains.append(ChangeGain(change=name, text=text, ett=ett, gpu_hours_saved=saved))
@@ -369,27 +391,32 @@ def _gains_of_changes(inputs: Inputs, case: Case) -> list[ChangeGain]:
 def _possible_changes(inputs: Inputs, case: Case) -> Iterator[tuple[str, str, Case]]:
     """Yield each single change to the job: its name, its description, and the changed case."""
     job, isolation = case.job, case.isolation
+    # Halve or remove each of the job's fixed times: initialization, write, detection, restart.
     for field, label in _REDUCIBLE_TIMES.items():
         if (seconds := getattr(job, field)) == 0:
             continue
         for suffix, factor in _TIME_REDUCTIONS:
             changed = replace(case, job=replace(job, **{field: seconds * factor}))
+            # A single replica that restarts has an initialization time of its own. Shorten it too.
             if field == "init_s" and isolation is not None and isolation.init_s:
                 faster_replica = replace(isolation, init_s=isolation.init_s * factor)
                 changed = replace(changed, isolation=faster_replica)
             text = f"{label} {seconds:.3g} s -> {seconds * factor:.3g} s"
             yield f"{field.removesuffix('_s')}-{suffix}", text, changed
+    # Replace a fixed checkpoint interval by the best one, for which None stands.
     if case.interval_s is not None:
         best = replace(case, interval_s=None)
         best_s = best.chosen_interval_s()
         best_text = "none" if math.isinf(best_s) else f"{best_s:.4g} s"
         text = f"checkpoint interval {case.interval_s:.4g} s -> {best_text}, the best"
         yield "interval-best", text, best
+    # Halve or remove the time for which all replicas wait after one has failed.
     if isolation is not None and isolation.stall_s:
         for suffix, factor in _TIME_REDUCTIONS:
             shorter = replace(isolation, stall_s=isolation.stall_s * factor)
             text = f"stall {isolation.stall_s:.3g} s -> {shorter.stall_s:.3g} s"
             yield f"stall-{suffix}", text, replace(case, isolation=shorter)
+    # Turn isolation off, or turn it on if the job can fail and has a GPU for each replica.
     if isolation is not None:
         text = f"no isolation: a failure stops all {isolation.replicas} replicas"
         yield "no-isolation", text, replace(case, isolation=None)
@@ -404,9 +431,9 @@ def _possible_changes(inputs: Inputs, case: Case) -> Iterator[tuple[str, str, Ca
 def _collect_warnings(inputs: Inputs, points: list[EttPoint]) -> list[RunWarning]:
     """Return the warnings about the inputs and about the results' precision."""
     spec, warnings = inputs.spec, list(inputs.warnings)
-    defaulted = {entry.name for entry in inputs.listed if entry.origin == "default"}
+    defaulted = {entry.name for entry in inputs.recorded if entry.origin == "default"}
     if inputs.isolation is not None and "isolation.stall" in defaulted:
-        warnings.append(_no_stall_warning(inputs, points[0]))
+        warnings.append(_no_stall_warning(inputs, example=points[0]))
     if inputs.per_1000_node_days == 0:
         text = (
             "no failures: neither --failures-per-1000-node-days nor a profile gives a rate, so "
@@ -425,6 +452,7 @@ def _collect_warnings(inputs: Inputs, points: list[EttPoint]) -> list[RunWarning
             f"at {_format_sizes(sizes)} GPUs: the profile is for {profile_size.value:.0f}; the "
             "same failures per node and the same times are assumed"
         )
+        # Without --plan or --init, the initialization time is the profile's as well.
         if not spec.plan and spec.init_s is None:
             text += ", initialization too"
         warnings.append(RunWarning(code="other-size", text=text))
@@ -439,28 +467,32 @@ def _collect_warnings(inputs: Inputs, points: list[EttPoint]) -> list[RunWarning
     return warnings
 
 
-def _no_stall_warning(inputs: Inputs, point: EttPoint) -> RunWarning:
-    """Return the warning that isolation was calculated without a stall, since nothing gives one."""
+def _no_stall_warning(inputs: Inputs, example: EttPoint) -> RunWarning:
+    """Return the warning that isolation was calculated without a stall, since nothing gives one. If
+    a detection time is known, it shows for `example` what a stall of that length would cost.
+    """
     text = (
         "neither --stall nor a profile says how long the other replicas wait after a failure, so a "
         "stall of zero is assumed"
     )
     if inputs.detection_s:
         with_stall = replace(inputs, stall_s=inputs.detection_s)
-        ett = build_case(with_stall, point.n, point.plan, inputs.isolation).ett()
+        ett = build_case(with_stall, example.n, example.plan, replicas=inputs.isolation).ett()
         text += (
             f". They usually wait at least until the failure is detected: with --stall "
-            f"{inputs.detection_s:g}s, ett at {point.n} GPUs is {ett:.4f} and not {point.ett:.4f}"
+            f"{inputs.detection_s:g}s, ett at {example.n} GPUs is {ett:.4f} and not "
+            f"{example.ett:.4f}"
         )
     return RunWarning(code="no-stall", text=text)
 
 
 def _projection_warnings(spec: EttSpec, cluster: str, sizes: list[int]) -> list[RunWarning]:
     """Return the warnings that `emucoll project` gives for these plans."""
+    # Imported here since it loads numba and scipy, which takes long.
     from emucoll.harness.scaling.project.projection import projection_warnings
     from emucoll.harness.scaling.project.spec import ProjectSpec
 
-    n = tuple(dict.fromkeys(sizes))
+    n = tuple(dict.fromkeys(sizes))  # each number of ranks once, in order
     project_spec = ProjectSpec(plan=spec.plan, n=n, cluster=cluster, validation=spec.validation)
     return projection_warnings(project_spec)
 
@@ -471,6 +503,7 @@ def _is_first_order_off(point: EttPoint, inputs: Inputs) -> bool:
     """
     if point.mtbf_s is None:
         return False
+    # For a job with isolation, take the interval of its counterpart without.
     interval_s = (point.without_isolation or point).checkpoint_interval_s or 0.0
     downtime_s = inputs.detection_s + inputs.restart_s + point.init_s
     # On average, a failure also undoes half an interval of work.
@@ -482,6 +515,7 @@ def _is_monte_carlo_off(point: EttPoint) -> bool:
     standard errors.
     """
     run = point.monte_carlo
+    # Too few failures, or a job that hardly progresses, allow no comparison.
     if run is None or run.failures < _MIN_FAILURES_TO_COMPARE or point.ett < _NEGLIGIBLE_ETT:
         return False
     return abs(run.ett - point.ett) > 0.01 * point.ett + 4 * run.error

@@ -53,8 +53,9 @@ class CostAssumptions:
 
 
 def compare(specs: Sequence[FtSpec], costs: CostAssumptions, progress: Progress) -> GridResult:
-    """Simulate the job of each choice and return what all of them cost. The result is saved if the
-    jobs name a folder. Raises UsageError.
+    """Simulate the job of each choice of replicas, spares and timeouts, and return what each would
+    cost in the long job that `costs` describes. The result is saved if the jobs name a folder.
+    Raises UsageError.
     """
     rate = costs.failures_per_1000_node_days
     if not 0 < rate <= MAX_RATE:
@@ -62,7 +63,7 @@ def compare(specs: Sequence[FtSpec], costs: CostAssumptions, progress: Progress)
             f"--failures-per-1000-node-days is {rate:g}: expected more than 0, at most {MAX_RATE:g}"
         )
     if costs.gpus is not None:
-        check_range("--gpus", costs.gpus, 1, INT_MAX)
+        check_range("--gpus", costs.gpus, low=1, high=INT_MAX)
     out = specs[0].out  # the same for all choices
     with reserve_folder(out):
         result = _simulate_choices(specs, costs, progress)
@@ -75,17 +76,19 @@ def _simulate_choices(
 ) -> GridResult:
     """Simulate one job per choice, and recommend the choice that needs the fewest GPU-hours."""
     rows, warnings, bounds = [], [], _TimeoutBounds()
-    ranking: dict[int, tuple[bool, float]] = {}  # sort keys of the rows that can be recommended
+    # For each row that can be recommended, by index: whether it drops replicas, and its GPU-hours.
+    ranking: dict[int, tuple[bool, float]] = {}
     environment = read_environment("virtual")
-    init_s = with_init_time(specs[0]).init_s  # the same for all choices
+    init_s = with_init_time(specs[0]).init_s  # slow to project, and the same for all choices
     for index, spec in enumerate(specs):
-        progress.step("comparing", index / len(specs), f"{index} of {len(specs)} choices", None)
+        detail = f"{index} of {len(specs)} choices"
+        progress.step("comparing", index / len(specs), detail, time_left_s=None)
         ranks = (spec.replicas + spec.spares) * spec.ranks_per_replica
-        cluster = find_cluster(spec.cluster, ranks, "--replicas × --ranks-per-replica")
+        cluster = find_cluster(spec.cluster, ranks, flag="--replicas × --ranks-per-replica")
         history = simulate_to_end(replace(spec, init_s=init_s), cluster)
-        result, _ = build_result(spec, history, environment)
+        result, _exit_code = build_result(spec, history, environment)
         bounds.add_job(spec, history)
-        row = _build_row(spec, result, costs, count_evictions(history))
+        row = _build_row(spec, result, costs, thrown_out=count_evictions(history))
         rows.append(row)
         for warning in result.warnings:
             # The row shows its own error, and `not-recovered` is reworded below.
@@ -96,7 +99,8 @@ def _simulate_choices(
             # The cost of a job that keeps dropping replicas is underestimated, so it comes last.
             drops_replicas = any(warning.code == "replicas-dropped" for warning in result.warnings)
             ranking[index] = drops_replicas, row.gpu_hours
-        if row.ett is not None and any(loss.out_s is None for loss in result.failures):
+        has_unrecovered_loss = any(loss.out_s is None for loss in result.failures)
+        if row.ett is not None and has_unrecovered_loss:
             text = (
                 f"row {index + 1}: the simulated job ended before a lost replica worked again, so "
                 "only a part of the cost is counted; use back= in --inject, and enough --steps"
@@ -120,8 +124,9 @@ def _simulate_choices(
 
 
 def _build_row(spec: FtSpec, result: FtResult, costs: CostAssumptions, thrown_out: int) -> GridRow:
-    """Return one choice and its cost. `thrown_out` is the number of healthy replicas that views
-    left out.
+    """Return the table row of one choice: its settings, its mean stall per failure, and the
+    effective training time and GPU-hours of a long job. `thrown_out` is how often views left out a
+    healthy replica.
     """
     row = GridRow(
         replicas=spec.replicas,
@@ -134,6 +139,7 @@ def _build_row(spec: FtSpec, result: FtResult, costs: CostAssumptions, thrown_ou
         states_equal=result.states_equal,
         error=_disqualifying_error(result),
     )
+    # A cost needs failures in a job that did all its steps. An unfinished one has its own error.
     if not result.failures or result.steps != spec.steps:
         return replace(row, error=row.error or "nothing failed")
     failures = [
@@ -148,6 +154,7 @@ def _build_row(spec: FtSpec, result: FtResult, costs: CostAssumptions, thrown_ou
     training_gpus = costs.gpus or spec.replicas * spec.ranks_per_replica
     nodes = nodes_of(training_gpus, costs.gpus_per_node)
     job = Job(mtbf_s=mtbf_s(nodes, costs.failures_per_1000_node_days), restart_s=recovery.restart_s)
+    # The job has no write time, so with an interval of 0 checkpoints cost nothing and lose no work.
     ett = isolated_effective(job, recovery.isolation, interval_s=0.0)
     gpus_with_spares = training_gpus * (spec.replicas + spec.spares) / spec.replicas
     return replace(
@@ -164,7 +171,8 @@ def _disqualifying_error(result: FtResult) -> str | None:
     if result.error is not None:
         error = result.error
         return error.what if error.cause is None else f"{error.what}: {error.cause}"
-    # Replicas that end by themselves would count as failures, and make each one seem cheap.
+    # A replica that ends at its quorum timeout counts as a failure, too. Such losses would lower
+    # the mean cost of a failure, and make the choice look better than it is.
     timeouts = (warning.text for warning in result.warnings if warning.code == "quorum-timeout")
     return next(timeouts, None)
 
@@ -173,58 +181,65 @@ class _TimeoutBounds:
     """Lower bounds for the timeouts: the longest healthy waits that were observed in any job."""
 
     def __init__(self) -> None:
-        self._join_s = self._silence_s = self._collective_s = self._view_s = 0.0
-        self._timed_out_s = 0.0
+        self._longest_join_s = self._longest_silence_s = 0.0
+        self._longest_collective_s = self._longest_view_wait_s = 0.0
+        self._expired_quorum_timeout_s = 0.0
         """The longest quorum timeout that a replica ran into."""
 
     def add_job(self, spec: FtSpec, history: History) -> None:
         """Raise the bounds to the longest waits in this job that must not end in a timeout."""
+        # A job that failed or ran into a quorum timeout does not show how long a wait must be.
         is_healthy = history.failure is None and not history.quorum_timeouts
         request_times_s: dict[tuple[int, int], list[float]] = defaultdict(list)
         for report in history.attempts:
             attempt = report.attempt
             if is_healthy:
-                self._view_s = max(self._view_s, attempt.viewed_s - attempt.asked_s)
+                view_wait_s = attempt.viewed_s - attempt.asked_s
+                self._longest_view_wait_s = max(self._longest_view_wait_s, view_wait_s)
             if not attempt.heals:  # a healing replica may come at any time
                 request_times_s[attempt.step, attempt.epoch].append(attempt.asked_s)
             if attempt.committed:
                 took_s = attempt.reconfigure_s + attempt.heal_s + attempt.reduce_s
-                self._collective_s = max(self._collective_s, took_s)
+                self._longest_collective_s = max(self._longest_collective_s, took_s)
         if history.quorum_timeouts:
-            self._timed_out_s = max(self._timed_out_s, quorum_timeout_s(spec) or 0.0)
+            timeout_s = quorum_timeout_s(spec) or 0.0
+            self._expired_quorum_timeout_s = max(self._expired_quorum_timeout_s, timeout_s)
+        # The collective must outlast healing, also where no such attempt was committed.
         if any(report.attempt.heals for report in history.attempts):
-            self._collective_s = max(self._collective_s, heal_s(spec))
+            self._longest_collective_s = max(self._longest_collective_s, heal_s(spec))
         # The join timeout must cover how far apart the members of a view asked for it.
         spreads = (max(times) - min(times) for times in request_times_s.values())
-        self._join_s = max(self._join_s, spec.step_time_s, *spreads)
+        self._longest_join_s = max(self._longest_join_s, spec.step_time_s, *spreads)
+        # A living replica is silent between two heartbeats, and while it is paused or cut off.
         pauses = (fault.back_s or 0.0 for fault in spec.inject if fault.what != "kill")
-        self._silence_s = max(self._silence_s, heartbeat_s(spec), *pauses)
+        self._longest_silence_s = max(self._longest_silence_s, heartbeat_s(spec), *pauses)
 
     def lower_bounds(self) -> list[TimeoutBound]:
         """Return the lower bound of each timeout."""
         return [
             TimeoutBound(
                 timeout="--join-timeout",
-                exceed_s=self._join_s,
+                exceed_s=self._longest_join_s,
                 because="a step, and how far apart healthy replicas asked for a view: who is left "
                 "out trains on by itself",
             ),
             TimeoutBound(
                 timeout="--heartbeat-timeout",
-                exceed_s=self._silence_s,
+                exceed_s=self._longest_silence_s,
                 because="the longest silence of a living replica: else it counts as dead",
             ),
             TimeoutBound(
                 timeout="--collective-timeout",
-                exceed_s=self._collective_s,
+                exceed_s=self._longest_collective_s,
                 because="the longest healthy collective, healing included: else healthy "
                 "replicas give it up. It must also exceed --heartbeat-timeout",
             ),
             TimeoutBound(
                 timeout="--quorum-timeout",
-                exceed_s=self._view_s or self._timed_out_s,
+                # Without a healthy job, all that is known is a timeout that was too short.
+                exceed_s=self._longest_view_wait_s or self._expired_quorum_timeout_s,
                 because="the longest wait for a view: else the replica that waits ends"
-                if self._view_s
+                if self._longest_view_wait_s
                 else "and by an unknown amount: no job came through with such a timeout",
             ),
         ]

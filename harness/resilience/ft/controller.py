@@ -63,7 +63,7 @@ _SIGNALS = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP, "resume": signal.SI
 
 
 def _process_name(replica: int, incarnation: int) -> str:
-    """Return the name of the process of one incarnation of a replica."""
+    """Return the name of a replica's process. `incarnation` is how often it was restarted."""
     return f"replica {replica}.{incarnation}" if incarnation else f"replica {replica}"
 
 
@@ -86,30 +86,34 @@ class JobController(Supervisor):
         self._progress = progress
         self._clock = TcpClock()
         self._tracker = JobTracker(spec, self._clock.now, self._carry_out)
-        self._works: dict[int, Work] = {}
+        self._work_by_replica: dict[int, Work] = {}
         """The work of each replica that has completed training."""
         self._magic = secrets.token_bytes(8)
+        """The bytes by which the job's processes recognize each other."""
         self._early_signals: dict[str, list[signal.Signals]] = {}
         """The signals that were due before a process existed, by its name."""
         self._setups: dict[str, messages.AnyMessage] = {}
         """The first message for each process, by its name."""
         self._replica_by_process: dict[str, tuple[int, int]] = {}
         """The replica and incarnation of each replica's process, by its name."""
-        self._prepared: set[str] = set()
+        self._prepared_processes: set[str] = set()
         """The names of replicas' processes that are ready to train."""
         skews = {
             replica: start_delay_s(spec.start_skew, replica, spec.seed)
             for replica in all_replicas(spec)
         }
         self._start_delays_s = {
-            _process_name(replica, 0): late_s for replica, late_s in skews.items() if late_s > 0
+            _process_name(replica, incarnation=0): late_s
+            for replica, late_s in skews.items()
+            if late_s > 0
         }
         """The seconds by which replicas start late, by name of process. Punctual replicas are
         missing.
         """
-        self._coordinator: bytes | None = None
+        self._coordinator_address: bytes | None = None
         """The coordinator's packed address. None: it does not listen yet."""
         self._has_begun = False
+        """True once the replicas have been told to train."""
 
     async def run(self) -> History:
         """Run the job until it completes, fails, times out or is interrupted, and return its
@@ -119,22 +123,23 @@ class JobController(Supervisor):
             self._catch_signals(),
             tempfile.TemporaryDirectory() as self._checkpoint_folder,
             zmq.asyncio.Context() as context,
-            closing(LocalSite(context, "127.0.0.1", "4", _MODULES)) as self._site,
+            closing(LocalSite(context, bind="127.0.0.1", ip="4", modules=_MODULES)) as self._site,
         ):
             await self._supervise(self.spec.deadline_s)
         history = self._tracker.history
-        history.ranks = sum_work(self._works.values()) if self._works else None
+        # The messages, bytes and connections of all replicas that have completed training.
+        history.ranks = sum_work(self._work_by_replica.values()) if self._work_by_replica else None
         return history
 
     async def _launch(self) -> None:
-        """Start the coordinator, unless torchft's is used. The replicas are launched once its
-        address is known.
+        """Start emucoll's coordinator; the replicas are launched once it reports its address. If
+        torchft's lighthouse coordinates instead, it runs already, so launch the replicas at once.
         """
         self._create_task(self._refresh_live_page())
         if self._lighthouse is None:
             await self._start_or_fail(COORDINATOR, self._coordinator_setup())
         else:
-            self._coordinator = pack_address(self._lighthouse.address)
+            self._coordinator_address = pack_address(self._lighthouse.address)
             self._create_task(self._watch_lighthouse(self._lighthouse.process))
             self._tracker.launch()
 
@@ -146,7 +151,9 @@ class JobController(Supervisor):
         await self._wait_for_exits(STOP_TIMEOUT_S)
 
     async def _refresh_live_page(self) -> None:
-        """Post to the live page, if there is one, also while the job stalls and nobody reports."""
+        """Post to the live web page, if there is one, at regular intervals until cancelled. This
+        keeps it current while the job stalls and no replica reports.
+        """
         while self._tracker.live_page is not None:
             await asyncio.sleep(VITALS_INTERVAL_S)
             self._tracker.live_page.post(self._clock.now())
@@ -167,22 +174,22 @@ class JobController(Supervisor):
 
     def _on_start(self, process: Process) -> None:
         """Send the signals that were due while the process was being forked."""
-        for number in self._early_signals.pop(process.name, ()):
-            process.signal(number)
+        for early_signal in self._early_signals.pop(process.name, ()):
+            process.signal(early_signal)
 
     async def _launch_replica(self, replica: int, incarnation: int) -> None:
-        """Start the process of one incarnation of a replica."""
+        """Start a replica's process. `incarnation` is how often the replica was started before."""
         name = _process_name(replica, incarnation)
         self._replica_by_process[name] = replica, incarnation
-        assert self._coordinator is not None
+        assert self._coordinator_address is not None
         spec = self.spec
-        last_step = kill_step(spec, replica, incarnation)
+        kill_at_step = kill_step(spec, replica, incarnation)  # of an injected `kill@stepN`
         setup = messages.ReplicaSetup(
             number=replica,
             incarnation=incarnation,
             ranks=spec.ranks_per_replica,
             magic=self._magic,
-            coordinator=self._coordinator,
+            coordinator=self._coordinator_address,
             source=self._site.source_address(name),
             seed=spec.seed,
             steps=spec.steps,
@@ -193,13 +200,13 @@ class JobController(Supervisor):
             quorum_timeout_s=quorum_timeout_s(spec),
             heal_s=heal_s(spec),
             lighthouse=self._lighthouse is not None,
-            contributors=spec.replicas if spec.spares else None,
+            contributors=spec.replicas if spec.spares else None,  # None: all members contribute
             checkpoint=f"{self._checkpoint_folder}/checkpoint.npz"
             if spec.checkpoint_every
             else None,
             checkpoint_every=spec.checkpoint_every,
-            kill_at_step=last_step,
-            kill_delay_s=0.0 if last_step is None else kill_delay_s(spec, last_step),
+            kill_at_step=kill_at_step,
+            kill_delay_s=0.0 if kill_at_step is None else kill_delay_s(spec, kill_at_step),
         )
         has_started = await self._start_or_fail(name, setup)
         if has_started and incarnation > 0:
@@ -215,7 +222,7 @@ class JobController(Supervisor):
             heartbeat_timeout_s=spec.heartbeat_timeout_s,
             magic=self._magic,
             source=self._site.source_address(COORDINATOR),
-            restores=spec.checkpoint_every > 0,
+            restores=spec.checkpoint_every > 0,  # a lost state can come back from a checkpoint
         )
 
     async def _watch_exit(self, process: Process) -> None:
@@ -225,13 +232,15 @@ class JobController(Supervisor):
         code = await process.wait()
         if self._stopping:
             return
-        if isinstance(fork_server := self._site.common_loss(self._pids), ProcessLoss):
-            reason = fork_server.last_output or describe_exit(fork_server.exit_code)
+        # If the fork server has died, this exit is only a consequence of that.
+        if isinstance(fork_server_loss := self._site.common_loss(self._pids), ProcessLoss):
+            reason = fork_server_loss.last_output or describe_exit(fork_server_loss.exit_code)
             self._fail(f"the process from which all others are forked was lost: {reason}")
         elif process.name == COORDINATOR:
             self._fail(f"the coordinator was lost: {process.output_tail() or describe_exit(code)}")
         else:
-            self._tracker.record_loss(*self._replica_by_process[process.name])
+            replica, incarnation = self._replica_by_process[process.name]
+            self._tracker.record_loss(replica, incarnation)
 
     async def _watch_lighthouse(self, process: Helper) -> None:
         """Fail the job when torchft's coordinator ends. It is polled, since it was not started by
@@ -252,20 +261,21 @@ class JobController(Supervisor):
         elif name == COORDINATOR:
             self._on_coordinator_message(message)
         else:
-            self._on_replica_message(*self._replica_by_process[name], message)
+            replica, incarnation = self._replica_by_process[name]
+            self._on_replica_message(replica, incarnation, message)
 
     def _on_coordinator_message(self, message: messages.AnyMessage) -> None:
         """Act on a message from the coordinator."""
         match message:
             case messages.ServerReady():
-                self._coordinator = message.address
-                self._tracker.launch()
+                self._coordinator_address = message.address
+                self._tracker.launch()  # the replicas could not start without that address
             case messages.ViewIssued():
                 view = IssuedView(message.at_s, message.epoch, tuple(message.members))
                 self._tracker.history.views.append(view)
-            case messages.ServerReport():
+            case messages.ServerReport():  # its messages, bytes and connections, sent at the end
                 self._tracker.history.coordinator = message.work
-            case messages.StateIsLost():
+            case messages.StateIsLost():  # no living replica has the model's state
                 self._tracker.record_state_loss(message.why)
             case messages.Broken():
                 self._fail(f"the coordinator could not go on: {message.what}")
@@ -276,23 +286,24 @@ class JobController(Supervisor):
         """Act on a message from one incarnation of a replica."""
         match message:
             case messages.Prepared():
-                self._prepared.add(_process_name(replica, incarnation))
+                self._prepared_processes.add(_process_name(replica, incarnation))
                 if self._has_begun:  # a late or restarted replica joins the running job
                     self._site.rpc.send(_process_name(replica, incarnation), messages.Begin())
                 self._begin_if_ready()
             case messages.Attempted():
                 attempt = message.attempt
                 self._tracker.record_attempt(replica, incarnation, attempt)
-                share = (attempt.step + attempt.committed) / self.spec.steps
+                steps_done = attempt.step + 1 if attempt.committed else attempt.step
+                share_done = steps_done / self.spec.steps
                 detail = f"step {attempt.step + 1}, {len(attempt.replicas)} replicas"
-                self._progress.step("training", share, detail, None)
+                self._progress.step("training", share_done, detail, time_left_s=None)
             case messages.QuorumTimedOut():
                 self._tracker.record_quorum_timeout(replica, incarnation)
             case messages.WrongSum():
                 wrong = WrongSum(replica, message.position, message.step)
                 self._tracker.history.wrong_sums.append(wrong)
             case messages.Trained():
-                self._works[replica] = message.work
+                self._work_by_replica[replica] = message.work
                 self._tracker.record_completion(replica, message.digest)
             case messages.Broken():
                 self._fail(message.what)
@@ -302,12 +313,13 @@ class JobController(Supervisor):
         start late need only have connected: they get their setup after their delay.
         """
         rpc = self._site.rpc
-        initial = {_process_name(replica, 0) for replica in all_replicas(self.spec)}
+        initial = {_process_name(replica, incarnation=0) for replica in all_replicas(self.spec)}
         late_and_connected = {name for name in self._start_delays_s if rpc.is_registered(name)}
-        if self._has_begun or not initial <= self._prepared | late_and_connected:
+        awaited = initial - self._prepared_processes - late_and_connected
+        if self._has_begun or awaited:
             return
         self._has_begun = True
-        rpc.send_to_all(self._prepared, messages.Begin())
+        rpc.send_to_all(self._prepared_processes, messages.Begin())
         for name, late_s in self._start_delays_s.items():
             self._call_later(late_s, rpc.send, name, self._setups[name])
         self._tracker.handle_event(Started())
@@ -334,7 +346,7 @@ class JobController(Supervisor):
         match instruction:
             case Launch(replica, incarnation):
                 self._create_task(self._launch_replica(replica, incarnation))
-            case Wait(seconds, event):
+            case Wait(seconds, event):  # a timer for an injected fault, or for its end
                 self._call_later(seconds, self._tracker.handle_event, event)
             case Signal(replica, action):
                 self._signal(replica, action)

@@ -23,8 +23,10 @@ from emucoll.wire.replicas import Issued
 
 
 async def _coordinate(rpc: RpcClient, setup: messages.CoordinatorSetup) -> None:
-    """Issue views until the controller stops the process, then report."""
-    look_in_working_folder()  # for a policy of the user's own
+    """Load the policy by which views are formed, and issue views until the controller stops the
+    process.
+    """
+    look_in_working_folder()  # adds it to sys.path, since the policy may be a module of the user's
     with guarded_policy(setup.policy) as policy:
         await _issue_views(rpc, setup, policy)
 
@@ -43,10 +45,12 @@ async def _issue_views(rpc: RpcClient, setup: messages.CoordinatorSetup, policy:
     network = TcpNetwork(setup.source)
     coordinator = Coordinator(
         TcpClock(),
-        QuorumState(policy, limits, BEGINNING),
+        QuorumState(policy, limits, last=BEGINNING),  # a new job has had no view yet
         setup.magic,
         report_view,
+        # In torchft a restarted replica has a new id, and so looks like another replica.
         fresh_ids=setup.policy == "torchft",
+        # A job that can restore a checkpoint survives the loss of all replicas with its state.
         on_state_lost=None if setup.restores else report_state_loss,
     )
     listener = network.listen()
@@ -56,7 +60,7 @@ async def _issue_views(rpc: RpcClient, setup: messages.CoordinatorSetup, policy:
     while not isinstance(await rpc.receive(), messages.Stop):
         pass
     work = measure_work(network.counters, cpu_before_s, connections=coordinator.connections)
-    dropped = coordinator.dropped
+    dropped = coordinator.dropped  # why peers were turned away; only the first reasons are kept
     rpc.send(messages.ServerReport(work=work, dropped=list(dropped), dropped_count=dropped.in_all))
     serving.cancel()
     await asyncio.gather(serving, return_exceptions=True)

@@ -30,11 +30,13 @@ def explain_failure(spec: FtSpec, history: History, failure: str) -> RunError:
 
 def explain_divergence(divergence: Divergence) -> RunError:
     """Explain how replicas came to train together from different states, and how to prevent it."""
-    groups = format_groups(divergence.replicas)
+    groups = format_groups(divergence.replicas)  # grouped by equal state
     summary = (
         f"replicas {groups} trained together from different states: view {divergence.epoch}, after "
         f"{divergence.step} steps, and nobody was told"
     )
+    # `disjoint_epoch` is a view that shares no member with the one before it. With such a view the
+    # job has split in two; without, one replica has committed a step on its own.
     if divergence.disjoint_epoch is None:
         return RunError(
             what=summary,
@@ -52,7 +54,9 @@ def explain_divergence(divergence: Divergence) -> RunError:
 
 
 def warning_before_start(spec: FtSpec) -> str | None:
-    """Return a warning if a replica is to return and healing it is bound to time out, or None."""
+    """Return a warning if a lost replica is to return, and sending it the model's state (healing)
+    takes longer than the others wait in their collective. Otherwise return None.
+    """
     has_returns = any(fault.back_s is not None for fault in spec.inject)
     if has_returns and heal_s(spec) > spec.collective_timeout_s:
         return f"{_describe_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
@@ -65,6 +69,7 @@ def collect_warnings(
     """Return the warnings about a job. The cause of a failed job is in its error instead."""
     is_complete = history.failure is None and not history.interrupted
     texts = {"fault-missed": _describe_missed_faults(spec, history)}
+    # An eviction is a healthy replica that a view left out. It lasts if that goes on to the end.
     if evictions is not None and evictions.lasting_from_step is not None:
         texts["replicas-dropped"] = _describe_lasting_evictions(spec, evictions)
     if is_complete:
@@ -73,22 +78,32 @@ def collect_warnings(
             texts["quorum-timeout"] = f"{_describe_no_view(spec, history)}; use {_QUORUM_REMEDY}"
         if _healing_failed(spec, history):
             texts["slow-healing"] = f"{_describe_slow_healing(spec)}; use {_SLOW_HEALING_REMEDY}"
+    # An empty text means that there is nothing to warn of.
     return [RunWarning(code=code, text=text) for code, text in texts.items() if text]
 
 
 def _healing_failed(spec: FtSpec, history: History) -> bool:
-    """Return whether a step has failed because the others did not wait for a replica to heal."""
+    """Return whether a step has failed because the others' collective timed out while a replica was
+    healing, that is, receiving the model's state.
+    """
+    # The others wait at most for the healing replica's step and the transfer of the state.
     if not heal_s(spec) or heal_s(spec) + spec.step_time_s <= spec.collective_timeout_s:
         return False
     failed = [report.attempt for report in history.attempts if not report.attempt.committed]
-    almost_timeout_s = 0.99 * spec.collective_timeout_s
+    almost_timeout_s = 0.99 * spec.collective_timeout_s  # so long a reduction has timed out
     timed_out_epochs = {attempt.epoch for attempt in failed if attempt.reduce_s >= almost_timeout_s}
-    if heal_s(spec) > spec.collective_timeout_s:  # the job may have ended before the healer's vote
+    if heal_s(spec) > spec.collective_timeout_s:
+        # Healing can never succeed, so either sign is enough: the job may have ended before the
+        # healing replica reported its attempt.
         return bool(timed_out_epochs) or any(attempt.heals for attempt in failed)
+    # Healing could have been in time, so it is to blame only for a timeout in the same view.
     return any(attempt.heals and attempt.epoch in timed_out_epochs for attempt in failed)
 
 
 def _describe_slow_healing(spec: FtSpec) -> str:
+    """Explain why healing, the transfer of the state to a returning replica, made steps time out:
+    it exceeds the collective timeout alone, or together with the replica's step.
+    """
     takes = f"healing takes {heal_s(spec):g} s (--state-size / --heal-bandwidth)"
     timeout = f"--collective-timeout ({spec.collective_timeout_s:g} s)"
     if heal_s(spec) > spec.collective_timeout_s:
@@ -100,6 +115,7 @@ def _describe_slow_healing(spec: FtSpec) -> str:
 
 
 def _describe_no_view(spec: FtSpec, history: History) -> str:
+    """Name the replicas that ended because they had waited too long for a view."""
     replicas = _format_replicas([loss.replica for loss in history.quorum_timeouts])
     return (
         f"{replicas} got no view within --quorum-timeout ({quorum_timeout_s(spec):g} s) and ended, "
@@ -109,6 +125,7 @@ def _describe_no_view(spec: FtSpec, history: History) -> str:
 
 def _describe_missed_faults(spec: FtSpec, history: History) -> str:
     """Return the warning about injected faults that never happened; empty if all did."""
+    # Each fault that takes effect is recorded as one loss of its replica.
     lost = Counter(event.replica for event in history.disturbances if event.is_loss)
     injected = Counter(fault.replica for fault in spec.inject)
     missed = [str(replica) for replica, count in sorted(injected.items()) if lost[replica] < count]
@@ -121,6 +138,9 @@ def _describe_missed_faults(spec: FtSpec, history: History) -> str:
 
 
 def _describe_lasting_evictions(spec: FtSpec, evictions: Evictions) -> str:
+    """Return the warning that views kept leaving out healthy replicas until the job ended, with the
+    usual cause if it applies: a join timeout no longer than a step.
+    """
     text = (
         f"the job drops {evictions.lasting_replicas} of {len(all_replicas(spec))} replicas in "
         f"every step from step {evictions.lasting_from_step} on, though they are healthy, and does "
@@ -140,6 +160,7 @@ def _describe_unfinished_recoveries(spec: FtSpec, failures: Sequence[ReplicaFail
     job ended; empty if there are none.
     """
     returning = {fault.replica for fault in spec.inject if fault.back_s is not None}
+    # `out_s` is the time until the replica's gradients counted again, and None if they never did.
     unrecovered = [
         failure.replica
         for failure in failures

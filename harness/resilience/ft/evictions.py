@@ -16,7 +16,9 @@ MIN_LASTING_STEPS = 2
 
 
 def count_evictions(history: History) -> int:
-    """Count how often a healthy replica was a member of one view and missing from the next."""
+    """Count how often a replica was a member of one view and missing from the next, although no
+    fault had taken it away between the two.
+    """
     absences = find_absences(history.disturbances)
     return sum(
         not was_absent(absences, replica, before.at_s, view.at_s)
@@ -32,21 +34,23 @@ def summarize_evictions(intervals: Sequence[Interval], history: History) -> Evic
     returns and waits to be taken in is not counted.
     """
     absences = find_absences(history.disturbances)
-    member_since_s: dict[Process, float] = {}
+    # For each healthy process (replica, incarnation): when its latest step as a member began.
+    last_member_at_s: dict[Process, float] = {}
     left_out = []  # for each committed step, the number of healthy replicas that it left out
     for interval in intervals:
-        if interval.step is None:
+        if interval.step is None:  # the rest of a failed job, after its last commit
             break
-        member_since_s.update(dict.fromkeys(interval.members, interval.begin_s))
-        missing = member_since_s.keys() - set(interval.members)
+        last_member_at_s.update(dict.fromkeys(interval.members, interval.begin_s))
+        missing = last_member_at_s.keys() - set(interval.members)
         for process in missing:
             replica, _ = process
-            if was_absent(absences, replica, member_since_s[process], interval.end_s):
-                del member_since_s[process]  # it is missing because of a fault
-        left_out.append(len(missing & member_since_s.keys()))
+            if was_absent(absences, replica, last_member_at_s[process], interval.end_s):
+                del last_member_at_s[process]  # it is missing because of a fault
+        missing_but_healthy = missing & last_member_at_s.keys()
+        left_out.append(len(missing_but_healthy))
     if not any(left_out):
         return None
-    # The unbroken run of such steps at the end of the job.
+    # Evictions are lasting if the job ends with an unbroken run of steps that left replicas out.
     lasting = list(takewhile(lambda count: count > 0, reversed(left_out)))
     is_lasting = len(lasting) >= MIN_LASTING_STEPS
     return Evictions(

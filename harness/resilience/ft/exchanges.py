@@ -50,8 +50,10 @@ class Absence:
 
     def delays_attempt(self, attempt: Attempt) -> bool:
         """Return whether the other members waited for the absent replica in this attempt's
-        collective. If the attempt was committed, they can only have waited if the replica returned
-        before the vote.
+        collective.
+
+        It must be a member of the attempt's view. And a committed attempt cannot have waited for a
+        replica that was still absent at the vote, since the collective would not have completed.
         """
         returned_before_vote = self.until_s <= attempt.voted_s
         return self.replica in attempt.replicas and (returned_before_vote or not attempt.committed)
@@ -116,14 +118,17 @@ class Computation:
 
 
 def computations_by_process(attempts: Iterable[StepAttempt]) -> dict[Process, list[Computation]]:
-    """Return the computations of each process, in order of time."""
+    """Group the attempts at steps by process, and within it by the computation of gradients that
+    they tried to commit. Each process's computations are in order of time.
+    """
     by_process: dict[Process, list[Computation]] = {}
     for report in sorted(attempts, key=lambda report: report.attempt.voted_s):
         process = report.replica, report.incarnation
         computations = by_process.setdefault(process, [])
         previous = computations[-1] if computations else None
         if previous and not previous.last.contributors:
-            # That view failed before the ranks used their gradients, so they did not compute again.
+            # An attempt without contributors failed before the AllReduce. The ranks still had their
+            # gradients, so this attempt belongs to the same computation.
             previous.attempts.append(report.attempt)
         else:
             previous_view = previous.view if previous else None
@@ -162,7 +167,9 @@ def exchanges_by_view(
     absences: Sequence[Absence],
     step_time_s: float,
 ) -> dict[tuple[int, int], Exchange]:
-    """Group the computations of all processes into exchanges, keyed by (step, epoch)."""
+    """Group the computations of all processes into exchanges, keyed by (step, epoch). An exchange
+    is what the members of one view did together for a step: new rings, healing, AllReduce and vote.
+    """
     members: dict[tuple[int, int], dict[Process, Computation]] = defaultdict(dict)
     for process, process_computations in computations.items():
         for computation in process_computations:
@@ -172,13 +179,14 @@ def exchanges_by_view(
         for view, by_process in members.items()
     }
     # A disturbed exchange includes the wait for an absent member. Only as much of it as an
-    # AllReduce usually takes counts as the AllReduce.
-    undisturbed_s = [
+    # AllReduce usually takes counts as the AllReduce, so move its start (`reduce_from_s`) later.
+    # `commit_s` is None if the step was not committed.
+    undisturbed_reduces_s = [
         max(0.0, exchange.commit_s - exchange.reduce_from_s)
         for exchange in exchanges.values()
         if exchange.commit_s is not None and not exchange.is_disturbed
     ]
-    usual_reduce_s = median(undisturbed_s) if undisturbed_s else 0.0
+    usual_reduce_s = median(undisturbed_reduces_s) if undisturbed_reduces_s else 0.0
     for view, exchange in exchanges.items():
         if exchange.commit_s is not None and exchange.is_disturbed:
             from_s = max(exchange.reduce_from_s, exchange.commit_s - usual_reduce_s)
@@ -189,24 +197,31 @@ def exchanges_by_view(
 def _build_exchange(
     members: Sequence[Computation], absences: Sequence[Absence], step_time_s: float
 ) -> Exchange:
-    """Combine the computations that the members of one view reported for one step."""
+    """Combine the computations that the members of one view reported for one step. Of a member's
+    attempts, `first` began the computation, and `last` is the one in this view.
+    """
     viewed_s = min(member.last.viewed_s for member in members)
-    # A member that reported nothing was still in the exchange when it was lost or the job ended.
+    # When each replica of the view voted. One that reported nothing never did: it was still in the
+    # exchange when it was lost or the job ended.
     voted_s = dict.fromkeys(members[0].last.replicas, inf)
     voted_s.update((member.replica, member.last.voted_s) for member in members)
     commits_s = [member.last.voted_s for member in members if member.last.committed]
     return Exchange(
         computations=members,
+        # The member that came last to the new rings is the only one that did not wait for others.
         reconfigure_s=min(member.last.reconfigure_s for member in members),
         heal_s=max(member.last.heal_s for member in members),
+        # The AllReduce begins when the last member has computed, has its view and rings, and
+        # healed.
         reduce_from_s=max(
-            # Ranks report that they are ready before they compute, so the view comes meanwhile.
+            # Ranks ask for the view before they compute, so the two overlap.
             max(member.first.asked_s + step_time_s, member.last.viewed_s)
             + member.last.reconfigure_s
             + member.last.heal_s
             for member in members
         ),
         commit_s=min(commits_s, default=None),
+        # An exchange is disturbed if a member was absent between the view and its own vote.
         is_disturbed=any(
             absence.replica in voted_s and absence.overlaps(viewed_s, voted_s[absence.replica])
             for absence in absences

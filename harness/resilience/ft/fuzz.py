@@ -66,18 +66,19 @@ def _simulate_batch(batch: _Batch) -> _BatchResult:
     return _BatchResult(jobs, findings)
 
 
-def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzResult:
-    """Simulate `job` with the random faults of `schedules` seeds, from `first` on. Raises
+def fuzz(job: FtSpec, schedules: int, first_seed: int, progress: Progress) -> FuzzResult:
+    """Simulate `job` `schedules` times, each time with the random faults of another seed from
+    `first_seed` on, and return one minimal example of each kind of violated invariant. Raises
     UsageError.
     """
     check(job)
     if not 1 <= schedules <= MAX_SCHEDULES:
         raise UsageError(f"--seeds is {schedules}: expected 1 to {MAX_SCHEDULES}")
-    began = time.monotonic()
-    end = first + schedules
+    began_s = time.monotonic()
+    end_seed = first_seed + schedules
     batches = [
-        _Batch(job, seed, min(seed + SEEDS_PER_BATCH, end))
-        for seed in range(first, end, SEEDS_PER_BATCH)
+        _Batch(job, seed, min(seed + SEEDS_PER_BATCH, end_seed))
+        for seed in range(first_seed, end_seed, SEEDS_PER_BATCH)
     ]
     findings: list[tuple[int, Finding]] = []
     jobs = 0
@@ -87,13 +88,14 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
         jobs += result.jobs
         findings.extend(result.findings)
         detail = f"{jobs} schedules, {len(findings)} broken"
-        progress.step("fuzzing", batches_done / len(batches), detail, None)
+        progress.step("fuzzing", batches_done / len(batches), detail, time_left_s=None)
+        # A user's policy that hangs would cost each further job seconds of real time.
         if any(finding.policy_hung for _, finding in result.findings):
             raise _StopFuzzing
 
     with suppress(_StopFuzzing), ProcessPool() as pool:
-        if len(batches) == 1:
-            add_result(1, _simulate_batch(batches[0]))
+        if len(batches) == 1:  # not worth starting processes for
+            add_result(batches_done=1, result=_simulate_batch(batches[0]))
         else:
             pool.map(_simulate_batch, batches, add_result)
     violations = _minimal_examples(job, sorted(findings))
@@ -102,13 +104,13 @@ def fuzz(job: FtSpec, schedules: int, first: int, progress: Progress) -> FuzzRes
         kind="simulated",
         spec=job,
         environment=read_environment("virtual"),
-        seed=first,
+        seed=first_seed,
         ok=not findings,
         error=error if findings else None,
         schedules=jobs,
         violations=violations,
         violated=len(findings),
-        seconds=time.monotonic() - began,
+        seconds=time.monotonic() - began_s,
     )
 
 
@@ -116,17 +118,17 @@ def _minimal_examples(job: FtSpec, findings: list[tuple[int, Finding]]) -> list[
     """Return one example of each kind of violation, reduced to the fewest faults. Violations whose
     descriptions differ only in their numbers are of the same kind. `findings` are sorted by seed.
     """
-    kinds = Counter(_violation_kind(finding.what) for _, finding in findings)
-    lowest_seeds: dict[str, tuple[int, Finding]] = {}
+    count_by_kind = Counter(_violation_kind(finding.what) for _, finding in findings)
+    first_by_kind: dict[str, tuple[int, Finding]] = {}
     for seed, finding in findings:
-        lowest_seeds.setdefault(_violation_kind(finding.what), (seed, finding))
+        first_by_kind.setdefault(_violation_kind(finding.what), (seed, finding))
     violations = []
-    for kind, _ in kinds.most_common():
-        seed, finding = lowest_seeds[kind]
+    for kind, _ in count_by_kind.most_common():
+        seed, finding = first_by_kind[kind]
         smallest, what = with_random_faults(job, seed), finding.what
-        if not finding.policy_hung:  # each further try would take seconds
+        if not finding.policy_hung:  # shrinking reruns the job, and each hang takes seconds
             smallest = shrink_faults(smallest, partial(_has_violation, kind=kind))
-            what = first_violation(smallest) or what
+            what = first_violation(smallest) or what  # its numbers may have changed
         faults, command = len(smallest.inject), format_command_line(smallest)
         violations.append(Violation(what=what, seed=seed, faults=faults, command=command))
     return violations

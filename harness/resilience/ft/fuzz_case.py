@@ -34,7 +34,7 @@ def with_random_faults(job: FtSpec, seed: int) -> FtSpec:
     faults = []
     for _ in range(rng.randint(1, MAX_FAULTS)):
         at_s = rng.uniform(0.0, length_s)
-        if rng.random() < 0.5:
+        if rng.random() < 0.5:  # move the fault to the start of its step, where ranks communicate
             step_start_s = at_s // job.step_time_s * job.step_time_s
             at_s = step_start_s + rng.uniform(0.0, _EXCHANGE_S)
         kind = rng.choice(_KINDS)
@@ -43,6 +43,7 @@ def with_random_faults(job: FtSpec, seed: int) -> FtSpec:
             ReplicaFault(
                 replica=rng.randrange(job.replicas),
                 what=kind,
+                # Whole microseconds keep the command line that reproduces the job short.
                 at_s=round(at_s, 6),
                 back_s=None if is_permanent else round(rng.uniform(0.0, length_s / 2), 6),
             )
@@ -91,14 +92,15 @@ def first_violation(spec: FtSpec) -> str | None:
 
 
 def shrink_faults(spec: FtSpec, fails: Callable[[FtSpec], bool]) -> FtSpec:
-    """Return the job with the fewest faults, and with times rounded as far as possible, for which
-    `fails` still returns True.
+    """Return the job with the fewest injected faults, and with their times rounded as far as
+    possible, for which `fails` still returns True.
     """
     for index in range(len(spec.inject)):
         fewer = replace(spec, inject=spec.inject[:index] + spec.inject[index + 1 :])
         if fails(fewer):
             return shrink_faults(fewer, fails)
-    # No fault can be left out. Round the times of each, as coarsely as still fails.
+    # No fault can be left out. Round the times of each, as coarsely as still fails: a time that was
+    # rounded to fewer digits stays as it is in the later passes.
     for digits in (1, 2, 3):
         for index, fault in enumerate(spec.inject):
             at_s = None if fault.at_s is None else round(fault.at_s, digits)

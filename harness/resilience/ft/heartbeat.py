@@ -25,6 +25,7 @@ class HeartbeatThread:
         `on_first_sent` is called once, in the thread, when the first heartbeat was sent.
         """
         self._stopped: Future[None] = Future()
+        """Resolved by `stop`. It is a concurrent future, since it is shared between two threads."""
         self._on_first_sent: Callable[[], object] | None = on_first_sent
         sending = self._send_heartbeats(source, replica, interval_s)
         self._thread = threading.Thread(

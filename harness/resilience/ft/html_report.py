@@ -34,9 +34,9 @@ from emucoll.harness.resilience.ft.schema import (
     ViewMembers,
 )
 
-_TRAINED, _DEGRADED = PALETTE[0], PALETTE[5]
+_TRAINED_COLOUR, _DEGRADED_COLOUR = PALETTE[0], PALETTE[5]
 _ACTIVITY_STYLES: dict[Activity, tuple[str, str]] = {
-    "train": ("trains", _TRAINED),
+    "train": ("trains", _TRAINED_COLOUR),
     "repeat": ("works in vain: on a step that is done again, or before it has healed", PALETTE[1]),
     "detect": ("waits for a replica that is lost", PALETTE[4]),
     "view": ("waits for a view", PALETTE[3]),
@@ -60,11 +60,11 @@ meanwhile.
 """
 _MAX_ROWS, _MAX_UNFOLDED_ROWS = 100, 24
 """The most views or broken invariants that a table lists, and the most views without a click."""
-_MAX_FAILURES, _MAX_MARKED_VIEWS = 16, 150
+_MAX_FAILURES_IN_CHART, _MAX_MARKED_VIEWS = 16, 150
 """The most failures and views in a chart."""
 _MAX_VIEW_LINES = 40
 """The most views with a line through all replicas; more lines would hide the bars."""
-_VIEWS_ROW = "views"
+_VIEWS_ROW_NAME = "views"
 """The name of the row above the replicas, which marks the views."""
 
 
@@ -73,6 +73,7 @@ def job_page(result: FtResult, command: str) -> Page:
     title = "Fault-tolerant job"
     if (spec := result.spec) is not None:
         title += f": {spec.replicas:,} × {spec.ranks_per_replica:,} ranks, {spec.steps:,} steps"
+    # Each has a name, the section or None, and the reason that is shown in place of None.
     optional_sections = (
         ("time", _time_section(result), "the job ended before a step was kept"),
         ("replicas", _replicas_section(result), "the job ended before its replicas did anything"),
@@ -83,15 +84,17 @@ def job_page(result: FtResult, command: str) -> Page:
         section or Missing.after_failure(name, why_missing, command)
         for name, section, why_missing in optional_sections
     ]
+    # A measured job ran over real sockets on one machine, which limits what its times mean.
     caveat = LIMITATIONS["loopback"] if result.kind == "measured" else None
     return Page(title, [_verdict_section(result), *sections, environment_section(result, caveat)])
 
 
 def _verdict_section(result: FtResult) -> Section:
     """Return the verdict, any failure, and the broken invariants if there are several."""
-    verdict = None if result.wall_s is None else Text(_verdict_text(result), "lead")
+    # A job that committed no step has no `wall_s`, and only its failure is shown.
+    verdict = None if result.wall_s is None else Text(_verdict_text(result), look="lead")
     blocks = [verdict, *failure_blocks(result)]
-    if len(result.broken) > 1:
+    if len(result.broken) > 1:  # a single one is the failure above
         rows = [(invariant,) for invariant in result.broken[:_MAX_ROWS]]
         blocks.append(Table(("what must hold in every job, and did not",), rows))
     return Section("verdict", "Verdict", blocks)
@@ -127,17 +130,19 @@ def _time_section(result: FtResult) -> Section | None:
     if not result.wall_s:
         return None
     assert result.parts is not None and result.stall is not None
+    # A style is a label and a colour. Each becomes one segment of a single stacked bar.
     seconds_by_style = {
-        ("kept steps", _TRAINED): result.parts.productive,
-        ("capacity that was missing in kept steps", _DEGRADED): result.parts.degraded,
+        ("kept steps", _TRAINED_COLOUR): result.parts.productive,
+        ("capacity that was missing in kept steps", _DEGRADED_COLOUR): result.parts.degraded,
         **{style: getattr(result.stall, cause) for cause, style in _STALL_STYLES.items()},
     }
     shown = {style: seconds for style, seconds in seconds_by_style.items() if seconds > 0}
     bars = [
-        _bar_segments(label, colour, ["job"], [seconds], [f"{seconds / result.wall_s:.1%}"])
+        _bar_segments(label, colour, ["job"], [seconds], notes=[f"{seconds / result.wall_s:.1%}"])
         for (label, colour), seconds in shown.items()
     ]
-    blocks: list[Block] = [Legend(list(shown)), _stacked_chart("whole", bars, 1, "The whole job")]
+    chart = _stacked_chart("whole", bars, row_count=1, caption="The whole job")
+    blocks: list[Block] = [Legend(list(shown)), chart]
     if result.failures:
         blocks += [_failures_chart(result.failures), _failures_table(result.failures)]
     return Section("time", "Where the time went", blocks)
@@ -145,18 +150,18 @@ def _time_section(result: FtResult) -> Section | None:
 
 def _failures_chart(failures: Sequence[ReplicaFailure]) -> Chart:
     """Return a bar for each of the costliest failures: the job's stall, divided by cause."""
-    costliest = sorted(failures, key=lambda failure: -failure.stall_s)[:_MAX_FAILURES]
+    costliest = sorted(failures, key=lambda failure: -failure.stall_s)[:_MAX_FAILURES_IN_CHART]
     shown = sorted(costliest, key=lambda failure: failure.at_s)
     rows = [f"{_row_name(failure.replica)}, lost at {failure.at_s:.4g} s" for failure in shown]
     totals = [f"of {format_seconds(failure.stall_s)}" for failure in shown]
     bars = []
     for cause, (label, colour) in _STALL_STYLES.items():
         seconds = [getattr(failure.parts, cause) for failure in shown]
-        bars.append(_bar_segments(label, colour, rows, seconds, totals))
+        bars.append(_bar_segments(label, colour, rows, seconds, notes=totals))
     caption = "How long each failure stopped the job"
     if len(shown) < len(failures):
         caption += f": the costliest {len(shown)} of {len(failures):,}"
-    return _stacked_chart("failures", bars, len(shown), caption)
+    return _stacked_chart("failures", bars, row_count=len(shown), caption=caption)
 
 
 def _failures_table(failures: Sequence[ReplicaFailure]) -> Table:
@@ -181,7 +186,7 @@ def _bar_segments(
         x=seconds,
         y=rows,
         text=texts,
-        textposition="none",
+        textposition="none",  # the texts appear only on hovering
         marker=charts.flat_fill(colour),
         hovertemplate="%{fullData.name}: %{text}<extra></extra>",
     )
@@ -200,15 +205,18 @@ def _replicas_section(result: FtResult) -> Section | None:
     """Return a timeline with a row for each replica, in which failures and views are marked."""
     if (timeline := result.timeline) is None:
         return None
-    rows = [_VIEWS_ROW, *(_row_name(replica.replica) for replica in timeline.replicas)]
+    rows = [_VIEWS_ROW_NAME, *(_row_name(replica.replica) for replica in timeline.replicas)]
     occurring = {activity for replica in timeline.replicas for activity in replica.seconds}
     activities = [activity for activity in _ACTIVITY_STYLES if activity in occurring]
-    views = result.views[:: math.ceil(len(result.views) / _MAX_MARKED_VIEWS) or 1]
+    # Of very many views, only every n-th is marked.
+    stride = max(1, math.ceil(len(result.views) / _MAX_MARKED_VIEWS))
+    views = result.views[::stride]
     traces = [_activity_bars(timeline, activity) for activity in activities]
     traces.append(_view_markers(views, result.divergence))
     traces += _failure_markers(result.failures, {replica.replica for replica in timeline.replicas})
+    # Row i is centred at y = i.
     y_axis = {"range": [-0.5, len(rows) - 0.5], "ticks": "", "showgrid": False}
-    has_lines = len(views) <= _MAX_VIEW_LINES
+    has_lines = len(views) <= _MAX_VIEW_LINES  # more vertical lines would hide the bars
     figure = charts.figure(
         traces,
         "seconds since the first step began",
@@ -222,8 +230,8 @@ def _replicas_section(result: FtResult) -> Section | None:
     )
     blocks: list[Block] = [
         Legend([_ACTIVITY_STYLES[activity] for activity in activities]),
-        Chart("replicas", figure, 110 + 26 * len(rows)),
-        Text(_explain_timeline(result, timeline, len(views)), "quiet"),
+        Chart("replicas", figure, height_px=110 + 26 * len(rows)),
+        Text(_explain_timeline(result, timeline, marked_views=len(views)), look="quiet"),
         _activity_table(timeline),
     ]
     return Section("replicas", "Replicas over time", blocks)
@@ -283,12 +291,13 @@ def _format_steps(first: int | None, last: int | None) -> str:
 
 def _view_markers(views: Sequence[ViewMembers], divergence: Divergence | None) -> Json:
     """Return a mark where each view begins. The views in which states diverged are red."""
+    # Both the view in which different states met and the one that split the job are marked.
     diverged = set() if divergence is None else {divergence.epoch, divergence.disjoint_epoch}
     colours = [charts.BAD if view.epoch in diverged else charts.MUTED for view in views]
     return charts.scatter(
         "markers",
         x=[view.at_s for view in views],
-        y=[_VIEWS_ROW] * len(views),
+        y=[_VIEWS_ROW_NAME] * len(views),
         text=[f"view {view.epoch}: {format_members(member_names(view))}" for view in views],
         marker={"symbol": "diamond", "size": 9, "color": colours},
         hovertemplate="%{text}<br>from %{x:.4g} s<extra></extra>",
@@ -318,10 +327,12 @@ def _failure_markers(failures: Sequence[ReplicaFailure], replicas: set[int]) -> 
 
 
 def _activity_table(timeline: Timeline) -> Table:
-    """Return each replica's time by activity, including the short periods that the chart merges."""
+    """Return each replica's time by activity, including the short periods that the chart merges.
+    `timeline.seconds` has the totals of all replicas, by activity.
+    """
     head = [""]
     for activity in timeline.seconds:
-        label, _ = _ACTIVITY_STYLES.get(activity, (activity, ""))
+        label, _colour = _ACTIVITY_STYLES.get(activity, (activity, ""))
         head.append(label.partition(":")[0])  # without the explanation after the colon
     rows = [("all replicas", *map(format_seconds, timeline.seconds.values()))]
     for replica in timeline.replicas:
@@ -341,6 +352,7 @@ def _views_section(views: Sequence[ViewMembers]) -> Section | None:
         members = member_names(view)
         joined = [name for name in members if name not in previous]
         left = [name for name in previous if name not in members]
+        # None is shown as a dash.
         cells = (format_members(names) or None for names in (members, joined, left))
         rows.append((*cells, format_count(view.epoch), format_seconds(view.at_s)))
         previous = members
@@ -349,9 +361,11 @@ def _views_section(views: Sequence[ViewMembers]) -> Section | None:
     if len(rows) < len(views):
         caption += f", of which the first {len(rows)} are here and all in result.json"
     head = ("members", "came", "left", "epoch", "from")
+    # The first three columns are aligned as text.
     blocks: list[Block] = [Table(head, rows, words=3, caption=caption, is_folded=is_folded)]
+    # Explain names such as `4.1` if a restarted replica appears: its incarnation is above 0.
     if any(any(view.incarnations) for view in views[:_MAX_ROWS]):
-        blocks.append(Text(f"{INCARNATION_LEGEND}.", "quiet"))
+        blocks.append(Text(f"{INCARNATION_LEGEND}.", look="quiet"))
     return Section("views", "Views: who trained together", blocks)
 
 
@@ -368,7 +382,9 @@ def format_members(names: Sequence[str]) -> str:
 
 
 def _counts_section(result: FtResult) -> Section | None:
-    """Return the job's counts and its work by role; None if the work was not counted."""
+    """Return the job's counts of steps and failures, and a table of its work (messages, bytes and
+    connections) by role; None if the work was not counted.
+    """
     work = work_table(asdict(result.work))
     counts = {
         "steps that were kept": result.steps,
@@ -377,4 +393,5 @@ def _counts_section(result: FtResult) -> Section | None:
         "wrong sums": result.wrong,
     }
     rows = [(name, format_count(count)) for name, count in counts.items()]
+    # The table of counts has two columns, and no headings.
     return Section("counts", "Counts", [Table(("", ""), rows), work]) if work.rows else None

@@ -15,7 +15,7 @@ from emucoll.harness.resilience.ft.tracker import History, IssuedView
 from emucoll.sim.cost import Costs
 from emucoll.wire.address import ADDRESS_BYTES
 
-_JITTER_BOUND = 200
+_MAX_JITTER_PER_MEAN = 200
 """The longest jitter that is allowed for, as a multiple of the mean. The slowest of many rings
 decides how long a step takes, and only one delay in 10^8 is longer than this.
 """
@@ -39,6 +39,7 @@ def find_violations(history: History, required: int, has_checkpoints: bool = Fal
             f"in view {divergence.epoch} replicas {format_groups(divergence.replicas)} had "
             f"different states after {divergence.step} steps"
         )
+    # A job that has lost too many replicas to its faults is right to fail.
     if history.failure is not None and not history.has_lost_too_many:
         violations.append(f"the job did not come to its end: {history.failure}")
     return violations
@@ -47,13 +48,15 @@ def find_violations(history: History, required: int, has_checkpoints: bool = Fal
 def _check_views(
     views: Sequence[IssuedView], required: int, has_checkpoints: bool
 ) -> Iterator[str]:
-    """Check that views are large enough, that epochs are unique and ascend, and that each view has
-    a member of the one before, which carries on the state.
+    """Yield a message for each violation of these rules: a view has at least `required` members;
+    epochs are unique and ascend; each view has a member of the one before, which carries on the
+    state, unless the job goes back to a checkpoint.
     """
     members_by_epoch: dict[int, tuple[Process, ...]] = {}
     for view in views:
         if len(view.members) < max(1, required):
             yield f"view {view.epoch} has {len(view.members)} members, and {required} are required"
+        # A view may be issued again, but only with the same members.
         if members_by_epoch.setdefault(view.epoch, view.members) != view.members:
             yield f"epoch {view.epoch} was given to two views"
     for before, view in pairwise(views):
@@ -75,6 +78,7 @@ def _check_steps(reports: Sequence[StepAttempt]) -> Iterator[str]:
     for report in reports:
         process, attempt = (report.replica, report.incarnation), report.attempt
         if (previous := last_attempts.get(process)) is not None:
+            # `from_step` is the number of steps that the replica had committed before an attempt.
             steps_done = previous.step + 1 if previous.committed else previous.from_step
             if attempt.from_step < steps_done:
                 yield f"replica {report.replica} did step {attempt.from_step} twice"
@@ -84,8 +88,9 @@ def _check_steps(reports: Sequence[StepAttempt]) -> Iterator[str]:
 
 
 def _check_healers(reports: Sequence[StepAttempt]) -> Iterator[str]:
-    """Check that replicas contribute no gradients to a step in which they receive the state from
-    another.
+    """Yield a message for each step to which a replica contributed gradients while it healed, that
+    is, received the state from another. Reports have only the number of contributors, so the check
+    is that this number leaves room for the healing replicas.
     """
     commits_by_view: dict[tuple[int, int], list[StepAttempt]] = defaultdict(list)
     for report in reports:
@@ -93,7 +98,8 @@ def _check_healers(reports: Sequence[StepAttempt]) -> Iterator[str]:
             commits_by_view[report.attempt.step, report.attempt.epoch].append(report)
     for (step, _epoch), commits in commits_by_view.items():
         healing = {commit.replica for commit in commits if commit.attempt.heals}
-        max_contributors = len(commits[0].attempt.replicas) - len(healing)
+        view_size = len(commits[0].attempt.replicas)  # all commits are of the same view
+        max_contributors = view_size - len(healing)
         if any(commit.attempt.contributors > max_contributors for commit in commits):
             yield f"in step {step} replicas {sorted(healing)} contributed while they healed"
 
@@ -112,8 +118,9 @@ def find_divergence(history: History) -> Divergence | None:
     last_step = max((commit.attempt.step for commit in commits), default=0)
     for commit in commits:
         replica, attempt = commit.replica, commit.attempt
-        if not attempt.heals:
+        if not attempt.heals:  # a healing replica replaces its state, so that may differ
             states[attempt.step, attempt.epoch][attempt.digest].add(replica)
+        # The final states count as the states before one more step.
         if attempt.step == last_step and replica in history.digests:
             states[last_step + 1, attempt.epoch][history.digests[replica]].add(replica)
     for (step, epoch), groups in sorted(states.items()):
@@ -122,6 +129,7 @@ def find_divergence(history: History) -> Divergence | None:
                 epoch=epoch,
                 step=step,
                 replicas=sorted(sorted(group) for group in groups.values()),
+                # A view that shares no member with the one before is the likely cause.
                 disjoint_epoch=next((view.epoch for _, view in disjoint_views(history)), None),
             )
     return None
@@ -144,21 +152,24 @@ def communication_limit_s(spec: FtSpec, costs: Costs, mean_jitter_s: float) -> f
     were ever under way together.
     """
     replicas, ranks = len(all_replicas(spec)), spec.ranks_per_replica
+    # One hop: the worst latency, the CPU time of sender and receiver, and the worst jitter.
     latencies_s = (
         *(costs.latency_s, costs.intra_host_latency_s),
         *(costs.intra_rack_latency_s, costs.handshake_latency_s),
     )
     cpu_s = costs.send_s + costs.recv_s + 2 * costs.contention_s
     max_latency_s = max(latency_s or 0.0 for latency_s in latencies_s)
-    hop_s = max_latency_s + cpu_s + _JITTER_BOUND * mean_jitter_s
+    hop_s = max_latency_s + cpu_s + _MAX_JITTER_PER_MEAN * mean_jitter_s
     # A ring AllReduce sends the gradients round twice: to reduce them, and to gather the sums.
     ring_bytes = 2 * _ELEMENT_BYTES * (spec.gradient_elements + replicas)
+    # Each round has a hop for each replica, and each full socket buffer adds a round trip.
     ring_turns = 2 * replicas + 2 * ring_bytes // costs.window_bytes
     allreduce_s = ring_turns * hop_s + ring_bytes * costs.byte_s
     # The manager and each rank exchange a plan, a vote, a verdict and a ready message.
-    plan_bytes = 200 + 8 * replicas
+    plan_bytes = 200 + 8 * replicas  # a generous bound: a fixed part, and a part for each member
     manager_s = 4 * hop_s + ranks * (4 * cpu_s + plan_bytes * costs.byte_s)
-    # In a new view a manager may ask every other one where its ranks listen.
+    # In a new view a manager may ask every other one for the table of its ranks' two addresses
+    # each. Five hops are allowed for each such connection and request.
     table_s = costs.connect_s + costs.accept_s + 2 * ADDRESS_BYTES * ranks * costs.byte_s
     return allreduce_s + manager_s + replicas * (5 * hop_s + table_s)
 
@@ -166,10 +177,11 @@ def communication_limit_s(spec: FtSpec, costs: Costs, mean_jitter_s: float) -> f
 def check_work_time(
     intervals: Sequence[Interval], step_time_s: float, communication_s: float
 ) -> list[str]:
-    """Check that the time that counts as productive or degraded is that of the committed steps:
-    `step_time_s` each, and at most `communication_s` for their messages. Return the violation in
-    words, if there is one.
+    """Check the accounting of a job's time: what counts as work, rather than as stall, must be the
+    committed steps' `step_time_s` each, plus at most `communication_s` each for their messages.
+    Return the violation in words, if there is one.
     """
+    # All intervals end with a commit, except the last one of a failed job.
     steps = sum(interval.step is not None for interval in intervals)
     work_s = sum(interval.work_s for interval in intervals)
     # The rounding error of the times grows with the value of the clock.

@@ -49,16 +49,16 @@ class _GuardedPolicy:
         """The number of the call that the watchdog has found to take too long."""
 
     def __call__(self, situation: Situation, limits: Limits) -> View | str:
-        """Call the policy, and check its decision. Raises PolicyError."""
+        """Ask the user's policy for the next view, and check its decision. Raises PolicyError."""
         self._calls += 1
         try:
             with redirect_stdout(sys.stderr):  # stdout is for results
-                self._running_call = self._calls
+                self._running_call = self._calls  # the watchdog thread times the call by this
                 try:
                     decision = self._policy(situation, limits)
                 finally:
                     self._running_call = None
-        except _Overdue as error:
+        except _Overdue as error:  # raised inside the policy by the watchdog's signal
             raise PolicyHung(
                 f"policy {self._name} did not return within {DECISION_LIMIT_S:g} s: it was"
                 f"{self._error_location(error)}"
@@ -74,8 +74,11 @@ class _GuardedPolicy:
         return decision
 
     def _error_location(self, error: BaseException) -> str:
-        """Return ` at FILE:LINE`: the innermost line that ran in the policy's own file."""
+        """Return ` at FILE:LINE`: the innermost line that ran in the policy's own file, or the
+        policy's definition if the error came before any did.
+        """
         frames = traceback.extract_tb(error.__traceback__)[1:]  # without this module's call
+        # The first frame is the policy itself. Frames of other files are libraries that it called.
         policy_frames = [frame for frame in frames if frame.filename == frames[0].filename]
         return (
             f" at {policy_frames[-1].filename}:{policy_frames[-1].lineno}"
@@ -91,16 +94,20 @@ class _GuardedPolicy:
         return "" if code is None else f" at {code.co_filename}:{code.co_firstlineno}"
 
     def run_watchdog(self, stop: threading.Event, thread: int) -> None:
-        """Signal `thread` while one call lasts too long. Checks are counted instead of seconds, so
-        that the time for which the whole process was suspended does not count.
+        """Watch the policy's calls until `stop` is set, and signal the thread with the id `thread`
+        while one call lasts too long.
+
+        Checks are counted instead of seconds, so that the time for which the whole process was
+        suspended does not count.
         """
-        watched, checks = None, 0
+        previous_call, checks_of_call = None, 0
         while not stop.wait(_CHECK_EVERY_S):
-            running = self._running_call
-            checks = checks + 1 if running is not None and running == watched else 0
-            watched = running
-            if checks * _CHECK_EVERY_S >= DECISION_LIMIT_S:
-                self._overdue_call = running
+            current_call = self._running_call
+            is_same_call = current_call is not None and current_call == previous_call
+            checks_of_call = checks_of_call + 1 if is_same_call else 0
+            previous_call = current_call
+            if checks_of_call * _CHECK_EVERY_S >= DECISION_LIMIT_S:
+                self._overdue_call = current_call
                 signal.pthread_kill(thread, _STOP_SIGNAL)
 
     def end_overdue_call(self, _number: int, _frame: FrameType | None) -> None:
@@ -110,7 +117,9 @@ class _GuardedPolicy:
 
 
 def _describe_invalid_decision(decision: object) -> str:
-    """Describe what is wrong with a policy's result; empty if nothing is."""
+    """Describe what is wrong with a policy's result; empty if nothing is. A policy returns a View,
+    or a text with the reason why there is none yet. Quoted values are cut to 80 characters.
+    """
     if isinstance(decision, str):
         return ""
     if inspect.iscoroutine(decision):
@@ -132,7 +141,7 @@ def guarded_policy(name: str) -> Iterator[Policy]:
     """Yield the policy of this name. A user's policy is wrapped, so that its mistakes raise
     PolicyError. A call that hangs is ended by a signal, which works in the main thread only.
     """
-    if not is_path(name):
+    if not is_path(name):  # a built-in policy; a user's is named `module:name`
         yield find_policy(name)
         return
     guard = _GuardedPolicy(find_policy(name), name)

@@ -55,7 +55,7 @@ async def _run_replica(rpc: RpcClient, setup: messages.ReplicaSetup) -> None:
         setup.source,
         replica,
         setup.heartbeat_s,
-        lambda: loop.call_soon_threadsafe(rpc.send, messages.Prepared()),
+        on_first_sent=lambda: loop.call_soon_threadsafe(rpc.send, messages.Prepared()),
     )
     training: asyncio.Task[None] | None = None
     while not isinstance(message := await rpc.receive(), messages.Stop):
@@ -68,7 +68,9 @@ async def _run_replica(rpc: RpcClient, setup: messages.ReplicaSetup) -> None:
 
 
 def _read_checkpoint(setup: messages.ReplicaSetup) -> Checkpoint | None:
-    """Return the job's latest checkpoint, or None if none was written."""
+    """Return the job's latest checkpoint, or None if none was written. `setup.checkpoint` is its
+    path, and None in a job without checkpoints.
+    """
     if setup.checkpoint is None or not os.path.exists(setup.checkpoint):
         return None
     return Checkpoint.read(Path(setup.checkpoint))
@@ -77,11 +79,13 @@ def _read_checkpoint(setup: messages.ReplicaSetup) -> Checkpoint | None:
 async def _train(
     rpc: RpcClient, setup: messages.ReplicaSetup, replica: Replica, checkpoint: Checkpoint | None
 ) -> None:
-    """Start the replica's manager and ranks, and report the result of each step until
-    the last one.
+    """Run the replica's manager and ranks, and report each step and the final state to the
+    controller. After the last step, keep serving until cancelled. Failures are reported, not
+    raised.
     """
     cpu_before_s = cpu_s()
-    # CPU time is reported for the whole process. Reading it at each turn of a rank took a sixth.
+    # The trace does not measure each rank's CPU time, which took a sixth of the time. CPU time is
+    # reported for the whole process instead.
     clock, trace = TcpClock(), Unmetered(setup.ranks)
     network = TcpNetwork(setup.source)
     training = Training(
@@ -108,6 +112,7 @@ async def _train(
             loop = asyncio.get_running_loop()
             loop.call_later(setup.kill_delay_s, os.kill, os.getpid(), signal.SIGKILL)
             return
+        # All replicas have the same state, so only the first member of the view writes it.
         path = setup.checkpoint
         if path is not None and is_due(setup.checkpoint_every, step) and manager.is_first:
             states = np.stack([trainer.state for trainer in trainers])
@@ -119,14 +124,16 @@ async def _train(
         tasks.append(DirectTask(manager.serve()))
         rng = random.Random(setup.seed)
         for position in range(setup.ranks):
+            # The position is both the rank's number and its index within this process.
             rank = Rank(position, position, network, clock, trace, rng)
             trainer = Trainer(rank, training, report_wrong_sum, checkpoint)
             trainers.append(trainer)
             tasks.append(DirectTask(trainer.run(manager.address)))
-        digest = await run_unless_failed(manager.run(setup.steps), tasks)
+        digest = await run_unless_failed(manager.run(setup.steps), dependencies=tasks)
         work = measure_work(network.counters, cpu_before_s, connections=network.counters.connects)
         rpc.send(messages.Trained(digest=digest, work=work))
-        await asyncio.get_running_loop().create_future()  # other replicas may still need its state
+        # Wait until cancelled: other replicas may still fetch this one's state.
+        await asyncio.get_running_loop().create_future()
     except QuorumTimeout:
         rpc.send(messages.QuorumTimedOut())
     except Exception as error:  # bugs included: the job must not wait for this replica
@@ -150,17 +157,17 @@ async def run_unless_failed(
     running = asyncio.ensure_future(coroutine)
     failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def on_done(task: asyncio.Future[Any]) -> None:
+    def signal_failure(task: asyncio.Future[Any]) -> None:
         if not task.cancelled() and task.exception() is not None and not failed.done():
             failed.set_result(None)
 
     for task in dependencies:
-        task.add_done_callback(on_done)
+        task.add_done_callback(signal_failure)
     try:
         await asyncio.wait((running, failed), return_when=asyncio.FIRST_COMPLETED)
         for task in dependencies:
             if task.done():
-                task.result()  # raises the cause, not its consequences
+                task.result()  # raises first, since the coroutine's own error would only follow
         return await running
     finally:
         running.cancel()

@@ -46,7 +46,7 @@ def render_ft(result: FtResult) -> str:
     if spec is None:
         return ""
     problems = warning_notes(result), failure_lines(result)
-    if result.wall_s is None:
+    if result.wall_s is None:  # no step was committed
         return render_text("no step was kept", *problems, saved_line(result, spec.out))
     restores = [
         f"at {restore.at_s:.3f} s nobody had the job's state any more: it went back to the "
@@ -66,11 +66,13 @@ def render_ft(result: FtResult) -> str:
 
 
 def render_short_ft(result: FtResult) -> str:
-    """Return the five-line summary of a fault-tolerant job, for a terminal."""
+    """Return the five-line summary of a fault-tolerant job, for a terminal. It says whether the job
+    worked, what ran, how much time it took, and which stall was the longest.
+    """
     spec = result.spec
     assert spec is not None, "a job that has begun has a spec"
     time, longest = "no step was kept", UNKNOWN
-    if result.wall_s is not None:
+    if result.wall_s is not None:  # at least one step was committed
         trained = f"{result.ett or 0:.1%} of it trained"
         time = f"{short_seconds(result.wall_s)} ({result.kind}), {trained}"
         longest = "no stall: no replica was lost"
@@ -83,6 +85,7 @@ def render_short_ft(result: FtResult) -> str:
     failures = pluralize(len(result.failures), "failure")
     worked = f"{result.steps} steps through {failures}; states equal, no wrong sum"
     ran = f"{_describe_size(spec)}, policy {spec.policy}"
+    # `worked` is shown only if the job was ok, which implies equal states and right sums.
     return render_short(result, worked=worked, ran=ran, time=time, longest=longest)
 
 
@@ -109,6 +112,7 @@ def _failures_table(failures: list[ReplicaFailure]) -> Table:
     for failure in failures:
         times = (failure.at_s, failure.back_s, failure.stall_s, *astuple(failure.parts))
         rows.append((failure.replica, *(format_or_dash(time, ".3f") for time in times)))
+    # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
     return Table(("replica", *(f"{title}\n(s)" for title in titles)), rows, words=0, is_data=True)
 
 
@@ -135,14 +139,17 @@ def _views_table(views: list[ViewMembers]) -> Part:
         for view in shown
     ]
     return [
+        # Only the members are aligned as text; the other columns are numbers.
         Table(("epoch", "from (s)", "members"), rows, words=0, also_words=("members",)),
         f"and {len(omitted)} more" if omitted else None,
+        # Explain names such as `2.1` if a restarted replica appears: its incarnation is above 0.
         INCARNATION_LEGEND if any(any(view.incarnations) for view in shown) else None,
     ]
 
 
 def member_names(view: ViewMembers) -> list[str]:
     """Return the names of a view's members: `2`, or `2.1` for replica 2 after its first restart."""
+    # Results of emucoll 0.2.0 have no incarnations.
     incarnations = view.incarnations or [0] * len(view.replicas)
     return [
         f"{replica}.{incarnation}" if incarnation else str(replica)
@@ -160,6 +167,7 @@ def render_fuzz(result: FuzzResult) -> str:
         f"{printable(spec.policy)}: simulated in {result.seconds:.0f} s",
         "nothing was broken" if result.ok else f"BROKEN in {result.violated}; one of each kind:",
     )
+    # The command gets no leading `#`, so that it can be copied into a shell.
     violations = [
         (f"seed {violation.seed}: {violation.what}", Line(violation.command, prefix=" "))
         for violation in result.violations
@@ -184,7 +192,7 @@ def render_grid(result: GridResult) -> str:
     advice = ["no choice can be recommended"]
     if result.best is not None:
         advice = [f"best: row {result.best + 1}, the fewest GPU-hours"]
-    for bound in result.musts:
+    for bound in result.musts:  # the lower bounds of the timeouts
         advice.append(f"{bound.timeout} must exceed {format_time(bound.exceed_s)}: {bound.because}")
     saved = None if spec.out is None else saved_line(result, spec.out)
     table = _choices_table(result.rows)
@@ -201,8 +209,10 @@ def _choices_table(choices: list[GridRow]) -> Table:
     rows = []
     for choice in choices:
         seconds = (format_number(getattr(choice, f"{timeout}_timeout_s")) for timeout in timeouts)
+        # The mean stall, its largest cause, and how often healthy replicas were left out of a view.
         stall = format_or_dash(choice.stall_s, ".3f"), choice.largest, choice.thrown_out
         states = {True: "equal", False: "DIFFERENT", None: None}[choice.states_equal]
         cost = format_or_dash(choice.ett, ".4f"), format_or_dash(choice.gpu_hours, ",.0f")
         rows.append((choice.replicas, choice.spares, *seconds, *stall, states, *cost))
+    # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
     return Table(head, rows, words=0, is_data=True)

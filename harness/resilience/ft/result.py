@@ -58,7 +58,9 @@ def job_intervals(spec: FtSpec, history: History) -> list[Interval]:
 
 def all_violations(spec: FtSpec, history: History, intervals: Sequence[Interval]) -> list[str]:
     """Return all invariants that a job violates, in words, the most fundamental first."""
-    violations = find_violations(history, min_view_size(spec), spec.checkpoint_every > 0)
+    has_checkpoints = spec.checkpoint_every > 0
+    violations = find_violations(history, min_view_size(spec), has_checkpoints)
+    # Only a simulated cluster gives a bound for the time that a step's messages take.
     if history.communication_limit_s is not None:
         violations += check_work_time(intervals, spec.step_time_s, history.communication_limit_s)
     return violations
@@ -66,8 +68,9 @@ def all_violations(spec: FtSpec, history: History, intervals: Sequence[Interval]
 
 def build_result(spec: FtSpec, history: History, environment: Environment) -> tuple[FtResult, int]:
     """Return the result of the job and the exit code that follows from it."""
+    # There is one interval for each committed step, and in a failed job a last one without a step.
     intervals = job_intervals(spec, history)
-    began_s = job_begin_s(history) or 0.0
+    began_s = job_begin_s(history) or 0.0  # the result's times count from here
     parts = _time_breakdown(intervals, spec.replicas)
     divergence = find_divergence(history)
     violations = all_violations(spec, history, intervals)
@@ -86,7 +89,7 @@ def build_result(spec: FtSpec, history: History, environment: Environment) -> tu
         wall_s=wall_s,
         ett=parts.productive / wall_s if wall_s else None,
         epochs=len({view.epoch for view in history.views}),
-        states_equal=divergence is None if intervals else None,
+        states_equal=(divergence is None) if intervals else None,  # unknown without a commit
         wrong=len(history.wrong_sums),
         broken=violations,
         parts=parts,
@@ -106,7 +109,10 @@ def build_result(spec: FtSpec, history: History, environment: Environment) -> tu
 def _error_and_exit_code(
     spec: FtSpec, history: History, divergence: Divergence | None, violations: Sequence[str]
 ) -> tuple[RunError | None, int]:
-    """Return the most important error, or None, and the exit code."""
+    """Return the most important error, or None, and the exit code: WRONG if the job computed
+    something wrong or broke an invariant, HARNESS if it could not go on. `divergence` is a case in
+    which replicas with different states trained together.
+    """
     if history.interrupted:
         return RunError(what="interrupted while the job was training"), INTERRUPTED
     if history.wrong_sums:
@@ -142,14 +148,16 @@ def _replica_failures(
     intervals: Sequence[Interval], history: History, began_s: float, replicas: int
 ) -> list[ReplicaFailure]:
     """Return each loss of a replica with the time that it cost. Time lost after the replica's
-    return belongs to the loss, too.
+    return belongs to the loss, too. Times in the result count from `began_s`.
     """
     disturbances = history.disturbances
-    absence_starts = _absence_starts(disturbances)
-    intervals_by_loss: dict[int, list[Interval]] = {index: [] for index in absence_starts}
+    # Disturbances are losses and returns, and are referred to by their index. An interval's `cause`
+    # is the last one before it ended. Charge the interval to the loss that began that absence.
+    loss_index_of = _loss_indices(disturbances)
+    intervals_by_loss: dict[int, list[Interval]] = {index: [] for index in loss_index_of}
     for interval in intervals:
         if interval.cause is not None:
-            intervals_by_loss[absence_starts[interval.cause]].append(interval)
+            intervals_by_loss[loss_index_of[interval.cause]].append(interval)
     failures = []
     for index, affected in intervals_by_loss.items():
         loss = disturbances[index]
@@ -163,7 +171,7 @@ def _replica_failures(
             ReplicaFailure(
                 replica=loss.replica,
                 at_s=loss.at_s - began_s,
-                back_s=next(returns_s, None),
+                back_s=next(returns_s, None),  # its first return after this loss
                 out_s=_downtime_s(loss, history.attempts),
                 stall_s=stall.total,
                 parts=stall,
@@ -178,6 +186,7 @@ def _downtime_s(loss: Disturbance, reports: Sequence[StepAttempt]) -> float | No
     contributed; None if it never did.
     """
     attempts = (report.attempt for report in reports if report.replica == loss.replica)
+    # A replica that heals only receives the state in that step, and contributes nothing.
     downtimes_s = (
         attempt.voted_s - loss.at_s
         for attempt in attempts
@@ -186,28 +195,31 @@ def _downtime_s(loss: Disturbance, reports: Sequence[StepAttempt]) -> float | No
     return min(downtimes_s, default=None)
 
 
-def _absence_starts(disturbances: Sequence[Disturbance]) -> list[int]:
-    """Return for each disturbance the index of the loss with which that absence began. Faults that
-    overlap on one replica, such as deafness and muteness, are one failure.
+def _loss_indices(disturbances: Sequence[Disturbance]) -> list[int]:
+    """Return for each disturbance, a loss or a return, the index of the loss with which that
+    absence of the replica began. Faults that overlap on one replica, such as deafness and muteness,
+    are one absence.
     """
-    start_by_replica: dict[int, int] = {}
+    loss_index_by_replica: dict[int, int] = {}
     is_absent: dict[int, bool] = {}
-    starts = []
+    loss_indices = []
     for index, event in enumerate(disturbances):
         if event.is_loss and not is_absent.get(event.replica):
-            start_by_replica[event.replica] = index
+            loss_index_by_replica[event.replica] = index
         is_absent[event.replica] = event.is_loss
-        starts.append(start_by_replica[event.replica])
-    return starts
+        loss_indices.append(loss_index_by_replica[event.replica])
+    return loss_indices
 
 
 def _view_changes(history: History, began_s: float) -> list[ViewMembers]:
-    """Return the views whose epoch differs from that of the view before."""
+    """Return the views whose epoch differs from that of the view before; the coordinator issues a
+    view for every step, mostly the same one again. Their times count from `began_s`.
+    """
     changes = (next(views) for _, views in groupby(history.views, key=lambda view: view.epoch))
     return [
         ViewMembers(
             epoch=view.epoch,
-            at_s=max(0.0, view.at_s - began_s),
+            at_s=max(0.0, view.at_s - began_s),  # a view from before the first step gets 0
             replicas=list(view.replicas),
             incarnations=[incarnation for _, incarnation in view.members],
         )
@@ -225,6 +237,7 @@ def _find_restores(history: History, began_s: float) -> list[Restore]:
         steps_before = [commit.step for commit in commits if commit.epoch <= before.epoch]
         steps_after = [commit.step for commit in commits if commit.epoch >= view.epoch]
         if steps_before and steps_after:
+            # The first step after the gap is the checkpoint's. Steps count from 0.
             at_s, to_step = view.at_s - began_s, min(steps_after)
             lost_steps = max(steps_before) + 1 - to_step
             restores.append(Restore(at_s=at_s, to_step=to_step, lost_steps=lost_steps))

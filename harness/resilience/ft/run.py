@@ -29,12 +29,14 @@ def run_job(spec: FtSpec, progress: Progress) -> tuple[FtResult, int]:
     check(spec)
     with reserve_folder(spec.out):
         environment = read_environment(LOOP if spec.world == "loopback" else "virtual")
+        # With --plan, project how long a restarted replica takes to initialize.
         spec = with_init_time(spec)
+        # Warn ahead of a job in real time that would repeat one step until its deadline.
         if spec.world == "loopback" and (warning := warning_before_start(spec)):
-            progress.note(f"warning: {warning}")  # the job would repeat one step until its deadline
+            progress.note(f"warning: {warning}")
         result, exit_code = build_result(spec, _train(spec, progress), environment)
         if not save_result(result, spec.out) and exit_code == OK:
-            exit_code = USAGE
+            exit_code = USAGE  # the job went well, but its --out could not be written
     return result, exit_code
 
 
@@ -65,23 +67,26 @@ def with_init_time(spec: FtSpec) -> FtSpec:
     # Imported here since it loads scipy and the simulation, which takes long.
     from emucoll.harness.scaling.project.projection import project_init_s
 
-    return replace(spec, init_s=project_init_s(spec.plan, spec.cluster, spec.ranks_per_replica, ()))
+    init_s = project_init_s(spec.plan, spec.cluster, spec.ranks_per_replica, validation=())
+    return replace(spec, init_s=init_s)
 
 
 def _train(spec: FtSpec, progress: Progress) -> History:
-    """Train in the world that the spec names. Only that world's modules are imported."""
+    """Run the job in virtual time or over real sockets, as the spec says, and return its history.
+    Only the modules of that world are imported.
+    """
     if spec.world == "virtual":
         from emucoll.harness.resilience.ft.simulator import VirtualJob
 
         ranks = spec.replicas * spec.ranks_per_replica
-        cluster = find_cluster(spec.cluster, ranks, "--replicas × --ranks-per-replica")
+        cluster = find_cluster(spec.cluster, ranks, flag="--replicas × --ranks-per-replica")
         return VirtualJob(spec, cluster).run()
     from emucoll.harness.resilience.ft.controller import JobController
     from emucoll.harness.resilience.ft.torchft_process import run_torchft_server
     from emucoll.harness.runtime.external.torchft import Lighthouse
 
     path = lighthouse_path(spec)
-    if path is not None:
+    if path is not None:  # torchft's real lighthouse replaces emucoll's coordinator
         settings = Lighthouse(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
         with run_torchft_server(path, settings) as lighthouse:
             progress.note(f"the coordinator is the lighthouse of {lighthouse.release.name}")

@@ -71,12 +71,13 @@ class _PausableClock(VirtualClock):
     """A clock on which a sleep does not end while its process is paused."""
 
     paused_until_s = 0.0
+    """When the process resumes; infinite if it never does."""
 
     async def sleep(self, s: float) -> None:
         """Suspend for `s` virtual seconds, and then for as long as the process is paused."""
         await super().sleep(s)
         while (left_s := self.paused_until_s - self.now()) > 0:
-            await super().sleep(min(left_s, MAX_TIME_S))
+            await super().sleep(min(left_s, MAX_TIME_S))  # `left_s` is infinite in an endless pause
 
 
 @dataclass(slots=True)
@@ -111,24 +112,28 @@ class VirtualJob:
         self._hosts_per_replica = math.ceil(spec.ranks_per_replica / cluster.gpus_per_host)
         self._ranks_per_host = cluster.gpus_per_host
         rng = random.Random(f"job {spec.seed}")
+        # `jitter` samples a random extra delay of a message, if the cluster's model has any.
         jitter = partial(cluster.jitter.draw, rng) if cluster.jitter else None
+        # A deaf replica receives nothing, and what a mute one sends is lost: both cut links.
         network_faults = [fault for fault in spec.inject if fault.what in ("deaf", "mute")]
-        rules = [rule for fault in network_faults for rule in self._links_cut_by(fault)]
+        cut_links = [link for fault in network_faults for link in self._links_cut_by(fault)]
+        # A pause adds its link rules later, when it begins. Only kills need none.
         needs_links = any(fault.what != "kill" for fault in spec.inject)
-        links = Links(rules, rng.random) if needs_links else None
+        links = Links(cut_links, rng.random) if needs_links else None
         self.world = VirtualWorld(self.loop, cluster.costs(), jitter, links)
         self._tracker = JobTracker(spec, self.loop.time, self._carry_out)
         self._tracker.history.communication_limit_s = communication_limit_s(
             spec, self.world.costs, cluster.jitter.mean_s
         )
         self._magic = rng.randbytes(8)
+        """The bytes by which the job's processes recognize each other."""
         self._running: dict[int, _ReplicaProcesses] = {}
         """The running incarnation of each replica."""
         self._done: asyncio.Future[None] | None = None
         """The future that ends the simulation when it is resolved. None: the simulation has not
         begun.
         """
-        self._coordinator: Address | None = None
+        self._coordinator_address: Address | None = None
         self._checkpoint: Checkpoint | None = None
         """The job's latest checkpoint. None: there is none yet."""
 
@@ -136,6 +141,7 @@ class VirtualJob:
         return range(replica * self._hosts_per_replica, (replica + 1) * self._hosts_per_replica)
 
     def _all_hosts(self) -> range:
+        """Return the numbers of all hosts: -1 for the coordinator's, then the replicas'."""
         return range(COORDINATOR_HOST, len(all_replicas(self.spec)) * self._hosts_per_replica)
 
     def _links_cut_by(self, fault: ReplicaFault) -> list[Link]:
@@ -144,8 +150,9 @@ class VirtualJob:
         """
         assert fault.at_s is not None, "only a kill can be given in steps"
         affected, all_hosts = self._replica_hosts(fault.replica), self._all_hosts()
+        # A link connects two ranges of hosts, so the other hosts take two: those on either side.
         below, above = range(all_hosts.start, affected.start), range(affected.stop, all_hosts.stop)
-        until_s = None if fault.back_s is None else fault.at_s + fault.back_s
+        until_s = None if fault.back_s is None else fault.at_s + fault.back_s  # None: for ever
         cut = partial(Link, cut_from_s=fault.at_s, cut_to_s=until_s, one_way=True)
         # A one-way link drops what `hosts` send to `others`.
         if fault.what == "deaf":
@@ -164,7 +171,9 @@ class VirtualJob:
         ):
             try:
                 runner.run(self._run(policy))
-            except KeyboardInterrupt:  # raised within an event that would have taken too long
+            except KeyboardInterrupt:
+                # A signal is normally handled between two events. It is raised like this only if
+                # the event that was running took too long.
                 self._interrupt()
         return self._tracker.history
 
@@ -176,14 +185,16 @@ class VirtualJob:
         limits = Limits(min_view_size(spec), spec.join_timeout_s, spec.heartbeat_timeout_s)
         coordinator = Coordinator(
             self.world.clock,
-            QuorumState(policy, limits, BEGINNING),
+            QuorumState(policy, limits, last=BEGINNING),  # a new job has had no view yet
             self._magic,
             self._record_view,
+            # In torchft a restarted replica has a new id, and so looks like another replica.
             fresh_ids=spec.policy == "torchft",
+            # A job with checkpoints survives the loss of all replicas with its state.
             on_state_lost=None if spec.checkpoint_every else self._tracker.record_state_loss,
         )
         listener = coordinator_network.listen()
-        self._coordinator = listener.address
+        self._coordinator_address = listener.address
         serving = DirectTask(self._fail_on_error("the coordinator", coordinator.serve(listener)))
         self.loop.end_at(spec.deadline_s, self._on_deadline)
         self._tracker.launch()
@@ -194,10 +205,12 @@ class VirtualJob:
             history = self._tracker.history
             history.ended_s = self.loop.time()
             replicas = self._running.values()
+            # A replica's first network sends only heartbeats, which do not count as work.
             networks = [network for processes in replicas for network in processes.networks[1:]]
             connects = sum(network.counters.connects for network in networks)
-            history.ranks = _count_work(networks, connects)  # heartbeats do not count
+            history.ranks = _count_work(networks, connects)
             history.coordinator = _count_work([coordinator_network], coordinator.connections)
+            # End all simulated processes, and wait until they are gone.
             tasks = [serving]
             for processes in replicas:
                 tasks += processes.tasks
@@ -234,16 +247,17 @@ class VirtualJob:
                 is_restart = incarnation > 0
                 if is_restart:
                     self._tracker.record_return(replica)
-                skew = None if is_restart else self.spec.start_skew
+                skew = None if is_restart else self.spec.start_skew  # delays only the first start
                 late_s = start_delay_s(skew, replica, self.spec.seed)
                 self.loop.call_later(late_s, self._launch, replica, incarnation)
-            case Wait(seconds, event):
+            case Wait(seconds, event):  # a timer for an injected fault, or for its end
                 self.loop.call_later(seconds, self._tracker.handle_event, event)
             case Signal(replica, "kill"):
                 self._kill(replica)
             case Signal(_, "pause"):
-                # Resuming, deafness and muteness need no action: the links have their times.
-                self._pause(self._tracker.state_machine.silences[-1])
+                # The state machine has just added this pause to its active faults. Other signals
+                # (resume, deaf, mute) need no action, since the network knows their times already.
+                self._pause(self._tracker.state_machine.active_faults[-1])
             case EndJob():
                 self._end_simulation()
 
@@ -257,6 +271,8 @@ class VirtualJob:
     def _pause(self, pause: ReplicaFault) -> None:
         """Stop a replica's processes until they resume or are killed."""
         now = self.loop.time()
+        # The pause ends after its duration (`back_s`) or at the replica's next kill, if either
+        # exists.
         ends_s = [] if pause.back_s is None else [now + pause.back_s]
         ends_s += [
             fault.at_s
@@ -268,20 +284,25 @@ class VirtualJob:
         end_s = min(ends_s, default=None)
         assert self.world.links is not None, "a job with a pause has links"
         hosts = self._replica_hosts(pause.replica)
+        # Hold back all messages from and to the replica, and stop it from making heartbeats.
         self.world.links.add_pause(hosts, self._all_hosts(), now, end_s)
         if (processes := self._running.get(pause.replica)) is not None:
             clock = processes.heartbeat_clock
             clock.paused_until_s = max(clock.paused_until_s, math.inf if end_s is None else end_s)
 
     def _kill_at_step(self, replica: int, processes: _ReplicaProcesses) -> None:
-        """Kill a replica that has committed its last step, unless it was lost in the meantime."""
+        """Carry out a `kill@stepN` fault, unless these processes of the replica were lost in the
+        meantime: a later incarnation must not be killed in their place.
+        """
         if self._running.get(replica) is processes:
             self._kill(replica)
 
     def _launch(self, number: int, incarnation: int) -> None:
-        """Start all processes of one incarnation of a replica."""
+        """Start the simulated processes of replica `number`: the sender of its heartbeats, its
+        manager and its ranks. `incarnation` is how often the replica was started before.
+        """
         spec = self.spec
-        assert self._coordinator is not None
+        assert self._coordinator_address is not None
         if not self._tracker.state_machine.is_running(number, incarnation):
             return  # it was to start late, and was killed before
         replica = Replica(
@@ -289,10 +310,10 @@ class VirtualJob:
             incarnation=incarnation,
             ranks=spec.ranks_per_replica,
             magic=self._magic,
-            coordinator=self._coordinator,
+            coordinator=self._coordinator_address,
             deadline_s=spec.collective_timeout_s,
             epoch=0 if self._checkpoint is None else self._checkpoint.epoch,
-            contributors=spec.replicas if spec.spares else None,
+            contributors=spec.replicas if spec.spares else None,  # None: all members contribute
             quorum_timeout_s=quorum_timeout_s(spec),
         )
         processes = self._running[number] = _ReplicaProcesses(_PausableClock(self.loop))
@@ -309,25 +330,27 @@ class VirtualJob:
             processes.tasks.append(DirectTask(self._fail_on_error(f"replica {number}", coroutine)))
 
         clock = self.world.clock
+        # The sender of heartbeats and the manager run on the replica's first host.
         start(run_heartbeats(add_network(0), processes.heartbeat_clock, replica, heartbeat_s(spec)))
-        last_step = kill_step(spec, number, incarnation)
+        kill_at_step = kill_step(spec, number, incarnation)  # of an injected `kill@stepN`
 
         trainers: list[Trainer] = []
 
-        def on_ready(step: int) -> None:
+        def on_step_boundary(step: int) -> None:
             """Kill the replica if a fault is due at this step, or else save a checkpoint if one is
             due.
             """
-            if step == last_step:
+            if step == kill_at_step:
                 self.loop.call_later(
                     kill_delay_s(spec, step), self._kill_at_step, number, processes
                 )
             elif is_due(spec.checkpoint_every, step) and manager.is_first:
+                # All replicas have the same state, so only the first member of the view saves it.
                 states = np.stack([trainer.state for trainer in trainers])
                 self._checkpoint = Checkpoint(step, manager.epoch, states)
 
         on_attempt = partial(self._tracker.record_attempt, number, incarnation)
-        manager = Manager(add_network(0), clock, replica, on_attempt, on_ready)
+        manager = Manager(add_network(host=0), clock, replica, on_attempt, on_step_boundary)
         start(manager.serve())
         training = Training(
             magic=self._magic,
@@ -342,7 +365,8 @@ class VirtualJob:
         trace = Unmetered(spec.ranks_per_replica, self.loop.time)
         rng = random.Random(spec.seed)
         for position in range(spec.ranks_per_replica):
-            network = add_network(position // self._ranks_per_host)
+            network = add_network(host=position // self._ranks_per_host)
+            # The position is both the rank's number and its index in the replica's trace.
             rank = Rank(position, position, network, clock, trace, rng)
             trainer = Trainer(rank, training, on_wrong_sum, self._checkpoint)
             trainers.append(trainer)
@@ -350,11 +374,15 @@ class VirtualJob:
         start(self._run_manager(replica, manager))
 
     async def _run_manager(self, replica: Replica, manager: Manager) -> None:
-        """Run a replica's manager for all steps, and report the final state."""
+        """Run a replica's manager for all steps. Report the digest of the final state, or that the
+        manager gave up waiting for a view.
+        """
         try:
             digest = await manager.run(self.spec.steps)
         except QuorumTimeout:
-            self.loop.call_soon(self._tracker.record_quorum_timeout, *replica.key)
+            # Recording it kills the replica and with it this task, so let the task end first.
+            record = self._tracker.record_quorum_timeout
+            self.loop.call_soon(record, replica.number, replica.incarnation)
         else:
             self._tracker.record_completion(replica.number, digest)
 
@@ -366,6 +394,7 @@ class VirtualJob:
             history = self._tracker.history
             history.policy_hung |= isinstance(error, PolicyHung)
             reason = str(error) if isinstance(error, EmucollError) else repr(error)
+            # Only the first failure is kept.
             history.failure = history.failure or f"{process_name} could not go on: {reason}"
             self._end_simulation()
 

@@ -81,7 +81,7 @@ def parse_fault(text: str) -> ReplicaFault:
         raise UsageError(f"--inject {text!r}: {_EXAMPLES}")
     kind = cast(FaultKind, match["kind"])
     step = _STEP.fullmatch(match["at"])
-    if step is not None and kind != "kill":
+    if step is not None and kind != "kill":  # only a kill can be given in steps, as `kill@step20`
         raise UsageError(f"--inject {text!r}: {kind} begins at a time, as in {kind}@5s")
     return ReplicaFault(
         replica=int(match["replica"]),
@@ -195,9 +195,11 @@ def min_view_size(spec: FtSpec) -> int:
 def step_fault(
     faults: Iterable[ReplicaFault], replica: int, incarnation: int
 ) -> ReplicaFault | None:
-    """Return the `kill@stepN` fault that ends this incarnation of a replica, or None. A replica's
-    first such fault applies to its first incarnation, the second one to the next, and so on.
+    """Return the `kill@stepN` fault that ends this incarnation of a replica, or None. Incarnation 0
+    is the replica's first start, to which its first such fault applies; the second one applies
+    after one restart, and so on.
     """
+    # A fault without a time is one that is given in steps.
     kills = [fault for fault in faults if fault.replica == replica and fault.at_s is None]
     return kills[incarnation] if incarnation < len(kills) else None
 
@@ -215,7 +217,7 @@ def kill_delay_s(spec: FtSpec, step: int) -> float:
     """Return the seconds that a replica waits after `step` steps before it kills itself.
 
     The delay is a quarter of the next step, so that the other replicas have committed the same step
-    even on a busy machine.
+    even on a busy machine. After the job's last step there is no next one, and no delay.
     """
     return 0.0 if step == spec.steps else spec.step_time_s / 4
 
@@ -239,16 +241,25 @@ def check_range(flag: str, value: int, low: int, high: int) -> None:
 
 def check(spec: FtSpec) -> None:
     """Raise UsageError if the job is invalid."""
-    check_range("--replicas", spec.replicas, 1, MAX_REPLICAS)
-    check_range("--ranks-per-replica", spec.ranks_per_replica, 1, MAX_RANKS)
-    check_range("--steps", spec.steps, 1, MAX_STEPS)
-    check_range("--min-replicas", min_view_size(spec), 1, MAX_REPLICAS)
-    check_range("--spares", spec.spares, 0, MAX_REPLICAS)
-    check_range("--checkpoint-every", spec.checkpoint_every, 0, MAX_STEPS)
-    check_range("--state-size", spec.state_size, 0, 2**63 - 1)
-    check_range("--heal-bandwidth", spec.heal_bandwidth, 1, 2**63 - 1)
-    check_range("--gradient-elements", spec.gradient_elements, 1, MAX_ELEMENTS)
-    check_range("--seed", spec.seed, 0, 2**63 - 1)
+    _check_ranges(spec)
+    _check_coordinator(spec)
+    _check_combinations(spec)
+    _check_faults(spec)
+    _check_policy(spec.policy)
+
+
+def _check_ranges(spec: FtSpec) -> None:
+    """Raise UsageError if a count or a time is out of range."""
+    check_range("--replicas", spec.replicas, low=1, high=MAX_REPLICAS)
+    check_range("--ranks-per-replica", spec.ranks_per_replica, low=1, high=MAX_RANKS)
+    check_range("--steps", spec.steps, low=1, high=MAX_STEPS)
+    check_range("--min-replicas", min_view_size(spec), low=1, high=MAX_REPLICAS)
+    check_range("--spares", spec.spares, low=0, high=MAX_REPLICAS)
+    check_range("--checkpoint-every", spec.checkpoint_every, low=0, high=MAX_STEPS)
+    check_range("--state-size", spec.state_size, low=0, high=2**63 - 1)
+    check_range("--heal-bandwidth", spec.heal_bandwidth, low=1, high=2**63 - 1)
+    check_range("--gradient-elements", spec.gradient_elements, low=1, high=MAX_ELEMENTS)
+    check_range("--seed", spec.seed, low=0, high=2**63 - 1)
     for name, seconds in (
         ("--join-timeout", spec.join_timeout_s),
         ("--heartbeat-timeout", spec.heartbeat_timeout_s),
@@ -261,7 +272,12 @@ def check(spec: FtSpec) -> None:
     for name, seconds in (("--step-time", spec.step_time_s), ("--init", spec.init_s)):
         if not 0 <= seconds <= MAX_TIME_S:
             raise UsageError(f"{name} is {seconds:g} s: expected 0 s to 1e6 s")
-    _check_coordinator(spec)
+
+
+def _check_combinations(spec: FtSpec) -> None:
+    """Raise UsageError for options that do not go together. In the world `loopback` the job runs
+    over real sockets on this machine, and no cluster is modelled.
+    """
     if spec.cluster != DEFAULT_CLUSTER and spec.world == "loopback":
         raise UsageError(f"--cluster {spec.cluster} is modelled: it needs --world virtual")
     if spec.plan is not None and spec.world == "loopback":
@@ -282,6 +298,12 @@ def check(spec: FtSpec) -> None:
             f"--collective-timeout {format_time(spec.collective_timeout_s)}: the first must be "
             "shorter, or replicas that gave up a collective try again with the dead replica"
         )
+
+
+def _check_faults(spec: FtSpec) -> None:
+    """Raise UsageError if an injected fault or a late start names a replica that does not exist, or
+    if a fault needs a simulated network and the job has real sockets (`loopback`).
+    """
     for fault in spec.inject:
         if fault.replica not in all_replicas(spec):
             raise UsageError(
@@ -293,16 +315,19 @@ def check(spec: FtSpec) -> None:
                 f"--inject {format_fault(fault)}: real sockets lose nothing here: use --world "
                 "virtual, or pause, which does both"
             )
+    # `late_s` maps each late replica to its delay, so its maximum is the highest such replica.
     if isinstance(spec.start_skew, LateRanks) and max(spec.start_skew.late_s) >= spec.replicas:
         raise UsageError(
             f"--start-skew names replica {max(spec.start_skew.late_s)}: there are only 0 to "
             f"{spec.replicas - 1}"
         )
-    if not is_path(spec.policy) and spec.policy not in POLICIES:
-        raise UsageError(
-            f"{unknown_name_error('policy', spec.policy, POLICIES)}; module:name is your own"
-        )
-    find_policy(spec.policy)
+
+
+def _check_policy(name: str) -> None:
+    """Raise UsageError unless `name` is a built-in policy, or the `module:name` of a user's."""
+    if not is_path(name) and name not in POLICIES:
+        raise UsageError(f"{unknown_name_error('policy', name, POLICIES)}; module:name is your own")
+    find_policy(name)  # load it now, so that a mistake shows before the job starts
 
 
 def _check_coordinator(spec: FtSpec) -> None:
@@ -311,7 +336,7 @@ def _check_coordinator(spec: FtSpec) -> None:
     """
     if spec.coordinator == "builtin":
         return
-    if not lighthouse_path(spec):
+    if not lighthouse_path(spec):  # not `torchft:PATH`, or the PATH is empty
         raise UsageError(f"--coordinator {spec.coordinator}: expected builtin or torchft:PATH")
     if spec.world == "virtual":
         raise UsageError(
@@ -342,6 +367,7 @@ def expand_choices(options: dict[str, Any]) -> list[FtSpec]:
     several are to run over real sockets.
     """
     values = [options[name] for name in LISTABLE_OPTIONS]
+    # An option that was given a list is a tuple. Any other has a single value.
     choices = [value if isinstance(value, tuple) else (value,) for value in values]
     count = prod(map(len, choices))
     if count > MAX_CHOICES:

@@ -118,15 +118,15 @@ class JobStateMachine:
     """The number of times that each replica was started again."""
     living: set[int] = field(init=False)
     """The replicas whose processes run."""
-    returning: set[int] = field(default_factory=set, init=False)
+    awaiting_restart: set[int] = field(default_factory=set, init=False)
     """The lost replicas that will be started again."""
-    silences: list[ReplicaFault] = field(default_factory=list, init=False)
+    active_faults: list[ReplicaFault] = field(default_factory=list, init=False)
     """The faults other than kills that are in effect, in the order in which they began. A pause
     ends with the process; deafness and muteness are faults of the network, and outlast it.
     """
     trained: set[int] = field(default_factory=set, init=False)
     """The replicas that have completed training."""
-    _last_members: set[int] = field(default_factory=set, init=False)
+    _last_step_members: set[int] = field(default_factory=set, init=False)
     """The living members of the view in which the last step was committed. The job ends when all of
     them have completed training.
     """
@@ -141,13 +141,14 @@ class JobStateMachine:
         """Return whether this is the replica's current incarnation, and it has not been lost."""
         return replica in self.living and incarnation == self.incarnations[replica]
 
-    def is_present(self, replica: int) -> bool:
-        """Return whether a replica runs, and no fault is in effect for it."""
-        return replica in self.living and all(fault.replica != replica for fault in self.silences)
+    def is_healthy(self, replica: int) -> bool:
+        """Return whether a replica's process runs, and it is neither paused nor cut off."""
+        has_fault = any(fault.replica == replica for fault in self.active_faults)
+        return replica in self.living and not has_fault
 
     def begin(self) -> list[Instruction]:
         """Return the instructions that start all replicas."""
-        return [Launch(replica, 0) for replica in range(self.replicas)]
+        return [Launch(replica, incarnation=0) for replica in range(self.replicas)]
 
     def handle(self, event: Event) -> list[Instruction]:
         """Update the state with an event, and return what to do about it, in order."""
@@ -175,25 +176,27 @@ class JobStateMachine:
                 assert_never(event)
 
     def _on_fault_due(self, fault: ReplicaFault) -> list[Instruction]:
-        """Apply a fault that is due, and schedule its end. A replica without a process can be
-        neither killed nor paused.
+        """Apply a fault that is due, and schedule its end after `back_s` seconds unless that is
+        None. A replica without a process can be neither killed nor paused, but its network can be
+        cut.
         """
         if fault.replica not in self.living and fault.what in ("kill", "pause"):
             return []
         signal = Signal(fault.replica, fault.what)
         if fault.what == "kill":
             return [signal, *self._schedule_restart(fault)]
-        self.silences.append(fault)
+        self.active_faults.append(fault)
         return [signal] if fault.back_s is None else [signal, Wait(fault.back_s, ReturnDue(fault))]
 
     def _on_return_due(self, fault: ReplicaFault) -> list[Instruction]:
-        """Start a killed replica again, or let a paused one resume."""
+        """End a fault: start a killed replica again, or let a paused or cut-off one resume."""
         if fault.what != "kill":
-            if fault not in self.silences:
+            if fault not in self.active_faults:  # a pause that has ended with its process
                 return []
-            self.silences.remove(fault)
-            return [Signal(fault.replica, "resume")] if self.is_present(fault.replica) else []
-        self.returning.discard(fault.replica)
+            self.active_faults.remove(fault)
+            # The replica is back only if it lives and no other fault is in effect for it.
+            return [Signal(fault.replica, "resume")] if self.is_healthy(fault.replica) else []
+        self.awaiting_restart.discard(fault.replica)
         if fault.replica in self.living:  # two kills at one moment have one return
             return []
         self.living.add(fault.replica)
@@ -207,19 +210,21 @@ class JobStateMachine:
         if not self.is_running(replica, incarnation):
             return []
         self.living.discard(replica)
-        self._last_members.discard(replica)
+        self._last_step_members.discard(replica)
         # A pause ends with the process. Faults of the network remain.
-        self.silences = [
-            fault for fault in self.silences if (fault.replica, fault.what) != (replica, "pause")
+        own_pause = replica, "pause"
+        self.active_faults = [
+            fault for fault in self.active_faults if (fault.replica, fault.what) != own_pause
         ]
-        # A replica with a `kill@stepN` fault kills itself, so no restart is scheduled for it yet.
+        # A timed kill has scheduled its restart when it was applied. With `kill@stepN` the replica
+        # kills itself, which is only learned here, so that restart is scheduled now.
         self_kill = step_fault(self.faults, replica, incarnation)
         restart = [] if self_kill is None else self._schedule_restart(self_kill)
         if not self.living and not self.has_checkpoints:
             return self._end_job("all replicas are lost, and there is no checkpoint to go back to")
-        if not self.living and not self.returning:
+        if not self.living and not self.awaiting_restart:
             return self._end_job("all replicas are lost, and none comes back")
-        if len(self.living | self.returning) < self.required:
+        if len(self.living | self.awaiting_restart) < self.required:
             left = f"{len(self.living)} of {self.required}"
             return self._end_job(f"{left} required replicas are left, and none comes back")
         return [*restart, *self._end_job_if_done()]
@@ -230,24 +235,29 @@ class JobStateMachine:
         """
         if kill.back_s is None:
             return []
-        self.returning.add(kill.replica)
+        self.awaiting_restart.add(kill.replica)
         return [Wait(kill.back_s + self.init_s, ReturnDue(kill))]
 
     def _on_last_step(self, event: LastStep) -> list[Instruction]:
-        """Record which replicas committed the last step. One that did not commit it cannot complete
-        training, since no replica is left to train with.
+        """Track which replicas the job must wait for before it ends: the living members of the view
+        in which its last step was first committed.
+
+        A member that failed to commit that step is not waited for. It cannot complete training,
+        since no replica is left to train with.
         """
-        if event.committed and not self._last_members:
-            self._last_members = set(event.members) & self.living
+        if event.committed and not self._last_step_members:
+            self._last_step_members = set(event.members) & self.living
         elif not event.committed:
-            self._last_members.discard(event.replica)
+            self._last_step_members.discard(event.replica)
         return self._end_job_if_done()
 
     def _end_job_if_done(self) -> list[Instruction]:
         """End the job if every replica that committed the last step has completed training. A
         replica that returned too late for that step is not waited for.
         """
-        if self.trained and self._last_members <= self.trained:
+        still_training = self._last_step_members - self.trained
+        # Before the last step nobody is waited for either, so at least one must have completed.
+        if self.trained and not still_training:
             return self._end_job()
         return []
 

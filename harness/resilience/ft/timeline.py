@@ -52,7 +52,9 @@ class Period:
         return sum(self.seconds.values())
 
     def absorb(self, later: "Period") -> None:
-        """Add the period that follows to this one."""
+        """Add the period that follows to this one. A period in which no step was worked on has None
+        as its first and last step.
+        """
         self.until_s = later.until_s
         for activity, seconds in later.seconds.items():
             self.seconds[activity] = self.seconds.get(activity, 0.0) + seconds
@@ -66,7 +68,7 @@ class Period:
 class Lane:
     """The activities of one replica, recorded without gaps from the start of the job."""
 
-    now_s: float
+    recorded_until_s: float
     """The time up to which activities are recorded."""
     absences: list[Absence]
     """The absences of the replica that are not recorded yet, in order of time."""
@@ -74,23 +76,27 @@ class Lane:
     """The periods recorded so far."""
 
     def record(self, activity: Activity, until_s: float, step: int | None = None) -> None:
-        """Extend the lane to `until_s` with this activity, or with `lost` during an absence."""
+        """Extend the lane to `until_s` with this activity. An absence of the replica that begins
+        before then is recorded as `lost`, in full, even if it lasts beyond `until_s`.
+        """
         while self.absences and self.absences[0].from_s < until_s:
             absence = self.absences.pop(0)
             self._add(activity, absence.from_s, step)
-            self._add("lost", absence.until_s, None)
+            self._add("lost", absence.until_s, step=None)
         self._add(activity, until_s, step)
 
     def _add(self, activity: Activity, until_s: float, step: int | None) -> None:
         """Record one activity until `until_s`, if that is later than the time already recorded."""
-        if until_s <= self.now_s:
+        if until_s <= self.recorded_until_s:
             return
-        period = Period(until_s, {activity: until_s - self.now_s}, step, step)
+        seconds = {activity: until_s - self.recorded_until_s}
+        period = Period(until_s, seconds, first_step=step, last_step=step)
+        # Continue the last period if it is of the same activity.
         if self.periods and activity in self.periods[-1].seconds:
             self.periods[-1].absorb(period)
         else:
             self.periods.append(period)
-        self.now_s = until_s
+        self.recorded_until_s = until_s
 
 
 def job_begin_s(history: History) -> float | None:
@@ -110,9 +116,12 @@ def build_timeline(spec: FtSpec, history: History) -> Timeline | None:
     if began_s is None or end_s <= began_s:
         return None
     builder = _LaneBuilder(spec, history, end_s)
+    # A lane is one replica's row of the timeline.
     lanes = {replica: builder.build_lane(replica, began_s) for replica in builder.replicas}
     seconds = {replica: _seconds_by_activity(lane.periods) for replica, lane in lanes.items()}
     shown = _replicas_to_show(seconds)
+    # The lanes that are shown share one budget of periods. Each lane's are merged in place to fit,
+    # after the exact totals were taken above.
     max_periods = MAX_PERIODS // len(shown)
     merged_below_s = max(_coarsen_periods(lanes[replica].periods, max_periods) for replica in shown)
     return Timeline(
@@ -132,7 +141,9 @@ def build_timeline(spec: FtSpec, history: History) -> Timeline | None:
 
 
 def _job_end_s(history: History) -> float:
-    """Return when the job ended. Anything reported later is ignored."""
+    """Return when the job ended or, if that was not recorded, the time of the last thing that
+    happened in it.
+    """
     if history.ended_s is not None:
         return history.ended_s
     votes_s = [report.attempt.voted_s for report in history.attempts]
@@ -155,11 +166,12 @@ class _LaneBuilder:
         self._absences = find_absences(history.disturbances)
         computations = computations_by_process(history.attempts)
         self._exchanges = exchanges_by_view(computations, self._absences, spec.step_time_s)
-        self._incarnations: dict[int, list[list[Computation]]] = defaultdict(list)
-        """The computations of each incarnation, by replica."""
+        self._computations_by_replica: dict[int, list[list[Computation]]] = defaultdict(list)
+        """For each replica, one list of computations for each of its incarnations, in order."""
         for (replica, _), process_computations in sorted(computations.items()):
-            self._incarnations[replica].append(process_computations)
-        self.replicas = sorted({*range(spec.replicas), *self._incarnations})
+            self._computations_by_replica[replica].append(process_computations)
+        self.replicas = sorted({*range(spec.replicas), *self._computations_by_replica})
+        """All regular replicas, and the spares that have reported anything."""
 
     def build_lane(self, replica: int, began_s: float) -> Lane:
         """Return what one replica did from `began_s` until the job ended, or until the replica
@@ -172,16 +184,18 @@ class _LaneBuilder:
         ]
         lane = Lane(began_s, absences)
         has_completed = False
-        for computations in self._incarnations[replica]:
+        for computations in self._computations_by_replica[replica]:  # once for each incarnation
             lane.record("start", computations[0].first.began_s)
             for computation in computations:
                 self._record_step(lane, computation)
             last = computations[-1].last
             has_completed = last.committed and last.step == self._spec.steps - 1
-            # The lane is longer than the last attempt if the replica was lost during that attempt.
-            if not has_completed and lane.now_s <= last.voted_s:
+            # An incarnation that did not complete went on to a step that it never reported, unless
+            # it was lost during its last attempt. In that case the lane reaches beyond the vote.
+            if not has_completed and lane.recorded_until_s <= last.voted_s:
                 self._record_unfinished_step(lane, (replica, computations[-1].incarnation))
         if not has_completed:
+            # Any time left is an absence, or a new process that has not reported yet.
             lane.record("start", self._end_s)
         return lane
 
@@ -193,21 +207,24 @@ class _LaneBuilder:
         those that did not occur drop out.
         """
         last, exchange = computation.last, self._exchanges[computation.view]
+        # Gradients are in vain if the step is not committed, or the replica has yet to heal.
         work: Activity = "train" if last.committed and not last.heals else "repeat"
         computed_s = min(computation.first.began_s + self._spec.step_time_s, last.voted_s)
         lane.record(work, computed_s, last.step)
         for failed_attempt in computation.attempts[:-1]:
             self._record_view_wait(lane, failed_attempt.voted_s)
         self._record_view_wait(lane, last.viewed_s)
-        ready_s = lane.now_s
+        ready_s = lane.recorded_until_s
         lane.record("reconfigure", min(ready_s + exchange.reconfigure_s, last.voted_s))
         # What this replica took longer than the fastest member is a wait for the others.
         lane.record("wait", min(ready_s + last.reconfigure_s, last.voted_s))
         if last.heals:
-            lane.record("heal", min(lane.now_s + last.heal_s, last.voted_s), last.step)
+            lane.record("heal", min(lane.recorded_until_s + last.heal_s, last.voted_s), last.step)
         if last.committed:
+            # Until the AllReduce began it waited for an absent member, or else for a slow one.
             waiting: Activity = "detect" if exchange.is_disturbed else "wait"
             lane.record(waiting, min(exchange.reduce_from_s, last.voted_s))
+        # The AllReduce and the vote are work, except while they waited for a lost member.
         absence = last_absence(self._absences, last.voted_s)
         if absence is not None and absence.delays_attempt(last):
             lane.record(work, absence.from_s, last.step)
@@ -215,8 +232,10 @@ class _LaneBuilder:
         lane.record(work, last.voted_s, last.step)
 
     def _record_view_wait(self, lane: Lane, until_s: float) -> None:
-        """Record a wait for a view. If a replica is lost meanwhile, the wait counts as detecting
-        the loss until the replica's heartbeats have timed out.
+        """Record a wait for a view until `until_s`. If a replica is lost meanwhile, the wait counts
+        as detecting the loss until the replica's heartbeats have timed out.
+
+        `lane.record` ignores times that the lane has passed, so an old absence changes nothing.
         """
         absence = last_absence(self._absences, until_s)
         if absence is not None:
@@ -231,14 +250,17 @@ class _LaneBuilder:
         The replica's ranks computed. After that the replica waited for a view or, if it had got
         one, perhaps for a member.
         """
-        since_s = lane.now_s
+        since_s = lane.recorded_until_s
+        # The step lasted until the replica's next absence, or until the job's end.
         end_s = lane.absences[0].from_s if lane.absences else self._end_s
+        # Its work is `repeat` rather than `train`, since the step was never committed.
         lane.record("repeat", min(since_s + self._spec.step_time_s, end_s))
         later_views = self._views[bisect_right(self._views, since_s, key=lambda view: view.at_s) :]
         joined = [view for view in later_views if view.at_s < end_s and process in view.members]
         if not joined:
             self._record_view_wait(lane, end_s)
             return
+        # It had a view. If another member of that view was lost, it waited for that member.
         absence = last_absence(self._absences, end_s)
         if absence is not None and absence.replica in joined[-1].replicas:
             lane.record("repeat", absence.from_s)
@@ -253,7 +275,7 @@ def _coarsen_periods(periods: list[Period], max_periods: int) -> float:
     """Merge periods in place that are too short to be seen, and then longer ones until at most
     `max_periods` are left. Return the length below which periods were merged.
     """
-    short_s = sum(period.length_s for period in periods) / _WIDTH_PIXELS
+    short_s = sum(period.length_s for period in periods) / _WIDTH_PIXELS  # one pixel
     periods[:] = _merge_short_periods(periods, short_s)
     while len(periods) > max_periods:
         short_s *= 2
@@ -297,6 +319,7 @@ def _replicas_to_show(seconds: Mapping[int, Counter[Activity]]) -> list[int]:
     """Choose the replicas to show: those that were lost, then those that trained least, and for
     comparison the one that trained most.
     """
+    # False sorts first, so replicas with any lost time lead.
     by_interest = sorted(
         seconds, key=lambda replica: (seconds[replica]["lost"] == 0, seconds[replica]["train"])
     )

@@ -42,7 +42,7 @@ def run_torchft_server(
     Raises UsageError if `path` has no torchft that emucoll knows, HarnessError if the server does
     not start.
     """
-    with Helper(__name__) as process:
+    with Helper(__name__) as process:  # runs this module's `_main`, which reads the next line
         process.send([path, log_level, type(server).__name__, server])
         reply = process.receive(_START_TIMEOUT_S)
         if "unusable" in reply:
@@ -55,7 +55,9 @@ def run_torchft_server(
 def _main() -> None:
     """Start the server that the first line of stdin describes, and run it until stdin closes."""
     init_helper()
+    # `settings` has the fields of a named tuple, Lighthouse or Manager, as a list.
     path, log_level, server_type, settings = json.loads(sys.stdin.readline())
+    # torchft's servers are written in Rust, and take their log level from the environment.
     if log_level is None:
         os.environ.setdefault("RUST_LOG", "warn")
     else:
@@ -75,7 +77,7 @@ def _main() -> None:
         send_to_parent({"failed": str(error)})
     else:
         send_to_parent({"address": running.address, "release": torchft.release})
-        sys.stdin.read()
+        sys.stdin.read()  # blocks until the parent closes it
         running.close()
 
 

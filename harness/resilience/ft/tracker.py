@@ -101,46 +101,56 @@ class LivePagePublisher:
     """Keeps the last reported activity of each replica, and posts it to the live page."""
 
     def __init__(self, board: Board, spec: FtSpec) -> None:
-        """Begin the job on `board`."""
+        """Announce the job on `board`, which holds what the live web page shows."""
         self._board, self._spec = board, spec
         self._activities = dict.fromkeys(all_replicas(spec), "starting")
         self._last_report_s: dict[int, float] = {}
         self._newest_attempt: Attempt | None = None
         self._posted_at_s = 0.0
         title = f"{spec.replicas:,} × {spec.ranks_per_replica:,} ranks, {spec.steps:,} steps"
-        board.begin_run(title, spec.world == "virtual")
+        board.begin_run(title, is_simulated=spec.world == "virtual")
 
     def set_activity(
         self, replica: int, activity: str, now_s: float, attempt: Attempt | None = None
     ) -> None:
-        """Record a replica's activity from `now_s` on, and the attempt that it has just made."""
+        """Record a replica's activity from `now_s` on, and update the live page. `attempt` is the
+        attempt at a step that it has just made, if any; the one at the highest step is kept.
+        """
         has_changed = self._activities[replica] != activity
         if has_changed:
-            self._post_phases()  # the old counts once more, so that the chart shows a step
+            # Post the counts just before and after the change, so that the chart jumps there
+            # instead of sloping.
+            self._post_rank_counts()
         self._activities[replica], self._last_report_s[replica] = activity, now_s
         if attempt is not None and (
             self._newest_attempt is None or attempt.step >= self._newest_attempt.step
         ):
             self._newest_attempt = attempt
         if has_changed:
-            self._post_phases()
+            self._post_rank_counts()
         self.post(now_s)
 
-    def _post_phases(self) -> None:
+    def _post_rank_counts(self) -> None:
         """Post how many ranks are in each activity."""
         counts = Counter(self._activities.values())
         ranks = {name: count * self._spec.ranks_per_replica for name, count in counts.items()}
-        self._board.post_phases(None, ranks)
+        self._board.post_phases(stage=None, phases=ranks)
 
     def post(self, now_s: float) -> None:
-        """Post the job's progress and current view, at most once per VITALS_INTERVAL_S."""
+        """Post the job's progress, each replica's activity and the current view. Do nothing before
+        the first attempt at a step, or within VITALS_INTERVAL_S real seconds of the last post.
+
+        `now_s` is the job's own time, which may be virtual.
+        """
         newest = self._newest_attempt
         if newest is None or time.monotonic() - self._posted_at_s < VITALS_INTERVAL_S:
             return
         self._posted_at_s = time.monotonic()
-        self._post_phases()
+        self._post_rank_counts()
         steps = newest.step + 1 if newest.committed else newest.step
-        self._board.whole = Bar(f"{steps:,} steps done", steps / self._spec.steps)
+        # `whole` is the progress bar of the whole command.
+        self._board.whole = Bar(f"{steps:,} steps done", share=steps / self._spec.steps)
+        # The page's list of the slowest gets every replica, with the time since its last report.
         slowest = [
             SlowMember(f"replica {replica}", self._activities[replica], now_s - reported_s)
             for replica, reported_s in self._last_report_s.items()
@@ -169,7 +179,8 @@ class JobTracker:
             spec.init_s,
             has_checkpoints=spec.checkpoint_every > 0,
         )
-        self._derives_views = lighthouse_path(spec) is not None
+        # torchft's own coordinator does not report its views, so they are derived from attempts.
+        self._must_derive_views = lighthouse_path(spec) is not None
         self._steps = spec.steps
         self._now = now
         board = current_board()
@@ -185,22 +196,29 @@ class JobTracker:
         self._execute(self.state_machine.begin())
 
     def _execute(self, instructions: list[Instruction]) -> None:
-        """Carry out instructions, and record the faults and failures among them."""
+        """Carry out instructions, and record the faults and failures among them. Every signal but
+        `resume` (kill, pause, deaf, mute) takes a replica away.
+        """
         for instruction in instructions:
             if isinstance(instruction, Signal):
                 is_loss = instruction.action != "resume"
                 self._record_disturbance(instruction.replica, is_loss)
             elif isinstance(instruction, EndJob) and instruction.failure is not None:
-                self._set_failure(instruction.failure)
+                self._fail_for_lack_of_replicas(instruction.failure)
             self._carry_out(instruction)
 
     def record_return(self, replica: int) -> None:
-        """Record that a lost replica has been started again."""
-        if self.state_machine.is_present(replica):
+        """Record that a killed replica has been started again. It does not count as back if another
+        fault has hit it meanwhile, or still cuts it off.
+        """
+        if self.state_machine.is_healthy(replica):
             self._record_disturbance(replica, is_loss=False)
 
     def record_quorum_timeout(self, replica: int, incarnation: int) -> None:
-        """End a replica whose manager has given up waiting for a view."""
+        """Record that a replica's manager has given up waiting for a view, and kill the replica, as
+        torchft's exception would. A report from an earlier incarnation, or after the job's end, is
+        ignored.
+        """
         if self.state_machine.is_running(replica, incarnation) and not self.state_machine.is_over:
             self.history.quorum_timeouts.append(Disturbance(replica, self._now(), is_loss=True))
             self._carry_out(Signal(replica, "kill"))
@@ -208,7 +226,9 @@ class JobTracker:
     def record_loss(self, replica: int, incarnation: int) -> None:
         """Record that a replica's process has ended, whether a fault killed it or not."""
         events = [event for event in self.history.disturbances if event.replica == replica]
-        if not events or not events[-1].is_loss:  # else it was recorded when the fault was applied
+        # An injected fault was recorded as a loss when it was applied.
+        is_recorded = bool(events) and events[-1].is_loss
+        if not is_recorded:
             self._record_disturbance(replica, is_loss=True)
         self.handle_event(Lost(replica, incarnation))
 
@@ -219,12 +239,14 @@ class JobTracker:
             self.live_page.set_activity(replica, "out" if is_loss else "returning", self._now())
 
     def record_attempt(self, replica: int, incarnation: int, attempt: Attempt) -> None:
-        """Record a replica's attempt at a step."""
+        """Record a replica's attempt at a step. The state machine hears only of attempts at the
+        job's last step, from which it learns whom to wait for before the job ends.
+        """
         self.history.attempts.append(StepAttempt(replica, incarnation, attempt))
         if self.live_page is not None:
             activity = "in a step" if attempt.committed else "repeating a step"
             self.live_page.set_activity(replica, activity, self._now(), attempt)
-        if self._derives_views:
+        if self._must_derive_views:
             self._derive_view(attempt)
         if attempt.step == self._steps - 1:
             self.handle_event(LastStep(replica, attempt.committed, attempt.replicas))
@@ -234,6 +256,8 @@ class JobTracker:
         that it issues.
         """
         views = self.history.views
+        # Each member reports the same view, and some do so late. Look for it among the latest views
+        # only, and keep them in the order of their epochs.
         recent_views = views[-2 * len(attempt.members) :]
         if all(view.epoch != attempt.epoch for view in recent_views):
             views.append(IssuedView(attempt.viewed_s, attempt.epoch, attempt.members))
@@ -241,17 +265,20 @@ class JobTracker:
 
     def record_state_loss(self, reason: str) -> None:
         """Fail the job: the coordinator found that no remaining replica has its state."""
-        self._set_failure(f"{reason}, and there is no checkpoint")
+        self._fail_for_lack_of_replicas(f"{reason}, and there is no checkpoint")
         self._carry_out(EndJob(self.history.failure))
 
-    def _set_failure(self, reason: str) -> None:
-        """Set the reason why the job has lost too many replicas, unless it has failed already."""
+    def _fail_for_lack_of_replicas(self, reason: str) -> None:
+        """Record that the job has failed because too many replicas are lost, unless it has failed
+        already.
+        """
         if self.history.failure is None:
             if self.history.quorum_timeouts:
                 # The number of survivors in `reason` includes replicas that are about to time out.
                 reason = "too few replicas are left to train"
             self.history.failure = reason
-            # Replicas that gave up waiting were lost by the coordinator, and not by the faults.
+            # The flag excuses the failure as unavoidable. That does not hold if replicas gave up
+            # waiting for a view: those were lost by the coordinator, and not by the faults.
             self.history.has_lost_too_many = not self.history.quorum_timeouts
 
     def record_completion(self, replica: int, digest: bytes) -> None:

@@ -55,7 +55,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True):
     """The address from which the connections are opened."""
     server: Address
     """The address of the manager for `ranks`, of the lighthouse for the other roles."""
-    first: int
+    first_replica: int
     """The number of the first replica. For `ranks` and `heartbeats` it is the only one."""
     count: int
     """How many ranks or managers this process emulates."""
@@ -83,25 +83,29 @@ class EmulatedClients:
     """The ranks or managers that one process emulates, with their connections."""
 
     def __init__(self, assignment: Assignment, clients: Sequence[GrpcClient]) -> None:
-        """`clients` are the connections, one for each rank or manager."""
+        """`clients` are the connections, one for each rank or manager of `assignment`."""
         self._assignment = assignment
         self._clients = clients
+        first = assignment.first_replica
         self._members = [
-            fake_member(replica, assignment.ranks, 0, assignment.has_handles)
-            for replica in range(assignment.first, assignment.first + assignment.count)
+            fake_member(replica, assignment.ranks, step=0, has_handles=assignment.has_handles)
+            for replica in range(first, first + assignment.count)
             if assignment.role == "managers"
         ]
+        """What each emulated manager tells the lighthouse of its replica; empty in other roles."""
         self._step = 0
-        self._slowest_s = 0.0
-        self._sent_at_s: float | None = None
+        self._slowest_heartbeat_s = 0.0
+        self._heartbeat_sent_at_s: float | None = None
         """The time at which the unanswered heartbeat was sent; None if there is none."""
 
     async def run_round(self) -> None:
-        """Run one round of all ranks or managers. Raises the EmucollError of the first
-        that fails.
+        """Let all ranks or managers do the requests of one training step, at the same time. Raises
+        the EmucollError of the first that fails.
+
+        A process in the role `heartbeats` instead sends them on its one connection until cancelled.
         """
         self._step += 1
-        self._slowest_s = 0.0
+        self._slowest_heartbeat_s = 0.0
         if self._assignment.role == "heartbeats":
             await self._send_heartbeats(self._clients[0])
             return
@@ -117,11 +121,12 @@ class EmulatedClients:
         """Ask the manager for the next view as one rank, then vote for the step."""
         assignment = self._assignment
         handle = ""
+        # Newer releases of torchft pass on each rank's handle, by which the other ranks find it.
         if assignment.has_handles:
-            handle = fake_handle(assignment.first, rank, assignment.ranks)
+            handle = fake_handle(assignment.first_replica, rank, assignment.ranks)
         request = RankQuorum(rank, self._step, init_sync=True, reconfigure_handle=handle)
         await client.call(MANAGER_QUORUM, request, assignment.deadline_s)
-        vote = Vote(True, rank, self._step)
+        vote = Vote(should_commit=True, group_rank=rank, step=self._step)
         await client.call(MANAGER_SHOULD_COMMIT, vote, assignment.deadline_s)
 
     async def _run_manager(self, client: GrpcClient, index: int) -> None:
@@ -135,18 +140,21 @@ class EmulatedClients:
         """Send heartbeats as a manager does, until cancelled. Each heartbeat waits for the answer
         to the one before.
         """
-        name = fake_replica_id(self._assignment.first)
+        name = fake_replica_id(self._assignment.first_replica)
         while True:
-            self._sent_at_s = time.monotonic()
+            self._heartbeat_sent_at_s = time.monotonic()
             await client.call(LIGHTHOUSE_HEARTBEAT, Heartbeat(name), self._assignment.deadline_s)
-            self._slowest_s = self.slowest_heartbeat_s()
-            self._sent_at_s = None
+            self._slowest_heartbeat_s = self.slowest_heartbeat_s()
+            self._heartbeat_sent_at_s = None
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
     def slowest_heartbeat_s(self) -> float:
-        """Return the seconds of this round's slowest answer to a heartbeat so far."""
-        waited_s = 0.0 if self._sent_at_s is None else time.monotonic() - self._sent_at_s
-        return max(self._slowest_s, waited_s)
+        """Return the seconds of this round's slowest answer to a heartbeat so far, counting one
+        that is still awaited.
+        """
+        sent_at_s = self._heartbeat_sent_at_s
+        waited_s = 0.0 if sent_at_s is None else time.monotonic() - sent_at_s
+        return max(self._slowest_heartbeat_s, waited_s)
 
 
 async def _connect(network: TcpNetwork, assignment: Assignment) -> list[GrpcClient]:
@@ -162,7 +170,9 @@ async def _connect(network: TcpNetwork, assignment: Assignment) -> list[GrpcClie
 
 
 async def _main(_loop_name: str) -> None:
-    """Connect as the first line of stdin describes, then run rounds until stdin is closed."""
+    """Connect as the first line of stdin describes, then run a round for each further line until
+    stdin is closed. A line that arrives during a round ends that round instead.
+    """
     os.nice(WORKER_NICENESS)  # the real server goes first: in a cluster it has its own cores
     assignment = msgspec.json.decode(sys.stdin.readline(), type=Assignment)
     network = TcpNetwork(assignment.source)
@@ -172,18 +182,18 @@ async def _main(_loop_name: str) -> None:
         send_to_parent(str(error))
         return
     send_to_parent(None)  # connected, without an error
-    next_line = _read_line()
+    next_line = _start_reading_line()
     while await next_line:
-        next_line = _read_line()
+        next_line = _start_reading_line()  # read in the background, so that it can end the round
         result = await _measure_round(clients, next_line)
         if next_line.done() and next_line.result():
             # That line only ended the round. The one after it begins the next round.
-            next_line = _read_line()
+            next_line = _start_reading_line()
         send_to_parent(msgspec.to_builtins(result))
     network.close()
 
 
-def _read_line() -> asyncio.Task[str]:
+def _start_reading_line() -> asyncio.Task[str]:
     """Start to read a line from stdin. The line is empty at the end of stdin."""
     return asyncio.create_task(asyncio.to_thread(sys.stdin.readline))
 
@@ -196,7 +206,7 @@ async def _measure_round(clients: EmulatedClients, next_line: asyncio.Task[str])
     ended_s = time.monotonic()
     slowest_s = clients.slowest_heartbeat_s()
     error = None
-    if not task.done():
+    if not task.done():  # the line came first, which is how a round of heartbeats ends
         task.cancel()
         await asyncio.wait([task])
     elif exception := task.exception():

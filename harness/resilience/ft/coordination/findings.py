@@ -19,7 +19,7 @@ DEAD_AFTER_S = 5.0
 sends the next heartbeat when the last one was answered.
 """
 Axis: TypeAlias = Literal["replicas", "ranks"]
-_FIXED_AXES: dict[Axis, Axis] = {"replicas": "ranks", "ranks": "replicas"}
+_FIXED_AXIS_BY_VARYING: dict[Axis, Axis] = {"replicas": "ranks", "ranks": "replicas"}
 """For each number that varies in a series of sizes, the one that stays the same."""
 _METRICS = "lighthouse_cpu_s", "manager_cpu_s", "round_s"
 """The fields of a `Round` whose growth is fitted."""
@@ -31,9 +31,10 @@ def fit_all_series(points: Iterable[Point]) -> list[MetricGrowth]:
     """
     measured = [point for point in points if point.ok]
     growths: list[MetricGrowth] = []
-    for varying, fixed in _FIXED_AXES.items():
+    for varying, fixed in _FIXED_AXIS_BY_VARYING.items():
         for count in sorted({getattr(point, fixed) for point in measured}):
             series = [point for point in measured if getattr(point, fixed) == count]
+            # A series is named for what stays fixed, such as `8 ranks` or `1 replica`.
             name = f"{count} {fixed if count > 1 else fixed.removesuffix('s')}"
             growths += _fit_series(name, series, varying)
     return growths
@@ -44,11 +45,12 @@ def _fit_series(name: str, series: Sequence[Point], varying: Axis) -> Iterator[M
     for metric in _METRICS:
         samples_by_size = {}
         for point in series:
+            # A metric is None where nothing measured it: the managers' CPU without a real manager.
             values = (getattr(measurement, metric) for measurement in point.rounds)
             if samples := [value for value in values if value is not None]:
                 samples_by_size[getattr(point, varying)] = samples
-        if len(samples_by_size) > 1:
-            growth = fit_metric(name, metric, "s", samples_by_size)
+        if len(samples_by_size) > 1:  # growth needs two sizes
+            growth = fit_metric(name, metric, unit="s", by_size=samples_by_size)
             yield MetricGrowth(**asdict(growth), by=varying, last_exponent=_last_exponent(growth))
 
 
@@ -62,8 +64,10 @@ def _last_exponent(growth: Law) -> float | None:
 
 
 def find_breaking_point(points: Sequence[Point], has_handles: bool) -> BreakingPoint | None:
-    """Return the smallest size at which a limit was observed. If there is none, calculate one from
-    the last point where torchft's release allows that; otherwise return None.
+    """Return the smallest size at which torchft was seen to hit a limit, or else a calculated one.
+
+    A limit can be calculated only for releases that send a handle of every rank with each view
+    (`has_handles`), since their views outgrow gRPC's message size. Otherwise return None.
     """
     if limited := [point for point in points if point.limit is not None]:
         return _observed_limit(min(limited, key=lambda point: point.replicas * point.ranks))
@@ -71,7 +75,9 @@ def find_breaking_point(points: Sequence[Point], has_handles: bool) -> BreakingP
 
 
 def _observed_limit(point: Point) -> BreakingPoint:
-    """Describe the limit that this size reached. Only late heartbeats come without an error."""
+    """Describe the limit that this size reached: by its error or, if it has none, by its slowest
+    heartbeat. Late heartbeats are the only limit that does not make a measurement fail.
+    """
     assert point.limit is not None
     text = point.error or (
         f"a heartbeat was answered after {point.heartbeat_s:.1f} s, and a manager that sends none "
@@ -83,11 +89,12 @@ def _observed_limit(point: Point) -> BreakingPoint:
 
 def _calculated_limit(point: Point) -> BreakingPoint | None:
     """Calculate with how many ranks per replica a view, which holds a handle of every rank, becomes
-    larger than managers accept.
+    larger than managers accept. Return None if so many replicas are too many even without ranks.
     """
     replicas = point.replicas
-    bytes_without_handles = view_bytes(replicas, 0, has_handles=True)
+    bytes_without_handles = view_bytes(replicas, ranks=0, has_handles=True)
     bytes_per_rank = (point.view_bytes - bytes_without_handles) / (replicas * point.ranks)
+    # This is one more than the most ranks per replica that fit.
     ranks = int((LARGEST_REPLY_BYTES - bytes_without_handles) / (replicas * bytes_per_rank)) + 1
     if ranks < 1:
         return None

@@ -71,7 +71,9 @@ class OutOfTime(NoView):
 
 
 def parse_quorum_error(log: bytes) -> QuorumError | None:
-    """Return the reason in a manager's log why it got no view; None if the log has none."""
+    """Return the reason in a manager's log why it got no view; None if the log has none. If the
+    view was too large, the result also has its size and the manager's limit.
+    """
     match = _QUORUM_FAILED.search(log)
     if match is None:
         return None
@@ -82,29 +84,30 @@ def parse_quorum_error(log: bytes) -> QuorumError | None:
     return QuorumError(reason, int(sizes["found"]), int(sizes["limit"]))
 
 
-def measure_size(spec: CoordinationSpec, size: Size, report: ProgressCallback) -> list[Round]:
+def measure_size(spec: CoordinationSpec, size: Size, on_progress: ProgressCallback) -> list[Round]:
     """Measure as many rounds as fit into the deadline. The first one is a warm-up and is dropped if
     there are more.
 
-    `report` receives the progress. Raises NoView if not even one round completed, and
+    `on_progress` receives the progress. Raises NoView if not even one round completed, and
     HarnessError if a process was lost.
     """
     deadline_s = time.monotonic() + spec.deadline_s
-    with _start_processes(spec, size, deadline_s, report) as processes:
+    with _start_processes(spec, size, deadline_s, on_progress) as processes:
         rounds: list[Round] = []
-        longest_s = 0.0
+        longest_round_s = 0.0
         for index in range(1 + spec.rounds):
             began_s = time.monotonic()
-            if rounds and began_s + longest_s >= deadline_s:
+            # Begin no round that is likely to miss the deadline, but always try the first.
+            if rounds and began_s + longest_round_s >= deadline_s:
                 break
-            report_round = partial(report, f"round {index} of {spec.rounds}")
+            report_round = partial(on_progress, f"round {index} of {spec.rounds}")
             try:
                 rounds.append(processes.measure_round(report_round))
             except OutOfTime:
                 if not rounds:
                     raise
                 break
-            longest_s = max(longest_s, time.monotonic() - began_s)
+            longest_round_s = max(longest_round_s, time.monotonic() - began_s)
     return rounds[1:] or rounds
 
 
@@ -122,16 +125,17 @@ class _Processes:
     _log_offsets: Counter[int] = field(default_factory=Counter)
     """How many bytes of each manager's log have been searched, by the manager's index."""
 
-    def measure_round(self, report: Callable[[], None]) -> Round:
-        """Measure one round. `report` is called repeatedly meanwhile. Raises NoView,
+    def measure_round(self, on_progress: Callable[[], None]) -> Round:
+        """Let all clients ask for one view, and measure the wall time, the servers' CPU time and
+        the slowest heartbeat. `on_progress` is called repeatedly meanwhile. Raises NoView,
         HarnessError.
         """
         servers = [self.lighthouse, *self.managers]
         cpu_before_s = {server.pid: read_process_cpu_s(server.pid) for server in servers}
         for helper in (self.heartbeat_sender, *self.clients):
-            helper.send("round")
-        results = [self._await_result(client, report) for client in self.clients]
-        lighthouse_s, *managers_s = (
+            helper.send("round")  # any line starts a round
+        results = [self._await_result(client, on_progress) for client in self.clients]
+        lighthouse_cpu_s, *manager_cpus_s = (
             read_process_cpu_s(pid) - cpu_s for pid, cpu_s in cpu_before_s.items()
         )
         self.heartbeat_sender.send("enough")  # heartbeats go on until any line ends their round
@@ -141,18 +145,19 @@ class _Processes:
         began_s = min(result.began_s for result in results)
         return Round(
             round_s=max(result.ended_s for result in results) - began_s,
-            lighthouse_cpu_s=lighthouse_s,
-            manager_cpu_s=sum(managers_s) / len(managers_s) if managers_s else None,
+            lighthouse_cpu_s=lighthouse_cpu_s,
+            manager_cpu_s=sum(manager_cpus_s) / len(manager_cpus_s) if manager_cpus_s else None,
             heartbeat_s=heartbeats.slowest_s,
         )
 
-    def _await_result(self, client: Helper, report: Callable[[], None]) -> RoundResult:
+    def _await_result(self, client: Helper, on_progress: Callable[[], None]) -> RoundResult:
         """Wait for a helper's result of the round. Raises NoView if a manager gave up or the
         deadline has passed.
         """
-        report()
+        on_progress()
         while not client.has_output_within(_POLL_S):
-            report()
+            on_progress()
+            # A manager that gets no view only logs that, and leaves its ranks waiting.
             if quorum_error := self._find_quorum_error():
                 raise NoView(quorum_error.reason, quorum_error)
             if time.monotonic() > self.deadline_s:
@@ -174,63 +179,73 @@ class _Processes:
         return None
 
     def _find_quorum_error(self) -> QuorumError | None:
-        """Return why a manager has given up since the last check, or None."""
+        """Search what the real managers have logged since the last check, and return why one of
+        them got no view, or None.
+        """
         for index, manager in enumerate(self.managers):
             log = manager.log(self._log_offsets[index])
             if quorum_error := parse_quorum_error(log):
                 return quorum_error
-            self._log_offsets[index] += log.rfind(b"\n") + 1  # the last line may be incomplete
+            # Advance by whole lines only: an incomplete last line is searched again next time.
+            self._log_offsets[index] += log.rfind(b"\n") + 1
         return None
 
 
 @contextmanager
 def _start_processes(
-    spec: CoordinationSpec, size: Size, deadline_s: float, report: ProgressCallback
+    spec: CoordinationSpec, size: Size, deadline_s: float, on_progress: ProgressCallback
 ) -> Iterator[_Processes]:
-    """Start and connect the processes of one size. Raises NoView, HarnessError."""
-    sources = SourceAddresses(random.Random())
-    emulated = size.replicas - size.managers
+    """Start and connect the processes of one size: torchft's real lighthouse and `size.managers`
+    real managers, and the helpers that emulate their clients.
+
+    `deadline_s` is a time of the monotonic clock. Raises NoView, HarnessError.
+    """
+    source_addresses = SourceAddresses(random.Random())
+    emulated_managers = size.replicas - size.managers
     with ExitStack() as stack:
-        stack.callback(sources.release)
+        stack.callback(source_addresses.release)
         # All helpers start at the same time, since Python takes longer to start than torchft's
         # servers do.
         module = "emucoll.harness.resilience.ft.coordination.clients"
-        lighthouse_clients = 2 if emulated else 1  # the heartbeats, and the emulated managers
+        # One sends heartbeats, one is all emulated managers, and each real one gets its ranks.
+        lighthouse_clients = 2 if emulated_managers else 1
         helpers = [
             stack.enter_context(Helper(module)) for _ in range(lighthouse_clients + size.managers)
         ]
         # With so few cores, heartbeats may be later than in a cluster. The longer timeout keeps
         # replicas from counting as dead for that. The result reports the slowest heartbeat.
-        settings = Lighthouse(size.replicas, heartbeat_timeout_s=2 * spec.deadline_s)
+        settings = Lighthouse(required=size.replicas, heartbeat_timeout_s=2 * spec.deadline_s)
         lighthouse = stack.enter_context(run_torchft_server(spec.torchft, settings))
         managers = []
         for replica in range(size.managers):
-            report(f"{replica} of {size.managers} managers")
+            on_progress(f"{replica} of {size.managers} managers")
             replica_id, store = fake_replica_id(replica), fake_store_address(replica)
             manager = Manager(replica_id, lighthouse.address, store, size.ranks)
+            # The log is searched later for the reason why a manager got no view.
             running = run_torchft_server(spec.torchft, manager, log_level="info")
             managers.append(stack.enter_context(running))
         # For each helper: its role, its server, its first replica and its number of connections.
         roles: list[tuple[Role, TorchftProcess, int, int]] = [("heartbeats", lighthouse, 0, 1)]
-        if emulated:
-            roles.append(("managers", lighthouse, size.managers, emulated))
+        if emulated_managers:
+            roles.append(("managers", lighthouse, size.managers, emulated_managers))
         roles += [("ranks", server, index, size.ranks) for index, server in enumerate(managers)]
-        report("connecting")
-        for helper, (role, server, first, count) in zip(helpers, roles, strict=True):
+        on_progress("connecting")
+        for helper, (role, server, first_replica, count) in zip(helpers, roles, strict=True):
             assignment = Assignment(
                 role=role,
-                source=sources.take("4"),
+                source=source_addresses.take(ip="4"),
                 server=server.address,
-                first=first,
+                first_replica=first_replica,
                 count=count,
                 ranks=size.ranks,
                 has_handles=lighthouse.release.has_handles,
-                deadline_s=max(deadline_s - time.monotonic(), _POLL_S),
+                deadline_s=max(deadline_s - time.monotonic(), _POLL_S),  # must be positive
             )
             helper.send(msgspec.to_builtins(assignment))
+        # Each helper answers when it is connected: with None, or with the text of an error.
         for helper in helpers:
             while not helper.has_output_within(_POLL_S):
-                report("connecting")
+                on_progress("connecting")
                 if time.monotonic() > deadline_s:
                     raise OutOfTime("not all were connected in time")
             if error := helper.receive(_REPLY_TIMEOUT_S):

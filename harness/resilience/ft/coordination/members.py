@@ -29,7 +29,7 @@ def fake_store_address(replica: int) -> str:
 
 def fake_handle(replica: int, group_rank: int, ranks: int) -> str:
     """Return the text by which other ranks find this rank, in the form of the process groups of
-    PyTorch's nightly.
+    PyTorch's nightly. `group_rank` is its number within a replica of `ranks` ranks.
     """
     rank = replica * ranks + group_rank
     host = f"node{replica:05}:{_EPHEMERAL_PORTS[group_rank % len(_EPHEMERAL_PORTS)]}"
@@ -37,7 +37,9 @@ def fake_handle(replica: int, group_rank: int, ranks: int) -> str:
 
 
 def fake_member(replica: int, ranks: int, step: int, has_handles: bool) -> QuorumMember:
-    """Return the description of a replica that its manager sends to the lighthouse."""
+    """Return the description of a replica that its manager sends to the lighthouse. With
+    `has_handles` it holds a handle for each rank, as in newer releases of torchft.
+    """
     handles = (fake_handle(replica, rank, ranks) for rank in range(ranks if has_handles else 0))
     return QuorumMember(
         replica_id=fake_replica_id(replica),
@@ -51,6 +53,10 @@ def fake_member(replica: int, ranks: int, step: int, has_handles: bool) -> Quoru
 
 def view_bytes(replicas: int, ranks: int, has_handles: bool) -> int:
     """Return the size of the lighthouse's answer, which every manager receives."""
-    members = tuple(fake_member(replica, ranks, 1, has_handles) for replica in range(replicas))
+    members = tuple(
+        fake_member(replica, ranks, step=1, has_handles=has_handles) for replica in range(replicas)
+    )
     # Numbers are varints, so the timestamp needs as many digits as a real one.
-    return len(LIGHTHOUSE_QUORUM.reply.pack(Quorum(1, members, Timestamp(2**31, 10**9 - 1))))
+    created = Timestamp(seconds=2**31, nanos=10**9 - 1)
+    view = Quorum(quorum_id=1, participants=members, created=created)
+    return len(LIGHTHOUSE_QUORUM.reply.pack(view))

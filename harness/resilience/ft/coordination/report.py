@@ -57,6 +57,7 @@ def _points_table(points: Sequence[Point]) -> Table:
         times = point.round_s, point.heartbeat_s, point.lighthouse_cpu_s, point.manager_cpu_s
         seconds = (format_or_dash(time, ".4f") for time in times)
         rows.append((*size, *seconds, format_bytes(point.view_bytes)))
+    # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
     return Table(head, rows, words=0, is_data=True)
 
 
@@ -64,9 +65,10 @@ def _describe_growth(growth: MetricGrowth) -> str:
     """Describe how a metric grows with the replicas or ranks: by the complexity that was fitted
     or, if there is none, by the ratio between the two largest sizes.
     """
+    # `by` is what varies, and `of` names what stays fixed, such as `256 ranks`.
     per_replica = " in each replica" if growth.by == "replicas" else ""
     subject = f"{growth.of}{per_replica}: {_METRIC_LABELS[growth.metric]}"
-    if growth.laws:
+    if growth.laws:  # the complexity classes that fit, such as `n log n`
         text = f"{subject} grows with n {growth.by} as {' or '.join(growth.laws)}"
         if growth.exponent is not None:
             interval = f"[{format_number(growth.low)}, {format_number(growth.high)}]"
@@ -74,7 +76,7 @@ def _describe_growth(growth: MetricGrowth) -> str:
         return text
     has_few_sizes = len(growth.sizes) < MIN_SIZES
     reason = f"a law needs {MIN_SIZES} sizes" if has_few_sizes else "no single law fits all sizes"
-    if growth.last_exponent is None:
+    if growth.last_exponent is None:  # one of the last two values is 0, so there is no ratio
         return f"{subject}: {reason}"
     smaller, larger = growth.sizes[-2:]
     return (

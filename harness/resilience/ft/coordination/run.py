@@ -51,13 +51,14 @@ def measure_coordination(
 ) -> tuple[CoordinationResult, int]:
     """Measure all sizes. Return the result and the exit code. Raises UsageError, HarnessError."""
     check(spec)
-    with run_torchft_server(spec.torchft, Lighthouse(1)) as lighthouse:  # to learn the release
+    # Start a lighthouse once, only to learn which release of torchft this is.
+    with run_torchft_server(spec.torchft, Lighthouse(required=1)) as lighthouse:
         release = lighthouse.release
     machine = read_machine()
     resources = MachineResources(machine.nofile_hard, machine.memory_available_bytes)
     check_resources(spec, resources, release.has_handles)
     environment = read_environment(LOOP)
-    background_load = BackgroundLoad()
+    background_load = BackgroundLoad()  # measures the CPU that other processes take from now on
     sizes = all_sizes(spec)
     points: list[Point] = []
     for index, size in enumerate(sizes):
@@ -81,7 +82,7 @@ def measure_coordination(
 
 def _report_progress(progress: Progress, size: Size, share_done: float, activity: str) -> None:
     detail = f"{size.replicas} x {size.ranks} ranks: {activity}"
-    progress.step("asking torchft", share_done, detail, None)
+    progress.step("asking torchft", share_done, detail, time_left_s=None)
 
 
 def _measure_point(
@@ -95,28 +96,30 @@ def _measure_point(
     a smaller one among `earlier_points` ran out of time.
     """
     reply_bytes = view_bytes(size.replicas, size.ranks, has_handles)
-    empty = Point(
+    # The lighthouse sends the view to each replica's manager, so `bytes` is that of all answers.
+    unmeasured = Point(
         **size._asdict(), ok=False, view_bytes=reply_bytes, bytes=reply_bytes * size.replicas
     )
     for point in earlier_points:
-        if point.limit == "time" and point.replicas <= size.replicas and point.ranks <= size.ranks:
+        is_smaller = point.replicas <= size.replicas and point.ranks <= size.ranks
+        if is_smaller and point.limit == "time":
             smaller = describe_size(point.replicas, point.ranks)
             message = f"not tried: {smaller} had no view in time already"
-            return replace(empty, limit="time", error=message)
+            return replace(unmeasured, limit="time", error=message)
     try:
-        return _with_measurements(empty, measure_size(spec, size, report))
+        return _with_measurements(unmeasured, measure_size(spec, size, report))
     except OutOfTime:
         return replace(
-            empty,
+            unmeasured,
             limit="time",
             error=f"no view within {format_time(spec.deadline_s)}",
             cause="the managers' logs report no error: this machine may be too slow for so many; "
             "a longer --deadline gives them more time",
         )
     except NoView as error:
-        return _with_failure(empty, error)
+        return _with_failure(unmeasured, error)
     except HarnessError as error:
-        return replace(empty, limit="process", error=f"no view: {error}")
+        return replace(unmeasured, limit="process", error=f"no view: {error}")
 
 
 def _with_failure(point: Point, error: NoView) -> Point:
@@ -124,6 +127,7 @@ def _with_failure(point: Point, error: NoView) -> Point:
     failure of a process. Sizes in a manager's log take precedence over calculated ones.
     """
     reply_bytes, limit_bytes, quote = point.view_bytes, LARGEST_REPLY_BYTES, ""
+    # The log has sizes only if the manager refused a view as too large.
     if (logged := error.quorum_error) is not None and logged.found_bytes is not None:
         reply_bytes, limit_bytes = logged.found_bytes, logged.limit_bytes or limit_bytes
         quote = f": {logged.reason!r}"
@@ -141,7 +145,8 @@ def _with_failure(point: Point, error: NoView) -> Point:
 
 def _with_measurements(point: Point, rounds: list[Round]) -> Point:
     """Return the point with the medians of these rounds, and their slowest heartbeat."""
-    managers_s = [sample.manager_cpu_s for sample in rounds if sample.manager_cpu_s is not None]
+    # `manager_cpu_s` is the mean over the real managers, and None if all are emulated.
+    manager_cpus_s = [sample.manager_cpu_s for sample in rounds if sample.manager_cpu_s is not None]
     heartbeat_s = max(sample.heartbeat_s for sample in rounds)
     return replace(
         point,
@@ -152,9 +157,10 @@ def _with_measurements(point: Point, rounds: list[Round]) -> Point:
             for sample in rounds
         ),
         lighthouse_cpu_s=median(sample.lighthouse_cpu_s for sample in rounds),
-        manager_cpu_s=median(managers_s) if managers_s else None,
+        manager_cpu_s=median(manager_cpus_s) if manager_cpus_s else None,
         heartbeat_s=heartbeat_s,
         rounds=rounds,
+        # torchft would count a manager as dead whose heartbeat takes that long.
         limit="heartbeat" if heartbeat_s > DEAD_AFTER_S else None,
     )
 
@@ -171,7 +177,7 @@ def _summarize_failures(failed: Sequence[Point], size_count: int) -> RunError:
 
 
 def _load_warnings(load_of_others: float) -> list[RunWarning]:
-    """Warn if other processes took more than MAX_LOAD_OF_OTHERS, a share, of the cores' time."""
+    """Warn if other processes took too large a share (`load_of_others`) of the cores' time."""
     if load_of_others <= MAX_LOAD_OF_OTHERS:
         return []
     text = (

@@ -76,6 +76,7 @@ def parse_managers(text: str) -> int | None:
         return None
     if text == "none":
         return 0
+    # The limit on the digits keeps absurdly long numbers from `int`.
     if not (text.isascii() and text.isdecimal() and len(text) < 9):
         raise UsageError(f"{text!r}: expected none, all, or how many real managers there are")
     return int(text)
@@ -83,7 +84,7 @@ def parse_managers(text: str) -> int | None:
 
 def all_sizes(spec: CoordinationSpec) -> list[Size]:
     """Return every combination of replicas and ranks. A size comes before all that are larger in
-    both.
+    both. `spec.managers` is how many replicas have a real manager; None means all.
     """
     return [
         Size(replicas, ranks, replicas if spec.managers is None else min(spec.managers, replicas))
@@ -95,10 +96,10 @@ def all_sizes(spec: CoordinationSpec) -> list[Size]:
 def check(spec: CoordinationSpec) -> None:
     """Raise UsageError for sizes that no machine could measure."""
     for replicas in spec.replicas:
-        check_range("--replicas", replicas, 1, MAX_REPLICAS)
+        check_range("--replicas", replicas, low=1, high=MAX_REPLICAS)
     for ranks in spec.ranks_per_replica:
-        check_range("--ranks-per-replica", ranks, 1, MAX_RANKS)
-    check_range("--rounds", spec.rounds, 1, MAX_ROUNDS)
+        check_range("--ranks-per-replica", ranks, low=1, high=MAX_RANKS)
+    check_range("--rounds", spec.rounds, low=1, high=MAX_ROUNDS)
     if not 0 < spec.deadline_s <= MAX_DEADLINE_S:
         raise UsageError(f"--deadline is {spec.deadline_s:g} s: expected more than 0 s, at most 1d")
     if (ranks := max(spec.replicas) * max(spec.ranks_per_replica)) > MAX_RANKS:
@@ -106,7 +107,9 @@ def check(spec: CoordinationSpec) -> None:
 
 
 def check_resources(spec: CoordinationSpec, resources: MachineResources, has_handles: bool) -> None:
-    """Raise UsageError for the first size that does not fit this machine."""
+    """Raise UsageError for the first size that does not fit this machine. A resource that is
+    unknown (None) is not checked. `has_handles` is whether views hold a handle of every rank.
+    """
     for size in all_sizes(spec):
         if resources.descriptors is not None:
             _check_descriptors(size, resources.descriptors)
@@ -117,7 +120,7 @@ def check_resources(spec: CoordinationSpec, resources: MachineResources, has_han
 def _check_descriptors(size: Size, limit: int) -> None:
     """Raise UsageError if a server would need more than `limit` open files."""
     max_connections = max(0, limit - RESERVED_DESCRIPTORS)
-    if size.managers and size.ranks > max_connections:
+    if size.managers and size.ranks > max_connections:  # only real managers have ranks
         raise UsageError(
             f"{describe_size(size.replicas, size.ranks)}: a manager holds a connection for each of "
             f"its ranks, and a process may open {limit} files here: --ranks-per-replica can be "
@@ -139,10 +142,11 @@ def _check_memory(size: Size, free_bytes: int, has_handles: bool) -> None:
 
     if fits(size.replicas, size.managers):
         return
-    if managers := largest_fitting(lambda count: fits(size.replicas, count), size.managers):
+    # Real managers take the most memory, so try fewer of them first, and only then fewer replicas.
+    if managers := largest_fitting(lambda count: fits(size.replicas, count), failing=size.managers):
         suggestion = f"--managers {managers}"
     else:
-        replicas = largest_fitting(lambda count: fits(count, 0), size.replicas)
+        replicas = largest_fitting(lambda count: fits(count, managers=0), failing=size.replicas)
         suggestion = f"--managers none --replicas {replicas}"
     raise UsageError(
         f"{describe_size(size.replicas, size.ranks)}, {size.managers} of them with real managers, "
@@ -160,7 +164,9 @@ def memory_bytes(size: Size, has_handles: bool) -> int:
     """Return the approximate peak memory of all processes of one size, in bytes."""
     # A real manager is a process, and its emulated ranks are another one.
     per_real = 2 * PROCESS_BYTES + size.ranks * CONNECTION_BYTES
-    member_bytes = view_bytes(1, size.ranks, has_handles)
+    # An emulated manager holds a connection, the description of its own replica, and copies of the
+    # view while it receives that. Views beyond the largest reply are refused.
+    member_bytes = view_bytes(replicas=1, ranks=size.ranks, has_handles=has_handles)
     reply_bytes = min(size.replicas * member_bytes, LARGEST_REPLY_BYTES)
     per_emulated = CONNECTION_BYTES + member_bytes + _VIEW_COPIES * reply_bytes
     shared = 3 * PROCESS_BYTES  # the lighthouse, the heartbeats and the emulated managers
@@ -171,5 +177,6 @@ def largest_fitting(fits: Callable[[int], bool], failing: int) -> int:
     """Return the largest number below `failing` for which `fits` returns True, assuming that it
     does for all smaller ones; 0 if there is none.
     """
-    # The index of the first number that does not fit is the number before it.
+    # Bisect for the first number that does not fit. The range begins at 1, so that number's index
+    # is one less than the number: the largest that fits.
     return bisect_left(range(1, failing), True, key=lambda number: not fits(number))

@@ -160,7 +160,7 @@ def test_names_and_files_that_are_not_there(tmp_path: Path) -> None:
 
 def test_every_input_of_a_profile_says_where_it_is_from() -> None:
     profile = load_profile("h100-98k")
-    listed = make_inputs(EttSpec(profile="h100-98k", restart_s=5.0), profile).listed
+    listed = make_inputs(EttSpec(profile="h100-98k", restart_s=5.0), profile).recorded
     origins = {each.name: each.origin for each in listed}
     assert origins["recovery.restart"] == "flag"
     assert origins["recovery.init"] == "profile"
