@@ -35,7 +35,10 @@ class BackgroundLoad:
         the hypervisor.
         """
         all_cores = psutil.cpu_times(percpu=True)
+        # Take the cores that this process may use, or all if the system lists none of their
+        # numbers.
         cores = [all_cores[core] for core in self._cores if core < len(all_cores)] or all_cores
+        # `steal` is the time that the hypervisor gave to other guests.
         return sum(
             core.user + core.nice + core.system + getattr(core, "steal", 0) for core in cores
         )
@@ -47,6 +50,8 @@ def _own_cpu_s() -> float:
     for scope in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN):
         usage = resource.getrusage(scope)
         total += usage.ru_utime + usage.ru_stime
+    # The runs' processes are children of the fork server. It still runs, so RUSAGE_CHILDREN
+    # includes neither it nor them.
     forkserver = shared_fork_server()
     if forkserver is not None:
         with suppress(psutil.NoSuchProcess):  # then it is among our children that have ended

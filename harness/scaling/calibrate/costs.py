@@ -40,20 +40,24 @@ def derive_costs(measurements: Measurements) -> dict[str, float]:
     """
     runs = measurements.runs
     costs = {"cpu.connect": measurements.connect_s, "cpu.accept": measurements.accept_s}
-    # The 28 bytes of the small records in the lockstep ring are neglected.
+    # Each cost is a measured CPU time less the costs found before it. The lockstep ring sends
+    # records of only 28 bytes, so all its time counts as the cost of messages.
     message_s = costs["cpu.message"] = _cpu_per_message_s(runs["lockstep"], RING)
+    # With large records, the time beyond that of the messages is the cost of the bytes.
     traffic = _allgather_traffic(runs["bytes"])
     payload_s = _phase_cpu_s(runs["bytes"], RING) - traffic.messages * message_s
     # Noise can make a difference negative.
     costs["cpu.byte"] = max(0.0, payload_s / traffic.sent_bytes)
+    # This is what a message costs more on a socket that is used in both directions.
     costs["cpu.contention"] = max(0.0, _cpu_per_message_s(runs["both-ways"], RING) - message_s)
+    # In this run each message goes to another peer, and so includes a connection.
     costs["cpu.peer"] = _cpu_per_message_s(runs["peers"], ALLGATHER)
     costs |= _cut_through_costs(
         runs["cut-through-few"], runs["cut-through"], runs["cut-through-bytes"]
     )
     costs |= _formation_costs(runs["formation"], costs)
     costs["root.check_in"] = _check_in_s(runs["root"])
-    if "libnccl" in runs:
+    if "libnccl" in runs:  # the root of a real NCCL, if one is installed
         costs["root.check_in_libnccl"] = _check_in_s(runs["libnccl"])
     costs["cores.used_gathering"] = _allgather_utilization(runs["lockstep"])
     costs |= {f"loop.{name}": seconds for name, seconds in measurements.iterations_s.items()}
@@ -66,20 +70,25 @@ def _cpu_per_message_s(run: RunResult, phase: str) -> float:
 
 
 def _cut_through_costs(few: RunResult, small: RunResult, large: RunResult) -> dict[str, float]:
-    """Return the costs of a cut-through AllGather per rank, per block and per byte.
+    """Return the CPU costs per rank, per block and per byte of a cut-through (pipelined ring)
+    AllGather, from the differences between three runs.
 
-    The run `small` has more steps than `few`, and `large` has larger records than `small`. Most
-    blocks reach a rank together and cost one read, but those that come from another worker arrive
-    one by one. Hence the cost per block is that of blocks which enter a worker.
+    `few` has few steps, `small` has more steps, and `large` has as many as `small` with larger
+    records. Most blocks reach a rank together and cost one read, but those that come from another
+    worker process arrive one by one. Hence the cost per block is that of blocks which enter a
+    worker.
     """
     few_s, small_s, large_s = (_phase_cpu_s(run, RING) for run in (few, small, large))
     few_bytes, small_bytes, large_bytes = (
         _allgather_traffic(run).sent_bytes for run in (few, small, large)
     )
+    # `large` and `small` differ only in bytes. Noise can make any of these differences negative.
     byte_s = max(0.0, (large_s - small_s) / (large_bytes - small_bytes))
+    # `small` and `few` differ in blocks, and in bytes, whose cost is known now.
     extra_blocks = _blocks_entering_workers(small) - _blocks_entering_workers(few)
     extra_blocks_s = small_s - few_s - (small_bytes - few_bytes) * byte_s
     block_s = max(0.0, extra_blocks_s / extra_blocks)
+    # What bytes and blocks do not explain in `few` is the fixed cost of its ranks.
     rank_s = (few_s - few_bytes * byte_s - _blocks_entering_workers(few) * block_s) / _nranks(few)
     return {
         "cpu.cut_through": max(0.0, rank_s),
@@ -97,18 +106,22 @@ def _blocks_entering_workers(run: RunResult) -> int:
 
 
 def _formation_costs(run: RunResult, costs: Mapping[str, float]) -> dict[str, float]:
-    """Return, from a run that forms its ring through a store, the CPU per rank that the known
-    `costs` of connections and messages do not explain, the store's CPU per request, and the cores'
-    utilization.
+    """Return three costs from a run that forms its ring (bootstrap) through a store: the CPU per
+    rank that the known `costs` of connections and messages do not explain, the store's CPU per
+    request, and the cores' utilization.
     """
-    nranks, work, store = _nranks(run), run.work.ranks, run.work.store
-    assert work is not None and store is not None and run.formation is not None
+    nranks = _nranks(run)
+    rank_work, store = run.work.ranks, run.work.store  # the counters of all ranks, and the store's
+    assert rank_work is not None and store is not None and run.formation is not None
     # The barrier and the ring AllGather are within `bootstrap`, but come after the formation.
     later_s = _phase_cpu_s(run, "bootstrap.barrier") + _phase_cpu_s(run, RING)
+    # The phase `loop` is the workers' CPU time that belongs to no other phase.
     ranks_s = _phase_cpu_s(run, "bootstrap") + _phase_cpu_s(run, "loop") - later_s
     store_s = store.cpu_s or 0.0
-    messages = (work.messages or 0) - _allgather_traffic(run).messages
-    explained_s = (work.connections or 0) * costs["cpu.connect"] + nranks * costs["cpu.accept"]
+    # Only the formation's messages count. Each rank accepts one connection, from its ring
+    # neighbour.
+    messages = (rank_work.messages or 0) - _allgather_traffic(run).messages
+    explained_s = (rank_work.connections or 0) * costs["cpu.connect"] + nranks * costs["cpu.accept"]
     explained_s += messages * costs["cpu.message"]
     return {
         "cpu.rank": max(0.0, (ranks_s - explained_s) / nranks),
@@ -118,7 +131,9 @@ def _formation_costs(run: RunResult, costs: Mapping[str, float]) -> dict[str, fl
 
 
 def _check_in_s(run: RunResult) -> float:
-    """Return the CPU seconds that the root spent on one check-in."""
+    """Return the CPU seconds that the bootstrap root spent on one check-in. Each rank checks in
+    once.
+    """
     assert run.work.root is not None
     return (run.work.root.cpu_s or 0.0) / _nranks(run)
 
@@ -181,7 +196,9 @@ a cost counts as uncertain.
 
 
 def noisy_costs(ranges: Mapping[str, Range]) -> list[str]:
-    """Return the names of the costs whose repeats differ by more than MAX_SPREAD."""
+    """Return the names of the costs whose repeats differ by more than the share MAX_SPREAD of their
+    median (`cost.value`).
+    """
     return [
         name
         for name, cost in ranges.items()

@@ -170,6 +170,7 @@ class Host:
     def machine(self) -> HostMachine:
         """Return the machine that was calibrated."""
         values = self.profile.values
+        # A profile's entry has its text in `words`, and its number in `value`.
         model = values.get("machine.cpu_model")
         return HostMachine(
             cpu_model=None if model is None else model.words,
@@ -211,14 +212,14 @@ class Host:
         """Return a sentence on how the calibrated machine differs from the one of `environment`, or
         None if they are the same.
         """
-        there, here = self.machine, to_host_machine(environment)
+        calibrated_machine, current_machine = self.machine, to_host_machine(environment)
         differences = [
             f"{label} {calibrated or 'unknown'} there, {current or 'unknown'} here"
             for label, calibrated, current in (
-                ("CPU", there.cpu_model, here.cpu_model),
-                ("cores", there.cores, here.cores),
-                ("kernel", there.kernel, here.kernel),
-                ("event loop", there.loop, here.loop),
+                ("CPU", calibrated_machine.cpu_model, current_machine.cpu_model),
+                ("cores", calibrated_machine.cores, current_machine.cores),
+                ("kernel", calibrated_machine.kernel, current_machine.kernel),
+                ("event loop", calibrated_machine.loop, current_machine.loop),
             )
             if calibrated != current
         ]
@@ -297,6 +298,7 @@ def as_toml(description: str, machine: HostMachine, measured: Mapping[str, Value
     """Return the content of a host profile's file. `measured` has the values by a key such as
     `cpu.message`, whose first part becomes the TOML table.
     """
+    # Every value in a profile must state its source.
     source = "the machine itself, before the first repeat"
     lines = [f"text = {_toml_string(description)}", "", "[machine]"]
     for name, entry in machine._asdict().items():
@@ -306,6 +308,7 @@ def as_toml(description: str, machine: HostMachine, measured: Mapping[str, Value
         lines += ["", f"[{table}]"]
         for key in keys:
             cost, name = measured[key], key.partition(".")[2]
+            # Times are written with their unit, and shares as plain numbers.
             convert = format_time if LAYOUT[key] == "time" else _round_to_six_digits
             value, low, high = (convert(number) for number in (cost.value, cost.low, cost.high))
             lines.append(_toml_line(name, value=value, low=low, high=high, source=cost.why))
@@ -326,8 +329,8 @@ def _toml_line(name: str, **fields: str | float) -> str:
 
 
 def _toml_string(text: str) -> str:
-    """Return the text as a TOML string. JSON's form is valid there once unprintable characters,
-    which only JSON can escape, are replaced.
+    """Return the text as a TOML string. A JSON string is valid TOML as long as it has no
+    unprintable characters, so these are replaced first.
     """
     return json.dumps(_replace_unprintable(text), ensure_ascii=False)
 

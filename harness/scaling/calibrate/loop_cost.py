@@ -32,13 +32,14 @@ LOOPS: dict[str, LocalWork] = {
 
 
 def iteration_s(work: LocalWork, extent: Extent) -> float:
-    """Time a plan's local loop on one rank, and return the seconds per innermost iteration.
-    `extent` is the size of the job.
+    """Time one of NCCL's local loops (`work`) on one rank, and return the seconds per innermost
+    iteration. `extent` is the size of the job, which decides how often the loop is called and how
+    many iterations each call makes.
     """
     return one_rank_s(work, extent) / (work.iterations(extent) * work.calls(extent))
 
 
 if __name__ == "__main__":
     init_helper()
-    EXTENT = Extent(int(sys.argv[1]), RANKS_PER_HOST, 1)
+    EXTENT = Extent(int(sys.argv[1]), RANKS_PER_HOST, channels=1)
     send_to_parent({name: iteration_s(work, EXTENT) for name, work in LOOPS.items()})

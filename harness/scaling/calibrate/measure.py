@@ -89,24 +89,25 @@ def calibrate(
     check_file_writable(spec.file)
     calibrator = Calibrator(sizes or Sizes())
     environment = read_environment(LOOP)
-    background = BackgroundLoad()
+    background = BackgroundLoad()  # counts the CPU time of other processes from here on
     repeats = calibrator.measure_repeats(spec.repeat, progress)
     ranges = cost_ranges([derive_costs(repeat) for repeat in repeats])
     busy = _busy_warning(background.share(), ranges)
     methods = calibrator.describe_methods(spec.repeat)
     measured = {
-        name: Value(*cost, source=methods[name], why=methods[name]) for name, cost in ranges.items()
+        name: Value(cost.value, cost.low, cost.high, source=methods[name], why=methods[name])
+        for name, cost in ranges.items()
     }
     machine = to_host_machine(environment)
-    text = _describe_host(machine, spec.repeat, busy)
-    save_file(as_toml(text, machine, measured).encode(), spec.file)
+    description = _describe_host(machine, spec.repeat, busy)
+    save_file(as_toml(description, machine, measured).encode(), spec.file)
     return CalibrateResult(
         kind="measured",
         spec=spec,
         environment=environment,
         seed=calibrator.seed,
         ok=True,
-        warnings=[warning for warning in (busy, calibrator.no_libnccl) if warning is not None],
+        warnings=list(filter(None, (busy, calibrator.no_libnccl_warning))),
         file=spec.file,
         values=_read_back_costs(spec),
     )
@@ -121,14 +122,16 @@ def _read_back_costs(spec: CalibrateSpec) -> list[CalibratedValue]:
             low=cost.low,
             high=cost.high,
             unit=COSTS[name].unit,
-            source=cost.why,
+            source=cost.why,  # how it was measured
         )
         for name, cost in read_host(spec.file, spec.name).measured.items()
     ]
 
 
 def _describe_host(machine: HostMachine, repeat: int, busy: RunWarning | None) -> str:
-    """Return the text that describes the machine in the file."""
+    """Return the description at the top of a host profile: the machine, and how it was calibrated.
+    `busy` is the warning that other processes disturbed the calibration, if they did.
+    """
     model = "" if machine.cpu_model is None else f"{machine.cpu_model}, "
     text = (
         f"{model}{machine.cores} cores, {machine.kernel}: measured by emucoll calibrate, "
@@ -176,10 +179,12 @@ class Calibrator:
     """The runs and helper processes of a calibration."""
 
     def __init__(self, sizes: Sizes) -> None:
-        """Prepare the runs. Raises UsageError if they do not fit this machine."""
+        """Prepare the calibration's runs, without the one that needs a real libnccl if none is
+        installed. Raises UsageError if they do not fit this machine's limits.
+        """
         self._sizes = sizes
         self._specs = calibration_specs(sizes)
-        self.no_libnccl: RunWarning | None = None
+        self.no_libnccl_warning: RunWarning | None = None
         """The warning that no real root can be measured; None if one can."""
         self._libnccl_version = "libnccl"
         """The version of the real libnccl, once one has served a run."""
@@ -191,14 +196,15 @@ class Calibrator:
             layout = lay_out(resolve(spec))
             if not layout.fits:
                 raise PreflightRefused(explain_blocking_limits(layout))
-        # Each connection takes two descriptors: its listener and itself.
+        # Time no more connections than the descriptor limit allows. Each takes two descriptors on
+        # the accepting side: its listener and itself.
         max_connections = (raise_descriptor_limit() - Costs().reserve_descriptors) // 2
-        self._connections = max(1, min(sizes.connections, max_connections))
+        self._connection_count = max(1, min(sizes.connections, max_connections))
 
     @property
     def seed(self) -> int:
         """Return the seed from which the runs' records are made."""
-        return self._specs["lockstep"].seed
+        return self._specs["lockstep"].seed  # all runs have the same
 
     def measure_repeats(self, count: int, progress: Progress) -> list[Measurements]:
         """Measure everything `count` times. Raises RunFailed and HarnessError."""
@@ -207,11 +213,12 @@ class Calibrator:
             # Listed anew for each repeat, since the run with libnccl is dropped if it fails.
             steps: list[tuple[str, Callable[[Measurements], None]]] = [
                 ("connections", self._measure_connections),
-                *((PROGRESS_LABELS[name], partial(self._run, name)) for name in self._specs),
+                *((PROGRESS_LABELS[name], partial(self._make_run, name)) for name in self._specs),
                 ("loops", self._measure_loops),
             ]
             for step, (label, measure) in enumerate(steps):
                 done = (index + step / len(steps)) / count
+                # Steps differ in length, so the time left is estimated only after a whole repeat.
                 left_s = (time.monotonic() - began) * (1 - done) / done if index else None
                 progress.step(
                     "calibrating", done, f"repeat {index + 1} of {count}: {label}", left_s
@@ -224,21 +231,24 @@ class Calibrator:
         with an IPv4 source address of its own.
         """
         addresses = SourceAddresses(random.Random())
+        ipv4 = "4"
         module = "emucoll.harness.scaling.calibrate.connection_cost"
         try:
             with (
-                Helper(module, "accept", addresses.take("4"), self._connections) as acceptor,
-                Helper(module, "connect", addresses.take("4")) as connector,
+                Helper(module, "accept", addresses.take(ipv4), self._connection_count) as acceptor,
+                Helper(module, "connect", addresses.take(ipv4)) as connector,
             ):
                 connector.send(acceptor.receive(DEADLINE_S))  # the listeners' addresses
+                # When it is done, each side reports its CPU seconds per connection.
                 repeat.connect_s = float(connector.receive(DEADLINE_S))
                 repeat.accept_s = float(acceptor.receive(DEADLINE_S))
         finally:
             addresses.release()
 
-    def _run(self, name: str, repeat: Measurements) -> None:
-        """Make the calibration run called `name`, and add its result to `repeat`. Raises RunFailed,
-        except for the optional run with a real libnccl, which is skipped from then on.
+    def _make_run(self, name: str, repeat: Measurements) -> None:
+        """Make the calibration run called `name`, and add its result to `repeat`. Raises RunFailed
+        or UsageError if it fails. Only the run with a real libnccl is optional: if it fails, other
+        than by Ctrl-C, it is skipped from then on.
         """
         try:
             result = run(self._specs[name], Silent())
@@ -250,7 +260,7 @@ class Calibrator:
         if result.ok:
             repeat.runs[name] = result
             if name == "libnccl":
-                self._libnccl_version = result.servers["root"]
+                self._libnccl_version = result.servers["root"]  # the version that served
         elif name != "libnccl" or result.exit_code == INTERRUPTED or result.error is None:
             raise RunFailed(result)
         else:
@@ -260,10 +270,12 @@ class Calibrator:
         """Drop the run with a real libnccl's root, and set a warning with the reason."""
         del self._specs["libnccl"]
         text = f"root.check_in_libnccl is left out: {reason}"
-        self.no_libnccl = RunWarning(code="no-libnccl", text=text)
+        self.no_libnccl_warning = RunWarning(code="no-libnccl", text=text)
 
     def _measure_loops(self, repeat: Measurements) -> None:
-        """Measure the time of one iteration of each loop."""
+        """Measure in a helper process the seconds of one iteration of each of NCCL's local loops
+        over ranks, such as its check of the rings.
+        """
         with Helper("emucoll.harness.scaling.calibrate.loop_cost", self._sizes.loop) as helper:
             repeat.iterations_s = helper.receive(DEADLINE_S)
 
@@ -272,8 +284,8 @@ class Calibrator:
         sizes = self._sizes
         runs = {name: _describe_spec(spec) for name, spec in self._specs.items()}
         workloads = {
-            "cpu.connect": f"{self._connections} connections",
-            "cpu.accept": f"{self._connections} connections",
+            "cpu.connect": f"{self._connection_count} connections",
+            "cpu.accept": f"{self._connection_count} connections",
             "cpu.message": runs["lockstep"],
             "cpu.contention": runs["both-ways"],
             "cpu.byte": runs["bytes"],
@@ -286,6 +298,7 @@ class Calibrator:
             "root.check_in_libnccl": f"{self._libnccl_version}, {runs['root']}",
             "cores.used_gathering": runs["lockstep"],
         }
+        # All costs that are not listed above are those of a rank's local loops.
         loop_workload = f"one rank, lists of {sizes.loop}"
         statistic = f"median of {repeats}, low and high the smallest and largest"
         return {
@@ -295,32 +308,37 @@ class Calibrator:
 
 
 def calibration_specs(sizes: Sizes) -> dict[str, Spec]:
-    """Return the specs of the runs by their purpose. The number of workers is left to the
-    harness. They use the Python driver, as do the runs with a hop delay that the costs predict.
+    """Return the specs of a calibration's runs, by what each measures. The number of workers is
+    left to the harness. They use the Python driver and not the compiled one, as do the runs whose
+    times are later predicted from the costs.
     """
 
     def spec(nranks: int, steps: int | None, **overrides: str | int) -> Spec:
+        """Return a run that stops its AllGather after `steps` steps; None runs all of them."""
         fields = {
             "allgather": "ring-pipelined",
-            "record_bytes": 28,
+            "record_bytes": 28,  # a rank's ring address
             "driver": "python",
             **overrides,
         }
         return Spec(nranks=nranks, steps=steps, deadline_s=DEADLINE_S, handshake_s=30.0, **fields)  # type: ignore[arg-type]
 
-    lockstep, cut_through = sizes.lockstep, sizes.cut_through
-    steps = sizes.cut_through_steps
+    lockstep_ranks, pipeline_ranks = sizes.lockstep, sizes.cut_through
+    many_steps = sizes.cut_through_steps
     return {
-        "lockstep": spec(lockstep, sizes.lockstep_steps, allgather="ring"),
-        "both-ways": spec(lockstep, sizes.lockstep_steps // 2, allgather="ring-bidir"),
-        "peers": spec(sizes.peers, None, allgather="bruck"),
-        "bytes": spec(sizes.large, None, allgather="ring", record_bytes=sizes.large_bytes),
-        "cut-through-few": spec(cut_through, sizes.cut_through_few_steps),
-        "cut-through": spec(cut_through, steps),
-        "cut-through-bytes": spec(cut_through, steps, record_bytes=sizes.cut_through_bytes),
-        "formation": spec(sizes.formation, 1),
-        "root": spec(sizes.formation, 1, formation="nccl-root"),
-        "libnccl": spec(sizes.formation, 1, formation="nccl-root", root="libnccl"),
+        "lockstep": spec(lockstep_ranks, sizes.lockstep_steps, allgather="ring"),
+        # A step in both directions sends twice the messages.
+        "both-ways": spec(lockstep_ranks, sizes.lockstep_steps // 2, allgather="ring-bidir"),
+        "peers": spec(sizes.peers, steps=None, allgather="bruck"),
+        "bytes": spec(sizes.large, steps=None, allgather="ring", record_bytes=sizes.large_bytes),
+        # The differences between these three give the pipelined ring's costs per block and byte.
+        "cut-through-few": spec(pipeline_ranks, sizes.cut_through_few_steps),
+        "cut-through": spec(pipeline_ranks, many_steps),
+        "cut-through-bytes": spec(pipeline_ranks, many_steps, record_bytes=sizes.cut_through_bytes),
+        # These measure ring formation, so their AllGather is cut short.
+        "formation": spec(sizes.formation, steps=1),
+        "root": spec(sizes.formation, steps=1, formation="nccl-root"),
+        "libnccl": spec(sizes.formation, steps=1, formation="nccl-root", root="libnccl"),
     }
 
 

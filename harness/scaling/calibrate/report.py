@@ -39,6 +39,8 @@ def _costs_table(costs: list[CalibratedValue]) -> Table:
         method = COSTS[cost.name].how if cost.name in COSTS else ""
         rows.append((cost.name, *numbers, unit, method))
     head = ("name", "value", "low", "high", "unit", "how")
+    # Unit and method are aligned to the left. The rows have no leading `#`, so scripts can read
+    # them.
     return Table(head, rows, also_words=("unit", "how"), is_data=True)
 
 

@@ -57,7 +57,9 @@ class CalibrateResult(Document, kw_only=True, tag="emucoll.calibrate/1"):
 
 
 def check_spec(spec: CalibrateSpec) -> None:
-    """Raise UsageError if the spec cannot be measured, or its result cannot be written."""
+    """Raise UsageError if the options of a calibration are invalid. The host's name becomes a file
+    name, so it is restricted to safe characters.
+    """
     if not 1 <= spec.repeat <= MAX_REPEAT:
         expected = "at least 1" if spec.repeat < 1 else f"at most {MAX_REPEAT}"
         raise UsageError(f"--repeat is {spec.repeat}: expected {expected}")

@@ -38,22 +38,28 @@ def run_revisions(
     here = working_tree()
     schedule = [run for turn in range(repeat) for run in runs if turn == 0 or not run.is_simulated]
     pairs: list[dict[Tree, RunResult]] = []
+    # `here` is the working tree. It only identifies the repository, and does not run.
     with (
-        temporary_worktree(here, base) as old,
-        temporary_worktree(here, candidate) as new,
-        SideBySide(here, [old, new], list_user_modules(runs)) as side_by_side,
+        temporary_worktree(here, base) as old_tree,
+        temporary_worktree(here, candidate) as new_tree,
+        SideBySide(here, [old_tree, new_tree], list_user_modules(runs)) as side_by_side,
     ):
         for done, run in enumerate(schedule):
             progress(" ".join(run.words), done / len(schedule))
-            # The tree that starts first alternates.
+            # The tree that starts first alternates, so that the order favours neither.
             pairs += side_by_side.run_in_all_trees([run.words], reverse=done % 2 == 0)
-            missing = side_by_side.imports[old].missing & side_by_side.imports[new].missing
+            # These are the modules that neither revision could import.
+            missing = (
+                side_by_side.imports[old_tree].missing & side_by_side.imports[new_tree].missing
+            )
             if missing and not any(result.ok for result in pairs[-1].values()):
                 raise UsageError(
                     f"neither revision has the module {min(missing)}, which a run imports\n"
                     "commit it to both, or move it out of the repository and put it on PYTHONPATH"
                 )
-    before, after = (
-        Runs(tree.name, [pair[tree] for pair in pairs], is_sweep=True) for tree in (old, new)
+    # Each side is a set of several runs, like the result of a sweep.
+    base_runs, candidate_runs = (
+        Runs(tree.name, [pair[tree] for pair in pairs], is_sweep=True)
+        for tree in (old_tree, new_tree)
     )
-    return Pair(before, after, in_pairs=True)
+    return Pair(base_runs, candidate_runs, in_pairs=True)

@@ -43,11 +43,12 @@ def partition_cores(count: int) -> list[list[int]]:
 
 
 def rotate_cores(processes: Sequence[Process]) -> None:
-    """Exchange the processes' cores until all processes have ended. Their descendants move with
+    """Pin each process to its own set of cores, and pass the sets on at short intervals until all
+    processes have ended, so that a slow core slows all of them equally. Their descendants move with
     them. Return at once if there are too few cores to separate the processes.
     """
     core_sets = partition_cores(len(processes))
-    if len(processes) < 2 or core_sets[0] == core_sets[1]:
+    if len(processes) < 2 or core_sets[0] == core_sets[1]:  # with too few cores, all sets are equal
         return
     while any(process.poll() is None for process in processes):
         for process, cores in zip(processes, core_sets, strict=True):

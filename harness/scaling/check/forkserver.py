@@ -26,27 +26,29 @@ _FORKSERVER_MODULES = (
 
 
 def serve() -> None:
-    """Run the commands from stdin one after the other. For each, write its process id when it
-    starts and its exit code when it ends, one number per line.
+    """Import the modules that the command line names, then read emucoll commands from stdin (a line
+    of JSON each) and run them one after the other, each in a forked process. For each, write to
+    stdout its process id when it starts and its exit code when it ends, one number per line.
     """
     sys.path[0] = os.getcwd()  # as `python -m` has it
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    old_handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the server ends when its stdin is closed
     _start_worker_forkserver()
     for module in sys.argv[1:]:
+        # This revision may lack the module. A real error is reported by the command that needs it.
         with suppress(Exception, SystemExit):
             importlib.import_module(module)
     gc.freeze()  # a command's garbage collection skips what is imported so far
     # Move the protocol away from stdin and stdout, so that commands cannot disturb it.
-    requests, answers = os.fdopen(os.dup(0), "rb", 0), os.dup(1)
-    os.dup2(os.open(os.devnull, os.O_RDWR), 0)
-    os.dup2(2, 1)
+    requests, answers = os.fdopen(os.dup(0), "rb", buffering=0), os.dup(1)
+    os.dup2(os.open(os.devnull, os.O_RDWR), 0)  # stdin is now empty
+    os.dup2(2, 1)  # and stdout goes to stderr
     for line in iter(requests.readline, b""):
         pid = os.fork()
         if pid == 0:
             requests.close()
             os.close(answers)
-            for number, handler in handlers.items():
+            for number, handler in old_handlers.items():
                 signal.signal(number, handler)
             _run_command(*json.loads(line))
             return
@@ -59,21 +61,22 @@ def _start_worker_forkserver() -> None:
     """Fork the runtime's own fork server, which starts the workers and servers of all runs, before
     this process imports modules that those do not need. Only the parent returns from here.
     """
-    for client, server in _FORKSERVER_MODULES:
+    # Revisions have these two modules under different names. Use the first pair that exists.
+    for client_module, server_module in _FORKSERVER_MODULES:
         try:
-            control = importlib.import_module(client).fork_here()
+            control_socket = importlib.import_module(client_module).fork_here()
         except (Exception, SystemExit):
             continue  # in the oldest revisions each run starts Python instead
-        if control is not None:  # this is the child
-            importlib.import_module(server).serve(control)
+        if control_socket is not None:  # this is the child
+            importlib.import_module(server_module).serve(control_socket)
         return
 
 
 def _run_command(
     arguments: list[str], cwd: str, environment: dict[str, str], stdout_path: str, stderr_path: str
 ) -> None:
-    """Run the command in this process, with its own streams, environment and folder. Ends by
-    SystemExit.
+    """Run `emucoll` with these arguments in this freshly forked process, with its own output files,
+    environment and folder. Ends by SystemExit.
     """
     for descriptor, path in ((1, stdout_path), (2, stderr_path)):
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
@@ -82,14 +85,15 @@ def _run_command(
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(cwd)
-    sys.path[0] = cwd
+    sys.path[0] = cwd  # as `python -m` has it
     sys.argv = ["emucoll", *arguments]
     tempfile.tempdir = None  # cached from the server's TMPDIR
-    _entry_point()()
+    main = _entry_point()
+    main()
 
 
 def _entry_point() -> Callable[[], None]:
-    """Return the function with which the tree's command line begins."""
+    """Return the `main` function of emucoll's command line, in whichever revision is imported."""
     try:
         module = importlib.import_module("emucoll.harness.cli.main")
     except ModuleNotFoundError:  # older revisions have `harness` beside `emucoll`

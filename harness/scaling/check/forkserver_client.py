@@ -36,7 +36,7 @@ class ForkedCommand:
     def poll(self) -> int | None:
         """Return the command's exit code, or None while it runs."""
         try:
-            return self.wait(0.0)
+            return self.wait(timeout=0.0)
         except subprocess.TimeoutExpired:
             return None
 
@@ -75,7 +75,9 @@ class ForkServer:
         """
 
     def poll(self) -> int | None:
-        """Return None while a command runs, and an exit code otherwise."""
+        """Return None while a command runs, else the last command's exit code (0 before the first).
+        This lets the server stand in for its command where a subprocess.Popen is expected.
+        """
         return 0 if self._command is None else self._command.poll()
 
     def start(
@@ -93,6 +95,7 @@ class ForkServer:
         assert self._is_idle, "one at a time"
         self._is_idle = False
         if cores:
+            # The command inherits the server's cores when it is forked.
             os.sched_setaffinity(self._process.pid, cores)
         request = [
             list(arguments),
@@ -103,7 +106,7 @@ class ForkServer:
         ]
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(request).encode() + b"\n")
-        self._command = ForkedCommand(self, self._read_number())
+        self._command = ForkedCommand(self, pid=self._read_number())
         return self._command
 
     def wait_for_exit(self, timeout: float | None) -> int:
@@ -111,7 +114,9 @@ class ForkServer:
         subprocess.TimeoutExpired.
         """
         assert self._process.stdout is not None
-        if not select.select([self._process.stdout], [], [], timeout)[0]:
+        # The server writes the exit code to its stdout when the command has ended.
+        readable, _, _ = select.select([self._process.stdout], [], [], timeout)
+        if not readable:
             raise subprocess.TimeoutExpired("emucoll", timeout or 0.0)
         code = self._read_number()
         self._is_idle = True
@@ -130,6 +135,6 @@ class ForkServer:
     def end(self) -> None:
         """Wait for the last command and end the server. May be called more than once."""
         assert self._process.stdin is not None and self._process.stdout is not None
-        self._process.stdin.close()
+        self._process.stdin.close()  # the server ends at the end of its input
         self._process.wait()
         self._process.stdout.close()

@@ -60,6 +60,7 @@ class MetricSeries:
 
 def judge(gate: Gate, series: MetricSeries) -> GateResult:
     """Return whether `gate` passes for one metric's values, and the numbers that decided it."""
+    # The function for the gate's kind, below, fills in the verdict and the numbers.
     result = GateResult(
         name=f"{series.metric} of {series.name}",
         kind=gate.kind,
@@ -68,25 +69,28 @@ def judge(gate: Gate, series: MetricSeries) -> GateResult:
         of=series.name,
         unit=series.unit,
     )
-    sizes = series.sizes
+    sizes = series.sizes  # the values by number of ranks
     if gate.per_rank:
         result = replace(result, name=f"{result.name}, per rank")
         sizes = {
-            n: Values(
-                [value / n for value in values.base], [value / n for value in values.candidate]
+            nranks: Values(
+                [value / nranks for value in values.base],
+                [value / nranks for value in values.candidate],
             )
-            for n, values in sizes.items()
+            for nranks, values in sizes.items()
         }
-    if gate.kind == "law":
+    if gate.kind == "law":  # a bound on the growth with the number of ranks
         return _judge_growth(gate, sizes, result)
     if gate.kind == "time":
         return _judge_measured(gate, sizes, result, series.in_pairs)
+    # The other kinds bound counts or simulated times, which have no noise.
     return _judge_counted(gate, sizes, result)
 
 
 def _highest_allowed(gate: Gate, base: float | None) -> float:
-    """Return the highest value that the gate allows: the lower one of its two bounds. `base` is the
-    base's value.
+    """Return the highest value that the gate allows. It has an absolute bound (`at_most`), a bound
+    relative to the base's value `base` (`above_base`: 0.01 is 1 % more), or both; the lower
+    applies.
     """
     bounds = [] if gate.at_most is None else [gate.at_most]
     if gate.above_base is not None:
@@ -96,14 +100,17 @@ def _highest_allowed(gate: Gate, base: float | None) -> float:
 
 
 def _judge_counted(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -> GateResult:
-    """Fill in `result` for a metric that has no noise except for retries, which only add to it: the
-    lowest of several runs counts. Report the size that exceeds its bound furthest, or else the one
-    closest to it.
+    """Fill in `result` for a metric without noise, such as a count of messages. Only retries can
+    add to it, so the lowest value of several runs is judged.
+
+    `sizes` has the values by number of ranks. The result is that of the size which exceeds its
+    bound furthest or, if all pass, comes closest to it.
     """
     by_excess = {}
     for nranks, values in sizes.items():
         base, candidate = min(values.base, default=None), min(values.candidate)
         bound = _highest_allowed(gate, base)
+        # The excess is relative to the bound (unless that is 0), so that sizes can be compared.
         excess = (candidate - bound * (1 + _ROUNDING_TOLERANCE)) / (abs(bound) or 1.0)
         by_excess[excess, nranks] = replace(
             result,
@@ -125,48 +132,56 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     them are allowed, the fitted exponent decides.
     """
     assert gate.grows is not None
-    ranks = sorted(sizes)
-    values = [sizes[n].candidate for n in ranks]
-    at_largest = float(np.median(values[-1]))
-    result = replace(result, bound=gate.grows, nranks=ranks[-1], candidate=at_largest)
-    forbidden = list(TERMS)[list(TERMS).index(gate.grows) + 1 :]  # TERMS go from slow to fast
+    rank_counts = sorted(sizes)
+    values = [sizes[n].candidate for n in rank_counts]
+    median_at_largest = float(np.median(values[-1]))
+    result = replace(result, bound=gate.grows, nranks=rank_counts[-1], candidate=median_at_largest)
+    too_fast = list(TERMS)[list(TERMS).index(gate.grows) + 1 :]  # TERMS go from slow to fast
 
-    if result.metric.rpartition(".")[2] in COUNTS:
-        exact = fit_exact_growth(ranks, [min(repeats) for repeats in values])
+    is_count = result.metric.rpartition(".")[2] in COUNTS  # such as `ranks.messages`
+    if is_count:
+        # Retries only add to a count, so the lowest repeat is the true one.
+        exact = fit_exact_growth(rank_counts, [min(repeats) for repeats in values])
+        # `shares` has the terms of the fitted sum, such as n² and n. If no sum fits, the counts are
+        # treated like measured values.
         if exact.shares or exact.text == ALL_ZERO:
-            fails = any(term in forbidden for term in exact.shares)
+            fails = any(term in too_fast for term in exact.shares)
             return replace(
                 result, verdict="fail" if fails else "pass", note=f"grows as {exact.text}"
             )
 
-    growth = fit_growth(ranks, values)
-    if growth.answer == "nothing":
+    growth = fit_growth(rank_counts, values)
+    if growth.answer == "nothing":  # all values are 0
         return replace(result, verdict="pass", note="there is none")
     classes, exponent = [fit.law for fit in growth.fits], growth.exponent
     if classes:
         result = replace(result, note=f"grows as {' or '.join(classes)}")
-        if not any(name in forbidden for name in classes):
+        if not any(name in too_fast for name in classes):
             return replace(result, verdict="pass")
-        if all(name in forbidden for name in classes):
+        if all(name in too_fast for name in classes):
             result = replace(result, verdict="fail")  # unless the exponent is low enough
+    # The classes alone did not pass the gate. The confidence interval of the exponent overrides the
+    # verdict so far if it lies wholly on one side of the allowed exponent.
     if exponent is None:
         return result
     power = f"n to the power of {exponent.value:.2f} ({exponent.low:.2f}-{exponent.high:.2f})"
     result = replace(result, note=f"{result.note}; {power}" if classes else f"grows as {power}")
-    limit = effective_exponent(gate.grows, ranks) + _EXPONENT_TOLERANCE
-    if exponent.high <= limit:
+    max_exponent = effective_exponent(gate.grows, rank_counts) + _EXPONENT_TOLERANCE
+    if exponent.high <= max_exponent:
         return replace(result, verdict="pass")
-    return replace(result, verdict="fail") if exponent.low > limit else result
+    return replace(result, verdict="fail") if exponent.low > max_exponent else result
 
 
 def _judge_measured(
     gate: Gate, sizes: Mapping[int, Values], result: GateResult, in_pairs: bool
 ) -> GateResult:
-    """Fill in `result`, which is inconclusive so far, for a noisy metric at the largest size. The
-    gate passes or fails only if the whole confidence interval is on one side of the bound.
+    """Fill in `result`, which is inconclusive so far, for a noisy metric at the largest number of
+    ranks. The gate passes or fails only if the whole confidence interval is on one side of the
+    bound. `in_pairs` means that the i-th runs of base and candidate were made at the same time.
     """
     nranks = max(sizes)
     base, candidate = (np.array(side, dtype=float) for side in sizes[nranks])
+    # A gate with only an absolute bound may have no values of a base.
     base_median = float(np.median(base)) if len(base) else None
     bound = _highest_allowed(gate, base_median)
     result = replace(
@@ -179,7 +194,8 @@ def _judge_measured(
     )
     if base_median == 0:  # there is no ratio to it, so it is judged like a count
         return _judge_counted(gate, {nranks: sizes[nranks]}, result)
-    # The means of these samples add up to log(candidate / base), or log(candidate / bound).
+    # Estimate log(candidate / base), or log(candidate / bound) if there is no base, as the sum of
+    # the means of `log_samples`. Unpaired runs are two independent samples.
     if base_median is None:
         log_samples, log_limit = [np.log(candidate / bound)], 0.0
     else:
@@ -202,5 +218,7 @@ def _confidence_interval(samples: Sequence[Floats]) -> tuple[float, float, float
 
     estimate = sum(float(np.mean(sample)) for sample in samples)
     standard_error = float(np.sqrt(sum(np.var(sample, ddof=1) / len(sample) for sample in samples)))
-    margin = standard_error * float(stdtrit(min(map(len, samples)) - 1, (1 + CONFIDENCE) / 2))
+    degrees_of_freedom = min(map(len, samples)) - 1  # the conservative choice
+    t_quantile = float(stdtrit(degrees_of_freedom, (1 + CONFIDENCE) / 2))
+    margin = standard_error * t_quantile
     return estimate - margin, estimate, estimate + margin

@@ -24,7 +24,9 @@ def git(folder: Path, *arguments: str) -> str:
 
 
 def list_files(top: Path, *options: str) -> list[str]:
-    """Return the entries that `git ls-files` prints with these options."""
+    """Return the entries that `git ls-files` prints with these options in the checkout whose top
+    folder is `top`.
+    """
     return [entry for entry in git(top, "ls-files", "-z", *options).split("\0") if entry]
 
 

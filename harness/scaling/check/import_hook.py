@@ -59,11 +59,15 @@ class Rules(NamedTuple):
     """The files of the repository's installed copies, by module name."""
 
     def is_in_checkout(self, path: str) -> bool:
-        """Return whether a path belongs to the code of this checkout."""
+        """Return whether a path is this checkout's own code: below its top folder, and not in a
+        folder that all checkouts share, such as a virtual environment.
+        """
         return is_inside(path, [self.top]) and not is_inside(path, self.shared)
 
     def is_in_other_checkout(self, path: str) -> bool:
-        """Return whether a path belongs to the working tree's code while another checkout runs."""
+        """Return whether a path is the working tree's own code although another checkout (`top`) is
+        to run. Shared folders, such as a virtual environment, do not count.
+        """
         return is_inside(path, [self.working_tree]) and not is_inside(
             path, [self.top, *self.shared]
         )
@@ -93,7 +97,7 @@ class CheckoutFinder:
             name.rsplit(".", depth)[0]
             for name, files in rules.sources.items()
             for depth in range(1, name.count(".") + 1)
-            if files
+            if files  # empty for a module that only another revision has
         }
 
     def find_spec(
@@ -128,7 +132,9 @@ class CheckoutFinder:
         the checkout lacks such a module, or has several of its name.
         """
         rules, file = self._rules, _module_file(spec)
-        # None: not known as the repository's. Empty: the repository's, but not in this checkout.
+        # `sources` are the checkout's files for this module. None: it is not known as the
+        # repository's. Empty: it is the repository's, but this checkout lacks it. Only outermost
+        # modules are listed, since submodules are found through their package.
         sources = rules.sources.get(name) if _is_outermost(name) else None
         if file is not None and rules.is_in_checkout(file):
             # An ignored file, such as one in build/lib, may be an old copy of the source.
@@ -136,34 +142,41 @@ class CheckoutFinder:
             if not (sources and is_ignored):
                 return spec
         elif file is not None and rules.is_in_other_checkout(file):
+            # Python found the working tree's file: use the one at the same place in the checkout.
             counterpart = rules.top + file.removeprefix(rules.working_tree)
             if os.path.isfile(counterpart):
                 return spec_from_file_location(name, counterpart)
-            sources = sources or []
+            sources = sources or []  # it is the repository's in any case
         if spec is None and sources is None:
+            # Python found nothing, so a file that only may be the module is worth a try.
             sources = rules.fallbacks.get(name)
         if not sources:
-            return self._without_source(name, path, spec, is_in_repository=sources is not None)
+            return self._spec_without_source(name, path, spec, is_in_repository=sources is not None)
         if len(sources) > 1:
             self._log("ambiguous", name, " and ".join(sources))
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
         return spec_from_file_location(name, sources[0])
 
-    def _without_source(
+    def _spec_without_source(
         self, name: str, path: Sequence[str] | None, spec: ModuleSpec | None, is_in_repository: bool
     ) -> ModuleSpec | None:
-        """Return the spec for a module that the checkout has no file for. `spec`, the other
-        finders' answer, stands for third-party code. A version of the repository's code from
-        outside the checkout is withheld.
+        """Return the spec for a module that the checkout has no file for. `spec` is the other
+        finders' answer, and is kept if it is third-party code. The repository's code from outside
+        the checkout is withheld: this is logged, and the import fails.
+
+        `is_in_repository` is true if the module is known to be the repository's own.
         """
         file, installed_copy = _module_file(spec), self._rules.copies.get(name)
         if spec is None:
             if name in self._namespaces:
-                return ModuleSpec(name, None, is_package=True)
+                # A namespace package has no file, but must exist for the modules in it.
+                return ModuleSpec(name, loader=None, is_package=True)
+            # The import fails anyway. Log where else the module is, for the error message.
             elsewhere = self._find_in_working_tree(name, path) or installed_copy
             if elsewhere is not None or is_in_repository:
                 return self._withhold(name, elsewhere or "")
         if file is not None and (is_in_repository or file == installed_copy):
+            # Only a generated version module, such as _version.py, is let through.
             if (version_module := self._withhold(name, file)) is not None:
                 return version_module
             # Returning None would let the other finders load that file after all.
@@ -180,13 +193,16 @@ class CheckoutFinder:
             for folder in map(os.path.realpath, sys.path if path is None else path)
             if rules.is_in_checkout(folder)
         ]
+        # The folders are already those of the parent package, so only the last name is looked up.
         return _module_file(PathFinder.find_spec(name.rpartition(".")[2], folders))
 
     def _withhold(self, name: str, file: str) -> ModuleSpec | None:
         """Log that the checkout lacks a module whose `file` is outside it, and return None. The
-        exception is a generated version module, which all checkouts share: return its spec.
+        exception is a version module that a build has generated, such as `_version.py`: all
+        checkouts share it, so its spec is returned.
         """
         rules = self._rules
+        # Build output is in an installed copy of the repository, or is ignored by git.
         is_generated = rules.copies.get(name) == file or is_inside(file, rules.ignored)
         if is_generated and is_version_module(name):
             return spec_from_file_location(name, file)
@@ -204,6 +220,7 @@ def _module_file(spec: ModuleSpec | None) -> str | None:
 def _is_outermost(name: str) -> bool:
     """Return whether a module is at the top level or directly in a namespace package."""
     parent = sys.modules.get(name.rpartition(".")[0])
+    # A namespace package has no file, and a top-level module has no parent.
     return getattr(parent, "__file__", None) is None
 
 
@@ -219,13 +236,16 @@ def _install(folder: str) -> None:
         with open(log_path, "ab", buffering=0) as opened:
             opened.write(json.dumps([event, name, file]).encode() + b"\n")
 
-    # A .pth file may have imported modules already.
+    # Log the modules that were imported before this hook, for example by a .pth file.
     for name, module in list(sys.modules.items()):
         if (file := _module_file(getattr(module, "__spec__", None))) is not None:
             log("loaded", name, file)
+    # If a launcher started this process on a host, log that: the check verifies that every host had
+    # the hook.
     if any(argument.endswith(_HOST_MODULES) for argument in sys.orig_argv):
         log("host", str(os.getpid()), os.uname().nodename)
-    # Put the checkout's counterpart before each folder of the working tree on sys.path.
+    # An editable installation or PYTHONPATH may have put folders of the working tree on sys.path.
+    # Put the checkout's corresponding folder before each of them.
     for entry in list(sys.path):
         if rules.is_in_other_checkout(real := os.path.realpath(entry)):
             counterpart = rules.top + real.removeprefix(rules.working_tree)
@@ -234,7 +254,9 @@ def _install(folder: str) -> None:
 
 
 def _run_hidden_sitecustomize(folder: str) -> None:
-    """Run the `sitecustomize` module that this one hides, if there is one."""
+    """Run the environment's own `sitecustomize` module, if it has one. Python imports only the
+    first of that name, which is this file in `folder`.
+    """
     later_paths = sys.path[sys.path.index(folder) + 1 :]
     spec = PathFinder.find_spec("sitecustomize", later_paths)
     if spec is not None and spec.loader is not None:

@@ -44,7 +44,7 @@ class ImportAudit:
         self._checkout = checkout
         self.rules = repository.rules(checkout)
         self._user_modules = user_modules
-        self._read_bytes: dict[Path, int] = {}
+        self._log_offsets: dict[Path, int] = {}
         self.files: set[str] = set()
         """The checkout's files that were loaded, relative to its top."""
         self.missing: set[str] = set()
@@ -53,7 +53,9 @@ class ImportAudit:
         """How often a host's agent has started with the hook."""
 
     def write_hook(self, folder: Path) -> None:
-        """Create `folder`. Processes that have it first on PYTHONPATH run with the hook."""
+        """Create `folder` with the import hook and its rules. Processes that have the folder first
+        on PYTHONPATH run with the hook, since Python imports `sitecustomize` when it starts.
+        """
         folder.mkdir()
         shutil.copyfile(import_hook.__file__, folder / "sitecustomize.py")
         (folder / import_hook.RULES_FILE).write_text(json.dumps(self.rules), encoding="utf-8")
@@ -70,9 +72,10 @@ class ImportAudit:
             )
         for log in logs:
             with log.open("rb") as opened:
-                opened.seek(self._read_bytes.get(log, 0))
+                opened.seek(self._log_offsets.get(log, 0))
+                # A line that is still being written is left for the next call.
                 lines = [line for line in opened if line.endswith(b"\n")]
-            self._read_bytes[log] = self._read_bytes.get(log, 0) + sum(map(len, lines))
+            self._log_offsets[log] = self._log_offsets.get(log, 0) + sum(map(len, lines))
             for line in lines:
                 self.record(*json.loads(line))
 
@@ -80,24 +83,28 @@ class ImportAudit:
         """Record one event of the import hook. Raises UsageError if it shows that the checkout's
         own code cannot be run.
         """
-        if event == "host":
+        if event == "host":  # emucoll has started with the hook on a launcher's host
             self.hosts_started += 1
-        elif event == "ambiguous":
+        elif event == "ambiguous":  # `file` lists all candidates
             raise UsageError(
                 f"{self._name} has several modules called {module}: {file}\nstart the check in the "
                 "project that you mean, or put its folder on PYTHONPATH"
             )
-        elif event == "withheld":
-            self._check_withheld(module, file)
+        elif event == "withheld":  # the hook refused to load it from outside the checkout
+            self._record_missing_module(module, file)
+        # The remaining event is "loaded".
         elif self.rules.is_in_checkout(file):
             self.files.add(os.path.relpath(file, self.rules.top))
-        elif not is_version_module(module):
+        elif not is_version_module(module):  # all checkouts may share a generated _version.py
             self._check_third_party(module, file)
 
-    def _check_withheld(self, module: str, file: str) -> None:
+    def _record_missing_module(self, module: str, file: str) -> None:
         """Note that the checkout lacks `module`, whose `file` exists only outside it. That is fine
-        for a module that is newer or older than the checkout. Raises UsageError if the file is
-        generated or in a changed submodule: the comparison would not be valid without it.
+        if the module was added or removed by another revision.
+
+        Raises UsageError if the comparison would not be valid without the module: if it is in a
+        changed submodule, is generated and not in git, or is the user's algorithm in a folder that
+        Python does not search.
         """
         rules = self.rules
         if is_inside(file, self._repository.changed_submodules):
@@ -106,7 +113,8 @@ class ImportAudit:
                 f"sides, and submodules are not checked out: {file}\ncheck inside the submodule, "
                 f"{_USE_BASELINE}"
             )
-        if rules.copies.get(module) == file:
+        is_installed_copy = rules.copies.get(module) == file
+        if is_installed_copy:
             if not self._repository.has_source(module):
                 raise UsageError(
                     f"{self._name} imports {module}, which is only in the installed copy of this "
@@ -114,30 +122,36 @@ class ImportAudit:
                     f"install --editable; if it is generated or compiled, do that and commit it, "
                     f"{_USE_BASELINE}"
                 )
-        elif is_inside(file, rules.ignored):
+        elif is_inside(file, rules.ignored):  # ignored by git
             raise UsageError(
                 f"{self._name} imports {module}, which is not in git, so that each side cannot "
                 f"have its own: {file}\ncommit it, {_USE_BASELINE}"
             )
         if self._is_user_module(module) and (candidates := self._checkout.files_named(module)):
-            # Otherwise the run would count as new, and its gates would be left out.
+            # Without this error, the algorithm would seem to be missing from this revision, and
+            # the gates of its runs would be skipped.
             raise UsageError(
                 f"{self._name} cannot import {module}, although it has {candidates[0]}\n"
                 "put that module's folder on PYTHONPATH"
             )
-        # The fork server tries the harness modules of every layout, so some are always missing.
+        # The fork server tries to preload emucoll's modules under both their old and their new
+        # names, so some of those are always missing.
         if not module.startswith("emucoll.harness."):
             self.missing.add(module)
 
     def _is_user_module(self, module: str) -> bool:
-        """Return whether a run names this module, or one inside it, for its algorithm."""
+        """Return whether `module` holds a user's algorithm that a run names, or is a package above
+        such a module.
+        """
         return any(f"{name}.".startswith(f"{module}.") for name in self._user_modules)
 
     def _check_third_party(self, module: str, file: str) -> None:
         """Raise UsageError if a module that was loaded from outside the checkout is not third-party
         code, but the repository's: then both sides would run the same file.
         """
-        if self.rules.is_in_other_checkout(file) or self.rules.copies.get(module) == file:
+        is_installed_copy = self.rules.copies.get(module) == file
+        # The hook redirects such imports, so this one came before the hook was installed.
+        if self.rules.is_in_other_checkout(file) or is_installed_copy:
             raise UsageError(
                 f"{self._name} has loaded {module} from {file}, which is not its own, so both "
                 "sides would run one file\nit is imported while Python starts: remove the .pth "
@@ -156,14 +170,15 @@ class ImportAudit:
         UsageError because the hook withheld one of them, raise an error that explains this instead.
         """
         events: list[tuple[Event, str, str]] = []
-        # This process goes on with the emucoll that it has started with.
+        # The hook blocks installed copies of the repository's modules. Exempt the packages that
+        # are already imported, such as emucoll itself, which must go on working.
         copies = {
             name: file
             for name, file in self.rules.copies.items()
             if name.partition(".")[0] not in sys.modules
         }
         finder = CheckoutFinder(
-            self.rules._replace(copies=copies), lambda *event: events.append(event)
+            self.rules._replace(copies=copies), log=lambda *event: events.append(event)
         )
         sys.meta_path.insert(0, finder)
         try:
@@ -171,7 +186,7 @@ class ImportAudit:
         except UsageError:
             for kind, module, file in events:
                 if kind != "loaded":
-                    self.record(kind, module, file)
+                    self.record(kind, module, file)  # may raise the more precise error
             raise
         finally:
             sys.meta_path.remove(finder)

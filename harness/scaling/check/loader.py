@@ -35,40 +35,43 @@ value.
 """
 
 
-def read_check(name: str) -> CheckSpec:
+def read_check(path: str) -> CheckSpec:
     """Return the content of a check file. Raises UsageError, which names the file, the table and
     the key.
     """
-    content = read_toml(name, name)
+    content = read_toml(path, error_prefix=path)
     for key in content:
         if key not in _FILE_KEYS:
-            raise UsageError(f"{name}: unknown key {quoted(key)}: {suggest_name(key, _FILE_KEYS)}")
+            raise UsageError(f"{path}: unknown key {quoted(key)}: {suggest_name(key, _FILE_KEYS)}")
+    # This is the most repeats for a time gate, whose confidence interval needs at least 4.
     repeat = content.get("repeat", DEFAULT_REPEAT)
     if not isinstance(repeat, int) or isinstance(repeat, bool) or not 4 <= repeat <= 1000:
-        raise UsageError(f"{name}: repeat is {repeat!r}: expected a whole number from 4 to 1000")
-    runs = _parse_runs(name, content.get("runs"))
+        raise UsageError(f"{path}: repeat is {repeat!r}: expected a whole number from 4 to 1000")
+    runs = _parse_runs(path, content.get("runs"))
     gates = []
-    for table in parse_tables(name, "gates", _GATES_EXAMPLE, content.get("gates")):
+    for table in parse_tables(path, "gates", _GATES_EXAMPLE, content.get("gates")):
         try:
             gates.append(_parse_gate(table.content, runs))
         except UsageError as error:
-            raise UsageError(f"{name}: {table.where}: {error}") from None
-    return CheckSpec(file=name, runs=tuple(runs), gates=tuple(gates), repeat=repeat)
+            raise UsageError(f"{path}: {table.where}: {error}") from None
+    return CheckSpec(file=path, runs=tuple(runs), gates=tuple(gates), repeat=repeat)
 
 
-def read_runs(name: str) -> list[Run]:
+def read_runs(path: str) -> list[Run]:
     """Return only the runs of a check file or of a sweep's file. Raises UsageError."""
-    return _parse_runs(name, read_toml(name, name).get("runs"))
+    return _parse_runs(path, read_toml(path, error_prefix=path).get("runs"))
 
 
 def _parse_runs(file: str, content: object) -> list[Run]:
     """Return the runs that a file's `[[runs]]` tables describe. Raises UsageError."""
     tables = parse_tables(file, "runs", RUNS_EXAMPLE, content)
+    # `name` is no option of `emucoll run`, so it is taken out before the rest is parsed.
     names = [table.content.pop("name", None) for table in tables]
     for table, name in zip(tables, names, strict=True):
         if name is not None and not isinstance(name, str):
             raise UsageError(f"{file}: {table.where}: name is {name!r}: expected a text")
     return [
+        # A table with lists of values expands to one command for each combination.
         Run(words=command.words, spec=command.spec, name=name)
         for name, commands in zip(names, expand_tables(file, tables), strict=True)
         for command in commands
@@ -83,10 +86,12 @@ def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:
     for key in table:
         if key not in _GATE_KEYS:
             raise UsageError(f"unknown gate {quoted(key)}: {suggest_name(key, _GATE_KEYS)}")
+    # The gate's kind is a key whose value lists the metrics, as in `exact = ["messages"]`.
     kinds = [kind for kind in KINDS if kind in table]
     if len(kinds) != 1:
         raise UsageError(f"expected one of {', '.join(KINDS)}, with the metrics it is for")
-    kind, run_name, per_rank = kinds[0], table.get("of"), table.get("per-rank", False)
+    kind, per_rank = kinds[0], table.get("per-rank", False)
+    run_name = table.get("of")  # None: the gate is for all runs
     run_names = sorted({run.name for run in runs if run.name is not None})
     if run_name is not None and run_name not in run_names:
         raise UsageError(
@@ -121,6 +126,7 @@ def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
     """
     at_most, above_base = table.get("at-most"), table.get("above-base")
     if gate.kind == "law":
+        # A law gate bounds the growth, so its `at-most` is a complexity class such as "n log n".
         grows = str(at_most).replace("^2", "²")
         if above_base is not None or grows not in TERMS:
             raise UsageError(
@@ -130,6 +136,7 @@ def _with_bounds(gate: Gate, table: Mapping[str, Any]) -> Gate:
     if at_most is None and above_base is None:
         return replace(gate, above_base=_DEFAULT_ABOVE_BASE[gate.kind])
     share = None if above_base is None else _parse_percentage(above_base)
+    # The first metric decides whether the bound is a time, a size or a number.
     bound = None if at_most is None else _parse_bound(gate.metrics[0], at_most)
     return replace(gate, above_base=share, at_most=bound)
 
@@ -140,7 +147,7 @@ def _parse_bound(metric: str, given: object) -> float:
     """
     if isinstance(given, bool) or not isinstance(given, str | int | float):
         raise UsageError(f"at-most is {given!r}: expected a value")
-    if metric.endswith("_s"):
+    if metric.endswith("_s"):  # seconds
         return float(parse_time(str(given)))
     is_size = "bytes_per" in metric or "rss" in metric
     return float(parse_size(str(given)) if is_size else parse_number(str(given)))
@@ -149,8 +156,8 @@ def _parse_bound(metric: str, given: object) -> float:
 def _parse_percentage(given: object) -> float:
     """Return the share that a percentage such as `1%` stands for. Raises UsageError."""
     text = str(given).strip()
-    share = parse_share(text) if text.endswith("%") else -1.0
-    if not 0 <= share < 100:
+    share = parse_share(text) if text.endswith("%") else None
+    if share is None or not 0 <= share < 100:  # a share of 1 is 100 %, and more is allowed
         raise UsageError(f"above-base is {given!r}: expected a percentage, as in 5%")
     return share
 
@@ -163,6 +170,7 @@ def _check_gate_fits_runs(gate: Gate, runs: Sequence[Run]) -> None:
         raise UsageError("a time gate needs runs that are measured: without world")
     if gate.kind == "exact" and (noisy := [name for name in gate.metrics if not is_count(name)]):
         raise UsageError(f"{noisy[0]} is measured: put it in a time gate")
+    # A law gate fits the growth within a series: runs that differ only in their number of ranks.
     sizes_by_series = Counter(series_key(run.spec) for run in runs)
     if gate.kind == "law" and max(sizes_by_series.values()) < MIN_SIZES:
         raise UsageError(f"a law needs runs of {MIN_SIZES} sizes or more")
@@ -178,22 +186,22 @@ def baseline_path(file: str) -> Path:
     return folder / "baselines" / f"{path.stem}.json"
 
 
-def load_baseline(spec: CheckSpec, stored: Path) -> Baseline | None:
+def load_baseline(spec: CheckSpec, path: Path) -> Baseline | None:
     """Return the baseline that is stored at this path. If there is none, return None if the check
     compares nothing, and raise UsageError otherwise.
     """
     try:
-        data = stored.read_bytes()
+        data = path.read_bytes()
     except OSError as error:
         if not spec.needs_base:
             return None
         raise UsageError(
-            f"there is no base: --base REF names a revision, and no baseline is stored in {stored} "
+            f"there is no base: --base REF names a revision, and no baseline is stored in {path} "
             f"({error.strerror})\nemucoll check {spec.file} --update stores one"
         ) from None
     try:
         return decode(data, Baseline)
     except UsageError as error:
         raise UsageError(
-            f"{stored}: {error}\nemucoll check {spec.file} --update makes it anew"
+            f"{path}: {error}\nemucoll check {spec.file} --update makes it anew"
         ) from None

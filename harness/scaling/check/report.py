@@ -15,14 +15,14 @@ from emucoll.harness.report.terminal import render_text
 from emucoll.harness.scaling.check.schema import CheckResult, GateResult
 
 
-def render_check(result: CheckResult, everything: bool = False) -> str:
+def render_check(result: CheckResult, show_passed: bool = False) -> str:
     """Return the whole result as text for stdout. Gates that pass are only counted, unless
-    `everything` is set.
+    `show_passed` is set.
     """
     against = "" if result.base is None else f" against {printable(result.base)}"
     return render_text(
         printable(result.candidate or "-") + against,
-        *_details(result, everything),
+        *_gate_details(result, show_passed),
         f"PASSED: {summarize_verdicts(result)}" if result.gates and result.ok else None,
         failure_lines(result),
     )
@@ -34,35 +34,40 @@ def render_check_markdown(result: CheckResult) -> str:
         return render_summary(f"❔ **not checked**: {escape_markdown(result.error.what)}")
     mark = {"pass": "✅", "fail": "❌"}.get(result.verdict or "", "❔")
     return render_summary(
-        f"{mark} **{result.verdict}**: {summarize_verdicts(result)}", *_details(result)
+        f"{mark} **{result.verdict}**: {summarize_verdicts(result)}", *_gate_details(result)
     )
 
 
-def _details(result: CheckResult, everything: bool = False) -> list[Table | Notes | None]:
+def _gate_details(result: CheckResult, show_passed: bool = False) -> list[Table | Notes | None]:
     """Return a table of the gates that do not pass (or of all), their notes, and the warnings."""
-    gates = [gate for gate in result.gates if everything or gate.verdict != "pass"]
+    gates = [gate for gate in result.gates if show_passed or gate.verdict != "pass"]
     head = ("gate", "what", "ranks", "base", "candidate", "allowed", "ratio", "verdict")
     rows = []
     for gate in gates:
         values = (_format_value(gate, value) for value in (gate.base, gate.candidate, gate.bound))
         ratio = format_or_dash(gate.ratio, ".4g")
-        if None not in (gate.ratio, gate.low, gate.high) and gate.low != gate.high:
+        has_confidence_interval = None not in (gate.ratio, gate.low, gate.high)
+        if has_confidence_interval and gate.low != gate.high:
             ratio += f" ({gate.low:.3g}-{gate.high:.3g})"
+        # `gate.of` names the runs that the gate was applied to.
         rows.append((gate.metric, gate.of, gate.nranks, *values, ratio, gate.verdict))
     notes = Notes([(gate.name, gate.note) for gate in gates if gate.note])
+    # The first two columns hold words, and are aligned to the left.
     return [Table(head, rows, words=2).unless_empty(), notes, warning_notes(result)]
 
 
 def _format_value(gate: GateResult, value: float | str | None) -> str:
     """Format a number in the gate's unit. Text, such as a bound on growth, stays as it is."""
-    return value if isinstance(value, str) else format_quantity(value, gate.unit, 5, exact=True)
+    if isinstance(value, str):
+        return value
+    return format_quantity(value, gate.unit, digits=5, exact=True)
 
 
 def render_junit(result: CheckResult) -> bytes:
     """Return the result as JUnit XML, with a test case for each gate. Inconclusive gates are
     skipped test cases. If nothing could be checked, there is a single test case with an error.
     """
-    error = None if result.gates else result.error
+    error = None if result.gates else result.error  # why nothing could be checked
     verdicts = Counter(gate.verdict for gate in result.gates)
     suite = ElementTree.Element(
         "testsuite",
@@ -90,6 +95,7 @@ def render_junit(result: CheckResult) -> bytes:
 
 def _add_message(case: ElementTree.Element, tag: str, text: str) -> None:
     # Jenkins shows the attribute `message`, and GitLab shows the element's text.
+    """Add a JUnit element `tag` (failure, skipped or error) with this text to a test case."""
     ElementTree.SubElement(case, tag, message=text).text = text
 
 
@@ -142,7 +148,9 @@ def describe_gate(gate: GateResult) -> str:
 
 
 def summarize_verdicts(result: CheckResult) -> str:
-    """Return how many gates have each verdict, as a sentence."""
+    """Return how many gates have each verdict, and how many could not be judged without a base,
+    such as `of 9 gates 1 fail, 8 pass`.
+    """
     words = {"fail": "fail", "inconclusive": "are left open by noise", "pass": "pass"}
     counts = Counter[str](gate.verdict for gate in result.gates)
     parts = (f"{counts[verdict]} {words[verdict]}" for verdict in words if counts[verdict])

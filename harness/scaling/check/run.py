@@ -80,22 +80,24 @@ def check(
     and if a tree cannot run its own code.
     """
     began = time.monotonic()
-    here = working_tree()
+    here = working_tree()  # the candidate
     with ExitStack() as stack:
         trees, base_name = [here], None
         if revision is not None:
             base = stack.enter_context(temporary_worktree(here, revision))
-            trees, base_name, baseline = [base, here], base.name, None
+            trees, base_name = [base, here], base.name
+            baseline = None  # a revision takes precedence
         elif baseline is not None:
             base_name = f"the baseline of {(baseline.revision or '-')[:10]}"
         side_by_side = stack.enter_context(SideBySide(here, trees, list_user_modules(spec.runs)))
         checker = _Checker(spec, side_by_side, progress, baseline, force)
+        # This makes the runs. Failed gates are sorted first, then inconclusive ones.
         gates = sorted(checker.evaluate_gates(), key=lambda gate: _VERDICT_ORDER[gate.verdict])
     return CheckResult(
         kind="measured",
         spec=spec,
         environment=read_environment(LOOP),
-        ok=True,
+        ok=True,  # the check could be made, whatever its verdict
         warnings=checker.warnings(),
         verdict=gates[0].verdict,  # the worst
         gates=gates,
@@ -111,15 +113,19 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
     """Make the runs in the working tree, and return the metrics that the gates compare, as the base
     of later checks. Raises UsageError if a run fails.
     """
-    here, patterns, runs = working_tree(), _compared_metrics(spec), []
-    with SideBySide(here, [here], list_user_modules(spec.runs)) as side_by_side:
+    here = working_tree()
+    patterns = _compared_metrics(spec)  # names of metrics, which may have wildcards
+    runs = []
+    with SideBySide(here, trees=[here], modules=list_user_modules(spec.runs)) as side_by_side:
         checker = _Checker(spec, side_by_side, progress)
         for record in checker.records:
+            # Only the runs of time gates have noise, and need several samples.
             for _ in range(BASELINE_REPEATS if record in checker.timed_records else 1):
                 checker.run_once(record)
-            if record.failed is not None:
-                reason = _failure_text(record.failed)
+            if record.failure is not None:
+                reason = _failure_text(record.failure)
                 raise UsageError(f"a baseline needs runs that end well\n{reason}")
+            # `record.candidate` has the working tree's metrics, in one dict for each repeat.
             metrics = {
                 name: [repeat[name] for repeat in record.candidate if name in repeat]
                 for name in record.candidate[0]
@@ -145,13 +151,14 @@ def _compared_metrics(spec: CheckSpec) -> list[str]:
 
 def list_user_modules(runs: Sequence[Run]) -> list[str]:
     """Return the modules of the user's own formations, AllGathers and plans."""
-    paths = [
+    # A user's own algorithm is named by an import path, `module:attribute`.
+    import_paths = [
         name
         for run in runs
         for name in (run.spec.formation, run.spec.allgather, run.spec.plan)
         if name is not None and is_path(name)
     ]
-    return list(dict.fromkeys(name.partition(":")[0] for name in paths))
+    return list(dict.fromkeys(name.partition(":")[0] for name in import_paths))
 
 
 @dataclass(eq=False)
@@ -165,21 +172,24 @@ class _RunRecord:
     """The base's metrics by name."""
     candidate: list[dict[str, Metric]] = field(default_factory=list)
     """The candidate's metrics by name."""
-    failed: RunResult | None = None
+    failure: RunResult | None = None
     """The candidate's first result that did not end well."""
-    base_failed: RunResult | None = None
+    base_failure: RunResult | None = None
     """The base's first result that did not end well."""
 
     def add(self, base: RunResult | None, candidate: RunResult) -> None:
-        """Add the results of one repeat. `base` is None if no revision runs as the base."""
+        """Record one repeat: each side's metrics, or its failure if that is its first. If the
+        candidate failed, the base's result is dropped. `base` is None if no revision runs as the
+        base.
+        """
         if not candidate.ok:
-            self.failed = self.failed or candidate
+            self.failure = self.failure or candidate
             return
         self.candidate.append(extract_metrics(candidate))
         if base is not None and base.ok:
             self.base.append(extract_metrics(base))
-        else:
-            self.base_failed = self.base_failed or base
+        elif base is not None:
+            self.base_failure = self.base_failure or base
 
 
 class _Checker:
@@ -194,7 +204,8 @@ class _Checker:
         force: bool = False,
     ) -> None:
         """Prepare the check; no run is started yet. The last tree of `side_by_side` is the
-        candidate, and the one before it, if any, the base. `force` is explained at `check`.
+        candidate, and the one before it, if any, the base. A stored `baseline` takes the place of a
+        base tree; its measured values, and not only its counts, are compared if `force` is set.
         """
         self._spec = spec
         self._side_by_side = side_by_side
@@ -203,14 +214,14 @@ class _Checker:
         self._baseline = baseline
         self._force = force
         self._progress = progress
-        self._done = 0
+        self._runs_made = 0
         self.records = [
             _RunRecord(run, name) for run, name in zip(spec.runs, name_runs(spec), strict=True)
         ]
         time_gates = [gate for gate in spec.gates if gate.kind == "time"]
         self.timed_records = [record for gate in time_gates for record in self._select_runs(gate)]
         """The runs that time gates repeat, once for each gate."""
-        self._not_comparable: list[str] = []
+        self._unpaired_metrics: list[str] = []
         """The measured metrics that are not compared, since a baseline's values would mislead."""
         self._missing_in_base: list[str] = []
         """The metrics that the base does not have."""
@@ -237,11 +248,13 @@ class _Checker:
                     f"the baseline has no run {' '.join(record.run.words)!r}: {advice}"
                 )
             if not self._force and not record.run.is_simulated:
+                # Keep only the counts. All repeats of a metric are of the same kind.
                 stored = {
                     name: values for name, values in stored.items() if values[0].kind == "exact"
                 }
             # Transpose the repeats of each metric into the metrics of each repeat.
-            record.base = [{} for _ in range(max([1, *map(len, stored.values())]))]
+            repeat_count = max([1, *map(len, stored.values())])
+            record.base = [{} for _ in range(repeat_count)]
             for name, values in stored.items():
                 for repeat, value in zip(record.base, values, strict=False):
                     repeat[name] = value
@@ -252,12 +265,13 @@ class _Checker:
         """Make these runs once more in both trees, all at the same time, and record the results.
         The tree that starts first alternates.
         """
-        expected = len(self.records) + _TYPICAL_REPEATS * len(self.timed_records)
-        self._progress(records[0].series, min(0.99, self._done / expected))
-        self._done += len(records)
+        # How many repeats will be needed is not known yet, so the progress stays below 100 %.
+        estimated_runs = len(self.records) + _TYPICAL_REPEATS * len(self.timed_records)
+        self._progress(records[0].series, min(0.99, self._runs_made / estimated_runs))
+        self._runs_made += len(records)
         commands = [record.run.arguments for record in records]
-        reverse = len(records[0].candidate) % 2 == 1
-        results = self._side_by_side.run_in_all_trees(commands, reverse)
+        repeats_so_far = len(records[0].candidate)
+        results = self._side_by_side.run_in_all_trees(commands, reverse=repeats_so_far % 2 == 1)
         for record, by_tree in zip(records, results, strict=True):
             record.add(
                 None if self._base is None else by_tree[self._base], by_tree[self._candidate]
@@ -272,27 +286,37 @@ class _Checker:
         batch_size = max(1, read_environment(LOOP).cores // len(self._side_by_side.trees))
         for start in range(0, len(simulated), batch_size):
             self.run_once(*simulated[start : start + batch_size])
+        # Measured runs would disturb each other, so they are made one at a time.
         for record in self.records:
             if not record.run.is_simulated:
                 self.run_once(record)
-        for record in self.records:
-            failed, base_failed = record.failed, record.base_failed
-            if failed is not None and failed.exit_code == USAGE and not record.base:
-                raise UsageError(f"there is a run that cannot be made\n{_failure_text(failed)}")
-            if base_failed is not None and not _lacks_feature(base_failed):
-                raise UsageError(
-                    f"{self._side_by_side.trees[0].name} cannot make a run that the candidate "
-                    f"makes: {_failure_text(base_failed)}\nchoose another --base"
-                )
-        results = [self._judge_all_runs()]
+        self._reject_impossible_runs()
+        results = [self._judge_no_run_failed()]
         return results + [result for gate in self._spec.gates for result in self._judge(gate)]
 
-    def _judge_all_runs(self) -> GateResult:
+    def _reject_impossible_runs(self) -> None:
+        """Raise UsageError if a run failed in a way that shows a mistake in the check file or in
+        the choice of the base. Other failures of the candidate fail a gate instead.
+        """
+        for record in self.records:
+            failure, base_failure = record.failure, record.base_failure
+            # If a baseline has the run, it was valid once, so rejecting it is a regression.
+            if failure is not None and failure.exit_code == USAGE and not record.base:
+                raise UsageError(f"there is a run that cannot be made\n{_failure_text(failure)}")
+            # A base may lack an algorithm or option that the candidate adds; that is no error.
+            if base_failure is not None and not _lacks_feature(base_failure):
+                base_tree = self._side_by_side.trees[0]
+                raise UsageError(
+                    f"{base_tree.name} cannot make a run that the candidate "
+                    f"makes: {_failure_text(base_failure)}\nchoose another --base"
+                )
+
+    def _judge_no_run_failed(self) -> GateResult:
         """Return the result of the implicit gate that no run of the candidate may fail."""
         failures = [
-            f"{' '.join(record.run.words)}: {_failure_text(record.failed)}"
+            f"{' '.join(record.run.words)}: {_failure_text(record.failure)}"
             for record in self.records
-            if record.failed is not None
+            if record.failure is not None
         ]
         return GateResult(
             name=ALL_RUNS_GATE,
@@ -300,7 +324,7 @@ class _Checker:
             verdict="fail" if failures else "pass",
             metric="failed",
             of="all runs",
-            candidate=len(failures),
+            candidate=len(failures),  # the candidate's value of the metric "failed"
             bound=0,
             note=failures[0] if failures else None,
         )
@@ -311,6 +335,7 @@ class _Checker:
         """Return the runs that a gate applies to. A projection gate takes only simulated runs, and
         a time gate only the largest measured run of each series.
         """
+        # `gate.of` is the name of the runs that the gate is for; None stands for all runs.
         records = [record for record in self.records if gate.of in (None, record.run.name)]
         if gate.kind == "projection":
             return [record for record in records if record.run.is_simulated]
@@ -320,9 +345,10 @@ class _Checker:
         return records
 
     def _judge(self, gate: Gate) -> Iterator[GateResult]:
-        """Yield the gate's result for each series of runs and each metric that its patterns match.
-        Raises UsageError if they match none.
+        """Yield the gate's result for each series (runs that differ only in their number of ranks)
+        and each metric that the gate's patterns match. Raises UsageError if they match none.
         """
+        # `record.candidate` has the metrics of each successful repeat, so failed runs drop out.
         records = [record for record in self._select_runs(gate) if record.candidate]
         available = [name for record in records for repeat in record.candidate for name in repeat]
         matching = [
@@ -332,13 +358,15 @@ class _Checker:
             suggestion = suggest_name(gate.metrics[0], dict.fromkeys(available))
             raise UsageError(f"no run has a metric {quoted(gate.metrics[0])}: {suggestion}")
         for group in _by_series(records).values():
+            # Growth cannot be fitted to so few sizes. Another series has enough, or the check file
+            # would have been rejected.
             if gate.kind == "law" and len(group) < MIN_SIZES:
-                continue  # another series has enough sizes, or the file would have been rejected
+                continue
             for metric in dict.fromkeys(matching):
                 if not any(metric in record.candidate[0] for record in group):
-                    continue
+                    continue  # only other series have this metric
                 if gate.needs_base and not self._has_base(gate, metric, group):
-                    self.left_out += 1
+                    self.left_out += 1  # there is nothing to compare with
                 else:
                     yield self._judge_until_clear(gate, metric, group)
 
@@ -346,12 +374,14 @@ class _Checker:
         """Return whether the base has a value of this metric for a series of runs. If it does not,
         the metric is noted for the warnings.
         """
-        if any(record.base_failed for record in group):
-            return False
+        if any(record.base_failure for record in group):
+            return False  # these runs get a warning of their own
+        # `record.base` has the base's metrics for each repeat.
         if self._is_zero_if_absent(metric) or all(metric in record.base[0] for record in group):
             return True
+        # A stored baseline's measured values were dropped on purpose unless --force was given.
         needs_force = gate.kind == "time" and self._baseline is not None and not self._force
-        skipped = self._not_comparable if needs_force else self._missing_in_base
+        skipped = self._unpaired_metrics if needs_force else self._missing_in_base
         skipped.append(f"{metric} of {group[0].series}")
         return False
 
@@ -372,19 +402,21 @@ class _Checker:
         retry may have added to a count.
         """
         max_repeats = self._spec.repeat if gate.kind == "time" else 1 + RETRIES
-        unsettled = "inconclusive" if gate.kind == "time" else "fail"
+        verdict_to_retry = "inconclusive" if gate.kind == "time" else "fail"
+        # A simulated run would give the same values again.
         measured = [record for record in group if not record.run.is_simulated]
         while True:
             result = judge(gate, self._collect_values(metric, group))
-            has_failed = any(record.failed is not None for record in group)
+            has_failed = any(record.failure is not None for record in group)
             has_repeats_left = any(len(record.candidate) < max_repeats for record in measured)
-            if result.verdict != unsettled or has_failed or not has_repeats_left:
+            if result.verdict != verdict_to_retry or has_failed or not has_repeats_left:
                 return result
             for record in measured:
                 self.run_once(record)
 
     def _collect_values(self, metric: str, group: Sequence[_RunRecord]) -> MetricSeries:
         """Return the base's and the candidate's values of a metric so far, by number of ranks."""
+        # For example, a base that has no store has made 0 requests to one.
         absent_is_zero = self._is_zero_if_absent(metric)
         sizes, unit = {}, ""
         for record in group:
@@ -397,7 +429,9 @@ class _Checker:
                 ]
                 sizes[record.run.spec.nranks] = Values(base, [sample.value for sample in candidate])
                 unit = candidate[0].unit
-        return MetricSeries(metric, unit, group[0].series, sizes, in_pairs=self._base is not None)
+        # A base tree runs at the same time as the candidate; a stored baseline did not.
+        in_pairs = self._base is not None
+        return MetricSeries(metric, unit, name=group[0].series, sizes=sizes, in_pairs=in_pairs)
 
     def loaded_files(self) -> LoadedFiles:
         """Return the repository's files that the runs of each tree have loaded so far."""
@@ -411,20 +445,22 @@ class _Checker:
         if changed := count_changed_files(self._candidate):
             files = "1 file differs" if changed == 1 else f"{changed} files differ"
             texts["dirty"] = f"{files} from the commit; what is here is checked"
-        stored = self._baseline.environment if self._baseline and self._force else None
-        if differences := environment_differences(stored, read_environment(LOOP)):
+        # The baseline's machine matters only if --force has its measured values compared.
+        baseline_machine = self._baseline.environment if self._baseline and self._force else None
+        if differences := environment_differences(baseline_machine, read_environment(LOOP)):
             texts["other-machine"] = (
                 f"the baseline is another machine's ({', '.join(differences)}): what was measured "
                 "there is compared all the same, as --force wants it"
             )
-        if self._not_comparable:
+        if self._unpaired_metrics:
             texts["needs-base"] = (
-                f"left out: {', '.join(self._not_comparable)}: measured values need a base that "
+                f"left out: {', '.join(self._unpaired_metrics)}: measured values need a base that "
                 "runs at the same time; give --base REF, or --force to compare them all the same"
             )
         if missing := ", ".join(self._missing_in_base):
             texts["new-metrics"] = f"left out: {missing}: the base does not have it"
-        if new_runs := sum(record.base_failed is not None for record in self.records):
+        # The check goes on if the base fails a run because it lacks a feature of the candidate.
+        if new_runs := sum(record.base_failure is not None for record in self.records):
             texts["new-runs"] = (
                 f"the base does not have yet what {new_runs} of {len(self.records)} runs need: "
                 "gates that compare are left out there"
@@ -439,8 +475,9 @@ class _Checker:
 
 
 def name_runs(spec: CheckSpec) -> list[str]:
-    """Return a name for each run that it shares only with runs that differ in their number of
-    ranks: the name from the file, followed by what distinguishes the run from others of that name.
+    """Return for each run the name of its series, that is, of the runs that differ only in their
+    number of ranks. It is the name from the check file; if that is missing or is given to several
+    series, a label such as `tcpstore ring` replaces or follows it.
     """
     labels_by_name = {
         name: series_names(tuple(run.spec for run in spec.runs if run.name == name))
@@ -465,14 +502,16 @@ def _by_series(records: Iterable[_RunRecord]) -> dict[str, list[_RunRecord]]:
     return groups
 
 
-def _lacks_feature(failed: RunResult) -> bool:
-    """Return whether a run failed only because its revision does not have yet what it runs."""
-    assert failed.error is not None
-    return _NOT_AVAILABLE.search(failed.error.what) is not None
+def _lacks_feature(failed_run: RunResult) -> bool:
+    """Return whether a run's error message says that its revision has no such formation, AllGather,
+    plan, module or option.
+    """
+    assert failed_run.error is not None
+    return _NOT_AVAILABLE.search(failed_run.error.what) is not None
 
 
-def _failure_text(failed: RunResult) -> str:
+def _failure_text(failed_run: RunResult) -> str:
     """Return in one line why a run failed."""
-    error = failed.error
+    error = failed_run.error
     assert error is not None
     return error.what if error.evidence is None else f"{error.what}: {error.evidence}"

@@ -26,8 +26,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def arguments(self) -> tuple[str, ...]:
-        """`words`, followed by the launcher's options. A baseline identifies its runs by `words`
-        alone, since counts are the same on any hosts.
+        """The arguments of `emucoll run`: the run's own (`words`), followed by the launcher's
+        options, if any. A baseline identifies its runs by `words` alone, since counts are the same
+        on any hosts.
         """
         return self.words if self.spec.launch is None else (*self.words, *self.spec.launch.words())
 

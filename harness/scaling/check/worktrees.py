@@ -77,10 +77,13 @@ class _PendingRun:
         arguments: Sequence[str],
         cores: Sequence[int],
     ) -> None:
-        """Start `emucoll run` with these arguments on these cores."""
+        """Have the fork `server` start `emucoll run` with these arguments in `tree`, on these
+        cores.
+        """
         self._tree = tree
         self._files = [tempfile.TemporaryFile() for _ in ("stdout", "stderr")]  # noqa: SIM115
-        # The files have no names, so that none is left behind. The command opens them in /proc.
+        # The files have no names, so that none is left behind. The command is no child of this
+        # process and cannot inherit them, so it opens them through /proc.
         self._stdout, self._stderr = (
             Path(f"/proc/{os.getpid()}/fd/{file.fileno()}") for file in self._files
         )
@@ -121,6 +124,7 @@ def _defer_signals() -> Iterator[None]:
             yield
     finally:
         if signals:
+            # The usual handlers are back in place, so deliver the first recorded signal now.
             signal.raise_signal(signals[0])
 
 
@@ -131,27 +135,31 @@ class SideBySide:
 
     def __init__(self, here: Tree, trees: Sequence[Tree], modules: Collection[str] = ()) -> None:
         """`here` is the working tree, and `trees` are those that will run. `modules` are the user's
-        modules that the runs name. No process is started yet.
+        own modules that the runs name as their algorithms. No process is started yet.
         """
         self.trees = list(trees)
+        # The working tree is examined even if it does not run, since installed copies of the
+        # repository come from it.
         checkouts = {tree: tree.checkout() for tree in dict.fromkeys([here, *trees])}
         repository = Repository(checkouts[here], list(checkouts.values()))
         self.imports = {
             tree: ImportAudit(tree.name, repository, checkouts[tree], modules) for tree in trees
         }
         """What each tree has imported so far."""
-        self._hooks: dict[Tree, Path] = {}
+        self._hook_folders: dict[Tree, Path] = {}
         self._servers: dict[Tree, list[ForkServer]] = {}
         self._cleanup = ExitStack()
 
     def __enter__(self) -> "SideBySide":
-        """Write the import hooks; processes are started when they are needed."""
+        """Write each tree's import hook, which makes its processes load that tree's modules, into a
+        temporary folder. Processes are started later, when they are needed.
+        """
         with ExitStack() as stack:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="emucoll-imports-"))
             for number, (tree, audit) in enumerate(self.imports.items()):
-                self._hooks[tree] = Path(folder).resolve() / str(number)
-                audit.write_hook(self._hooks[tree])
-            self._cleanup = stack.pop_all()
+                self._hook_folders[tree] = Path(folder).resolve() / str(number)
+                audit.write_hook(self._hook_folders[tree])
+            self._cleanup = stack.pop_all()  # keeps the folder until __exit__
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -167,7 +175,6 @@ class SideBySide:
         code.
         """
         trees = [tree for tree, _ in runs]
-        expected_hosts = {tree: self.imports[tree].hosts_started for tree in trees}
         with ExitStack() as stack:
             pending = []
             servers, core_sets = self._idle_servers(trees), partition_cores(len(runs))
@@ -175,21 +182,33 @@ class SideBySide:
                 with _defer_signals():
                     run = _PendingRun(server, tree, self._environment(tree), arguments, cores)
                     pending.append(stack.enter_context(closing(run)))
+            # The runs' processes descend from the servers. This returns when all runs have ended,
+            # or at once if there are too few cores.
             rotate_cores(servers)
             results = [run.result() for run in pending]
-        # Every host of a successful run must have logged that it started with the import hook.
+        self._audit_imports(trees, results)
+        return results
+
+    def _audit_imports(self, trees: Sequence[Tree], results: Sequence[RunResult]) -> None:
+        """Read what the import hooks have logged during the runs that gave `results`, one run for
+        each entry of `trees`. Raises UsageError if a tree has loaded another one's code, or if a
+        remote host ran without the hook, so that its code is unknown.
+        """
+        # Every host of a successful run must have logged that it started with the hook. The logs
+        # count these starts over all runs so far.
+        expected_hosts = {tree: self.imports[tree].hosts_started for tree in trees}
         for tree, result in zip(trees, results, strict=True):
             expected_hosts[tree] += len(result.hosts) if result.ok else 0
         for tree, expected in expected_hosts.items():
             audit = self.imports[tree]
-            audit.read_logs(self._hooks[tree])
+            audit.read_logs(self._hook_folders[tree])
+            # If the runs load no file of the repository, the hook makes no difference.
             if audit.files and audit.hosts_started < expected:
                 raise UsageError(
                     f"it is not known which files {tree.name} has loaded on the other hosts: they "
-                    f"do not see {self._hooks[tree].parent}\nset TMPDIR to a folder that all hosts "
-                    "share, and keep the repository in one"
+                    f"do not see {self._hook_folders[tree].parent}\nset TMPDIR to a folder that "
+                    "all hosts share, and keep the repository in one"
                 )
-        return results
 
     def run_in_all_trees(
         self, commands: Sequence[Sequence[str]], reverse: bool
@@ -205,21 +224,22 @@ class SideBySide:
         """Return the environment of a tree's processes: with its import hook first on PYTHONPATH,
         and with the history of runs turned off.
         """
-        paths = filter(None, [str(self._hooks[tree]), os.environ.get("PYTHONPATH")])
+        paths = filter(None, [str(self._hook_folders[tree]), os.environ.get("PYTHONPATH")])
         return {**os.environ, HISTORY_VARIABLE: "off", "PYTHONPATH": os.pathsep.join(paths)}
 
     def _idle_servers(self, trees: Sequence[Tree]) -> list[ForkServer]:
-        """Return a different fork server for each entry of `trees`, starting new ones where needed.
-        New ones import their modules at the same time.
+        """Return a different fork server for each entry of `trees`, since a server runs one command
+        at a time and a tree may be listed several times. Missing servers are started; they preload
+        their modules in the background.
         """
         chosen = []
         for position, tree in enumerate(trees):
             servers = self._servers.setdefault(tree, [])
-            taken = trees[:position].count(tree)
-            if taken == len(servers):
+            already_chosen = trees[:position].count(tree)
+            if already_chosen == len(servers):
                 with _defer_signals():
                     servers.append(ForkServer(tree.folder, self._environment(tree), _PRELOADED))
-            chosen.append(servers[taken])
+            chosen.append(servers[already_chosen])
         return chosen
 
 
@@ -232,18 +252,20 @@ def working_tree() -> Tree:
         top = Path(git(folder, "rev-parse", "--show-toplevel"))
         revision = git(folder, "rev-parse", "--verify", "HEAD^{commit}")
     except UsageError:
-        return Tree("this folder", folder, folder, None)
+        return Tree("this folder", folder, top=folder, revision=None)
     return Tree(f"the working tree at {revision[:10]}", folder, top, revision)
 
 
 @contextmanager
 def importing_from_working_tree() -> Iterator[None]:
     """Make this process import the repository's modules from the working tree during the block.
-    Reading a file of runs imports them, and an installed copy may be old or absent.
+    This is needed while a check file is read, which imports the user's algorithms: an installed
+    copy of them may be old or absent.
     """
     here = working_tree()
     checkout = here.checkout()
-    with ImportAudit(here.name, Repository(checkout, []), checkout).in_this_process():
+    repository = Repository(working_tree=checkout, checkouts=[])  # no other revision is involved
+    with ImportAudit(here.name, repository, checkout).in_this_process():
         yield
 
 
@@ -259,16 +281,18 @@ def count_changed_files(tree: Tree) -> int:
     """Return how many files differ from the commit. Of the untracked ones only Python files and
     folders count.
     """
-    if tree.revision is None:
+    if tree.revision is None:  # there is no commit to compare with
         return 0
     lines = git(tree.folder, "status", "--porcelain").splitlines()
+    # git marks untracked entries with "??", and ends folders with "/".
     return sum(not line.startswith("??") or line.endswith((".py", "/")) for line in lines)
 
 
 @contextmanager
 def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
-    """Check `revision` out in a worktree beside `here`, and remove it at the end of the block.
-    Raises UsageError if the revision cannot be checked out.
+    """Check `revision` out in a temporary git worktree of the repository that holds the working
+    tree `here`, and remove it at the end of the block. Raises UsageError if the revision cannot be
+    checked out.
     """
     if here.revision is None:
         raise UsageError(
@@ -283,12 +307,14 @@ def temporary_worktree(here: Tree, revision: str) -> Iterator[Tree]:
             "fetch it first (actions/checkout: fetch-depth: 0)"
         ) from None
     _remove_stale_worktrees(here)
+    # By the process id in the name, a later check can tell that the folder was left behind.
     with tempfile.TemporaryDirectory(prefix=f"emucoll-{os.getpid()}-") as parent:
         top = Path(parent).resolve() / here.top.name
         # A clone may be set to check links out as text files, with which the code cannot run.
         with_symlinks = ("-c", "core.symlinks=true")
         git(here.folder, *with_symlinks, "worktree", "add", "--detach", "--force", str(top), commit)
         try:
+            # Commands start in the same subfolder as they do in the working tree.
             folder = top / here.folder.relative_to(here.top)
             if not folder.is_dir():
                 raise UsageError(

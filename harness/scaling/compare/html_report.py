@@ -28,24 +28,28 @@ class Side(NamedTuple):
 
 
 def two_runs_page(a: Side, b: Side) -> Page:
-    """Return a page with both verdicts, the options that differ, and the numbers side by side."""
+    """Return a page with both verdicts, the options that differ, the numbers side by side, and each
+    run's own section about its ranks.
+    """
     comparisons = (_differences_section, _phases_section, _metrics_section)
     sections = [_verdicts_section(a, b), *(build(a.result, b.result) for build in comparisons)]
-    return Page("Two runs", [*sections, _rename("A", a.ranks), _rename("B", b.ranks)])
+    return Page("Two runs", [*sections, _label_section("A", a.ranks), _label_section("B", b.ranks)])
 
 
 def _verdicts_section(a: Side, b: Side) -> Section:
     """Return the ratio of the total times, then each run's source, verdict and warnings."""
     blocks: list[Block] = []
+    # A measured time cannot be compared with a simulated one.
     if a.result.total_s and b.result.total_s and a.result.kind == b.result.kind:
         ratio = b.result.total_s / a.result.total_s
         text = f"B took {ratio:.3g} times as long as A ({a.result.kind}, one run each)."
-        blocks.append(Text(text, "lead"))
+        blocks.append(Text(text, look="lead"))
     for letter, (result, source, _) in (("A", a), ("B", b)):
         label = "" if result.spec is None else f"{result.spec.label}, "
         blocks.append(Legend([(f"{letter}: {label}{source}", _COLOURS[letter])]))
         blocks += verdict_section(result).blocks
-        blocks += [Text(f"{warning.code}: {warning.text}", "quiet") for warning in result.warnings]
+        warnings = (f"{warning.code}: {warning.text}" for warning in result.warnings)
+        blocks += [Text(warning, look="quiet") for warning in warnings]
     return Section("verdict", "Verdicts", blocks)
 
 
@@ -55,13 +59,15 @@ def _differences_section(a: RunResult, b: RunResult) -> Section:
     rows = [
         (option, format_or_dash(spec_a.get(option)), format_or_dash(spec_b.get(option)))
         for option in spec_a | spec_b
+        # Two runs always differ in their output folder.
         if option != "out" and spec_a.get(option) != spec_b.get(option)
     ]
-    blocks = [Table(("option", "A", "B"), rows, words=3).unless_empty() or Text("No option.")]
-    if a.kind != b.kind:
-        blocks.append(Text(f"A is {a.kind} and B {b.kind}: only counts compare.", "bad"))
+    table = Table(("option", "A", "B"), rows, words=3)  # all three columns are aligned as words
+    blocks = [table.unless_empty() or Text("No option.")]
+    if a.kind != b.kind:  # one is measured, and the other simulated
+        blocks.append(Text(f"A is {a.kind} and B {b.kind}: only counts compare.", look="bad"))
     elif differences := environment_differences(a.environment, b.environment):
-        blocks.append(Text(f"The machines differ: {', '.join(differences)}.", "bad"))
+        blocks.append(Text(f"The machines differ: {', '.join(differences)}.", look="bad"))
     return Section("differences", "What differs", blocks)
 
 
@@ -70,7 +76,7 @@ def _phases_section(a: RunResult, b: RunResult) -> Section | Missing:
     means_a, means_b = _phase_means(a), _phase_means(b)
     names = sorted(means_a | means_b)
     if not names:
-        return Missing("time", "both runs failed", "mend what the verdicts name")
+        return Missing(what="time", why="both runs failed", next="mend what the verdicts name")
     bars = [
         charts.horizontal_bars(
             name=f"{letter} ({run.kind})",
@@ -81,13 +87,14 @@ def _phases_section(a: RunResult, b: RunResult) -> Section | Missing:
         for letter, run, means in (("A", a, means_a), ("B", b, means_b))
     ]
     figure = charts.figure(bars, "mean seconds", yaxis={"autorange": "reversed"})
-    chart = Chart("phases", figure, 110 + 32 * len(names))
+    chart = Chart("phases", figure, height_px=110 + 32 * len(names))
     return Section("time", "Time by phase", [chart, _ratio_table("phase", names, means_a, means_b)])
 
 
 def _phase_means(run: RunResult) -> dict[str, Metric]:
+    """Return the mean seconds of each of the run's phases that has a time, by name."""
     means = [(phase.name, phase.mean_s) for phase in run.phases]
-    return {name: Metric(mean, "s", "time") for name, mean in means if mean is not None}
+    return {name: Metric(mean, unit="s", kind="time") for name, mean in means if mean is not None}
 
 
 def _metrics_section(a: RunResult, b: RunResult) -> Section:
@@ -96,7 +103,7 @@ def _metrics_section(a: RunResult, b: RunResult) -> Section:
     names = [name for name in metrics_a | metrics_b if is_common_metric(name)]
     table = _ratio_table("metric", names, metrics_a, metrics_b)
     note = "Counts are exact. Measured seconds vary: emucoll compare judges sweeps with repeats."
-    return Section("counts", "Totals and work", [table, Text(note, "quiet")])
+    return Section("counts", "Totals and work", [table, Text(note, look="quiet")])
 
 
 def _ratio_table(
@@ -105,18 +112,20 @@ def _ratio_table(
     """Return a row for each name, with its value in A and in B, and their ratio."""
     rows = []
     for name in names:
-        in_a, in_b = metrics = a.get(name), b.get(name)
+        in_a, in_b = metrics = a.get(name), b.get(name)  # None if a run lacks the metric
         values = (metric and format_metric(metric.value, metric.unit) for metric in metrics)
         ratio = f"{in_b.value / in_a.value:.3g}" if in_a and in_b and in_a.value else None
         rows.append((name, *values, ratio))
     return Table((heading, "A", "B", "B ÷ A"), rows)
 
 
-def _rename(letter: str, ranks: Section | Missing) -> Section | Missing:
-    """Put a run's letter into the names of its section and charts, which must be unique."""
+def _label_section(letter: str, ranks: Section | Missing) -> Section | Missing:
+    """Put a run's letter (A or B) into the names of its section about ranks and of that section's
+    charts, since names must be unique on a page that shows two runs.
+    """
     name = f"ranks-{letter.lower()}"
     if isinstance(ranks, Missing):
-        return replace(ranks, what=name)
+        return replace(ranks, what=name)  # `what` is the name of the section that is missing
     blocks = [
         replace(block, name=f"{name}-{block.name}") if isinstance(block, Chart) else block
         for block in ranks.blocks

@@ -25,23 +25,23 @@ from emucoll.plans import PLANS
 
 MAX_FILES = 1000
 """The highest number of files in the result."""
-_MAX_SIZES, _MAX_NAMES = 8, 3
+_MAX_LISTED_COMMUNICATORS, _MAX_LISTED_FILES = 8, 3
 """The highest numbers of communicators, and of files, that a message lists."""
 _LOG_VARIABLES = "NCCL_DEBUG=INFO NCCL_DEBUG_SUBSYS=INIT,BOOTSTRAP,ENV NCCL_DEBUG_FILE=nccl.%h.%p"
 """The environment variables with which a job writes the logs that are needed here."""
-_NCCL_FORMATION_PREFIX = "nccl-"
+_NCCL_NAME_PREFIX = "nccl-"
 """The beginning of the names of formations and plans that use a root, as NCCL does."""
 _FIRST_RELEASE_WITH_TIMES = (2, 22)
 """The first NCCL release that prints timings."""
-_BLOCKING_TROUBLES: tuple[TroubleKind, ...] = ("failed", "rank-twice", "sizes-differ", "hang")
+_FATAL_TROUBLES: tuple[TroubleKind, ...] = ("failed", "rank-twice", "sizes-differ", "hang")
 """The kinds of troubles that keep an initialization from ending."""
 
 
 def compare_logs(operands: LogOperands) -> CompareResult:
-    """Compare the logs with the run, or describe the logs alone if there is no run. Raises
-    UsageError.
+    """Compare NCCL logs with an emulated run, or describe the logs alone if there is no run. If the
+    arguments are the logs of two jobs, compare these with each other. Raises UsageError.
     """
-    logs = read_logs(operands.logs, operands.found)
+    logs = read_logs(operands.logs, found=operands.found)
     run = operands.run
     if run is not None and not run.phases:
         raise UsageError(
@@ -50,10 +50,10 @@ def compare_logs(operands: LogOperands) -> CompareResult:
         )
     matching = [] if run is None else emulated_communicators(run, logs.communicators)
     error = _comparison_error(run, logs, matching)
-    texts = [*([] if run is None else _run_warnings(run, logs)), *_log_warnings(logs)]
-    warnings = [RunWarning(code=code, text=text) for code, text in texts]
+    codes_and_texts = [*([] if run is None else _run_warnings(run, logs)), *_log_warnings(logs)]
+    warnings = [RunWarning(code=code, text=text) for code, text in codes_and_texts]
     # A healthy job without timings is no failure, if there is no run to compare it with.
-    if error is not None and run is None and _have_all_ended(logs):
+    if error is not None and run is None and _all_inits_completed(logs):
         text = f"no timings line that is whole, so where the time went isn't known; {error.next}"
         warnings.append(RunWarning(code="no-timings", text=text))
         error = None
@@ -76,10 +76,11 @@ def compare_logs(operands: LogOperands) -> CompareResult:
         communicators=logs.communicators,
         findings=logs.findings,
     )
-    if operands.second is not None:
-        first_candidate_log = logs.first_sources[operands.second]
+    # Two arguments with logs may be two jobs. Files from this index on are the second argument's.
+    if operands.first_file_of_second is not None:
+        first_candidate_log = logs.first_sources[operands.first_file_of_second]
         result.rows, result.ranks = compare_jobs(logs.matched, first_candidate_log)
-        if result.ranks:
+        if result.ranks:  # they are two jobs, and not two parts of one
             result.troubles = label_by_job(logs.troubles, logs.matched, first_candidate_log)
     return result
 
@@ -90,7 +91,9 @@ def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
     are left out instead.
     """
     collector = LogCollector()
-    files, left_out, first_sources = collector.files, [], {}
+    files = collector.files  # grows with each log that is added
+    left_out = []
+    first_sources = {}  # the index of each path's first log; an archive holds several
     for path in paths:
         first_sources[path] = len(files)
         try:
@@ -100,7 +103,7 @@ def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
             if path not in found:
                 raise
             left_out.append(str(error))
-    if left_out and not files:
+    if left_out and not files:  # nothing at all could be read
         raise UsageError(left_out[0])
     lines = sum(file.lines for file in files)
     if not any(file.nccl_lines for file in files):
@@ -115,7 +118,7 @@ def read_logs(paths: Sequence[Path], found: Collection[Path] = ()) -> Logs:
 
 
 def _describe_operands(operands: LogOperands, logs: Logs) -> list[Operand]:
-    """Return descriptions of the two things that are compared."""
+    """Return descriptions of what is compared: the emulated run, if any, and the logs."""
     described = []
     run = operands.run
     if run is not None and operands.run_name is not None:
@@ -144,11 +147,13 @@ def _comparison_error(
         return _no_timings_error(logs)
     if run is None or matching:
         return None
+    # No communicator matches the run. Find out why: those of its size were all split from others,
+    # no size is known, or the sizes differ.
     timed = [comm for comm in logs.communicators if comm.phases]
     if any(comm.nranks == run.nranks for comm in timed):
         return RunError(
             what=f"the logs' communicators of {run.nranks} ranks were split from others",
-            evidence=_format_sizes(timed),
+            evidence=_format_communicator_sizes(timed),
             cause="a run emulates ncclCommInitRank; a split has other steps, and no bootstrap line",
             next="give the log of the job's first communicator",
         )
@@ -156,39 +161,44 @@ def _comparison_error(
     if not sizes:
         return RunError(
             what=f"no communicator of {run.nranks} ranks in the logs",
-            evidence=_format_sizes(timed),
+            evidence=_format_communicator_sizes(timed),
             cause="no line says how many ranks took part, or all were split from others",
             next="keep the Init START, COMPLETE and timings lines: NCCL_DEBUG_SUBSYS with INIT",
         )
     return RunError(
         what=f"the run has {run.nranks} ranks, the logs' communicators have "
-        f"{', '.join(map(str, sizes[:_MAX_SIZES]))}",
-        evidence=_format_sizes(timed),
+        f"{', '.join(map(str, sizes[:_MAX_LISTED_COMMUNICATORS]))}",
+        evidence=_format_communicator_sizes(timed),
         cause="times of different n do not compare",
         next=f"emucoll run -np {sizes[-1]} --plan {nearest_plan(logs.versions)} --out DIR, and "
         "compare DIR",
     )
 
 
-def _have_all_ended(logs: Logs) -> bool:
+def _all_inits_completed(logs: Logs) -> bool:
     """Return whether every initialization completed, as far as the logs show it."""
     return (
         bool(logs.communicators)
-        and not any(trouble.kind in _BLOCKING_TROUBLES for trouble in logs.troubles)
+        and not any(trouble.kind in _FATAL_TROUBLES for trouble in logs.troubles)
         and all(comm.nranks is not None and not comm.incomplete for comm in logs.communicators)
     )
 
 
 def nearest_plan(versions: Mapping[str, int]) -> str:
-    """Return the plan whose NCCL release is nearest to the one that wrote most of the logs."""
+    """Return the plan, such as `nccl-2.27.7`, whose NCCL release is nearest to the one that wrote
+    most of the logs; the newest if the logs name none. `versions` has the number of processes by
+    NCCL version.
+    """
     version = max(versions, key=lambda name: versions[name], default=None)
-    plans = [name for name in PLANS if name.startswith(_NCCL_FORMATION_PREFIX)]
+    plans = [name for name in PLANS if name.startswith(_NCCL_NAME_PREFIX)]
     release = max(map(parse_release, plans)) if version is None else parse_release(version)
     return nearest_release(release, plans) or plans[-1]
 
 
 def _no_timings_error(logs: Logs) -> RunError:
-    """Return the error for logs without any complete timings."""
+    """Return the error for logs without any complete timings line, with its likeliest cause: an
+    initialization that never ended, an NCCL too old to print timings, or an incomplete log.
+    """
     init_lines = sum(file.init_lines for file in logs.files)
     evidence = pluralize(init_lines, "Init START or COMPLETE line")
     evidence += f"; versions: {_format_versions(logs.versions)}"
@@ -196,7 +206,8 @@ def _no_timings_error(logs: Logs) -> RunError:
         evidence += f"; {torn} torn lines"
     if damaged := sum(file.damaged for file in logs.files):
         evidence += f"; {pluralize(damaged, 'timings line')} whose parts do not fit or are in doubt"
-    if logs.troubles and (worst := logs.troubles[0]).kind in _BLOCKING_TROUBLES:
+    # The troubles are sorted, the worst first.
+    if logs.troubles and (worst := logs.troubles[0]).kind in _FATAL_TROUBLES:
         evidence = f"no timings line, which NCCL prints at the end; {evidence}"
         return RunError(what=worst.what, evidence=evidence, next=worst.next)
     releases = [parse_release(version) for version in logs.versions]
@@ -209,23 +220,25 @@ def _no_timings_error(logs: Logs) -> RunError:
             "NCCL_DEBUG_SUBSYS leaves INIT and BOOTSTRAP out, the log was cut or filtered, or the "
             "job ended before its initialization did"
         )
-        if not releases:
+        if not releases:  # the logs name no version, so it may be an old one too
             cause = f"NCCL before 2.22 prints none; {cause}"
         advice = f"run the job with {_LOG_VARIABLES}"
     text = "the logs hold lines of NCCL, and no timings line that is whole"
     return RunError(what=text, evidence=evidence, cause=cause, next=advice)
 
 
-def _format_sizes(communicators: Sequence[LogCommunicator]) -> str:
-    """Return the numbers of ranks of the communicators as text."""
-    words = [
+def _format_communicator_sizes(communicators: Sequence[LogCommunicator]) -> str:
+    """List the first few communicators, each with its number of ranks and how many of them were
+    seen in the logs.
+    """
+    descriptions = [
         f"communicator {comm.index}: "
         f"{'unknown size' if comm.nranks is None else f'{comm.nranks} ranks'}"
         f"{' (split)' if comm.is_split else ''}, {comm.seen} seen"
-        for comm in communicators[:_MAX_SIZES]
+        for comm in communicators[:_MAX_LISTED_COMMUNICATORS]
     ]
-    more = len(communicators) - _MAX_SIZES
-    return "; ".join(words) + (f"; {more} more" if more > 0 else "")
+    more = len(communicators) - _MAX_LISTED_COMMUNICATORS
+    return "; ".join(descriptions) + (f"; {more} more" if more > 0 else "")
 
 
 # -- what a reader must know
@@ -248,16 +261,16 @@ def _run_warnings(run: RunResult, logs: Logs) -> Iterator[tuple[str, str]]:
         yield "saturated", text
     if conditions := _timing_options(run):
         yield "run-conditions", f"the run had {', '.join(conditions)}: its times include that"
-    name = None if run.formation is None else run.formation.name
-    if name is None or not name.startswith(_NCCL_FORMATION_PREFIX):
+    formation = None if run.formation is None else run.formation.name
+    if formation is None or not formation.startswith(_NCCL_NAME_PREFIX):
         text = (
-            f"the run formed its ring by {name}, NCCL forms it through a root: only bootstrap and "
-            "bootstrap.ring mean the same; --formation nccl-root has NCCL's steps, --plan "
+            f"the run formed its ring by {formation}, NCCL forms it through a root: only bootstrap "
+            "and bootstrap.ring mean the same; --formation nccl-root has NCCL's steps, --plan "
             "nccl-2.27.7 and others a release's whole init"
         )
         yield "other-formation", text
     plan = None if run.spec is None else run.spec.plan
-    if plan is not None and plan.startswith(_NCCL_FORMATION_PREFIX) and logs.versions:
+    if plan is not None and plan.startswith(_NCCL_NAME_PREFIX) and logs.versions:
         nearest = nearest_plan(logs.versions)
         if parse_release(nearest)[:2] != parse_release(plan)[:2]:  # another minor release
             text = f"the run is of plan {plan}, the logs are of {_format_versions(logs.versions)}"
@@ -265,7 +278,9 @@ def _run_warnings(run: RunResult, logs: Logs) -> Iterator[tuple[str, str]]:
 
 
 def _timing_options(run: RunResult) -> list[str]:
-    """Return the options of the run that changed its duration."""
+    """Return a phrase for each option of the run that affects its times, such as `a hop delay of
+    0.01 s`.
+    """
     spec = run.spec
     if spec is None:
         return []
@@ -300,6 +315,7 @@ def _log_warnings(logs: Logs) -> Iterator[tuple[str, str]]:
         )
         yield "mixed-forms", text
     if torn := sum(file.torn for file in logs.files):
+        # A torn line was cut off, for example by another process that wrote in between.
         rejoined = sum(file.rejoined for file in logs.files)
         text = (
             f"{pluralize(torn, 'line')} torn, {rejoined} of them put together again; of the others "
@@ -342,7 +358,8 @@ def _log_warnings(logs: Logs) -> Iterator[tuple[str, str]]:
         )
         yield "folded-lines", text
     if logs.left_out:
-        text, more = "; ".join(logs.left_out[:_MAX_NAMES]), len(logs.left_out) - _MAX_NAMES
+        text = "; ".join(logs.left_out[:_MAX_LISTED_FILES])
+        more = len(logs.left_out) - _MAX_LISTED_FILES
         yield "unreadable-files", f"left out: {text}" + (f"; and {more} more" if more > 0 else "")
     if empty := [file.name for file in logs.files if not file.nccl_lines]:
         text = f"no line of NCCL in {pluralize(len(empty), 'file')}: {_format_first_names(empty)}"
@@ -351,15 +368,16 @@ def _log_warnings(logs: Logs) -> Iterator[tuple[str, str]]:
 
 def _has_init_timings(communicator: LogCommunicator) -> bool:
     """Return whether the communicator has Init timings, and not only Bootstrap timings."""
+    # `within` names a phase's parent. Only the phases of "Init timings" have none.
     return any(phase.within is None for phase in communicator.phases)
 
 
 def _has_mixed_formats(communicator: LogCommunicator) -> bool:
-    """Return whether lines of NCCL 2.22 and of later releases are mixed: only later ones have the
-    phase alloc.
+    """Return whether some ranks logged their Init timings as NCCL 2.22 does, and others as later
+    releases do. All releases have the phase `kernels`, but only later ones have `alloc`.
     """
-    ranks = {phase.name: phase.ranks for phase in communicator.phases}
-    return 0 < ranks.get("alloc", 0) < ranks.get("kernels", 0)
+    rank_counts = {phase.name: phase.ranks for phase in communicator.phases}
+    return 0 < rank_counts.get("alloc", 0) < rank_counts.get("kernels", 0)
 
 
 def _format_versions(versions: dict[str, int]) -> str:
@@ -369,6 +387,7 @@ def _format_versions(versions: dict[str, int]) -> str:
 
 
 def _format_first_names(names: Sequence[str]) -> str:
-    """Return the first `_MAX_NAMES` names as text, and the number of further ones."""
-    more = len(names) - _MAX_NAMES
-    return ", ".join(map(repr, names[:_MAX_NAMES])) + (f" and {more} more" if more > 0 else "")
+    """Return the first few file names as text, and the number of further ones."""
+    more = len(names) - _MAX_LISTED_FILES
+    listed = ", ".join(map(repr, names[:_MAX_LISTED_FILES]))
+    return f"{listed} and {more} more" if more > 0 else listed

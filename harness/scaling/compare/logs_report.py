@@ -44,6 +44,7 @@ def _problem_parts(result: CompareResult) -> list[Part]:
     parts: list[Part] = []
     for problem in result.troubles[:_MAX_PROBLEMS]:
         advice = wrap(f"next: {problem.next}", WIDTH, first_indent="#   ", next_indent="#     ")
+        # The advice is already wrapped and has its "#", so its lines get no further prefix.
         parts.append([problem.what, *(Line(line, prefix="") for line in advice)])
     if (omitted := len(result.troubles) - _MAX_PROBLEMS) > 0:
         parts.append(f"and {omitted} more troubles (--json lists them all)")
@@ -52,7 +53,7 @@ def _problem_parts(result: CompareResult) -> list[Part]:
 
 def _two_jobs_phases_table(result: CompareResult) -> Table:
     """Return each phase's mean time in two real jobs."""
-    base, candidate = result.operands[0].names
+    base, candidate = result.operands[0].names  # both jobs' logs are described as one operand
     caption = f"two jobs, base {base} and candidate {candidate}: a rank's mean time to initialize"
     caption += " (for a hang in a later collective, see emucoll diagnose)"
     rows = []
@@ -63,14 +64,16 @@ def _two_jobs_phases_table(result: CompareResult) -> Table:
 
 
 def _two_jobs_ranks_table(ranks: Sequence[RankRow]) -> Table:
-    """Return the ranks whose change between two jobs is least like the others'. This finds a late
-    rank too: it takes no longer, while all others do.
+    """Return a table of the ranks whose change in initialization time between two jobs is least
+    like the others'. This finds a late rank too: it takes no longer itself, while all others wait
+    for it.
     """
     change_s = {rank: (rank.candidate_s or 0.0) - (rank.base_s or 0.0) for rank in ranks}
     median_s = median(change_s.values())
     note_counts = Counter(rank.note for rank in ranks)
 
     def most_unusual_first(rank: RankRow) -> tuple[int, float]:
+        # A rare note, such as "did not finish", comes first; then the distance from the median.
         return note_counts[rank.note], -abs(change_s[rank] - median_s)
 
     rows = []
@@ -89,6 +92,7 @@ def _communicators_to_show(result: CompareResult) -> list[LogCommunicator]:
     compared = {row.communicator for row in result.rows}
 
     def priority(communicator: LogCommunicator) -> tuple[bool, bool]:
+        # False sorts before True.
         return communicator.index not in with_problems, communicator.index not in compared
 
     return sorted(result.communicators, key=priority)[:MAX_COMMUNICATORS]
@@ -121,8 +125,9 @@ def _describe_communicator(communicator: LogCommunicator) -> str:
             words.append(f"count {communicator.child_count}")
         if communicator.color is not None:
             words.append(f"color {communicator.color}")
-    if communicator.generation:
+    if communicator.generation:  # how often the job was restarted with the same id
         words.append(f"generation {communicator.generation}")
+    # A rank is "seen" if the logs have a line of it.
     ranks = f"nranks {communicator.nranks}, {communicator.seen} seen, {communicator.unseen} unseen"
     if communicator.nranks is None:
         ranks = f"of unknown size, {communicator.seen} seen"
@@ -144,12 +149,14 @@ def _phases_table(phases: Sequence[LogPhase]) -> Table:
         indent, digits = ("", ".3f") if phase.within is None else ("  ", ".6f")
         times = (phase.mean_s, phase.p50_s, phase.p99_s, phase.max_s)
         seconds = (format(time, digits) for time in times)
+        # The phase's share of the mean total, and the range of that share over single ranks.
         shares = format_or_dash(phase.share, ".1%"), _share_range(phase.share_min, phase.share_max)
         rows.append((indent + phase.name, phase.ranks, *seconds, phase.max_rank, *shares))
     return Table(("phase", "ranks", *statistics, "of rank", "share", "by rank"), rows)
 
 
 def _share_range(low: float | None, high: float | None) -> str | None:
+    """Format a range of shares as `10.0%-12.5%`, or as one number if both ends are equal."""
     if low is None or high is None:
         return None
     return f"{low:.1%}" if low == high else f"{low:.1%}-{high:.1%}"
@@ -160,11 +167,12 @@ def _run_table(phases: Sequence[Row]) -> Part:
     head = ("beside the run", "emulated\n(s)", "share", "real\n(s)", "share", "ratio", "verdict")
     rows = []
     for phase in phases:
-        name = f"  {phase.metric}" if "." in phase.metric else phase.metric
+        name = f"  {phase.metric}" if "." in phase.metric else phase.metric  # indent a sub-phase
         digits = ".6f" if phase.metric.startswith("bootstrap") else ".3f"  # as NCCL logs them
         emulated = format_or_dash(phase.base, digits), format_or_dash(phase.base_share, ".1%")
         real = format_or_dash(phase.candidate, digits), format_or_dash(phase.candidate_share, ".1%")
         ratio = format_or_dash(phase.ratio, ".3g")
+        # Phases that the run lacks share one footnote below, instead of a note each.
         note = phase.note if phase.note and phase.base is not None else ""
         rows.append((name, *emulated, *real, ratio, phase.verdict, note))
     table = Table((*head, "note"), rows, also_words=("note",)).unless_empty()

@@ -40,7 +40,7 @@ class LogOperands:
     """The log files that were found in a directory instead of being named by the user. If one of
     them cannot be read, it is left out.
     """
-    second: Path | None = None
+    first_file_of_second: Path | None = None
     """The first file of the second argument, if there are exactly two with logs."""
 
 
@@ -64,8 +64,9 @@ class Pair:
 
 
 def classify_operands(names: list[str]) -> LogOperands | Pair:
-    """Find out what the arguments are, and return them sorted by kind. Raises UsageError if they
-    cannot be compared.
+    """Find out from their content what the arguments of `emucoll compare` are: two results (runs or
+    sweeps), or NCCL logs with at most one run in front. Raises UsageError if they cannot be
+    compared.
     """
     if len(names) == 2:
         base, candidate = (load_runs(name) for name in names)
@@ -76,19 +77,27 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
                 f"{names[0]!r} is a sweep, but logs are compared with a single run: "
                 "DIR/runs has a folder for each"
             )
+    return _classify_log_operands(names)
+
+
+def _classify_log_operands(names: list[str]) -> LogOperands:
+    """Split arguments into the run, which may only come first, and the NCCL log files that the
+    others name or contain. Raises UsageError for a sweep, a misplaced run, or a run without logs.
+    """
     run: RunResult | None = None
     run_name = None
     logs: dict[str, Path] = {}
     in_directories: set[Path] = set()
-    log_names, logs_before = [], 0
+    log_names = []
+    last_argument_start = 0  # the index in `logs` at which the last argument's files begin
     for number, name in enumerate(names):
         path = Path(name)
         result = _load_result(path)
         if isinstance(result, SweepResult):
             raise UsageError(f"{name!r} is a sweep: it can be compared with another one or a run")
-        if result is None:
+        if result is None:  # no result of emucoll, so a log or a directory of logs
             log_names.append(name)
-            logs_before = len(logs)
+            last_argument_start = len(logs)
             for file in list_files(path):
                 logs.setdefault(os.path.realpath(file), file)  # each file counts once
                 if file != path:
@@ -96,17 +105,18 @@ def classify_operands(names: list[str]) -> LogOperands | Pair:
         elif number == 0:
             run, run_name = result, name
         else:
-            raise _two_results_error(name, run_name)
+            raise _misplaced_run_error(name, run_name)
     if run is not None and not logs:
         raise UsageError(
             f"{run_name!r} is a run, but there is nothing to compare it with\nexpected emucoll "
             "compare RESULT LOG…, the logs being NCCL's with NCCL_DEBUG=INFO"
         )
     files = list(logs.values())
-    second = None
+    first_file_of_second = None
     if len(names) == len(log_names) == 2:  # they may be two jobs
-        second = next(iter(files[logs_before:]), None)
-    return LogOperands(run, run_name, files, log_names, frozenset(in_directories), second)
+        first_file_of_second = next(iter(files[last_argument_start:]), None)
+    found = frozenset(in_directories)
+    return LogOperands(run, run_name, files, log_names, found, first_file_of_second)
 
 
 def load_runs(name: str) -> Runs | None:
@@ -118,21 +128,28 @@ def load_runs(name: str) -> Runs | None:
 
 
 def _load_result(path: Path) -> RunResult | SweepResult | None:
-    """Return the result that a file or directory holds, or None if it holds none."""
+    """Return the result of a run or sweep that a file or directory holds, or None if it holds none
+    and so may be NCCL logs. Raises UsageError if the path cannot be read, or holds a broken result
+    or JSON of another emucoll command.
+    """
     try:
         file = path / RESULT_FILE if path.is_dir() else path
+        # A sweep writes its index as it goes, and its result only at the end.
         if path.is_dir() and not file.exists() and (path / INDEX_FILE).exists():
             text = f"{str(path)!r} is a sweep that has not ended"
             raise UsageError(f"{text}\nthe same emucoll sweep with --resume ends it")
-        if not file.is_file() and (file is not path or file.exists()):
+        # A path that does not exist goes on to open(), which reports it.
+        is_directory = file is not path
+        if not file.is_file() and (is_directory or file.exists()):
             return None  # a directory of logs, or a pipe, which can be read only once
         with file.open("rb") as stream:
+            # A log may be huge, so read on only if the file begins like JSON.
             start = stream.read(64).lstrip()
             if not start.startswith(b"{"):
                 return None
             data = start + stream.read(MAX_RESULT_BYTES)
     except FileNotFoundError:
-        raise UsageError(_missing_text(path)) from None
+        raise UsageError(_missing_path_message(path)) from None
     except (OSError, ValueError) as error:
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error)
         raise UsageError(f"cannot read {str(path)!r}: {reason}") from error
@@ -158,17 +175,20 @@ _RESULT_START = re.compile(rb'\{\s*"schema"\s*:\s*"emucoll\.')
 """Matches the beginning of any JSON that emucoll writes."""
 
 
-def _missing_text(path: Path) -> str:
+def _missing_path_message(path: Path) -> str:
     """Return the error message for a path that does not exist."""
     name = str(path)
     text = f"there is no file or directory {name!r}"
+    # A bare word may be a mistyped branch or commit.
     if "/" not in name and "." not in name:
         text += "\nif a git revision is meant: git does not know it, and two are needed"
     return text
 
 
-def _two_results_error(name: str, run_name: str | None) -> UsageError:
-    """Return the error for a second run beside logs."""
+def _misplaced_run_error(name: str, run_name: str | None) -> UsageError:
+    """Return the error for a run `name` that is not the first argument. `run_name` is the first
+    argument if that is a run too, and None if it is a log.
+    """
     if run_name is None:
         return UsageError(
             f"{name!r} is a run and comes after logs\nput it first: emucoll compare RESULT LOG…"

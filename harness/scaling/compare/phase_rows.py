@@ -60,19 +60,20 @@ def emulated_communicators(
 
 
 def compare_phases(result: RunResult, communicator: LogCommunicator) -> list[Row]:
-    """Return one row for each phase in the log, in NCCL's order, with the run as the base and the
-    job as the candidate.
+    """Return one row for each phase of a real job's communicator, in NCCL's order, with the
+    emulated run `result` as the base and the job as the candidate.
     """
     emulated = _emulated_phase_times({phase.name: phase for phase in result.phases})
     names = {phase.name for phase in communicator.phases}
     rows = []
     bootstrap_share = None
-    # If the log has the more precise Bootstrap timings, their total replaces Init's `bootstrap`.
+    # NCCL may log its bootstrap twice: as a phase of "Init timings", and then more precisely as the
+    # total of "Bootstrap timings". The latter gets the row, with the former's share of Init.
     for phase in communicator.phases:
         if phase.name == "bootstrap" and BOOTSTRAP_TOTAL in names:
-            bootstrap_share = phase.share  # its share of Init, which that total lacks
+            bootstrap_share = phase.share
             continue
-        row = _row(phase, emulated, bool(result.saturated))
+        row = _row(phase, emulated, saturated=bool(result.saturated))
         if phase.name == BOOTSTRAP_TOTAL:
             row = msgspec.structs.replace(row, candidate_share=bootstrap_share)
         rows.append(msgspec.structs.replace(row, communicator=communicator.index))
@@ -80,9 +81,13 @@ def compare_phases(result: RunResult, communicator: LogCommunicator) -> list[Row
 
 
 def _row(phase: LogPhase, emulated: dict[str, _PhaseTime], saturated: bool) -> Row:
-    """Return the row for one phase of the log. `emulated` holds the run's times by phase."""
+    """Return the row that compares one phase of an NCCL log (the candidate) with the emulated run
+    (the base). `emulated` holds the run's times by phase. `saturated` means that the emulation's
+    own CPU limited the run, so that its times allow no verdict.
+    """
     metric = "bootstrap" if phase.name == BOOTSTRAP_TOTAL else phase.name
-    # The mean of many rounded numbers may be more precise, but all may be rounded the same way.
+    # NCCL logs the phases within bootstrap with more decimals than those of Init. A mean over the
+    # ranks is taken to be no more precise, since all of them may be rounded the same way.
     resolution_s = BOOTSTRAP_RESOLUTION_S if phase.within else INIT_RESOLUTION_S
     base = emulated.get(metric)
     if base is None:
@@ -107,8 +112,10 @@ def _row(phase: LogPhase, emulated: dict[str, _PhaseTime], saturated: bool) -> R
 
 def verdict(base_s: float, candidate_s: float, resolution_s: float) -> Verdict:
     """Return whether the candidate is quicker (`better`) or slower (`worse`) than the base, or the
-    same within `TOLERANCE`. Return `noise` if the difference may come from rounding.
+    same within the factor `TOLERANCE`. Return `noise` if the difference may come from rounding;
+    `resolution_s` is the rounding error of the log's times.
     """
+    # Both are less than one unit of the log's last digit.
     if base_s < 2 * resolution_s and candidate_s < 2 * resolution_s:
         return "noise"
     if base_s / TOLERANCE <= candidate_s <= base_s * TOLERANCE:
@@ -135,15 +142,19 @@ def _emulated_phase_times(phases: dict[str, Phase]) -> dict[str, _PhaseTime]:
             for name, seconds in parts.items()
         }
         barrier_note = "less the barrier" if barrier_s else None
-        times["bootstrap"] = _PhaseTime(bootstrap_s, None, kind, barrier_note)
+        times["bootstrap"] = _PhaseTime(bootstrap_s, share=None, kind=kind, note=barrier_note)
+        # The time that none of NCCL's timers covers gets a row, with a note on what it consists of.
         note = "connect, accept"
-        if "bootstrap.get_key" in means:
+        if "bootstrap.get_key" in means:  # the ring was formed through a store
             note = "the store's part, connect, accept"
         share = _share(unexplained_s, bootstrap_s)
         times[UNEXPLAINED] = _PhaseTime(unexplained_s, share, kind, note)
-    if "allgathers" in means:  # otherwise `rest` is emucoll's own work, not NCCL's
-        names = [name for name in ("allgathers", "rest") if name in means]
-        times |= {name: _PhaseTime(means[name], None, phases[name].kind) for name in names}
+    # NCCL's Init also has the phases `allgathers` and `rest`. In a run without the former, `rest`
+    # is emucoll's own work and does not correspond to NCCL's.
+    if "allgathers" in means:
+        for name in ("allgathers", "rest"):
+            if name in means:
+                times[name] = _PhaseTime(means[name], share=None, kind=phases[name].kind)
     return times
 
 

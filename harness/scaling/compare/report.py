@@ -15,7 +15,7 @@ from emucoll.harness.scaling.compare.schema import CompareResult, Row
 
 _MARKS = {"worse": "+", "better": "-", "noise": "~", "same": " "}
 """The mark in front of a row, by verdict."""
-_SIGNIFICANT = ("worse", "better")
+_SIGNIFICANT_VERDICTS = ("worse", "better")
 """The verdicts by which the two sides differ."""
 _WHOLE_RUN_METRICS = ("total_s", "formation_s", "ranks.", "root.", "store.", "rss_", "peak_")
 """Prefixes of the metrics that describe a whole run and not one of its phases."""
@@ -23,10 +23,13 @@ _HEADINGS = ("metric", "what", "ranks", "base", "candidate", "ratio", "95 %", "v
 
 
 def render_differences(result: CompareResult) -> str:
-    """Return the whole comparison as text for stdout."""
+    """Return the whole comparison as text for stdout. Each row begins with a mark for its verdict,
+    such as + for worse.
+    """
     rows = [(_MARKS[row.verdict or "noise"], *_cells(row)) for row in result.rows if _is_shown(row)]
     return render_text(
         [f"{side.role} {printable(side.names[0])}: {side.text}" for side in result.operands],
+        # The mark, the metric and what was run are words, and are aligned to the left.
         Table(("", *_HEADINGS), rows, words=3).unless_empty(),
         f"{_count_verdicts(result.rows)} (--json lists all)" if result.rows else None,
         warning_notes(result),
@@ -38,17 +41,19 @@ def render_markdown(result: CompareResult) -> str:
     """Return the comparison as Markdown for a pull request: a table of what is worse or better, and
     the number of other metrics.
     """
-    rows = [_cells(row) for row in result.rows if row.verdict in _SIGNIFICANT]
+    rows = [_cells(row) for row in result.rows if row.verdict in _SIGNIFICANT_VERDICTS]
     table = Table(_HEADINGS, rows).unless_empty()
     return render_summary(f"**{_count_verdicts(result.rows)}**", table, warning_notes(result))
 
 
 def _count_verdicts(rows: Sequence[Row]) -> str:
-    """Return how many metrics have each verdict, such as `2 worse, 40 same`."""
+    """Return how many metrics have each verdict, such as `2 worse, 40 same`. Metrics that only one
+    side has are counted separately.
+    """
     counts = Counter("one-sided" if _is_one_sided(row) else row.verdict for row in rows)
-    words = {"noise": "too noisy to tell", "one-sided": "on one side alone"}
+    wording = {"noise": "too noisy to tell", "one-sided": "on one side alone"}
     verdicts = [verdict for verdict in (*_MARKS, "one-sided") if counts[verdict]]
-    return ", ".join(f"{counts[verdict]} {words.get(verdict, verdict)}" for verdict in verdicts)
+    return ", ".join(f"{counts[verdict]} {wording.get(verdict, verdict)}" for verdict in verdicts)
 
 
 def _is_one_sided(row: Row) -> bool:
@@ -62,11 +67,13 @@ def _is_shown(row: Row) -> bool:
     """
     if row.verdict == "noise":
         return not _is_one_sided(row) and row.metric.startswith(_WHOLE_RUN_METRICS)
-    return row.verdict in _SIGNIFICANT
+    return row.verdict in _SIGNIFICANT_VERDICTS
 
 
 def _cells(row: Row) -> tuple[str | None, ...]:
-    """Return a metric's cells in the order of `_HEADINGS`."""
+    """Return a metric's table cells: its name, what was run (`row.of`), ranks, both values, their
+    ratio, the ratio's confidence interval, and the verdict or a note in its place.
+    """
     values = (format_quantity(value, row.unit, digits=4) for value in (row.base, row.candidate))
     ratio, interval = format_or_dash(row.ratio, ".3g"), None
     if row.low is not None and row.high is not None and row.low != row.high:

@@ -38,7 +38,9 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
     even if the sides were measured on different machines. Raises UsageError if a side has no run
     that ended well.
     """
-    sides = originals = [_metrics_by_configuration(runs) for runs in (pair.base, pair.candidate)]
+    # Each side maps (label of what was run, number of ranks) to the metrics of those runs.
+    original_sides = [_metrics_by_configuration(runs) for runs in (pair.base, pair.candidate)]
+    sides = original_sides
     if all(len({label for label, _ in side}) == 1 for side in sides):
         # Each side runs only one thing, so compare the two under a common label.
         name = " → ".join(dict.fromkeys(label for side in sides for label, _ in side))
@@ -47,8 +49,9 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
         ]
     base, candidate = sides
     common = [key for key in base if key in candidate]
-    machines = _environment(pair.base), _environment(pair.candidate)
-    machine_differences = environment_differences(*machines)
+    candidate_machine = _environment(pair.candidate)
+    machine_differences = environment_differences(_environment(pair.base), candidate_machine)
+    # Counts and memory can be compared across machines, but seconds cannot.
     kinds: set[Kind] = {"exact", "memory"}
     if force or not machine_differences:
         kinds |= {"cpu", "time"}
@@ -59,21 +62,23 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
     rows.sort(
         key=lambda row: (_VERDICT_ORDER[row.verdict or "same"], -abs(np.log(row.ratio or 1.0)))
     )
-    last = pair.candidate.points[-1]
+    # The result has room for only one spec and seed: it gets those of the candidate's last run.
+    last_run = pair.candidate.points[-1]
     return CompareResult(
-        kind=last.kind,
-        spec=last.spec,
-        environment=machines[1],
-        seed=last.seed,
+        kind=last_run.kind,
+        spec=last_run.spec,
+        environment=candidate_machine,
+        seed=last_run.seed,
         ok=bool(common),
-        error=None if common else _no_common_runs_error(originals),
+        error=None if common else _no_common_runs_error(original_sides),
         warnings=[
-            *_warnings(pair, machine_differences, force, base, candidate),
+            *_comparability_warnings(pair, machine_differences, force, base, candidate),
             *_measured_apart_warning(pair, rows),
         ],
         operands=[
-            _operand("base", pair.base, pair.in_pairs),
-            _operand("candidate", pair.candidate, pair.in_pairs),
+            # Only git revisions are run in pairs.
+            _operand("base", pair.base, is_revision=pair.in_pairs),
+            _operand("candidate", pair.candidate, is_revision=pair.in_pairs),
         ],
         rows=rows,
         saturated=any(bool(run.saturated) for run in pair.candidate.points),
@@ -87,6 +92,7 @@ def _metrics_by_configuration(runs: Runs) -> _Side:
     succeeded = [(run.spec, run) for run in runs.points if run.ok and run.spec is not None]
     if not succeeded:
         raise UsageError(f"{runs.name!r} has no run that ended well: there is nothing to compare")
+    # Runs that differ only in their number of ranks are a series, and share a name.
     names = series_names(tuple(spec for spec, _ in succeeded))
     side: dict[tuple[str, int], dict[str, list[Metric]]] = {}
     for spec, result in succeeded:
@@ -104,8 +110,9 @@ def _compare_configuration(
     """
     label, nranks = key
     rng = np.random.default_rng(SEED)
+    # `repeats` are the candidate's, or the base's for a metric that only the base has.
     for name, repeats in {**base, **candidate}.items():
-        first = base.get(name, repeats)[0]
+        first = base.get(name, repeats)[0]  # all repeats have the same kind and unit
         if first.kind not in kinds:
             continue
         row = Row(metric=name, of=label, nranks=nranks, unit=first.unit)
@@ -116,7 +123,7 @@ def _compare_configuration(
             yield replace(row, **asdict(difference))
         else:
             side = "base" if name in base else "candidate"
-            median = {side: float(np.median(values))}
+            median = {side: float(np.median(values))}  # for the row's field of that side
             yield replace(row, **median, note=f"the {side} alone has it", verdict="noise")
 
 
@@ -125,29 +132,32 @@ def _environment(runs: Runs) -> Environment | None:
     return next((run.environment for run in runs.points if run.environment is not None), None)
 
 
-def _warnings(
+def _comparability_warnings(
     pair: Pair, machine_differences: Sequence[str], force: bool, *sides: _Side
 ) -> list[RunWarning]:
-    """Return the warnings about the two sides. `machine_differences` describes how their machines
-    differ, and `sides` are their metrics by configuration.
+    """Return warnings about what weakens a comparison of runs: different machines, too few repeats,
+    results of a newer emucoll, and runs that the machine's CPU limited.
+
+    `machine_differences` describes how the machines differ, and `force` compares their times all
+    the same. `sides` are the metrics of base and candidate by configuration.
     """
     warnings = []
     if machine_differences:
         effect = "they are compared all the same" if force else "left out; --force compares them"
         text = f"seconds are of two machines ({', '.join(machine_differences)}): {effect}"
         warnings.append(RunWarning(code="other-machine", text=text))
-    needed = MIN_PAIRS if pair.in_pairs else MIN_RUNS
+    min_repeats = MIN_PAIRS if pair.in_pairs else MIN_RUNS
     repeat_counts = (
         len(values)
         for side in sides
         for metrics in side.values()
         for values in metrics.values()
-        if values[0].kind != "exact"
+        if values[0].kind != "exact"  # counts need no repeats
     )
-    if (fewest := min(repeat_counts, default=needed)) < needed:
+    if (fewest := min(repeat_counts, default=min_repeats)) < min_repeats:
         text = (
-            f"some were run {fewest} times: what has noise needs {needed} runs of each for a "
-            f"verdict; --repeat {needed + 2}"
+            f"some were run {fewest} times: what has noise needs {min_repeats} runs of each for "
+            f"a verdict; --repeat {min_repeats + 2}"
         )
         warnings.append(RunWarning(code="few-runs", text=text))
     runs = (*pair.base.points, *pair.candidate.points)
@@ -164,8 +174,10 @@ def _warnings(
 
 
 def _measured_apart_warning(pair: Pair, rows: Sequence[Row]) -> list[RunWarning]:
-    """Return a warning if measured values differ that were not measured at the same time."""
-    noisy = [row for row in rows if row.low is not None]
+    """Return a warning (in a list, or none) if measured metrics differ although the two sides did
+    not run at the same time, so that the machine may have caused the difference.
+    """
+    noisy = [row for row in rows if row.low is not None]  # those with a confidence interval
     differing = sum(row.verdict in ("worse", "better") for row in noisy)
     if pair.in_pairs or not differing:
         return []
@@ -178,7 +190,9 @@ def _measured_apart_warning(pair: Pair, rows: Sequence[Row]) -> list[RunWarning]
 
 
 def _no_common_runs_error(sides: Sequence[_Side]) -> RunError:
-    """Return the error for two sides that have no configuration in common."""
+    """Return the error for two sides that have no configuration in common. It lists the first four
+    configurations of each.
+    """
     base, candidate = [
         "; ".join(f"{label} of {nranks} ranks" for label, nranks in list(side)[:4])
         for side in sides
@@ -191,7 +205,9 @@ def _no_common_runs_error(sides: Sequence[_Side]) -> RunError:
 
 
 def _operand(role: Literal["base", "candidate"], runs: Runs, is_revision: bool) -> Operand:
-    """Return the description of one side."""
+    """Describe one side of a comparison for the result: its name, and how many runs of what it
+    has.
+    """
     labels = {run.spec.label for run in runs.points if run.spec is not None}
     count = len(runs.points)
     text = f"{count} run{'s' if count > 1 else ''}: {', '.join(sorted(labels))}"

@@ -9,6 +9,7 @@ interval is within the threshold. Otherwise it is too noisy to tell.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeAlias
 
 import numpy as np
@@ -61,23 +62,28 @@ def compare_samples(
     rng: np.random.Generator,
     in_pairs: bool = False,
 ) -> Difference:
-    """Compare the values of one metric. `base` and `candidate` have one value for each run, and
-    neither is empty.
+    """Compare the values of one metric, for which lower is better. `base` and `candidate` have one
+    value for each run, and neither is empty. The candidate is worse or better only if the
+    difference is both statistically significant and large enough for this `kind` of metric.
 
     `in_pairs` means that values at the same index were measured at the same time, so that anything
     that slowed the one slowed the other, too.
     """
+    # The paired test takes the logarithm of each pair's ratio, so it needs positive values.
     in_pairs = in_pairs and len(base) == len(candidate) and min(*base, *candidate) > 0
     base_median, candidate_median = float(np.median(base)), float(np.median(candidate))
     ratio = candidate_median / base_median if base_median else None
+    difference = partial(Difference, base=base_median, candidate=candidate_median)
+    # Exact counts that never vary need no statistics, nor do values that are all equal.
     are_constant = len(set(base)) == len(set(candidate)) == 1
     if are_constant and (kind == "exact" or base_median == candidate_median):
-        if base_median == candidate_median:
-            return Difference(base_median, candidate_median, ratio, ratio, ratio, None, "same")
-        verdict: Verdict = "worse" if candidate_median > base_median else "better"
-        return Difference(base_median, candidate_median, ratio, ratio, ratio, None, verdict)
+        verdict: Verdict = "same"
+        if base_median != candidate_median:
+            verdict = "worse" if candidate_median > base_median else "better"
+        return difference(ratio=ratio, low=ratio, high=ratio, odds=None, verdict=verdict)
     if ratio is None or min(len(base), len(candidate)) < (MIN_PAIRS if in_pairs else MIN_RUNS):
-        return Difference(base_median, candidate_median, ratio, None, None, None, "noise")
+        return difference(ratio=ratio, low=None, high=None, odds=None, verdict="noise")
+    # Resampling gives the ratio's confidence interval, and a rank test the p-value.
     if in_pairs:
         ratios = np.array(candidate) / np.array(base)
         ratio = float(np.median(ratios))
@@ -93,8 +99,9 @@ def compare_samples(
     if p_value < SIGNIFICANCE_LEVEL and not 1 / threshold <= ratio <= threshold:
         verdict = "worse" if ratio > 1 else "better"
     else:
+        # "Same" needs evidence too: the whole interval must be within the threshold.
         verdict = "same" if 1 / threshold <= low <= high <= threshold else "noise"
-    return Difference(base_median, candidate_median, ratio, low, high, p_value, verdict)
+    return difference(ratio=ratio, low=low, high=high, odds=p_value, verdict=verdict)
 
 
 def _resample_medians(values: _Floats, rng: np.random.Generator) -> _Floats:
@@ -107,6 +114,7 @@ def _p_value_of_pairs(ratios: _Floats) -> float:
     from scipy.stats import wilcoxon
 
     logs = np.log(ratios)
+    # The test is undefined if the two values of every pair are equal.
     return float(wilcoxon(logs).pvalue) if logs.any() else 1.0
 
 

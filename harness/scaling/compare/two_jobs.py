@@ -21,19 +21,22 @@ _JobTimes = dict[int, dict[str, float] | None]
 def compare_jobs(
     communicators: Sequence[Communicator], first_candidate_log: int
 ) -> tuple[list[Row], list[RankRow]]:
-    """Return a row for each phase and for each rank, or none if the logs are not of two jobs. Logs
-    before the number `first_candidate_log` are those of the base.
+    """Compare the NCCL logs of two real jobs: return a row for each phase and a row for each rank.
+    Both lists are empty if the logs are not of two separate jobs. Log files with an index below
+    `first_candidate_log` are the base's, and the others the candidate's.
     """
     by_role: dict[str, list[Communicator]] = {"base": [], "candidate": []}
     for communicator in communicators:
+        # A communicator without a size only collects lines that belong to no known rank.
         roles = _roles(communicator, first_candidate_log) if communicator.nranks else set()
-        if len(roles) > 1:
+        if len(roles) > 1:  # it has ranks in both sets of logs, so they are of one job
             return [], []
         for role in roles:
             by_role[role].append(communicator)
     if not all(by_role.values()):
         return [], []
     base, candidate = map(_job_times, by_role.values())
+    # A rank that did not finish has None in place of its seconds by phase.
     rank_times = filter(None, (*base.values(), *candidate.values()))
     phases = dict.fromkeys(name for times in rank_times for name in times)
     ranks = [_rank_row(rank, base, candidate) for rank in sorted(base.keys() | candidate.keys())]
@@ -43,8 +46,9 @@ def compare_jobs(
 def label_by_job(
     troubles: Iterable[Trouble], communicators: Sequence[Communicator], first_candidate_log: int
 ) -> list[Trouble]:
-    """Return the troubles of two jobs, each prefixed with its job: the candidate's first, then
-    those of no communicator, then the base's.
+    """Return the problems in two jobs' logs, each with its job named in its text: the candidate's
+    first, then those of no communicator, then the base's. Log files from the index
+    `first_candidate_log` on are the candidate's.
     """
     by_role: dict[str | None, list[Trouble]] = {"candidate": [], None: [], "base": []}
     for trouble in troubles:
@@ -58,17 +62,20 @@ def label_by_job(
 
 
 def _roles(communicator: Communicator, first_candidate_log: int) -> set[str]:
-    """Return in whose logs the communicator has ranks: "base", "candidate", or both."""
-    logs = {process.source for process in communicator.processes_by_rank().values()}
-    return {"candidate" if log >= first_candidate_log else "base" for log in logs}
+    """Return in whose logs the communicator has ranks: "base", "candidate", or both. Log files from
+    the index `first_candidate_log` on are the candidate's.
+    """
+    log_indices = {process.source for process in communicator.processes_by_rank().values()}
+    return {"candidate" if index >= first_candidate_log else "base" for index in log_indices}
 
 
 def _job_times(communicators: list[Communicator]) -> _JobTimes:
-    """Return the seconds by phase for each rank of a job's largest communicator, summed over all
-    initializations of the same process and GPU.
+    """Return the seconds by phase for each rank of a job's largest communicator. They are summed
+    over all communicators that the rank's process initialized on the same GPU, such as splits.
     """
     world = max(communicators, key=lambda communicator: communicator.nranks or 0)
     return {
+        # A member is one rank's initialization of one communicator.
         rank: _sum_phases(
             init for init in member.process.members if init.cuda_dev == member.cuda_dev
         )
@@ -83,7 +90,8 @@ def _sum_phases(members: Iterable[Member]) -> dict[str, float] | None:
     for member in members:
         if member.is_pending:
             return None
-        parts = {"total": member.init.total or 0.0} | member.init.parts if member.init else {}
+        # `init` and `bootstrap` are NCCL's two timings lines; the log may lack either.
+        parts = ({"total": member.init.total or 0.0} | member.init.parts) if member.init else {}
         if member.bootstrap is not None:
             parts |= {f"bootstrap.{name}": time for name, time in member.bootstrap.parts.items()}
         for name, seconds in parts.items():
@@ -92,15 +100,17 @@ def _sum_phases(members: Iterable[Member]) -> dict[str, float] | None:
 
 
 def _phase_row(name: str, *jobs: _JobTimes) -> Row:
-    """Compare the mean seconds of one phase. `jobs` are the base and the candidate."""
-    columns = ([times[name] for times in job.values() if times and name in times] for job in jobs)
-    base, candidate = (fmean(column) if column else None for column in columns)
+    """Compare one phase's mean seconds over the ranks. `jobs` are the base and the candidate, each
+    with the seconds by rank and phase.
+    """
+    samples = ([times[name] for times in job.values() if times and name in times] for job in jobs)
+    base, candidate = (fmean(seconds) if seconds else None for seconds in samples)
     if base is None or candidate is None:
         return Row(metric=name, base=base, candidate=candidate, unit="s", note="of one job only")
     verdict: Verdict = "worse" if candidate > base else "better"
     if max(base, candidate) <= TOLERANCE * min(base, candidate):
         verdict = "same"
-    elif abs(candidate - base) <= 2 * INIT_RESOLUTION_S:
+    elif abs(candidate - base) <= 2 * INIT_RESOLUTION_S:  # the rounding errors of both logs
         verdict = "noise"
     ratio = candidate / base if base else None
     return Row(metric=name, base=base, candidate=candidate, ratio=ratio, verdict=verdict, unit="s")
@@ -112,8 +122,10 @@ def _rank_row(rank: int, base: _JobTimes, candidate: _JobTimes) -> RankRow:
     changes = {
         name: after[name] - before[name]
         for name in before
+        # Names with a dot are parts of bootstrap, and not phases of Init itself.
         if name in after and name != "total" and "." not in name
     }
+    # A job has None for a rank that did not finish, and no entry for one that its logs lack.
     notes = [
         f"{'did not finish' if rank in job else 'no Init line'} in the {role}"
         for role, job in (("base", base), ("candidate", candidate))

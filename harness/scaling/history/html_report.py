@@ -16,11 +16,11 @@ from emucoll.harness.scaling.history.schema import HistoryResult, Point
 def render_history_page(result: HistoryResult) -> str:
     """Return the page as HTML, with the most recently run series first."""
     y_title = f"{result.metric} ({result.unit})" if result.unit else f"{result.metric}"
-    blocks = [
-        Chart(f"series-{number}", _figure(series.points, y_title), 320, describe_series(series))
-        for number, series in enumerate(reversed(result.series))
-    ]
-    sections = chart_sections(blocks, render_history(result), "Over the commits")
+    blocks = []
+    for number, series in enumerate(reversed(result.series)):
+        figure, caption = _figure(series.points, y_title), describe_series(series)
+        blocks.append(Chart(f"series-{number}", figure, height_px=320, caption=caption))
+    sections = chart_sections(blocks, render_history(result), title="Over the commits")
     return render_html(Page(f"History of {result.metric}", sections))
 
 

@@ -39,10 +39,13 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     """Return a metric by series and commit, over the successful runs in the history whose fields
     have the `wanted` values. Raises UsageError if there is no such run, or none has the metric.
     """
-    history, unit = History(), ""
+    history = History()
+    unit = ""
     known_metrics: set[str] = set()
+    # A series is the runs of one spec and size, in one repository and on one kind of machine.
     values_by_series: dict[_SeriesKey, dict[PastRun, list[float]]] = {}
     entries = history.entries()
+    # These runs have a stored result, but no readable entry in the list.
     unreadable = set(history.library.ids()) - {entry.id for entry in entries}
     for entry in filter_runs(entries, {**wanted, "ok": (True,)}):
         try:
@@ -54,6 +57,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
         known_metrics.update(metrics)
         if metric in metrics:
             unit, key = metrics[metric].unit, _series_key(entry, result)
+            # A run with --repeat keeps a few times for each repeat. Other metrics have one value.
             repeats = result.repeats if metric in Repeat.__struct_fields__ else []
             values = [getattr(repeat, metric) for repeat in repeats] or [metrics[metric].value]
             # Inserted anew, so that the series that was run last comes last.
@@ -84,17 +88,18 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
 
 
 def _series_key(entry: PastRun, result: RunResult) -> _SeriesKey:
-    """Return what a run shares with the others of its series. Its deadline and `--no-record` make
-    no difference, nor does the machine of a simulated run.
+    """Return what a run must share with others to be compared with them over commits. Its deadline
+    and `--no-record` make no difference, so they are set to fixed values; nor does the machine of a
+    simulated run.
     """
     assert result.spec is not None, "a kept run has a spec"
-    machine = result.environment if result.kind == "measured" else None
+    host = result.environment if result.kind == "measured" else None
     return _SeriesKey(
-        replace(series_key(result.spec), deadline_s=0.0, record=True),
-        entry.nranks,
-        result.kind,
-        None if entry.commit is None else entry.commit.repository,
-        None if machine is None else f"{machine.cores} cores of {machine.cpu_model or 'a CPU'}",
+        spec=replace(series_key(result.spec), deadline_s=0.0, record=True),
+        nranks=entry.nranks,
+        kind=result.kind,
+        repository=None if entry.commit is None else entry.commit.repository,
+        machine=None if host is None else f"{host.cores} cores of {host.cpu_model or 'a CPU'}",
     )
 
 

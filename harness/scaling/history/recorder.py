@@ -22,7 +22,7 @@ class HistoryRecorder:
         prints a warning.
         """
         self._show_note = show_note
-        self._max_runs = 0
+        self._max_runs = 0  # 0 turns the history off, also if its setting is invalid
         try:
             self._max_runs = runs_to_keep()
         except UsageError as error:
@@ -54,12 +54,13 @@ def find_commit(spec: Spec) -> Commit | None:
     folder; None if neither has one. The spec's algorithms must have been loaded.
     """
     for name in (spec.plan, spec.formation, spec.allgather):
+        # A user's own algorithm is named by an import path, `module:attribute`.
         module = sys.modules.get(name.partition(":")[0]) if name and is_path(name) else None
         if module is not None and module.__file__ is not None:
             file = Path(module.__file__).resolve()
             if (commit := _read_commit(file.parent, file.name)) is not None:
                 return commit
-    return _read_commit(Path(), None)
+    return _read_commit(Path(), algorithm_file=None)
 
 
 def _read_commit(folder: Path, algorithm_file: str | None) -> Commit | None:
@@ -67,6 +68,7 @@ def _read_commit(folder: Path, algorithm_file: str | None) -> Commit | None:
     files have changed, or if git does not track `algorithm_file`, the user's module in that folder.
     """
     top = _git(folder, "rev-parse", "--show-toplevel")
+    # The format gives the hash, the commit's Unix time and its subject.
     head = top and _git(folder, "log", "-1", "--no-show-signature", "--format=%H %ct %s")
     if not top or not head:
         return None
@@ -87,6 +89,7 @@ def _git(folder: Path, *arguments: str) -> str | None:
     """Return what a git command prints; None if it fails, is too slow, or git is missing."""
     try:
         output = subprocess.check_output(
+            # Without optional locks, this cannot get in the way of the user's own git commands.
             ["git", "--no-optional-locks", *arguments],
             cwd=folder,
             stdin=subprocess.DEVNULL,

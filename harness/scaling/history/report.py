@@ -19,7 +19,7 @@ def render_history(result: HistoryResult) -> str:
 
 
 def describe_series(series: Series) -> str:
-    """Return what was run, and where."""
+    """Return what was run, with how many ranks, on which machine and from which repository."""
     kind = f"{series.kind} on {series.machine}" if series.machine else series.kind
     parts = (series.name, pluralize(series.nranks, "rank"), kind, series.repository)
     return ", ".join(filter(None, parts))
@@ -39,18 +39,21 @@ def describe_point(point: Point) -> str:
 
 def _series_table(series: Series, metric: str, unit: str) -> Table:
     """Return a row for each commit: the metric, its change from the previous commit, and a bar."""
-    largest = max(point.value for point in series.points) or 1.0
-    rows, previous = [], 0.0
+    largest = max(point.value for point in series.points) or 1.0  # the longest bar; never 0
+    rows, previous_value = [], 0.0
     for point in series.points:
-        value = format_quantity(point.value, unit, digits=4 if unit else 15)  # counts are exact
+        # A metric without a unit is a count, and is shown with all its digits.
+        value = format_quantity(point.value, unit, digits=4 if unit else 15)
         deviation = max(point.high - point.value, point.value - point.low)
         spread = f"±{deviation / point.value:.0%}" if deviation and point.value else None
-        change = f"{point.value / previous - 1:+.0%}" if previous else None
+        change = f"{point.value / previous_value - 1:+.0%}" if previous_value else None
         bar = ("█" * round(_BAR_COLUMNS * point.value / largest)).ljust(_BAR_COLUMNS)
         subject = printable(describe_point(point))[:_SUBJECT_COLUMNS]
         rows.append((name_point(point), len(point.runs), value, spread, change, bar, subject))
-        # A run with uncommitted changes is no reference, or their commit would show no change.
+        # Changes are not measured from a run with uncommitted edits: once these are committed,
+        # their commit would show no change.
         if point.commit is None or not point.commit.is_dirty:
-            previous = point.value
+            previous_value = point.value
+    # The bar and the subject have no heading, and are aligned to the left like words.
     head = ("commit", "runs", metric, "spread", "change", "", "")
     return Table(head, rows, caption=describe_series(series), also_words=("",), is_data=True)

@@ -29,7 +29,7 @@ DEFAULT_RUNS, MAX_BYTES = 1000, 100 * 2**20
 ENTRY_FILE = "entry.json"
 LAST = "last"
 """The name that stands for the id of the newest run."""
-_ID = re.compile(r"[0-9a-f]{8}")
+_RUN_ID = re.compile(r"[0-9a-f]{8}")
 
 
 def state_folder() -> Path:
@@ -48,7 +48,7 @@ def runs_to_keep() -> int:
         return DEFAULT_RUNS
     if setting in ("off", "no", "false", "none"):
         return 0
-    # 1 may be meant as "on", and would then remove the whole history.
+    # "1" is read as "on": keeping one run, if it was not meant, would remove the whole history.
     if re.fullmatch(r"[0-9]{1,9}", setting):
         return DEFAULT_RUNS if setting == "1" else int(setting)
     raise UsageError(f"{HISTORY_VARIABLE} is {quoted(setting)}: expected off, or a number of runs")
@@ -59,30 +59,32 @@ class History:
 
     def __init__(self) -> None:
         self.library = RunLibrary(str(state_folder()))
-        self._runs = state_folder() / RUNS_FOLDER
+        self._runs_folder = state_folder() / RUNS_FOLDER
 
     def add(self, result: RunResult, commit: Commit | None, max_runs: int) -> str:
         """Store a run as the newest of at most `max_runs`, and return its id. Raises UsageError."""
         run_id = secrets.token_hex(4)
-        fields = msgspec.structs.asdict(index_entry(run_id, 1, result))
-        if result.repeats:  # the list shows their medians, not the last repeat's times
+        fields = msgspec.structs.asdict(index_entry(run_id, repeat=1, result=result))
+        if result.repeats:  # with --repeat, list the medians and not the last repeat's times
             formed_s = [run.formation_s for run in result.repeats if run.formation_s is not None]
             fields["total_s"] = median(run.total_s for run in result.repeats)
             fields["formation_s"] = median(formed_s) if formed_s else None
-        entry, folder = PastRun(**fields, commit=commit, kind=result.kind), self._runs / run_id
+        entry = PastRun(**fields, commit=commit, kind=result.kind)
+        folder = self._runs_folder / run_id
         try:
-            self._runs.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._runs_folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             folder.mkdir()
             (folder / RESULT_FILE).write_bytes(to_json(result))
             (folder / ENTRY_FILE).write_bytes(msgspec.json.encode(entry))
-            # The file system's own clock is too coarse to order two quick runs.
+            # The oldest runs are found by this file's time. Set it exactly, since the file
+            # system's own clock is too coarse to order two quick runs.
             os.utime(folder / ENTRY_FILE, (entry.finished_at, entry.finished_at))
             self._drop_oldest(max_runs)
         except OSError as error:
             shutil.rmtree(folder, ignore_errors=True)
             raise UsageError(
-                f"cannot write to {self._runs}: {error.strerror}; {STATE_VARIABLE} names another "
-                f"folder, {HISTORY_VARIABLE}=off keeps no runs"
+                f"cannot write to {self._runs_folder}: {error.strerror}; {STATE_VARIABLE} names "
+                f"another folder, {HISTORY_VARIABLE}=off keeps no runs"
             ) from None
         return run_id
 
@@ -91,8 +93,9 @@ class History:
         so does any folder that does not look like a run.
         """
         runs = []
-        for name in filter(_ID.fullmatch, os.listdir(self._runs)):
-            with suppress(OSError, KeyError), os.scandir(self._runs / name) as files:
+        for name in filter(_RUN_ID.fullmatch, os.listdir(self._runs_folder)):
+            # Another process may be removing the folder, or not have written its entry yet.
+            with suppress(OSError, KeyError), os.scandir(self._runs_folder / name) as files:
                 stats = {file.name: file.stat() for file in files}
                 size = sum(stat.st_size for stat in stats.values())
                 runs.append((stats[ENTRY_FILE].st_mtime_ns, size, name))
@@ -100,13 +103,13 @@ class History:
         for newer_runs, (_, size, name) in enumerate(sorted(runs, reverse=True)):
             total_bytes += size
             if newer_runs > 0 and (newer_runs >= max_runs or total_bytes > MAX_BYTES):
-                shutil.rmtree(self._runs / name, ignore_errors=True)
+                shutil.rmtree(self._runs_folder / name, ignore_errors=True)
 
     def entries(self) -> list[PastRun]:
         """Return all runs, the oldest first. Those that cannot be read are skipped."""
         entries = []
         with suppress(OSError):
-            for file in self._runs.glob(f"*/{ENTRY_FILE}"):
+            for file in self._runs_folder.glob(f"*/{ENTRY_FILE}"):
                 with suppress(OSError, ValueError, msgspec.DecodeError):
                     entries.append(msgspec.json.decode(file.read_bytes(), type=PastRun))
         return sorted(entries, key=lambda entry: entry.finished_at)

@@ -17,6 +17,7 @@ def fit_metric(series: str, metric: str, unit: str, by_size: Mapping[int, Sequen
     return Law(
         of=series,
         metric=metric,
+        # The best fit comes first. If nothing fits, `answer` gives the reason.
         law=growth.fits[0].law if growth.fits else growth.answer,
         laws=[fit.law for fit in growth.fits],
         exponent=None if exponent is None else exponent.value,

@@ -14,23 +14,26 @@ _LOG_AXIS = {"type": "log", "exponentformat": "SI"}
 
 def sweep_page(result: SweepResult) -> Page:
     """Return the page that `emucoll sweep` saves beside its result."""
+    # A metric that is 0 at every size cannot be shown on logarithmic axes.
     fits = [fit for fit in result.laws if any(fit.values)]
     sections = chart_sections(_metric_charts(fits) if fits else [], render_sweep(result))
     return Page(f"A sweep of {len(result.points)} runs", [*sections, environment_section(result)])
 
 
 def _metric_charts(fits: Sequence[Law]) -> list[Block]:
-    """Return a legend, and a chart for each metric with a line for each series of runs."""
+    """Return a legend, and a log-log chart for each metric with a line for each series of runs.
+    Each of `fits` is one metric of the series that `fit.of` names.
+    """
     series = list(dict.fromkeys(fit.of for fit in fits))
     legend = [(name, charts.cycle_colour(index)) for index, name in enumerate(series)]
     blocks: list[Block] = [Legend(legend)]
     for number, metric in enumerate(dict.fromkeys(fit.metric for fit in fits)):
         metric_fits = [fit for fit in fits if fit.metric == metric]
         lines = [_series_line(fit, series.index(fit.of)) for fit in metric_fits]
-        figure = charts.NO_TOOLBAR | charts.figure(
-            lines, "ranks", metric_fits[0].unit, showlegend=False, xaxis=_LOG_AXIS, yaxis=_LOG_AXIS
-        )
-        blocks.append(Chart(f"metric-{number}", figure, 300, metric, is_half=True))
+        layout = {"showlegend": False, "xaxis": _LOG_AXIS, "yaxis": _LOG_AXIS}
+        figure = charts.NO_TOOLBAR | charts.figure(lines, "ranks", metric_fits[0].unit, **layout)
+        chart = Chart(f"metric-{number}", figure, height_px=300, caption=metric, is_half=True)
+        blocks.append(chart)
     return blocks
 
 
@@ -38,6 +41,7 @@ def _series_line(fit: Law, index: int) -> Json:
     """Return the line of series number `index`. Its hover text names the fitted growth."""
     colour = charts.cycle_colour(index)
     symbol = _SYMBOLS[index // len(charts.PALETTE) % len(_SYMBOLS)]  # changes when colours repeat
+    # `laws` are the complexity classes that fit. If there are none, `law` says why.
     growth = f"grows as {' or '.join(fit.laws)}" if fit.laws else fit.law
     return charts.scatter(
         "lines+markers",

@@ -19,7 +19,7 @@ from emucoll.harness.scaling.sweep.schema import Law, PastRun, RunsResult, Store
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_points
 from emucoll.harness.spec.series import series_key, series_names
 
-_HEADINGS = {
+_HEADING_BY_METRIC = {
     "total_s": "total\n(s)",
     "formation_s": "formation\n(s)",
     "ranks.cpu_s": "cpu ranks\n(s)",
@@ -50,22 +50,26 @@ def render_sweep(result: SweepResult) -> str:
 
 
 def _points_table(spec: SweepSpec, results: Sequence[RunResult]) -> Table:
-    """Return a row for each size of each series, with the medians of its successful repeats."""
+    """Return a row for each size of each series (runs that differ only in their number of ranks),
+    with the medians of its successful repeats. `results` are in the order of `list_points`.
+    """
     names = series_names(spec.runs)
     repeats: dict[tuple[str, int], list[RunResult]] = {}
     for point, result in zip(list_points(spec), results, strict=True):
         repeats.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(result)
     available = {metric for result in results if result.ok for metric in extract_metrics(result)}
-    shown = [metric for metric in _HEADINGS if metric in available]
+    shown = [metric for metric in _HEADING_BY_METRIC if metric in available]
     rows = []
     for (series, nranks), runs in sorted(repeats.items()):
         measured = [extract_metrics(run) for run in runs if run.ok]
         cells = []
         for metric in shown:
             values = [metrics[metric].value for metrics in measured if metric in metrics]
+            # Convert to the unit of the heading, such as KiB.
             cells.append(_median_and_spread([value / _DIVISORS.get(metric, 1) for value in values]))
         rows.append((series, nranks, f"{len(measured)}/{len(runs)}", *cells))
-    head = ("what", "ranks", "ok\n", *(_HEADINGS[metric] for metric in shown))
+    # A line break starts a heading's second line, which holds the unit.
+    head = ("what", "ranks", "ok\n", *(_HEADING_BY_METRIC[metric] for metric in shown))
     return Table(head, rows, is_data=True)
 
 
@@ -80,16 +84,18 @@ def _median_and_spread(values: Sequence[float]) -> str | None:
 
 def _growth_table(fits: Sequence[Law]) -> Part:
     """Return how each metric grows with the ranks, or a note that there are too few sizes."""
-    sizes = max((len(fit.sizes) for fit in fits), default=1)
-    if sizes < MIN_SIZES:
-        return f"{pluralize(sizes, 'size')}: a law of growth needs {MIN_SIZES}"
+    most_sizes = max((len(fit.sizes) for fit in fits), default=1)
+    if most_sizes < MIN_SIZES:
+        return f"{pluralize(most_sizes, 'size')}: a law of growth needs {MIN_SIZES}"
     rows = []
     for fit in fits:
-        exponent = None
+        exponent = None  # the p of nᵖ, with the range that fits nearly as well
         if fit.exponent is not None:
             exponent = f"{fit.exponent:.2f} [{format_number(fit.low)}, {format_number(fit.high)}]"
+        # These are the values at the smallest and at the largest size.
         ends = (format_quantity(value, fit.unit) for value in (fit.values[0], fit.values[-1]))
         rows.append((fit.of, fit.metric, _format_growth(fit), exponent, *ends))
+    # The first three columns hold words, and are aligned to the left.
     return Table(("of", "metric", "law", "exponent", "smallest", "largest"), rows, words=3)
 
 
@@ -97,10 +103,12 @@ def _format_growth(fit: Law) -> str:
     """Return the complexities that fit a metric. Of more than two, only the slowest and the fastest
     are named. A metric that shows no growth is called constant, though slow growth may hide in it.
     """
+    # `laws` are all complexity classes that fit. `law` is the best, or the reason why none fits.
     if fit.law == CONSTANT:
         return fit.law
     if len(fit.laws) <= 2:
         return " or ".join(fit.laws) or fit.law
+    # TERMS lists the classes from the slowest growth to the fastest.
     slowest, *_, fastest = sorted(fit.laws, key=list(TERMS).index)
     return f"{slowest} to {fastest}"
 
@@ -109,10 +117,12 @@ def render_runs(result: RunsResult) -> str:
     """Return the list of a sweep's stored runs, and of the runs in the history, for stdout."""
     head = ("id", "ranks", "ok", "total", "formation", "cpu", "finished")
     parts: list[Part] = []
-    if result.of is not None:  # the number of all runs in the sweep's directory
+    # `result.of` is the number of all runs in the sweep's directory; None if none was read.
+    has_sweep = result.of is not None
+    if has_sweep:
         parts.append(Table(head, [_run_row(run) for run in result.runs], is_data=True))
         parts.append(Line(f"{len(result.runs)} of {result.of} runs in {result.directory or ''}"))
-    if result.history or result.of is None:
+    if result.history or not has_sweep:  # an empty table is better than no output
         rows = [_history_row(run) for run in result.history]
         parts.append(Table((*head, "commit", "kind", "what"), rows, is_data=True))
         parts.append(f"{pluralize(len(rows), 'run')} from the history")
@@ -120,6 +130,9 @@ def render_runs(result: RunsResult) -> str:
 
 
 def _history_row(run: PastRun) -> Row:
+    """Return a past run's table row: the usual cells, then its commit, whether it was measured or
+    simulated, and what it ran.
+    """
     commit = None if run.commit is None else run.commit.label
     return (*_run_row(run), commit, run.kind, run.plan or f"{run.formation} {run.allgather}")
 

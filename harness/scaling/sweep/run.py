@@ -66,6 +66,7 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
                 "keeps them, or choose another --out"
             )
         prepare_directory(spec.out)
+        # A point is one run of the sweep. It is in the library once its result is saved.
         _index_missing_runs(library, [point for point in list_points(spec) if point.id in library])
         missing = [point for point in shuffle_points(spec) if point.id not in library]
         try:
@@ -73,16 +74,17 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
         except KeyboardInterrupt:  # Ctrl-C came between two runs
             raise _interruption(library) from None
         results = {point: library.load(point.id) for point in list_points(spec)}
-        other_runs = set(library.ids()) - {point.id for point in results}
+        unrelated_ids = set(library.ids()) - {point.id for point in results}
     error = _summarize_failures(results)
     return SweepResult(
+        # A sweep with simulated runs, which use no loopback sockets, has no kind of its own.
         kind="measured" if all(run_spec.world == "loopback" for run_spec in spec.runs) else None,
         spec=spec,
         environment=read_environment(LOOP),
         seed=spec.seed,
         ok=error is None,
         error=error,
-        warnings=_warnings(results, len(other_runs)),
+        warnings=_warnings(results, unrelated_runs=len(unrelated_ids)),
         points=list(results.values()),
         laws=_fit_all_metrics(spec, results),
     )
@@ -107,7 +109,8 @@ def _run_all(points: Sequence[Point], library: RunLibrary, progress: OnProgress)
     for point in points:
         elapsed_s = time.monotonic() - began
         left_s = elapsed_s * (total_ranks - done_ranks) / done_ranks if done_ranks else None
-        detail = f"{point.id.rsplit('-', 1)[0]}, repeat {point.repeat}"
+        label_and_size = point.id.rsplit("-", 1)[0]  # the id without its hash and repeat
+        detail = f"{label_and_size}, repeat {point.repeat}"
         progress(detail, done_ranks / total_ranks, left_s)
         result = _run_point(point, library)
         if result.exit_code == INTERRUPTED:
@@ -121,23 +124,26 @@ def _run_all(points: Sequence[Point], library: RunLibrary, progress: OnProgress)
 
 
 def _run_point(point: Point, library: RunLibrary) -> RunResult:
-    """Make one run and return its result, even if it failed. The result is saved unless the run was
-    interrupted.
+    """Make one run of a sweep and return its result, even if it failed. The result is saved unless
+    the run was interrupted. An error in launching on other hosts is raised instead, and ends the
+    sweep.
     """
     folder = library.folder(point.id)
     spec = msgspec.structs.replace(point.spec, out=folder)
     try:
-        return run(spec, Silent())
+        return run(spec, Silent())  # saves the result in `spec.out`
     except (UsageError, HarnessError) as error:
+        # A run that is too large for the machines (PreflightRefused) fails only by itself.
         if spec.launch is not None and not isinstance(error, PreflightRefused):
             raise  # a host that cannot take part would fail every run
+        # The run left no result, so save one that records the error.
         details = error_from_exception(error)
         exit_code = exit_code_for_error(error)
         failure = failure_result(
             details.what, exit_code=exit_code, evidence=details.evidence, spec=spec
         )
         prepare_directory(folder)
-        save(failure, {}, folder)
+        save(failure, ranks={}, directory=folder)
         return failure
 
 
@@ -161,9 +167,9 @@ def _summarize_failures(results: Mapping[Point, RunResult]) -> RunError | None:
     )
 
 
-def _warnings(results: Mapping[Point, RunResult], others: int) -> list[RunWarning]:
-    """Return the warnings of a sweep; `others` is the number of stored runs that do not belong to
-    it.
+def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[RunWarning]:
+    """Return the warnings of a sweep. `unrelated_runs` is the number of runs in its folder that do
+    not belong to it.
     """
     warnings = []
     if saturated := sum(bool(result.saturated) for result in results.values()):
@@ -172,10 +178,10 @@ def _warnings(results: Mapping[Point, RunResult], others: int) -> list[RunWarnin
             "seconds are the sum of all ranks' work; compare CPU seconds and counts"
         )
         warnings.append(RunWarning(code="saturated", text=text))
-    if others:
+    if unrelated_runs:
         text = (
-            f"{others} more runs are kept there, and this result is without them: for one of all, "
-            "name their sizes and their --repeat as well"
+            f"{unrelated_runs} more runs are kept there, and this result is without them: for one "
+            "of all, name their sizes and their --repeat as well"
         )
         warnings.append(RunWarning(code="others-kept", text=text))
     return warnings
@@ -186,7 +192,7 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
     number of ranks. Failed runs, and series with one size, are left out.
     """
     names = series_names(spec.runs)
-    values: dict[tuple[str, str], dict[int, list[float]]] = {}
+    values_by_series_and_metric: dict[tuple[str, str], dict[int, list[float]]] = {}
     units: dict[str, str] = {}
     for point, result in results.items():
         if not result.ok:
@@ -194,12 +200,13 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
         metrics = extract_metrics(result)
         for name in _FITTED_METRICS:
             if name in metrics:
-                by_size = values.setdefault((names[series_key(point.spec)], name), {})
+                series = names[series_key(point.spec)]
+                by_size = values_by_series_and_metric.setdefault((series, name), {})
                 by_size.setdefault(point.spec.nranks, []).append(metrics[name].value)
                 units[name] = metrics[name].unit
     return [
         fit_metric(series, metric, units[metric], by_size)
-        for (series, metric), by_size in values.items()
+        for (series, metric), by_size in values_by_series_and_metric.items()
         if len(by_size) > 1
     ]
 
@@ -214,10 +221,11 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
         if result.error is not None:
             raise UsageError(f"a run failed, so there is no law of growth: {result.error.what}")
         metrics = extract_metrics(result)
+        # A run may lack a known metric, such as the store's requests if it has no store. That
+        # counts as 0.
         if metric not in metrics and not is_common_metric(metric):
             raise UsageError(f"no metric is called {metric!r}: {suggest_name(metric, metrics)}")
-        # A count that is missing is 0.
-        value, unit, _ = metrics.get(metric, Metric(0.0, unit, "exact"))
+        value, unit, _ = metrics.get(metric, Metric(value=0.0, unit=unit, kind="exact"))
         assert result.nranks is not None
         by_size.setdefault(result.nranks, []).append(value)
-    return fit_metric("", metric, unit, by_size)
+    return fit_metric(series="", metric=metric, unit=unit, by_size=by_size)

@@ -52,7 +52,9 @@ class Point(NamedTuple):
 
 
 def list_points(sweep: SweepSpec) -> list[Point]:
-    """Return all runs of the sweep with their ids: every spec once, then once more per repeat."""
+    """Return all runs of the sweep: every spec for the first repeat, then for the second, and so
+    on. Each run's id, `LABEL-NRANKS-HASH.REPEAT`, is the name of its folder.
+    """
     return [
         Point(f"{_file_name_label(spec)}-{spec.nranks}-{_hash_spec(spec)}.{repeat}", spec, repeat)
         for repeat in range(1, sweep.repeat + 1)
@@ -82,6 +84,7 @@ def _hash_spec(spec: Spec) -> str:
     """
     defaults = field_defaults(Spec)
     fields = msgspec.structs.asdict(spec)
+    # Options that are no part of a run's identity are hashed as if they had their defaults.
     for option in RUN_OPTIONS_BY_KEY.values():
         if not option.in_sweep_id:
             fields[option.name] = defaults[option.name]
@@ -104,9 +107,11 @@ def check_sweep(sweep: SweepSpec) -> None:
     if not 0 <= sweep.seed < 2**63:
         raise UsageError(f"--seed is {sweep.seed}: expected 0 or more")
     check_run_count(len(sweep.runs), sweep.repeat)
+    # Runs with the same hash would be saved in the same folder.
     if len({*map(_hash_spec, sweep.runs)}) < len(sweep.runs):
         raise UsageError("two runs of the sweep are the same: name each once, and use --repeat")
     for spec in sweep.runs:
+        # `--launcher attach` works only for commands that start a single run.
         reject_attach(spec.launch, "a sweep")
     if sweep.out == "":
         raise UsageError("--out is empty: expected a directory ('.' for this one)")

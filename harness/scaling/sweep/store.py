@@ -26,7 +26,7 @@ DEFAULT_FOLDER = "out/sweep"
 """The folder in which sweeps are saved and looked for unless the command line names another."""
 _COLUMNS = StoredRun.__struct_fields__
 """The columns of the index."""
-_TABLE = f"CREATE TABLE IF NOT EXISTS runs ({', '.join(_COLUMNS)}, PRIMARY KEY (id))"
+_CREATE_TABLE = f"CREATE TABLE IF NOT EXISTS runs ({', '.join(_COLUMNS)}, PRIMARY KEY (id))"
 LOCK_TIMEOUT_S = 30.0
 """The seconds to wait while another process writes to the index."""
 
@@ -44,6 +44,7 @@ class RunLibrary:
 
     def __contains__(self, run_id: str) -> bool:
         """Return whether the run with this id is stored, and whole."""
+        # The result file is written last, and atomically.
         return is_file(self._path / RUNS_FOLDER / run_id / RESULT_FILE)
 
     def ids(self) -> list[str]:
@@ -63,6 +64,7 @@ class RunLibrary:
         there is none, or if there are several.
         """
         ids = self.ids()
+        # A whole id wins even if it begins others, as that of repeat 1 begins that of repeat 10.
         matches = (
             [prefix] if prefix in ids else [run_id for run_id in ids if run_id.startswith(prefix)]
         )
@@ -96,14 +98,14 @@ class RunLibrary:
             for run_id, (repeat, result) in results.items()
         ]
         names, placeholders = ", ".join(_COLUMNS), ", ".join("?" * len(_COLUMNS))
-        with self._open(create=True) as index:
+        with self._open_index(create=True) as index:
             index.executemany(
                 f"INSERT OR REPLACE INTO runs ({names}) VALUES ({placeholders})", rows
             )
 
     def indexed_ids(self) -> set[str]:
         """Return the ids of the runs in the index."""
-        with self._open(create=True) as index:
+        with self._open_index(create=True) as index:
             return {run_id for (run_id,) in index.execute("SELECT id FROM runs")}
 
     def find(self, wanted: Mapping[str, Sequence[object]]) -> tuple[list[StoredRun], int]:
@@ -116,13 +118,13 @@ class RunLibrary:
         parameters = [value for values in wanted.values() for value in values]
         # The columns are named, since an index of a newer release may have more.
         query = f"SELECT {', '.join(_COLUMNS)} FROM runs {where} ORDER BY finished_at, id"
-        with self._open(create=False) as index:
+        with self._open_index(create=False) as index:
             runs = [_from_row(row) for row in index.execute(query, parameters)]
             (count,) = index.execute("SELECT COUNT(*) FROM runs").fetchone()
         return runs, count
 
     @contextlib.contextmanager
-    def _open(self, create: bool) -> Iterator[sqlite3.Connection]:
+    def _open_index(self, create: bool) -> Iterator[sqlite3.Connection]:
         """Open the index for the time of a `with` block, and commit what was written. With `create`
         a missing index is created; without, it raises UsageError.
         """
@@ -134,9 +136,10 @@ class RunLibrary:
             )
         try:
             self._path.mkdir(parents=True, exist_ok=True)
+            # closing() closes the connection, and the connection's own context commits.
             with contextlib.closing(sqlite3.connect(path, timeout=LOCK_TIMEOUT_S)) as index, index:
                 if create:
-                    index.execute(_TABLE)
+                    index.execute(_CREATE_TABLE)
                 yield index
         except (sqlite3.Error, OSError) as error:
             advice = "it can be removed, emucoll sweep … --resume makes it again"
@@ -171,6 +174,7 @@ def _from_row(row: Sequence[object]) -> StoredRun:
     another form.
     """
     try:
+        # The conversion is not strict, since SQLite stores booleans as integers.
         return msgspec.convert(dict(zip(_COLUMNS, row, strict=True)), StoredRun, strict=False)
     except (msgspec.ValidationError, ValueError) as error:
         raise UsageError(
