@@ -222,6 +222,24 @@ def test_a_base_that_cannot_run(check: Checking, repository: Path) -> None:
     assert {"new-runs", "dirty"} <= told.warnings.keys()
 
 
+def test_a_base_that_fails_in_a_later_repeat_is_rejected(
+    check: Checking, repository: Path, tmp_path: Path
+) -> None:
+    """One pair of runs never decides a time gate, so the base is run a second time."""
+    (repository / "checks" / "timed.toml").write_text(
+        '[[runs]]\nnp = 4\nformation = "treeboot:Tree"\nsteps = 1\n[[gates]]\ntime = "total_s"\n'
+    )
+    docstring = '        """Bring one rank into the ring."""\n'
+    fails_second_time = f"        rank.rank or open({str(tmp_path / 'has-run')!r}, 'x').close()\n"
+    changed(repository, docstring, docstring + fails_second_time)
+    git(repository, "commit", "-qam", "fails when it is run again")
+    changed(repository, fails_second_time, "")
+    ended = check("--base", "HEAD", "--json", file="checks/timed.toml")
+    assert ended.exit_code == 2
+    assert "cannot make a run that the candidate makes" in ended.error["what"]
+    assert "FileExistsError" in str(ended.error)
+
+
 @pytest.mark.parametrize(
     ("change", "what"),
     [

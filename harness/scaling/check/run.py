@@ -413,6 +413,8 @@ class _Checker:
                 return result
             for record in measured:
                 self.run_once(record)
+            # A base that fails only now would leave the candidate's last repeat without its pair.
+            self._reject_impossible_runs()
 
     def _collect_values(self, metric: str, group: Sequence[_RunRecord]) -> MetricSeries:
         """Return the base's and the candidate's values of a metric so far, by number of ranks."""
