@@ -99,10 +99,11 @@ def _reject_running_loop(name: str) -> None:
     raise UsageError(f"an event loop runs here: await asyncio.to_thread({name}, …) instead")
 
 
-def _warn_of_ignored_code() -> None:
+def _warn_of_untrusted_code_cache() -> None:
     """Warn the caller of an API function if cached compiled code is not trusted."""
-    if (ignored := describe_ignored_files()) is not None:
-        warnings.warn(ignored, RuntimeWarning, stacklevel=3)
+    if (message := describe_ignored_files()) is not None:
+        # Level 3 is the user's code: above this function, and above the API function.
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
 
 
 def run(spec: Spec, progress: Progress | None = None) -> RunResult:
@@ -113,7 +114,7 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
         print(result.total_s if result.ok else result.error.what)
     """
     _reject_running_loop("run")
-    _warn_of_ignored_code()
+    _warn_of_untrusted_code_cache()
     from emucoll.harness.runtime.run import run as run_spec
 
     return run_spec(spec, Callback(progress))
@@ -128,23 +129,25 @@ def sweep(
     progress: Progress | None = None,
 ) -> SweepResult:
     """Run each of `specs` `repeat` times, as `emucoll sweep` does, and save every run in the folder
-    `out` as soon as it ends. With `resume`, runs that are stored there are not made again. Raises
-    UsageError, and RunFailed if the sweep was interrupted.
+    `out` as soon as it ends. With `resume`, runs that are stored there are not made again. `seed`
+    decides the order of the runs. Raises UsageError, and RunFailed if the sweep was interrupted.
 
         result = sweep(specs(np="4..64", steps=1), out="out/sizes", repeat=2)
         for growth in result.laws:
             print(growth.metric, growth.law)
     """
     _reject_running_loop("sweep")
-    _warn_of_ignored_code()
+    _warn_of_untrusted_code_cache()
     from emucoll.harness.scaling.sweep.run import sweep as run_sweep
     from emucoll.harness.scaling.sweep.spec import SweepSpec
 
     sweep_spec = SweepSpec(runs=tuple(specs), repeat=repeat, seed=seed, out=str(out))
     reporter = Callback(progress)
-    return run_sweep(
-        sweep_spec, resume, lambda detail, share, _: reporter.step("sweep", share, detail, None)
-    )
+
+    def show_progress(detail: str, share: float, _time_left_s: float | None) -> None:
+        reporter.step("sweep", share, detail, time_left_s=None)
+
+    return run_sweep(sweep_spec, resume, show_progress)
 
 
 def law(metric: str, results: Sequence[RunResult]) -> Law:
@@ -199,15 +202,15 @@ def check(
 ) -> CheckResult:
     """Run a check file, as `emucoll check` does; the result's `verdict` is pass, fail or
     inconclusive. The code is compared with the git revision `base`, or without one with the
-    baseline that is stored beside the file. `hosts` are `launcher` and the options that go with it.
-    Raises UsageError.
+    baseline that is stored beside the file. `force` compares times even with a baseline from
+    another machine. `hosts` are `launcher` and the options that go with it. Raises UsageError.
 
         result = check("checks/mine.toml", base="main")
         failed = [gate.name for gate in result.gates if gate.verdict == "fail"]
     """
     from emucoll.harness.scaling.check.run import check as run_check
 
-    _warn_of_ignored_code()
+    _warn_of_untrusted_code_cache()
     check_spec = file if isinstance(file, CheckSpec) else read_check(str(file))
     if unknown := sorted(hosts.keys() - set(launch.OPTIONS)):
         raise UsageError(f"unknown option {unknown[0]!r}: expected {', '.join(launch.OPTIONS)}")
@@ -217,6 +220,6 @@ def check(
     reporter = Callback(progress)
 
     def show_progress(detail: str, share: float) -> None:
-        reporter.step("check", share, detail, None)
+        reporter.step("check", share, detail, time_left_s=None)
 
     return run_check(check_spec, base, baseline, force, show_progress)

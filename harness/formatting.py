@@ -38,7 +38,9 @@ def format_size(size_bytes: float, digits: int = 1) -> str:
         size_bytes /= 1024
         power += 1
     text = f"{size_bytes:,.{digits}f}"
-    return f"{text.rstrip('0').rstrip('.') if digits else text} {units[power]}"
+    if digits:  # without decimals, trailing zeros belong to the number
+        text = text.rstrip("0").rstrip(".")
+    return f"{text} {units[power]}"
 
 
 def pluralize(count: int, noun: str) -> str:
@@ -69,16 +71,18 @@ def format_number(value: float | None) -> str:
 
 def format_bytes(value: float | None) -> str:
     """Return a number of bytes with its unit, or `-` for None."""
-    return NO_VALUE if value is None else format_size(value, 2)
+    return NO_VALUE if value is None else format_size(value, digits=2)
 
 
 def format_seconds(value: float | None) -> str:
-    """Format seconds with four significant digits, in s, ms or µs; None becomes "-"."""
+    """Format seconds in s or ms with four significant digits, or in µs with three. None becomes
+    "-".
+    """
     if value is None:
         return NO_VALUE
-    for unit, size in (("s", 1.0), ("ms", 1e-3)):
-        if abs(value) >= size or value == 0:
-            return f"{value / size:.4g} {unit}"
+    for unit, unit_s in (("s", 1.0), ("ms", 1e-3)):
+        if abs(value) >= unit_s or value == 0:
+            return f"{value / unit_s:.4g} {unit}"
     return f"{value / 1e-6:.3g} µs"
 
 
@@ -93,7 +97,9 @@ def format_metric(value: float | None, unit: str) -> str:
 
 
 def short_seconds(seconds: float) -> str:
-    """Return seconds with three digits, and never with an exponent."""
+    """Format seconds without an exponent: in ms with three decimals below 10 ms, with three
+    significant digits below 100 s, and as a whole number from there on.
+    """
     if seconds < 0.01:
         return f"{seconds * 1000:.3f} ms"
     return f"{seconds:.3g} s" if seconds < 100 else f"{seconds:,.0f} s"

@@ -33,7 +33,8 @@ def attach(controller: str, name: str | None, launch_timeout: float) -> None:
     Exit codes: 0 the run has ended, well or not; 2 usage; 3 the controller was not reached, or
     lost.
     """
-    if not is_endpoint(controller) or not 0 < int(controller.rpartition(":")[2]) < 65536:
+    _host, _, port = controller.rpartition(":")
+    if not is_endpoint(controller) or not 0 < int(port) < 65536:
         raise UsageError(f"{controller!r}: expected the controller's HOST:PORT")
     token = JoinToken(
         name=name or socket.gethostname(),
@@ -41,5 +42,5 @@ def attach(controller: str, name: str | None, launch_timeout: float) -> None:
         credentials=keys_from_environment().credentials,
         connect_s=launch_timeout,
     )
-    start_fork_server()
+    start_fork_server()  # the process from which this host's workers are forked
     raise SystemExit(run_host(token))

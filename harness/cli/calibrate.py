@@ -27,10 +27,12 @@ def calibrate(invocation: Invocation, **options: Any) -> Output:
 
     spec = CalibrateSpec(**options)
 
-    def describe_failure(run: RunResult) -> Output:
-        result = CalibrateResult(spec=spec, environment=run.environment, ok=False, error=run.error)
-        return Output(result, "", run.exit_code)
+    def output_after_failure(failed: RunResult) -> Output:
+        result = CalibrateResult(
+            spec=spec, environment=failed.environment, ok=False, error=failed.error
+        )
+        return Output(result, text="", exit_code=failed.exit_code)
 
-    invocation.on_failure = describe_failure
+    invocation.on_failure = output_after_failure
     result = measure_costs(spec, invocation.progress)
     return Output(result, render_calibrate(result))

@@ -25,8 +25,7 @@ from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import Option
 from emucoll.harness.spec.options.run import RUN_OPTIONS, SEVERAL_HOSTS
 
-_EXIT_CODES = {"pass": OK, "fail": WRONG, "inconclusive": UNDECIDED}
-"""The exit code by verdict."""
+_EXIT_CODE_BY_VERDICT = {"pass": OK, "fail": WRONG, "inconclusive": UNDECIDED}
 _OPTIONS = [
     Option("--base REF", "Revision to compare with [the stored baseline]."),
     Option("--update", "Replace the baseline by a new one of the working tree."),
@@ -36,7 +35,7 @@ _OPTIONS = [
         click.Choice(["pass", "fail"]),
     ),
     Option("--force", "Compare also with what another machine has measured."),
-    Option("--all", "List also the gates that pass.", dest="everything"),
+    Option("--all", "List also the gates that pass.", dest="list_passing"),
     Option("--junit FILE", "Write the result to this file as JUnit XML."),
     Option("--markdown FILE", "Write a table for a pull request to this file."),
     json_option(CheckResult),
@@ -54,7 +53,7 @@ def check(
     update: bool,
     inconclusive: Literal["pass", "fail"] | None,
     force: bool,
-    everything: bool,
+    list_passing: bool,
     junit: str | None,
     markdown: str | None,
     **hosts: Any,
@@ -71,27 +70,31 @@ def check(
     from emucoll.harness.scaling.check.run import make_baseline
     from emucoll.harness.scaling.check.worktrees import importing_from_working_tree
 
-    def save_failure(failed: RunResult) -> Output:
+    def report_failure(failed: RunResult) -> Output:
         """Write the reports also if the check could not be made, so that CI can show why."""
         result = CheckResult(ok=False, error=failed.error, **invocation.known_fields)
         with contextlib.suppress(UsageError):  # writing the files may be what failed
             _save_reports(result, junit, markdown)
-        return Output(result, "", failed.exit_code)
+        return Output(result, text="", exit_code=failed.exit_code)
 
     def show_progress(detail: str, share: float) -> None:
-        progress.step("baseline" if update else "check", share, detail, None)
+        progress.step("baseline" if update else "check", share, detail, time_left_s=None)
 
-    invocation.on_failure, progress = save_failure, invocation.progress
+    invocation.on_failure = report_failure
+    progress = invocation.progress
+    # Reading FILE imports the user's modules, of which an installed copy may be old or absent.
     with importing_from_working_tree():
         spec = read_check(file).on_hosts(pop_launch(hosts))
-    invocation.known_fields = {"spec": spec}
+    invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     for flag, path in (("--junit", junit), ("--markdown", markdown)):
         if path is not None:
             check_file_writable(path, flag)
+
     baseline_file = baseline_path(file)
     if update:
         if base is not None or force:
             raise UsageError("--update makes a baseline of what is here: leave --base out")
+        # The baseline's path follows from FILE, so that is what an error advises to change.
         check_file_writable(str(baseline_file), "another FILE")
         save_file(to_diffable_json(make_baseline(spec, show_progress)), str(baseline_file))
         result = CheckResult(ok=True, spec=spec, candidate=f"a new baseline in {baseline_file}")
@@ -100,16 +103,19 @@ def check(
         try:
             result = run_check(spec, base, baseline, force, show_progress)
         except KeyboardInterrupt:
-            save_failure(failure_result("the check was interrupted", exit_code=INTERRUPTED))
+            report_failure(failure_result("the check was interrupted", exit_code=INTERRUPTED))
             raise
         _save_reports(result, junit, markdown)
-    annotations = render_annotations(result) if os.environ.get("GITHUB_ACTIONS") == "true" else ""
-    verdict = result.verdict or "pass"
+
+    is_in_github_actions = os.environ.get("GITHUB_ACTIONS") == "true"
+    annotations = render_annotations(result) if is_in_github_actions else ""
+    verdict = result.verdict or "pass"  # --update judges nothing
     if verdict == "inconclusive" and inconclusive is not None:
-        verdict = inconclusive
+        verdict = inconclusive  # the user has chosen what this counts as
     if verdict != "pass":
         result.ok, result.error = False, _explain_verdict(result, baseline_file)
-    return Output(result, render_check(result, everything), _EXIT_CODES[verdict], annotations)
+    exit_code = _EXIT_CODE_BY_VERDICT[verdict]
+    return Output(result, render_check(result, list_passing), exit_code, stderr=annotations)
 
 
 def _save_reports(result: CheckResult, junit: str | None, markdown: str | None) -> None:
@@ -128,6 +134,7 @@ def _explain_verdict(result: CheckResult, baseline_file: Path) -> RunError:
             advice += ", and make the baseline anew with --update"
     else:
         advice = "run it again on a quieter machine, or --inconclusive pass|fail"
+    worst_gate = result.gates[0]  # gates are sorted by their verdict
     return RunError(
-        what=summarize_verdicts(result), evidence=describe_gate(result.gates[0]), next=advice
+        what=summarize_verdicts(result), evidence=describe_gate(worst_gate), next=advice
     )

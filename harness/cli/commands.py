@@ -51,6 +51,7 @@ class _Commands(click.Group):
         """Import a command and return it; None for an unknown name."""
         if cmd_name not in COMMANDS:
             return None
+        # Most commands have a module of their own name.
         module_name = _SHARED_MODULES.get(cmd_name, cmd_name)
         with defer_signals():  # an import that a signal has interrupted cannot be repeated
             module = importlib.import_module(f"emucoll.harness.cli.{module_name}")
@@ -65,17 +66,18 @@ class _Commands(click.Group):
 @click.version_option(__version__, prog_name="emucoll")
 def commands() -> None:
     """Emulate the initialization of 100,000-rank collectives on CPUs, over real sockets."""
-    if (ignored := describe_ignored_files()) is not None:
-        remark(ignored, WARNING_CODE)
+    # This runs before every command. It warns if cached compiled code is ignored as untrusted.
+    if (warning := describe_ignored_files()) is not None:
+        remark(warning, WARNING_CODE)
 
 
 def _document_type() -> type[Document]:
     """Return the type of JSON document that the command in `sys.argv` prints; that of `run` if
     there is no such command.
     """
-    name, subcommand, *_ = [*sys.argv[1:], "", ""]
+    name, subcommand, *_ = [*sys.argv[1:], "", ""]  # padded, since either may be missing
     command = commands.get_command(click.Context(commands), name)
-    if isinstance(command, click.Group):  # emucoll ft
+    if isinstance(command, click.Group):  # only `emucoll ft` has subcommands
         command = command.commands.get(subcommand, command.commands["run"])
     return command.document if isinstance(command, Command) else RunResult
 
@@ -87,16 +89,17 @@ def run_command() -> socket.socket:
     with the socket on which that receives its requests.
     """
     try:
+        # Outside its standalone mode, click leaves errors and exits to the handlers below.
         commands.main(prog_name="emucoll", standalone_mode=False)
     except UnwindAfterFork as unwind:
-        return unwind.control
+        return unwind.control  # this process is the new fork server
     except click.exceptions.Exit as exit_request:
         raise SystemExit(exit_request.exit_code) from None
     except click.Abort:  # what click makes of a KeyboardInterrupt
         raise KeyboardInterrupt from None
     except click.ClickException as error:
         if "--json" in sys.argv:
-            fail(error.format_message(), USAGE, "see emucoll --help")
+            fail(error.format_message(), USAGE, advice="see emucoll --help")
         # click would block on a stderr that nobody reads, which write_stderr does not.
         usage_text = io.StringIO()
         with contextlib.redirect_stderr(usage_text):
@@ -105,14 +108,15 @@ def run_command() -> socket.socket:
         raise SystemExit(USAGE) from None
     except EmucollError as error:
         fail(str(error), exit_code_for_error(error))
-    raise SystemExit
+    raise SystemExit  # click has returned by itself, as after --help
 
 
 def fail(message: str, exit_code: int, advice: str | None = None) -> NoReturn:
     """Report an error that the command itself could not report, and end with `exit_code`."""
     failed = failure_result(message, exit_code=exit_code, next=advice)
     as_json = "--json" in sys.argv
+    # With --json the document has the error, unless stdout cannot be written to.
     if not as_json or is_stdout_broken():
         write_stderr(render_failure(failed))
     document = failure_document(_document_type(), failed) if as_json else failed
-    finish(document, "", as_json, exit_code)
+    finish(document, text="", as_json=as_json, exit_code=exit_code)

@@ -59,27 +59,30 @@ def compare(
     if not 1 <= repeat <= MAX_REPEATS:
         raise UsageError(f"--repeat is {repeat}: expected 1 to {MAX_REPEATS}")
     operands = tuple("/dev/stdin" if name == "-" else name for name in operands)
+
+    # Obtain what is compared: run two git revisions, or load results and logs from files.
     inputs: LogOperands | Pair
     if are_revisions(operands):
         if runs is None:
             raise UsageError("two revisions need --runs FILE: a check or sweep file, whose runs")
         base, candidate = operands
         with importing_from_working_tree():
-            to_run = read_runs(runs)
+            planned_runs = read_runs(runs)
         inputs = run_revisions(
             base,
             candidate,
-            to_run,
+            planned_runs,
             repeat,
-            lambda detail, share: progress.step("compare", share, detail, None),
+            lambda detail, share: progress.step("compare", share, detail, time_left_s=None),
         )
-    elif runs is not None:
+    elif runs is not None:  # --runs without two revisions is an error; find out which
         if unknown := [name for name in operands if not is_revision(name)]:
             raise UsageError(f"there is no revision {unknown[0]!r} here")
         raise UsageError("--runs FILE is for two revisions, and no file may be called as they are")
     else:
         inputs = classify_operands(list(operands))
-    if isinstance(inputs, Pair):
+
+    if isinstance(inputs, Pair):  # two runs or two sweeps, and no logs
         result, render = compare_runs(inputs, force), render_differences
         if markdown is not None:
             save_file(render_markdown(result).encode(), markdown)
@@ -87,6 +90,7 @@ def compare(
         raise UsageError("--force and --markdown are of two results; with logs leave them out")
     else:
         result, render = compare_logs(inputs), render_compare
+
     if result.error is None:
         return Output(result, render(result))
     # The text ends with the error, so on a terminal stderr would only repeat it.

@@ -97,8 +97,11 @@ class Command(click.Command):
         """Write the options to the help, group by group."""
         help_option = self.get_help_option(ctx)
         for heading, options in self.groups.items():
-            if help_option is not None and any(option.name == "as_json" for option in options):
+            # --help is in no group of its own, and is listed with --json.
+            has_json_option = any(option.name == "as_json" for option in options)
+            if help_option is not None and has_json_option:
                 options = [*options, help_option]
+            # A hidden option has no help record.
             rows = [row for option in options if (row := option.get_help_record(ctx)) is not None]
             with formatter.section(heading):
                 formatter.write_dl(rows)
@@ -119,17 +122,19 @@ def command(
             return Output(result, render_lab(result))
 
     `document` is the type of what `--json` prints, also after a failure. `options` are a list, or
-    groups of which one is "Output"; they take their defaults from the fields of `spec_type`.
-    `--json`, and `--quiet` if `with_quiet`, follow the list or that group, unless they are in it.
+    lists by their heading in the help, of which one must be "Output". Options take their defaults
+    from the fields of `spec_type`. `--json`, and with `with_quiet` also `--quiet`, are appended to
+    the one list or to "Output", unless the command declares them there itself.
     """
     if isinstance(options, Mapping):
-        groups, last_heading = dict(options), "Output"
+        groups, output_heading = dict(options), "Output"
     else:
-        groups, last_heading = {"Options": options or []}, "Options"
+        groups, output_heading = {"Options": options or []}, "Options"
     standard = [json_option(document), QUIET] if with_quiet else [json_option(document)]
-    declared = groups[last_heading]
-    names = {option.name for option in declared}
-    groups[last_heading] = declared + [option for option in standard if option.name not in names]
+    declared = groups[output_heading]
+    declared_names = {option.name for option in declared}
+    missing = [option for option in standard if option.name not in declared_names]
+    groups[output_heading] = declared + missing
     click_groups = {
         heading: [option.to_click(spec_type) for option in group]
         for heading, group in groups.items()
@@ -154,6 +159,8 @@ def _run_and_exit(
     """Call a command's function with the values of its options, print its output or its failure,
     and end the process.
     """
+    # Options about the output, such as --json and --quiet, go to the Invocation. The function gets
+    # the rest.
     invocation = Invocation(
         **{name: values.pop(name) for name in _INVOCATION_OPTIONS if name in values}
     )
@@ -173,17 +180,19 @@ def _run_and_exit(
 
 
 def _report_failure(invocation: Invocation, document: type[Document], failed: RunResult) -> Output:
-    """Explain a failure on stderr, unless `--json` does, and return what is left for stdout."""
+    """Explain a failure on stderr, unless the JSON document will explain it. Return the output for
+    stdout, which the command may make itself by setting `on_failure`.
+    """
     if not invocation.as_json:
         write_stderr(render_failure(failed))
     if invocation.on_failure is not None:
         return invocation.on_failure(failed)
     result = failure_document(document, failed, **invocation.known_fields)
-    return Output(result, "", failed.exit_code)
+    return Output(result, text="", exit_code=failed.exit_code)
 
 
 def failure_document(document: type[Document], failed: RunResult, **fields: Any) -> Document:
     """Return a document of the given type that has the error of `failed`, and these `fields`."""
-    if document is RunResult:
+    if document is RunResult:  # `failed` has the wanted type already
         return msgspec.structs.replace(failed, **fields)
     return document(ok=False, error=failed.error, **fields)

@@ -32,9 +32,12 @@ def diagnose(
 
     progress = invocation.progress
     files = ["/dev/stdin" if path == "-" else path for path in paths]
-    result = diagnose_files(files, lambda share: progress.step("reading", share, "", None))
-    if not result.ok:
-        return Output(result, "", USAGE, "" if invocation.as_json else render_failure(result))
+    result = diagnose_files(
+        files, lambda share: progress.step("reading", share, detail="", time_left_s=None)
+    )
+    if not result.ok:  # the files have nothing of a job; a job that hangs is an ok result
+        stderr = "" if invocation.as_json else render_failure(result)
+        return Output(result, text="", exit_code=USAGE, stderr=stderr)
     if markdown is not None:
         save_file(render_markdown(result).encode(), markdown)
     if html is not None:

@@ -23,7 +23,7 @@ from emucoll.harness.spec.run import Spec
 def doctor(invocation: Invocation, **options: Any) -> Output:
     """Check this machine's limits for a run, without running it. Takes the options of `run`."""
     spec = make_spec(options)
-    invocation.known_fields = {"spec": spec}
+    invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     resolved = resolve(spec)
     validate_run(resolved)
     return _examine_this_machine(resolved) if spec.launch is None else _examine_hosts(resolved)
@@ -32,10 +32,13 @@ def doctor(invocation: Invocation, **options: Any) -> Output:
 def _examine_this_machine(resolved: Resolved) -> Output:
     """Compare a run with this machine's limits, and estimate its time, memory and traffic."""
     spec, layout = resolved.spec, lay_out(resolved)
+    # Only now is the number of workers known, and so whether --inject names one that exists.
     check_killed_workers(spec, layout.workers)
-    estimates, too_long = layout.estimates, deadline_warning(spec, layout)
+    estimates = layout.estimates
+    may_miss_deadline = deadline_warning(spec, layout)
+    warnings = [] if may_miss_deadline is None else [may_miss_deadline]
     limits = [_to_result_limit(limit.name, limit) for limit in layout.limits]
-    result = _make_result(spec, layout.fits, limits, [] if too_long is None else [too_long])
+    result = _make_result(spec, layout.fits, limits, warnings)
     result.estimate = Estimate(
         workers=layout.workers,
         start_window=layout.window,
@@ -59,23 +62,25 @@ def _examine_hosts(resolved: Resolved) -> Output:
     from emucoll.harness.runtime.launch.report import distribution_lines
     from emucoll.harness.runtime.launch.run import limit_warnings, preflight
 
-    distribution = preflight(resolved)
+    distribution = preflight(resolved)  # spreads the ranks over the hosts, or raises
     limits = [
         _to_result_limit(f"{host}: {limit.name}", limit) for host, limit in distribution.limits
     ]
-    result = _make_result(resolved.spec, True, limits, limit_warnings(distribution))
-    warnings = (
+    result = _make_result(
+        resolved.spec, fits=True, limits=limits, warnings=limit_warnings(distribution)
+    )
+    warning_blocks = (
         wrap_comment(f"WARNING {warning.code}: {warning.text}") for warning in result.warnings
     )
     verdict = ["# It fits, and all hosts reach each other."]
-    return Output(result, join_blocks([distribution_lines(distribution), *warnings, verdict]))
+    return Output(result, join_blocks([distribution_lines(distribution), *warning_blocks, verdict]))
 
 
 def _make_result(
     spec: Spec, fits: bool, limits: list[Limit], warnings: list[RunWarning]
 ) -> DoctorResult:
     return DoctorResult(
-        kind="projected",
+        kind="projected",  # nothing was run, so nothing was measured
         spec=spec,
         environment=read_environment(LOOP),
         seed=spec.seed,
@@ -94,6 +99,6 @@ def _to_result_limit(name: str, limit: PreflightLimit) -> Limit:
         need=limit.need,
         because=limit.because,
         remedy=limit.remedy,
-        fits=None if limit.have is None else limit.ok,
+        fits=None if limit.have is None else limit.ok,  # None: the limit is unknown here
         severity=limit.severity,
     )

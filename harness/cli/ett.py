@@ -136,18 +136,21 @@ def ett(invocation: Invocation, **options: Any) -> Output:
     from emucoll.harness.results.saving import lock_directory
     from emucoll.harness.results.storage import ETT_CHART_FILE
 
-    look_in_working_folder()  # for the user's own plans
+    look_in_working_folder()  # lets the user's own plans be imported from there
     spec = make_ett_spec(options)
-    invocation.known_fields = {"spec": spec, "seed": spec.seed}
+    invocation.known_fields = {"spec": spec, "seed": spec.seed}  # for the JSON of a failure
     with lock_directory(spec.out):
         result = calculate_ett(spec)
-        add_remarks(result)
+        add_remarks(result)  # warnings about the options, which are saved with the result
         try_save_with_chart(result, spec.out, ETT_CHART_FILE)
+    # A result that could not be saved to --out is not ok.
     return Output(result, render_ett(result), OK if result.ok else USAGE)
 
 
 def make_ett_spec(options: dict[str, Any]) -> EttSpec:
-    """Return the spec that the options ask for, without checking it."""
+    """Return the spec that the options ask for, without checking it. `--checkpoint-interval auto`
+    becomes a field of its own, `best_interval`.
+    """
     if options["checkpoint_interval_s"] == "auto":
         options = {**options, "checkpoint_interval_s": None, "best_interval": True}
     return EttSpec(**options)

@@ -15,6 +15,7 @@ from emucoll.harness.spec.options.option import COUNT, RANKS, SIZE, Option
 from emucoll.loading import find_schedule
 from emucoll.sim.goal import goal
 
+_DEFAULT_RECORD_BYTES = 120
 _FORMAT_OPTIONS = [
     Option("--goal", "Export an AllGather in the GOAL format, for LogGOPSim.", dest="as_goal"),
     Option("--perfetto FILE", "Export a run to this file as a trace for ui.perfetto.dev."),
@@ -48,7 +49,7 @@ def export(invocation: Invocation, **options: Any) -> Output:
     """
     if choose_format(options) == "goal":
         goal_options = {option.name: options[option.name] for option in _GOAL_OPTIONS}
-        return Output(_export_goal(invocation.as_json, **goal_options), "")
+        return Output(_export_goal(invocation.as_json, **goal_options), text="")
     result = _export_perfetto(options["perfetto"], options["directory"], options["ranks"])
     return Output(result, _render_trace_summary(result))
 
@@ -64,7 +65,8 @@ def choose_format(options: dict[str, Any]) -> str:
     if as_goal and perfetto is not None:
         raise UsageError("export: --goal and --perfetto: give one of the two")
     chosen, other = ("goal", "perfetto") if as_goal else ("perfetto", "goal")
-    for option in _PERFETTO_OPTIONS if as_goal else _GOAL_OPTIONS:
+    options_of_other = _PERFETTO_OPTIONS if as_goal else _GOAL_OPTIONS
+    for option in options_of_other:
         if options[option.name] is not None:
             raise UsageError(f"export --{chosen}: {option.flag} is of --{other}; leave it out")
     if as_goal and options["nranks"] is None:
@@ -84,12 +86,15 @@ def _export_goal(
     steps: int | None,
     out: str | None,
 ) -> ExportResult:
-    """Write an AllGather in the GOAL format. Raises UsageError."""
+    """Write the first `steps` rounds of an AllGather (None: all) in GOAL, the input format of the
+    simulator LogGOPSim, to the file `out` or else to stdout. Raises UsageError.
+    """
     for flag, value in (("-np", nranks), ("--steps", steps)):
         if value is not None and value < 1:
             raise UsageError(f"{flag} is {value}: expected at least 1")
+    # The options have no defaults, so that `choose_format` can tell which were given.
     allgather = "ring" if allgather is None else allgather
-    record_bytes = 120 if record_bytes is None else record_bytes
+    record_bytes = _DEFAULT_RECORD_BYTES if record_bytes is None else record_bytes
     check_known_name("AllGather", allgather)
     if as_json and out is None:
         raise UsageError("--json and the schedule both want stdout: add --out FILE")
@@ -102,7 +107,7 @@ def _export_goal(
         sys.stdout.flush()
     else:
         save_lines(lines, out)
-    traffic = schedule.traffic(nranks, rounds, record_bytes)
+    traffic_per_rank = schedule.traffic(nranks, rounds, record_bytes)
     return ExportResult(
         ok=True,
         file=out,
@@ -110,14 +115,14 @@ def _export_goal(
         nranks=nranks,
         allgather=allgather,
         steps=rounds,
-        messages=nranks * traffic.messages,
-        bytes=nranks * traffic.sent_bytes,
+        messages=nranks * traffic_per_rank.messages,
+        bytes=nranks * traffic_per_rank.sent_bytes,
     )
 
 
 def _export_perfetto(file: str, directory: str, ranks: tuple[int, ...] | None) -> ExportResult:
-    """Write the run in `directory` as a trace for Perfetto, with these `ranks`, or by default with
-    the notable ones. Raises UsageError.
+    """Write the run in `directory` to `file`, as a trace for Perfetto. It shows these `ranks`, or
+    by default the notable ones, such as the slowest and the fastest. Raises UsageError.
     """
     from emucoll.harness.report.perfetto import build_trace
     from emucoll.harness.results.analysis.notable_ranks import label_notable_ranks
@@ -125,9 +130,9 @@ def _export_perfetto(file: str, directory: str, ranks: tuple[int, ...] | None) -
 
     run = load_recorded(directory)
     check_ranks_recorded(run, ranks or ())
-    names = label_notable_ranks(run.ranks, run.totals, run.spec.ranks_per_host, ranks)
+    rank_labels = label_notable_ranks(run.ranks, run.totals, run.spec.ranks_per_host, ranks)
     check_file_writable(file, "--perfetto")
-    trace = build_trace(run.result, run.recording, names)
+    trace = build_trace(run.result, run.recording, rank_labels)
     save_file(trace.data, file)
     return ExportResult(
         ok=True,
@@ -140,7 +145,7 @@ def _export_perfetto(file: str, directory: str, ranks: tuple[int, ...] | None) -
         nranks=run.result.nranks,
         ranks=[
             ExportedRank(rank=rank, name=name, spans=trace.spans[rank])
-            for rank, name in names.items()
+            for rank, name in rank_labels.items()
         ],
         servers=[ExportedServer(name=name, spans=count) for name, count in trace.served.items()],
         counters=trace.counters,

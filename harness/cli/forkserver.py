@@ -25,5 +25,5 @@ def start_fork_server() -> None:
     """
     with defer_signals():  # an import that a signal has interrupted cannot be repeated
         control = fork_here()
-    if control is not None:
+    if control is not None:  # only the new process gets the socket; it leaves the command
         raise UnwindAfterFork(control)

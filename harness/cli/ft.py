@@ -183,15 +183,17 @@ def run(
     from emucoll.harness.resilience.ft.spec import expand_choices
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
 
-    look_in_working_folder()  # for the user's own policy
-    specs = expand_choices(options)
+    look_in_working_folder()  # lets the user's own policy be imported from there
+    specs = expand_choices(options)  # one for each combination of the listed values
     if len(specs) > 1:
         if leave is not None:
             raise UsageError("--leave writes the files of one job: give no lists")
         return _compare_jobs(invocation, specs, gpus, failures_per_1000_node_days)
     [spec] = specs
+    # --leave names a folder for the logs and dumps that a real job would leave behind.
     if leave is not None:
         make_empty_folder(leave, "--leave")
+    # These options matter only when several jobs are compared, and here there is one.
     for_comparisons = {"--gpus": gpus, "--failures-per-1000-node-days": failures_per_1000_node_days}
     for flag, value in for_comparisons.items():
         if value is not None:
@@ -199,9 +201,11 @@ def run(
                 f"{flag} {value:g} is for several choices, which lists make: "
                 "--world virtual --replicas 8,12"
             )
+    # With --live and no --out, `out` is a temporary folder, which the result must not name.
     with allow_watching(invocation, spec.out, has_stacks=False) as out:
         result, exit_code = run_job(replace(spec, out=out), invocation.progress)
     restore_out(result, spec.out)
+    # There is something to write if the job ended well, or if it recorded failures of replicas.
     if leave is not None and (result.ok or result.failures):
         write_job_artifacts(leave, spec, result)
     render = render_short_ft if invocation.wants_summary else render_ft
@@ -211,8 +215,8 @@ def run(
 def _compare_jobs(
     invocation: Invocation, specs: list[FtSpec], gpus: int | None, failure_rate: float | None
 ) -> Output:
-    """Simulate several configurations of a job, and compare what failures cost each of them.
-    `failure_rate` is in failures per 1,000 node-days.
+    """Simulate several configurations of a job, and compare what failures would cost each of them
+    on `gpus` GPUs (None: one per rank), at `failure_rate` failures per 1,000 node-days.
     """
     from emucoll.harness.resilience.ft.compare_choices import (
         FAILURES_PER_1000_NODE_DAYS,
@@ -223,9 +227,9 @@ def _compare_jobs(
 
     if failure_rate is None:
         failure_rate = FAILURES_PER_1000_NODE_DAYS
-    with allow_watching(invocation, None, has_stacks=False):
-        grid = compare(specs, CostAssumptions(gpus, failure_rate), invocation.progress)
-    return Output(grid, render_grid(grid), OK if grid.ok else WRONG)
+    with allow_watching(invocation, out=None, has_stacks=False):
+        comparison = compare(specs, CostAssumptions(gpus, failure_rate), invocation.progress)
+    return Output(comparison, render_grid(comparison), OK if comparison.ok else WRONG)
 
 
 _FUZZ_OPTIONS = [
@@ -250,7 +254,7 @@ def fuzz(invocation: Invocation, seeds: int, first_seed: int, **options: Any) ->
     from emucoll.harness.resilience.ft.fuzz_case import make_fuzz_job
     from emucoll.harness.resilience.ft.report import render_fuzz
 
-    look_in_working_folder()  # for the user's own policy
+    look_in_working_folder()  # lets the user's own policy be imported from there
     result = run_fuzzer(make_fuzz_job(options), seeds, first_seed, invocation.progress)
     return Output(result, render_fuzz(result), OK if result.ok else WRONG)
 

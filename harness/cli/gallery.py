@@ -34,8 +34,11 @@ def gallery(invocation: Invocation, **options: Any) -> Output:
     from emucoll.harness.scaling.gallery.report import render_gallery
 
     spec, progress = GallerySpec(**options), invocation.progress
-    invocation.known_fields = {"spec": spec}
+    invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     with lock_directory(spec.out):
-        result = replay(spec, lambda stage, share: progress.step(stage, share, "", None))
+        result = replay(
+            spec, lambda stage, share: progress.step(stage, share, detail="", time_left_s=None)
+        )
         try_save_with_chart(result, spec.out, GALLERY_FILE)
+    # A result that could not be saved to --out is not ok.
     return Output(result, render_gallery(result), OK if result.ok else USAGE)

@@ -42,6 +42,6 @@ def lab(invocation: Invocation, **options: Any) -> Output:
     from emucoll.harness.diagnosis.lab.report import render_lab
     from emucoll.harness.diagnosis.lab.score import run_lab
 
-    progress = invocation.progress
-    result = run_lab(LabSpec(**options), lambda share: progress.step("jobs", share, "", None))
+    progress, spec = invocation.progress, LabSpec(**options)
+    result = run_lab(spec, lambda share: progress.step("jobs", share, detail="", time_left_s=None))
     return Output(result, render_lab(result))

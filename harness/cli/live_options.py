@@ -23,13 +23,14 @@ LIVE_OPTIONS = [
 def allow_watching(
     invocation: Invocation, out: str | None, has_stacks: bool = True
 ) -> Iterator[str | None]:
-    """Within the block, answer requests for stacks (SIGQUIT, `emucoll stacks`), and serve the live
-    page if the user asked for one.
+    """Within the block, answer requests for the ranks' stacks (SIGQUIT, `emucoll stacks`), and
+    serve the live page if the user asked for one. Without `has_stacks`, SIGQUIT only prints a note,
+    and does not end the process.
 
     Yields the folder in which to save the result: `out`, or a temporary one if the live page needs
     a folder and `out` is None. `restore_out` removes the temporary name from a result.
     """
-    note = invocation.progress.note
+    note = invocation.progress.note  # prints a line for the user on stderr
     with ExitStack() as stack:
         if has_stacks:
             stack.enter_context(serve_stack_dumps(lambda dump: note(render_stacks(dump).rstrip())))
@@ -41,7 +42,8 @@ def allow_watching(
             from emucoll.harness.cli.live_session import live_page
 
             title = click.get_current_context().command_path
-            out = stack.enter_context(live_page(title, invocation.live_port or 0, out, note))
+            port = invocation.live_port or 0  # 0 is any free port
+            out = stack.enter_context(live_page(title, port, out, note))
         yield out
 
 

@@ -23,9 +23,9 @@ def live_page(
     """Serve a page about the runs within the block. Yields the folder in which the block must save
     its result for the final report: `out`, or a temporary one. `note` prints a line for the user.
     """
-    board = Board()
+    board = Board()  # runs post their progress here, and the server reads it
     server = _listen(board, title, port, note)
-    if server is None:
+    if server is None:  # the command goes on without a page
         yield out
         return
     report = None
@@ -34,26 +34,31 @@ def live_page(
         with posting_to(board), ExitStack() as stack:
             folder = stack.enter_context(tempfile.TemporaryDirectory()) if out is None else out
             yield folder
-            report = _make_report(folder, out is None, note)
+            report = _make_report(folder, is_temporary=out is None, note=note)
     finally:
-        server.end(report)
+        server.end(report)  # an open page turns into the report, if there is one
 
 
 def _listen(board: Board, title: str, port: int, note: Callable[[str], None]) -> LiveServer | None:
-    """Return a server at `port`, or at another port if that one is not available."""
+    """Return a server of the live page at `port`, or at any free port if that one is 0 or cannot be
+    used. Return None if no port works. `note` prints a warning for the user.
+    """
     try:
         return LiveServer(board, title, port)
     except OSError as error:
-        if not port:
+        if port == 0:
             note(f"WARNING live: there is no page: {error.strerror}")
             return None
         note(f"WARNING live: port {port} cannot be used ({error.strerror}); taking another")
-        return _listen(board, title, 0, note)
+        return _listen(board, title, port=0, note=note)
 
 
 def _make_report(folder: str, is_temporary: bool, note: Callable[[str], None]) -> bytes | None:
-    """Return the report about `folder`, and keep it as a file: a short run is over before anybody
-    has opened its page. None if the command has left no result.
+    """Return the HTML report about the result in `folder`; None if there is no result, or no report
+    can be made.
+
+    The report is also kept as a file, because a short run is over before anybody has opened its
+    live page. If `folder` is temporary, that file goes to emucoll's state folder.
     """
     from emucoll.harness.cli.html_report.build import write_report
 

@@ -25,8 +25,8 @@ the most checks.
 def main() -> None:
     """Run the command in `sys.argv`, and end by SystemExit.
 
-    An interrupted simulation that was abandoned would take long to free. In that case the process
-    ends at once instead.
+    An interrupted simulation may have been left in memory, because freeing it takes long. Then the
+    process ends at once, before the interpreter can free it.
     """
     try:
         _main()
@@ -40,6 +40,7 @@ def main() -> None:
 
 def _end_at_once(exit_code: int) -> NoReturn:
     """End the process without freeing its objects, which can take long."""
+    # `os._exit` neither calls exit handlers nor flushes, so both are done here.
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError):
@@ -51,32 +52,36 @@ def _main() -> None:
     """Prepare the process, import the commands, and run one of them."""
     _open_standard_streams()
     for signum in INTERRUPT_SIGNALS:
-        if signal.getsignal(signum) is not signal.SIG_IGN:  # as under nohup
-            signal.signal(signum, _interrupt)
+        # A signal that is ignored already, as SIGHUP is under nohup, stays ignored.
+        if signal.getsignal(signum) is not signal.SIG_IGN:
+            signal.signal(signum, _handle_first_interrupt)
     sys.unraisablehook = _repeat_lost_interrupt
     # A Ctrl-C during the imports has to wait: an interrupted import cannot be repeated.
     signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPT_SIGNALS)
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # more threads would only spin
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's extra threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
     from emucoll.harness.runtime.processes.forkserver import serve
     from emucoll.harness.runtime.processes.skip_cleanup import allow_abandoning
 
-    allow_abandoning()
-    gc.freeze()
+    allow_abandoning()  # this process ends after an interrupt, so a simulation need not be freed
+    gc.freeze()  # later collections skip all that was imported
     gc.enable()
     try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)
-        control = commands.run_command()
+        fork_server_socket = commands.run_command()
     except KeyboardInterrupt:
         commands.fail("interrupted before there was a result", INTERRUPTED)
-    serve(control)
+    # A command ends by SystemExit. Only the fork server that it has forked gets here.
+    serve(fork_server_socket)
 
 
-def _interrupt(signum: int, frame: FrameType | None) -> None:
-    """Handle the first Ctrl-C or SIGTERM outside a run; later ones are ignored."""
+def _handle_first_interrupt(signum: int, frame: FrameType | None) -> None:
+    """Turn the first Ctrl-C, SIGTERM or SIGHUP outside a run into KeyboardInterrupt, and ignore
+    those that follow.
+    """
     for interrupt in INTERRUPT_SIGNALS:
-        if signal.getsignal(interrupt) is _interrupt:
+        if signal.getsignal(interrupt) is _handle_first_interrupt:
             signal.signal(interrupt, _ignore_signal)
     # The signal is SIGALRM if _repeat_lost_interrupt has scheduled this call.
     signum = signum if signum in INTERRUPT_SIGNALS else signal.SIGINT
@@ -87,23 +92,25 @@ def _ignore_signal(_number: int, _frame: FrameType | None) -> None:
     """Handle the signals that follow the first one, by doing nothing."""
 
 
-def _raise_after_import(signum: int, frame: FrameType | None, retries: int) -> None:
+def _raise_after_import(signum: int, frame: FrameType | None, retries_left: int) -> None:
     """Raise KeyboardInterrupt, but not during an import.
 
     A module whose import was interrupted cannot be imported again, and the report about the
     interrupt may need it. During an import this function calls itself again a little later, at
-    most `retries` times.
+    most `retries_left` times.
     """
-    if retries and _is_importing(frame):
+    if retries_left and _is_importing(frame):
         signal.signal(
             signal.SIGALRM,
-            lambda _, later_frame: _raise_after_import(signum, later_frame, retries - 1),
+            lambda _, later_frame: _raise_after_import(signum, later_frame, retries_left - 1),
         )
         signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
         return
-    if signal.getsignal(signum) in (_ignore_signal, signal.SIG_IGN):
+    # A run that has begun meanwhile has installed its own handler, and gets the signal instead.
+    run_has_own_handler = signal.getsignal(signum) not in (_ignore_signal, signal.SIG_IGN)
+    if not run_has_own_handler:
         raise KeyboardInterrupt
-    signal.raise_signal(signum)  # a run has begun meanwhile, and has its own handler
+    signal.raise_signal(signum)
 
 
 def _is_importing(frame: FrameType | None) -> bool:
@@ -116,15 +123,15 @@ def _is_importing(frame: FrameType | None) -> bool:
 
 
 def _repeat_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
-    """Repeat a Ctrl-C that Python has swallowed.
+    """Repeat a Ctrl-C that Python has swallowed; this is `sys.unraisablehook`.
 
-    An exception that is raised while an object is finalized is only printed. A KeyboardInterrupt is
-    raised again in a moment.
+    An exception that is raised while an object is finalized is only printed. If it is a
+    KeyboardInterrupt, a timer raises it again in a moment.
     """
     if unraisable.exc_type is not KeyboardInterrupt:
         sys.__unraisablehook__(unraisable)
         return
-    signal.signal(signal.SIGALRM, _interrupt)
+    signal.signal(signal.SIGALRM, _handle_first_interrupt)
     signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
 
 
@@ -134,11 +141,12 @@ def _open_standard_streams() -> None:
     Otherwise the next socket would get the number of the closed stream, and printed text would go
     to its peer.
     """
-    for descriptor in range(3):
+    for descriptor in range(3):  # stdin, stdout, stderr
         try:
             os.fstat(descriptor)
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # takes the lowest number that is free
+    # Python has set a stream to None if its descriptor was closed at the start.
     if sys.stdout is None:
         sys.stdout = open(1, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
     if sys.stderr is None:

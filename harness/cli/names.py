@@ -32,18 +32,18 @@ def _list_names(names: list[Name]) -> Output:
 @command(NamesResult)
 def plans(_: Invocation) -> Output:
     """List the whole initializations, with what each does."""
-    names = [
+    entries = [
         Name(name=plan.name, text=plan.text, does=_describe_steps(plan)) for plan in PLANS.values()
     ]
     blocks = []
-    for entry in names:
+    for entry in entries:
         blocks.append(f"{entry.name}\n  {entry.text}\n")
         blocks += [f"    {step}\n" for step in entry.does]
     blocks.append(
         f"\n{MULTIROOT} after a name with a root that forwards eagerly: one root per 128 ranks, "
         "unless --roots says how many.\nA release between two plans takes the lower one.\n"
     )
-    return Output(NamesResult(ok=True, names=names), "".join(blocks))
+    return Output(NamesResult(ok=True, names=entries), "".join(blocks))
 
 
 def _describe_steps(plan: Plan) -> list[str]:
@@ -52,7 +52,7 @@ def _describe_steps(plan: Plan) -> list[str]:
     lines = [f"formation {formation.name}"]
     if isinstance(formation, NcclRoot):
         lines[0] += f", check-in of {formation.check_in.size} bytes"
-    if plan.front is not None:
+    if plan.front is not None:  # the framework's start-up, which precedes the formation
         lines.insert(0, f"{plan.front.name}: {plan.front.text}")
     if plan.listeners:
         lines.append(f"opens listeners {', '.join(plan.listeners)}")
@@ -66,5 +66,5 @@ def _describe_steps(plan: Plan) -> list[str]:
                 lines.append(f"{step.phase}: {step.work.text}")
             case Barrier():
                 lines.append(f"{step.phase}: a host's ranks, dissemination, a connection a message")
-    store_connections = 0 if plan.front is None else 1  # the framework keeps its own open
+    store_connections = 0 if plan.front is None else 1  # the framework keeps one open
     return [*lines, f"keeps {plan.held_descriptors + store_connections} descriptors a rank"]

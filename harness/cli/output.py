@@ -19,13 +19,14 @@ if TYPE_CHECKING:
 
 READER_GRACE_S = 1.0
 """The seconds that an interrupted command waits for the reader of its output."""
+_STDOUT, _STDERR = 1, 2
 _broken_descriptors: set[int] = set()
 """The standard descriptors to which writing has failed."""
 
 
 def is_stdout_broken() -> bool:
     """Return whether writing to stdout has failed."""
-    return 1 in _broken_descriptors
+    return _STDOUT in _broken_descriptors
 
 
 def emit(data: bytes) -> None:
@@ -37,26 +38,28 @@ def emit(data: bytes) -> None:
         while unwritten:  # with PYTHONUNBUFFERED, a signal or a slow reader ends a write early
             written = sys.stdout.buffer.write(unwritten)
             if written is None:  # the reader has made the pipe non-blocking, and it is full
-                is_ready_to_write(sys.stdout, READER_GRACE_S)
+                is_ready_to_write(sys.stdout, READER_GRACE_S)  # called only to wait for room
             unwritten = unwritten[written or 0 :]
         sys.stdout.buffer.flush()
-    except (BrokenPipeError, ValueError):
-        _redirect_to_devnull(1)
+    except (BrokenPipeError, ValueError):  # ValueError: stdout is closed
+        _redirect_to_devnull(_STDOUT)
     except OSError as error:
-        _redirect_to_devnull(1)
+        _redirect_to_devnull(_STDOUT)
         raise UsageError(f"cannot write to stdout: {error.strerror}") from None
 
 
 def write_stderr(text: str) -> None:
-    """Write to stderr. Text that its reader does not take is dropped."""
+    """Write to stderr without hanging or failing. If its reader is stuck or gone, this text and all
+    later ones are dropped.
+    """
     if not is_ready_to_write(sys.stderr, READER_GRACE_S):
-        _redirect_to_devnull(2)
+        _redirect_to_devnull(_STDERR)
         return
     try:
         sys.stderr.write(text)
         sys.stderr.flush()
     except (OSError, ValueError):
-        _redirect_to_devnull(2)
+        _redirect_to_devnull(_STDERR)
 
 
 def _redirect_to_devnull(descriptor: int) -> None:
@@ -71,17 +74,19 @@ def _redirect_to_devnull(descriptor: int) -> None:
 
 
 def add_remarks(result: Document) -> None:
-    """Put the running command's remarks before the other warnings of `result`, once."""
+    """Put the warnings about the command as a whole, such as how it understood an ambiguous number,
+    before the other warnings of `result`. Calling this again adds no duplicates.
+    """
     warnings = [RunWarning(code=code, text=text) for code, text in remarks()]
     missing = [warning for warning in warnings if warning not in result.warnings]
     result.warnings = [*missing, *result.warnings]
 
 
 def finish(result: Document, text: str, as_json: bool, exit_code: int) -> NoReturn:
-    """Print the result and end the command.
+    """Print `result` as JSON, or else `text`, and end the command with `exit_code`.
 
-    A Ctrl-C or SIGTERM does not matter any more if the reader takes the whole document: the exit
-    code is that of the result. Otherwise the command counts as interrupted.
+    A Ctrl-C or SIGTERM while it prints changes the exit code only if the reader of stdout does not
+    take the whole output.
     """
     add_remarks(result)
     document = to_json(result) if as_json else text.encode(errors="backslashreplace")
@@ -96,37 +101,39 @@ class _OutputNotRead(BaseException):
 
 
 def _emit_interruptibly(document: bytes) -> bool:
-    """Write to stdout, and return whether the reader has taken everything.
+    """Write to stdout, and return False if the user gave up on a reader that does not read.
 
-    After a signal the reader gets READER_GRACE_S more; a second signal ends the wait at once.
+    After a first interrupt the reader gets READER_GRACE_S to take the rest; a second one ends the
+    wait at once.
     """
-    signals = [
-        number for number in INTERRUPT_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN
+    # Signals that are ignored, as under nohup, stay ignored.
+    interrupts = [
+        signum for signum in INTERRUPT_SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN
     ]
 
-    def give_up(_number: int, _frame: object) -> None:
+    def give_up(_signum: int, _frame: object) -> None:
         raise _OutputNotRead
 
-    def wait_for_reader(_number: int, _frame: object) -> None:
-        for number in signals:
-            signal.signal(number, give_up)
+    def start_grace_period(_signum: int, _frame: object) -> None:
+        for signum in interrupts:
+            signal.signal(signum, give_up)
         signal.setitimer(signal.ITIMER_REAL, READER_GRACE_S)
 
     try:
         signal.signal(signal.SIGALRM, give_up)
         signal.setitimer(signal.ITIMER_REAL, 0)  # cancels a retry of main._raise_after_import
-        for number in signals:
-            signal.signal(number, wait_for_reader)
+        for signum in interrupts:
+            signal.signal(signum, start_grace_period)
         try:
             emit(document)
-        finally:
-            for number in (signal.SIGALRM, *signals):
-                signal.signal(number, signal.SIG_IGN)
+        finally:  # the command is about to end, and no signal may change its exit code
+            for signum in (signal.SIGALRM, *interrupts):
+                signal.signal(signum, signal.SIG_IGN)
     except _OutputNotRead:
-        # Once more, since the exception may have interrupted the loop above.
-        for number in (signal.SIGALRM, *signals):
-            signal.signal(number, signal.SIG_IGN)
-        _redirect_to_devnull(1)
+        # The signals are ignored once more, since the exception may have cut the loop above short.
+        for signum in (signal.SIGALRM, *interrupts):
+            signal.signal(signum, signal.SIG_IGN)
+        _redirect_to_devnull(_STDOUT)
         return False
     return True
 

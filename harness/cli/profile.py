@@ -82,29 +82,31 @@ def profile(invocation: Invocation, **options: Any) -> Output:
     from emucoll.harness.scaling.profile.report import render_profile, render_short_profile
     from emucoll.harness.scaling.profile.run import profile as run_profile
 
-    look_in_working_folder()
+    look_in_working_folder()  # lets the user's own module:name be imported from there
     result = ProfileResult(ok=False)  # filled in step by step, so that a failure leaves a part
 
     def report_partial_result(failed: RunResult) -> Output:
         """Print and save what was measured before the failure."""
         result.error = failed.error
         restore_out(result, options["out"])
-        if result.figures and result.spec is not None and result.spec.out is not None:
+        has_measurements = bool(result.figures)
+        if has_measurements and result.spec is not None and result.spec.out is not None:
             with contextlib.suppress(UsageError):
                 write_report(result.spec.out)
-        return Output(result, render_profile(result) if result.figures else "", failed.exit_code)
+        return Output(result, render_profile(result) if has_measurements else "", failed.exit_code)
 
     def show_progress(stage: str, share: float) -> None:
-        invocation.progress.step("profile", share, stage, None)
+        invocation.progress.step("profile", share, stage, time_left_s=None)
 
     invocation.on_failure = report_partial_result
+    # With --live and no --out, `out` is a temporary folder, which the result must not name.
     with allow_watching(invocation, options["out"]) as out:
         launch = pop_launch(options)
         spec = replace(ProfileSpec(**options), out=out, launch=launch)
         try:
             run_profile(spec, show_progress, result)
         except KeyboardInterrupt:
-            if not result.figures:
+            if not result.figures:  # nothing is measured yet, so there is no part to report
                 raise
             raise RunFailed(failure_result("interrupted", exit_code=INTERRUPTED)) from None
         if out is not None and is_saved(result):
@@ -113,4 +115,5 @@ def profile(invocation: Invocation, **options: Any) -> Output:
     render = render_short_profile if invocation.wants_summary else render_profile
     if result.ok:
         return Output(result, render(result))
+    # Either the measurements allow no verdict, or --out could not be written.
     return Output(result, render(result), UNDECIDED if is_saved(result) else USAGE)

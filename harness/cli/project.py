@@ -65,11 +65,14 @@ def project(invocation: Invocation, **options: Any) -> Output:
     from emucoll.harness.scaling.project.projection import project as run_projection
     from emucoll.harness.scaling.project.report import render_project
 
-    look_in_working_folder()
+    look_in_working_folder()  # lets the user's own module:name be imported from there
     spec, progress = ProjectSpec(**options), invocation.progress
-    invocation.known_fields = {"spec": spec, "seed": spec.seed}
+    invocation.known_fields = {"spec": spec, "seed": spec.seed}  # for the JSON of a failure
     with lock_directory(spec.out):
-        result = run_projection(spec, lambda stage, share: progress.step(stage, share, "", None))
-        add_remarks(result)
+        result = run_projection(
+            spec, lambda stage, share: progress.step(stage, share, detail="", time_left_s=None)
+        )
+        add_remarks(result)  # warnings about the options, which are saved with the result
         try_save_with_chart(result, spec.out, PROJECTION_FILE)
+    # A result that could not be saved to --out is not ok.
     return Output(result, render_project(result), OK if result.ok else USAGE)

@@ -36,7 +36,8 @@ def report(_: Invocation, directory: str, other: str | None, out: str | None) ->
     from emucoll.harness.cli.html_report.build import write_pair_report, write_report
     from emucoll.harness.scaling.history.store import History
 
-    look_in_working_folder()  # for the user's own plans
+    look_in_working_folder()  # lets the user's own plans be imported from there
+    # An argument may be the id of a run in the history, or `last`, instead of a folder.
     folders = [History().resolve(name) for name in (directory, other) if name is not None]
     result = write_report(folders[0], out) if other is None else write_pair_report(folders, out)
     return Output(result, _render_summary(result))
@@ -44,6 +45,7 @@ def report(_: Invocation, directory: str, other: str | None, out: str | None) ->
 
 def _render_summary(result: ReportResult) -> str:
     """Return the critical path, the warnings, and what the page shows and lacks, as text."""
+    # A profile's critical path is simulated at its target size; a run's is the run's own.
     where = "of the run" if result.of == RunResult.schema else "at the target"
     lines = [*critical_path_lines(result.critical_path[:_MAX_SEGMENTS], where)]
     if (omitted := len(result.critical_path) - _MAX_SEGMENTS) > 0:

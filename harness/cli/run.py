@@ -33,7 +33,7 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     Exit codes: 0 ok, 1 wrong data or a rank raised, 2 usage or refused, 3 it hung or the harness
     failed, 130 interrupted.
     """
-    if options["world"] == "loopback":
+    if options["world"] == "loopback":  # virtual time needs no worker processes
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder
@@ -44,20 +44,25 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
 
     progress = invocation.progress
     spec = make_spec(options)
+    # The JSON of a failure has these fields, too.
     invocation.known_fields = {"spec": spec, "seed": spec.seed, "nranks": spec.nranks}
     check_repeats(spec, repeat, warmup)
-    if spec.leave is not None:
+    if spec.leave is not None:  # a folder for the logs and dumps that a real job would leave
         make_empty_folder(spec.leave, "--leave")
     recorder = HistoryRecorder(spec, progress.note)
+    # With --live and no --out, `out` is a temporary folder, which the result must not name.
     with allow_watching(invocation, spec.out) as out:
         result = run_repeatedly(replace(spec, out=out), repeat, warmup, progress)
     restore_out(result, spec.out)
     history_id = recorder.record(result)
+
     if invocation.wants_summary:
         return Output(result, render_short_run(result, history_id), result.exit_code)
     text, stderr = render_run(result), ""
+    # On a terminal the tables show a failure, and only the ranks' stacks are added. If the tables
+    # go into a pipe, the user learns of the failure on stderr.
     if result.error is not None and sys.stdout.isatty():
-        text += render_stacks(result.error.stacks, "# ")  # the tables have the rest of the failure
+        text += render_stacks(result.error.stacks, indent="# ")
     elif result.error is not None and not invocation.as_json:
         stderr = render_failure(result)
     return Output(result, text, result.exit_code, stderr)

@@ -47,15 +47,18 @@ def runs(_: Invocation, directory: str | None, failed: bool, **filters: Any) -> 
     """
     from emucoll.harness.scaling.sweep.report import render_runs
 
-    columns = {column: values for column, values in filters.items() if values}
+    # The values that a run may have, by the name of the filter.
+    wanted = {column: values for column, values in filters.items() if values}
     if failed:
-        columns["ok"] = (False,)
-    entries = History().entries() if directory is None else []
+        wanted["ok"] = (False,)
+    # With --in, only that directory is listed.
+    past_runs = History().entries() if directory is None else []
     directory = DEFAULT_FOLDER if directory is None else directory
-    result = RunsResult(ok=True, directory=directory, history=filter_runs(entries, columns))
+    result = RunsResult(ok=True, directory=directory, history=filter_runs(past_runs, wanted))
     # A folder without a sweep is an error only if the history is empty as well.
-    if not entries or os.path.exists(os.path.join(directory, INDEX_FILE)):
-        result.runs, result.of = RunLibrary(directory).find(columns)
+    if not past_runs or os.path.exists(os.path.join(directory, INDEX_FILE)):
+        # `of` is the number of all stored runs, of which `runs` passed the filters.
+        result.runs, result.of = RunLibrary(directory).find(wanted)
     return Output(result, render_runs(result))
 
 
@@ -70,9 +73,11 @@ def show(_: Invocation, run: str, directory: str | None) -> Output:
 
     library, run_id = _find_run(run, directory)
     result = library.load(run_id)
-    stacks = None if result.error is None or not sys.stdout.isatty() else result.error.stacks
+    # As in `emucoll run`, only a terminal gets the ranks' stacks of a failed run.
+    stacks = result.error.stacks if result.error is not None and sys.stdout.isatty() else None
+    # A run without --out does not name its folder itself, so the text is told where it is kept.
     folder = library.folder(run_id) if result.spec and result.spec.out is None else None
-    return Output(result, render_run(result, folder) + render_stacks(stacks, "# "))
+    return Output(result, render_run(result, kept_in=folder) + render_stacks(stacks, indent="# "))
 
 
 def _find_run(prefix: str, directory: str | None) -> tuple[RunLibrary, str]:
@@ -86,6 +91,7 @@ def _find_run(prefix: str, directory: str | None) -> tuple[RunLibrary, str]:
             return run_history.library, run_id
         if run_history.entries():
             raise UsageError(f"no kept run is called {prefix!r}; emucoll runs lists them")
+    # This raises if the sweeps have no such run either.
     return library, library.resolve_id(prefix)
 
 
@@ -99,8 +105,9 @@ def history(_: Invocation, metric: str, out: str | None, **filters: Any) -> Outp
     """
     from emucoll.harness.scaling.history.report import render_history
 
-    columns = {column: values for column, values in filters.items() if values}
-    result = metric_over_commits(metric, columns)
+    # The values that a run may have, by the name of the filter.
+    wanted = {column: values for column, values in filters.items() if values}
+    result = metric_over_commits(metric, wanted)
     if out is not None:
         from emucoll.harness.scaling.history.html_report import render_history_page
 

@@ -42,7 +42,7 @@ def sweep(
 
     Exit codes: 0 ok, 1 a run failed, 2 usage, 3 the harness failed, 130 interrupted.
     """
-    if options["world"] == "loopback":
+    if options["world"] == "loopback":  # virtual time needs no worker processes
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.results.storage import SWEEP_CHART_FILE, check_writable
@@ -54,13 +54,15 @@ def sweep(
     if file is None:
         specs = make_specs(options, repeat or 1)
     else:
+        # The file says what is run. The command line may still choose hosts and repeats, but the
+        # file's seed wins over --seed.
         _reject_run_options()
         specs, repeat, file_seed = read_sweep_file(file, repeat)
         hosts = launch.pop_launch(options)
         specs = [on_hosts(run_spec, hosts) for run_spec in specs]
         seed = seed if file_seed is None else file_seed
     spec = SweepSpec(runs=tuple(specs), repeat=1 if repeat is None else repeat, seed=seed, out=out)
-    invocation.known_fields = {"spec": spec}
+    invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     check_writable(out)
     with allow_watching(invocation, out):
         result = run_sweep(
@@ -68,9 +70,10 @@ def sweep(
             resume,
             lambda detail, share, left_s: progress.step("sweep", share, detail, left_s),
         )
-        add_remarks(result)
+        add_remarks(result)  # warnings about the options, which are saved with the result
         exit_code = OK if result.ok else WRONG
-        if not try_save_with_chart(result, out, SWEEP_CHART_FILE) and exit_code == OK:
+        is_saved = try_save_with_chart(result, out, SWEEP_CHART_FILE)
+        if not is_saved and exit_code == OK:  # a failed run matters more than an unwritable --out
             exit_code = USAGE
     return Output(result, render_sweep(result), exit_code)
 

@@ -35,7 +35,7 @@ def validate(invocation: Invocation, **options: Any) -> Output:
 
     Exit codes: 0 ok, 2 usage, 3 a run failed, 4 the machine was too busy to tell.
     """
-    if not options["published"]:
+    if not options["published"]:  # --published runs nothing, so it needs no workers
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.results.codec import to_json
@@ -44,15 +44,15 @@ def validate(invocation: Invocation, **options: Any) -> Output:
     from emucoll.harness.scaling.validate.report import render_validate
     from emucoll.harness.scaling.validate.run import validate as validate_model
 
-    look_in_working_folder()
+    look_in_working_folder()  # lets the user's own module:name be imported from there
     spec = ValidateSpec(**options)
-    invocation.known_fields = {"spec": spec}
+    invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     if (out := spec.out) is not None:
         check_file_writable(out)
     result = validate_model(spec, invocation.progress)
     exit_code = OK
     if out is not None and not try_save(result, lambda: save_file(to_json(result), out)):
         exit_code = USAGE
-    if result.decided is False:
+    if result.decided is False:  # too busy a machine; it is None with --published
         exit_code = UNDECIDED
     return Output(result, render_validate(result), exit_code)

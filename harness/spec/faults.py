@@ -60,11 +60,12 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="target"):
     """True if the fault can make a run miss its deadline without stopping anything."""
 
     def __repr__(self) -> str:
-        # The communicator ids in the files of --leave are a hash of the spec's repr. They depend on
-        # what is stored, not on the name of a kind's class.
-        target = next(base for base in _TARGETS if isinstance(self, base))
+        # Name the class that is stored, such as RankFault, and not its subclass, such as RankSlow.
+        # The communicator ids in the files of --leave are a hash of the spec's repr, and must
+        # depend only on what is stored.
+        stored_class = next(base for base in _TARGET_CLASSES if isinstance(self, base))
         fields = (f"{name}={value!r}" for name, value in msgspec.structs.asdict(self).items())
-        return f"{target.__name__}({', '.join(fields)})"
+        return f"{stored_class.__name__}({', '.join(fields)})"
 
     def check_values(self) -> None:
         """Raise ValueError, with what was expected, if a parsed value is out of range."""
@@ -74,14 +75,15 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="target"):
         return []
 
     def check(self, world: str, counts: Mapping[str, int]) -> None:
-        """Raise UsageError if the fault names something that a run lacks, or needs virtual time.
-        `counts` has how many there are of "rank", "host" and "worker".
+        """Raise UsageError if the fault names a rank, host or worker that the run lacks, or if it
+        exists only in virtual time and `world` is real sockets ("loopback"). `counts` has the run's
+        number of each: "rank", "host" and "worker".
         """
         for noun, number in self.targets():
             if not 0 <= number < counts[noun]:
                 expected = f"expected 0 to {counts[noun] - 1}"
                 raise UsageError(f"--inject {self}: there is no {noun} {number}, {expected}")
-        if world == "loopback" and world not in self.worlds:
+        if world == "loopback" and "loopback" not in self.worlds:
             raise UsageError(
                 f"--inject {self}: this fault needs --world virtual, which has hosts and links"
             )
@@ -96,12 +98,13 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, tag_field="target"):
         return ("rank", rank) in targets or ("host", hosts.host_of(rank)) in targets
 
     def blocks(self, rank: int, peer: int, hosts: HostMap, now_s: float) -> bool:
-        """Return whether at `now_s` the fault lets nothing pass between a rank and the peer that it
-        waits for, which is a rank or a constant of `emucoll.spans`.
+        """Return whether at `now_s` the fault lets nothing pass between `rank` and the `peer` that
+        it waits for. `peer` is a rank, or a negative constant of `emucoll.spans` such as
+        PEER_STORE.
         """
         if peer == PEER_STORE:
             return self.disconnects(hosts.host_of(rank), STORE_HOST, now_s)
-        peer_host = hosts.host_of(peer) if peer >= 0 else None
+        peer_host = hosts.host_of(peer) if peer >= 0 else None  # negative peers are no ranks
         return self.disconnects(hosts.host_of(rank), peer_host, now_s)
 
     def disconnects(self, host: int, other: int | None, now_s: float) -> bool:
@@ -127,7 +130,7 @@ class RankFault(Fault, frozen=True, kw_only=True, tag="rank"):
     at_s: float | None = None
     where: Literal["header", "first", "last", "forwarded"] | None = None
 
-    excludes_others: ClassVar[bool] = False
+    excludes_other_faults: ClassVar[bool] = False
     """True if the rank ends so early that no other fault of it could happen."""
 
     def __str__(self) -> str:
@@ -138,8 +141,9 @@ class RankFault(Fault, frozen=True, kw_only=True, tag="rank"):
 
     def conflicts_with(self, other: "RankFault") -> bool:
         """Return whether two faults of the same rank cannot both happen."""
+        # `where` is the byte that `corrupt` flips; a rank may corrupt several different ones.
         is_same_kind = (self.what, self.where) == (other.what, other.where)
-        return is_same_kind or self.excludes_others or other.excludes_others
+        return is_same_kind or self.excludes_other_faults or other.excludes_other_faults
 
 
 class RankNeverStart(RankFault, frozen=True, kw_only=True):
@@ -150,7 +154,7 @@ class RankNeverStart(RankFault, frozen=True, kw_only=True):
     pattern = rf"{_RANK}:never-start"
     form = "rank=R:never-start"
     examples = ("rank={n}:never-start",)
-    excludes_others = True
+    excludes_other_faults = True
 
 
 class RankRaise(RankFault, frozen=True, kw_only=True):
@@ -161,7 +165,7 @@ class RankRaise(RankFault, frozen=True, kw_only=True):
     pattern = rf"{_RANK}:raise"
     form = "rank=R:raise"
     examples = ("rank={n}:raise",)
-    excludes_others = True
+    excludes_other_faults = True
 
 
 class RankSlow(RankFault, frozen=True, kw_only=True):
@@ -313,11 +317,14 @@ class HostDead(HostFault, frozen=True, kw_only=True):
         return f"host={self.host}:dead@{self.at_s:g}s"
 
     def disconnects(self, host: int, other: int | None, now_s: float) -> bool:
+        # Ranks on the dead host still reach each other.
         return self.at_s <= now_s and host != other and self.host in (host, other)
 
     def network_rule(self, nhosts: int) -> Link:
-        all_hosts = range(STORE_HOST, nhosts)
-        return Link(range(self.host, self.host + 1), all_hosts, cut_from_s=self.at_s)
+        """Return a rule of the simulated network that cuts this host off from all others."""
+        dead_host = range(self.host, self.host + 1)
+        all_hosts = range(STORE_HOST, nhosts)  # the store's host is number -1
+        return Link(dead_host, all_hosts, cut_from_s=self.at_s)
 
 
 # -- links
@@ -350,15 +357,22 @@ class LinkFault(Fault, frozen=True, kw_only=True, tag="link"):
         return False  # neither side of a link is to blame
 
     def blocks(self, rank: int, peer: int, hosts: HostMap, now_s: float) -> bool:
-        return peer not in (NO_PEER, PEER_ALL) and super().blocks(rank, peer, hosts, now_s)
+        # A link can be blamed only if the rank waits for one certain peer.
+        has_one_peer = peer not in (NO_PEER, PEER_ALL)
+        return has_one_peer and super().blocks(rank, peer, hosts, now_s)
 
     def disconnects(self, host: int, other: int | None, now_s: float) -> bool:
         link = self.network_rule()
         if not link.is_cut(now_s):
             return False
-        return host in (*link.hosts, *link.others) if other is None else link.joins(host, other)
+        if other is None:  # any other host will do, so it is enough to be on one side of the link
+            return host in (*link.hosts, *link.others)
+        return link.joins(host, other)
 
     def network_rule(self, nhosts: int = 0) -> Link:
+        """Return the fault as a rule of the simulated network. A link names the hosts of both its
+        sides, so it does not need `nhosts`.
+        """
         hosts, others = (range(first, last + 1) for first, last in (self.hosts, self.others))
         return Link(hosts, others, self.delay_s, self.loss, self.cut_from_s, self.cut_to_s)
 
@@ -455,8 +469,8 @@ def _name_hosts(hosts: HostRange) -> str:
 
 Injection: TypeAlias = RankFault | ServerKill | WorkerKill | HostFault | LinkFault
 """A fault as a spec stores it."""
-_TARGETS: tuple[type[Injection], ...] = get_args(Injection)
-KINDS = [kind for target in _TARGETS for kind in target.__subclasses__() or [target]]
+_TARGET_CLASSES: tuple[type[Injection], ...] = get_args(Injection)
+KINDS = [kind for target in _TARGET_CLASSES for kind in target.__subclasses__() or [target]]
 """Every kind of fault, in the order in which messages list them."""
 HELP_FORMS = ", ".join(kind.help_form or kind.form for kind in KINDS if "loopback" in kind.worlds)
 """The faults that the help of `--inject` lists."""
@@ -472,8 +486,9 @@ _FIELD_PARSERS: dict[str, Callable[[str], Any]] = {
 
 
 def as_kind(fault: Injection) -> Injection:
-    """Return a decoded fault as an instance of its kind: the first subclass whose field types it
-    fits. A fault that fits none, such as one from a newer release, is returned unchanged.
+    """Return a decoded fault as an instance of the right subclass, such as RankSlow for a RankFault
+    whose `what` is "slow". That is the first subclass whose field types it fits. A fault that fits
+    none, such as one from a newer release, is returned unchanged.
     """
     for kind in type(fault).__subclasses__():
         with suppress(msgspec.ValidationError):
@@ -483,18 +498,22 @@ def as_kind(fault: Injection) -> Injection:
 
 def parse_injection(typed: str) -> Injection:
     """Return the fault that one `--inject` describes. Raises UsageError."""
+    # Accept capitals, blanks around separators, and numbers such as 98,304.
     text = re.sub(r"\s*([:=@/])\s*", r"\1", strip_thousands_commas(typed)).strip().lower()
     for kind in KINDS:
         if match := re.fullmatch(kind.pattern, text, re.ASCII):
-            groups = {name: value for name, value in match.groupdict().items() if value}
+            # The pattern's named groups are the fault's fields.
+            texts = {name: value for name, value in match.groupdict().items() if value}
             try:
                 fault = kind(
-                    **{name: _FIELD_PARSERS.get(name, str)(value) for name, value in groups.items()}
+                    **{name: _FIELD_PARSERS.get(name, str)(value) for name, value in texts.items()}
                 )
                 fault.check_values()
             except ValueError as error:
                 raise UsageError(f"--inject {quoted(text)}: {error}") from None
             return fault
+
+    # No kind matches. The text is cut, since finding the nearest example is slow for a long one.
     typed = typed[:_MAX_COMPARED_CHARACTERS]
     over_tcp = ", ".join(kind.form for kind in KINDS if "loopback" in kind.worlds)
     virtual_only = ", ".join(kind.form for kind in KINDS if "loopback" not in kind.worlds)
@@ -505,14 +524,18 @@ def parse_injection(typed: str) -> Injection:
 
 
 def _nearest_example(text: str) -> str:
-    """Return the valid fault that is most similar to `text`: first by its target, then as a whole.
-    It has the first number in `text`, or else 7.
+    """Return a valid fault to suggest for the mistyped `text`.
+
+    Its target, the word before the first `=` or `:`, is the one most similar to that of `text`;
+    among the examples of that target, the most similar one wins. Its rank or host is the first
+    number in `text`, or else an arbitrary 7.
     """
     number = re.search(r"\d{1,9}", text, re.ASCII)
     templates = (template for kind in KINDS for template in kind.examples)
     examples = [template.format(n=number[0] if number else 7) for template in templates]
     targets = {re.split("[=:]", example)[0] for example in examples}
+    typed_target = re.split("[=:]", text)[0]
     # With a cutoff of 0 there is always a match, whatever was typed.
-    [target] = difflib.get_close_matches(re.split("[=:]", text)[0], targets, n=1, cutoff=0.0)
+    [target] = difflib.get_close_matches(typed_target, targets, n=1, cutoff=0.0)
     candidates = [example for example in examples if example.startswith(target)]
     return difflib.get_close_matches(text, candidates, n=1, cutoff=0.0)[0]

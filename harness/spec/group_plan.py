@@ -55,102 +55,130 @@ class GroupPlan:
 
     @cached_property
     def formation(self) -> Formation | None:
-        """The formation of the groups' rings; None for a split, which uses its parent."""
+        """How the groups' rings form (bootstrap); None for a split, which forms them over its
+        parent, the communicator of all ranks.
+        """
         parent, init = self.plan.formation, self.spec.group_init
         if init in ("split", "split_group"):
             return None
+        # Groups of `new_group` form through the store if their parent did.
         if init == "ncclx" or (self.calls_new_group and isinstance(parent, TcpStoreRing)):
             return FORMATIONS["tcpstore"]
+        # `--group-init new` gives a group one root, even if its parent has several.
         if isinstance(parent, NcclMultiRoot) and not self.calls_new_group:
             return NcclRoot(parent.check_in, parent.tries)
+        # All other groups need NCCL's roots: in the parent's release if it has them, too.
         return parent if isinstance(parent, NcclRoot) else NcclRoot()
 
     @cached_property
     def pytorch(self) -> PyTorchStart:
-        """The release of PyTorch whose keys carry the unique ids."""
+        """The release of PyTorch that names the store's keys for the groups' unique ids: the one of
+        the plan's framework start-up (`front`), or else the default.
+        """
         return self.plan.front if isinstance(self.plan.front, PyTorchStart) else PyTorchStart()
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """The kinds of servers that the groups need."""
+        """The kinds of servers, "root" and "store", that the groups need. The store serves the
+        calls of `new_group`, and NCCLX's ring formation.
+        """
         servers = ["root"] if self.roots else []
         if self.calls_new_group or self.spec.group_init == "ncclx":
             servers.append("store")
         return tuple(servers)
 
     def has_communicator(self, kind: GroupKind, size: int) -> bool:
-        """Return whether a group of this kind with `size` ranks is initialized. With PyTorch's ways
-        of initialization, groups of one rank and groups that are never used are not.
+        """Return whether a group of this kind (`tp`, `dp` …) with `size` ranks gets a communicator.
+
+        Every group does if only rings and AllGathers are run. With whole initializations, as
+        PyTorch makes them, groups of one rank and groups that are never used do not.
         """
         if not self.runs_full_init:
             return True
-        used = self.spec.used_groups
-        return size > 1 and (used is None or kind.name in used)
+        used_kinds = self.spec.used_groups  # None: all kinds are used
+        return size > 1 and (used_kinds is None or kind.name in used_kinds)
 
     @cached_property
     def initialized(self) -> tuple[GroupKind, ...]:
-        """The kinds of which any group is initialized."""
+        """The kinds of groups (`tp`, `dp` …) of which at least the largest gets a communicator."""
         return tuple(kind for kind in self.spec.groups if self.has_communicator(kind, kind.size))
 
     def nroots(self, kind: GroupKind, size: int) -> int:
-        """Return the number of roots of a group."""
+        """Return the number of bootstrap roots of one group of this kind with `size` ranks."""
+        # A split has no formation and no root: it uses its parent's connections.
         if self.formation is None or not self.has_communicator(kind, size):
             return 0
-        return count_roots(self.formation, size, None)
+        return count_roots(self.formation, size, asked=None)
 
     @cached_property
     def roots(self) -> tuple[GroupRoot, ...]:
-        """The roots of all groups, kind by kind."""
+        """The bootstrap roots of all groups, in the order of kinds (`tp`, `dp` …) and groups."""
         roots = []
         for kind in self.initialized:
             for members in map(kind.members, range(kind.count)):
                 size, nroots = len(members), self.nroots(kind, len(members))
                 for iroot in range(nroots):
+                    # A root serves consecutive members, and the first of them makes its unique id.
                     owner = members[root_ranks(size, nroots, iroot).start]
                     roots.append(GroupRoot(size, iroot, nroots, owner))
         return tuple(roots)
 
     def calls(self, kind: GroupKind, call_s: float, attempt: int = 0) -> Calls:
-        """Return the `new_group` calls that create the groups of one kind; each takes `call_s`."""
+        """Return the `new_group` calls that create the groups of one kind; each takes `call_s`
+        seconds. `attempt` counts the job's restarts.
+        """
         spec = self.spec
         # PyTorch names groups by counting them, and the default group is number 0.
-        first = 1 + sum(earlier.count for earlier in spec.groups[: spec.groups.index(kind)])
-        names = range(first, first + kind.count)
+        earlier_kinds = spec.groups[: spec.groups.index(kind)]
+        first_name = 1 + sum(earlier.count for earlier in earlier_kinds)
+        names = range(first_name, first_name + kind.count)
         return Calls(names, spec.nranks, spec.group_callers, spec.group_barrier, call_s, attempt)
 
     def group_extent(self, members: Sequence[int]) -> Extent:
         """Return the sizes on which a group's local work depends: its ranks, hosts and channels."""
         ranks_by_host = Counter(map(self.extent.host_map.host_of, members))
+        # This is one number if all hosts have equally many members, else a number for each host.
         ranks_per_host = shortest_form(tuple(ranks_by_host.values()))
         return Extent(len(members), ranks_per_host, self.extent.channels)
 
     def group_steps(self, extent: Extent) -> tuple[Step, ...]:
-        """Return the steps that follow the ring formation of a group of this extent."""
-        shares_hosts = extent.host_map.most > 1  # NVLink multicast needs several ranks on a host
-        plan = self.plan if shares_hosts else without_nvls(self.plan)
+        """Return the steps that follow a group's ring formation: all of the plan's, or without a
+        whole initialization only its AllGathers. `extent` has the group's numbers of ranks and
+        hosts.
+        """
+        most_ranks_on_a_host = extent.host_map.most
+        # NVLink multicast (NVLS) needs several ranks on a host.
+        plan = self.plan if most_ranks_on_a_host > 1 else without_nvls(self.plan)
         return tuple(step for step in plan.steps if self.runs_full_init or isinstance(step, Gather))
 
     @cached_property
     def loops(self) -> dict[str, Local]:
-        """The groups' local work by phase. All groups of a kind are charged as the largest one."""
+        """The CPU loops that ranks run by themselves for their groups, by the name of the phase.
+        All groups of a kind are taken to cost as much as the largest one.
+        """
         if not self.runs_full_init:
             return {}
         loops = {}
         for kind in self.initialized:
-            extent = self.group_extent(kind.largest)
+            group_sizes = self.group_extent(members=kind.largest)
             for local in self.plan.locals:
                 phase = group_phase_name(kind, local.phase)
-                loops[phase] = Local(phase, local.work, extent)
+                loops[phase] = Local(phase, local.work, group_sizes)
         return loops
 
 
 def group_phase_name(kind: GroupKind, phase: str) -> str:
-    """Return the name of a plan's phase when groups of this kind run it: `groups.tp.<phase>`."""
+    """Return the name of a plan's phase when groups of this kind run it: `bootstrap.ring` becomes
+    `groups.tp.ring`.
+    """
     return f"groups.{kind.name}.{phase.rpartition('.')[2]}"
 
 
 def default_group_init(plan: str | None) -> GroupInit | None:
-    """Return how a plan's release of PyTorch initializes groups; None if the plan has none."""
+    """Return the default of `--group-init`: what the plan's release of PyTorch does. It is None
+    without a plan, and for a plan without PyTorch.
+    """
+    # A plan's `front` is the framework's start-up, which precedes the library's initialization.
     framework = None if plan is None else find_plan(plan).front
     if not isinstance(framework, PyTorchStart):
         return None

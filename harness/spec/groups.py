@@ -60,20 +60,22 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="gri
 
     @property
     def largest(self) -> Sequence[int]:
-        """The ranks of the largest group."""
+        """The ranks of the largest group: the first, since all are equally large."""
         return self.members(0)
 
     def members(self, index: int) -> Sequence[int]:
         """Return the ranks of one group."""
-        outer, inner = divmod(index, self.stride)
-        first = outer * self.stride * self.size + inner
+        # Each block of stride × size consecutive ranks holds `stride` interleaved groups.
+        block, offset = divmod(index, self.stride)
+        first = block * self.stride * self.size + offset
         return range(first, first + self.stride * self.size, self.stride)
 
     def membership(self, rank: int) -> Membership:
         """Return the group that a rank belongs to, and its position there."""
-        outer, rest = divmod(rank, self.stride * self.size)
-        position, inner = divmod(rest, self.stride)
-        index = outer * self.stride + inner
+        # Each block of stride × size consecutive ranks holds `stride` interleaved groups.
+        block, rank_in_block = divmod(rank, self.stride * self.size)
+        position, offset = divmod(rank_in_block, self.stride)
+        index = block * self.stride + offset
         return Membership(index, position, self.members(index))
 
     def places(self, ranks: range) -> dict[int, Membership]:
@@ -149,15 +151,17 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="mes
 
     @property
     def largest(self) -> Sequence[int]:
-        """The ranks of the largest group."""
+        """The ranks of the largest group: the first, since all are equally large."""
         return self.members(0)
 
     def members(self, index: int) -> Sequence[int]:
         """Return the ranks of one group."""
+        # `index` has one digit for each axis across the groups, and these locate the first rank.
         first_rank = 0
         for size, stride in self.across:
             index, coordinate = divmod(index, size)
             first_rank += coordinate * stride
+        # From there the group spreads along each axis within it; the first axis varies fastest.
         ranks = [first_rank]
         for size, stride in self.within:
             ranks = [rank + step * stride for step in range(size) for rank in ranks]
@@ -169,6 +173,7 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True, tag_field="form", tag="mes
 
 
 def _memberships(groups: Iterable[Sequence[int]], ranks: range) -> dict[int, Membership]:
+    """Return the group, and the position in it, of each of `ranks` that is in one of `groups`."""
     return {
         rank: Membership(index, position, members)
         for index, members in enumerate(groups)
@@ -186,8 +191,11 @@ _DIMENSION = re.compile(rf"(?P<name>{_NAME.pattern})\s*=\s*(?P<size>\d[^=]*)", r
 
 
 def parse_groups(text: str, user_text: str | None = None) -> tuple[GroupKind, ...]:
-    """Parse `tp=8,pp=16,dp=32`, or the name of a JSON file with {"tp": [[0, 1], [2, 3]], …}. Raises
-    UsageError, which quotes `user_text` if `text` was made from that.
+    """Parse the value of `--groups`: a grid such as `tp=8,pp=16,dp=32`, or the name of a JSON file
+    with {"tp": [[0, 1], [2, 3]], …}.
+
+    Raises UsageError. A caller that has rewritten what the user typed passes the original as
+    `user_text`, for errors to quote.
     """
     if not text.strip():
         raise UsageError(
@@ -196,11 +204,12 @@ def parse_groups(text: str, user_text: str | None = None) -> tuple[GroupKind, ..
     parts = [part.strip() for part in strip_thousands_commas(text).split(",")]
     matches = [match for match in map(_DIMENSION.fullmatch, parts) if match is not None]
     user_text = user_text or text
-    if len(matches) == len(parts):
+    if len(matches) == len(parts):  # every part is NAME=SIZE
         return _parse_grid(
             [(match["name"], parse_count(match["size"])) for match in matches], user_text
         )
-    if ("=" in text or len(text) > _MAX_PATH_LENGTH) and not os.path.exists(text):
+    is_unlike_a_path = "=" in text or len(text) > _MAX_PATH_LENGTH
+    if is_unlike_a_path and not os.path.exists(text):
         raise UsageError(
             f"--groups {quoted(user_text)}: expected NAME=SIZE,…, as in tp=8,pp=16,dp=32"
         )
@@ -222,7 +231,9 @@ def _parse_grid(dimensions: list[tuple[str, int]], text: str) -> tuple[GroupKind
 
 
 def make_grid(sizes: dict[str, int]) -> tuple[Grid, ...]:
-    """Return the groups along each dimension. The first one varies fastest."""
+    """Return one kind of groups for each dimension of a grid of ranks, such as {"tp": 8, "dp": 4}.
+    The first dimension varies fastest, so its groups have consecutive ranks.
+    """
     kinds, stride, total = [], 1, math.prod(sizes.values())
     for name, size in sizes.items():
         kinds.append(Grid(name=name, size=size, stride=stride, count=total // size))
@@ -241,28 +252,28 @@ def _with_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _parse_listed(path: str) -> tuple[GroupKind, ...]:
     """Return the groups that a JSON file lists. Raises UsageError."""
-    where = f"--groups {path}"
+    prefix = f"--groups {path}"
     try:
-        text = read_text(path, where)
-    except UsageError as error:
+        text = read_text(path, prefix)
+    except UsageError as error:  # perhaps no file was meant, so the other form is shown, too
         raise UsageError(
             f"{error}; expected NAME=SIZE,…, as in tp=8,pp=16,dp=32, or a file"
         ) from None
-    content = parse_json(text, where, object_pairs_hook=_with_unique_keys)
+    content = parse_json(text, prefix, object_pairs_hook=_with_unique_keys)
     try:
         # Not strict: other programs write ranks as 1.0 or "1".
         kinds = msgspec.convert(content, dict[str, list[list[int]]], strict=False)
     except msgspec.ValidationError as error:
         raise UsageError(
-            f'{where}: expected JSON such as {{"tp": [[0, 1], [2, 3]]}}: {error}'
+            f'{prefix}: expected JSON such as {{"tp": [[0, 1], [2, 3]]}}: {error}'
         ) from None
     for name, groups in kinds.items():
         if not _NAME.fullmatch(name):
-            raise UsageError(f"{where}: {quoted(name)} is no name for a kind of group, as tp is")
+            raise UsageError(f"{prefix}: {quoted(name)} is no name for a kind of group, as tp is")
         if not groups or not all(groups):
-            raise UsageError(f"{where}: {quoted(name)} has no group, or one without ranks")
+            raise UsageError(f"{prefix}: {quoted(name)} has no group, or one without ranks")
     if not kinds:
-        raise UsageError(f"{where}: no groups")
+        raise UsageError(f"{prefix}: no groups")
     return tuple(
         Listed(name=name, groups=tuple(map(tuple, groups))) for name, groups in kinds.items()
     )
@@ -273,7 +284,7 @@ def check_groups(kinds: tuple[GroupKind, ...], nranks: int) -> None:
     for groups of one kind that overlap.
     """
     grid = [kind for kind in kinds if isinstance(kind, Grid)]
-    if grid:
+    if grid:  # only the dimensions of a plain grid have to multiply to the number of ranks
         product = math.prod(kind.size for kind in grid)
         if product != nranks:
             sizes = " × ".join(f"{kind.name} {kind.size}" for kind in grid)
@@ -311,7 +322,7 @@ def _check_listed(kind: Listed, nranks: int) -> None:
 
 
 def format_groups(kinds: tuple[GroupKind, ...]) -> str:
-    """Return the groups as results show them."""
+    """Return the groups as results show them: `tp=8,dp=4`, or `tp:4 groups` for those of a file."""
     return ",".join(
         f"{kind.name}:{kind.count} groups"
         if isinstance(kind, Listed)

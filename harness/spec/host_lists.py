@@ -18,33 +18,34 @@ MAX_LISTED = 1_000_000
 """The most names in a list that is read, such as the nodes of a Slurm allocation."""
 MAX_SLOTS = 1024
 """The largest number in `host:N` that counts slots. A larger one is a port, and stays."""
-_HOST = re.compile(r"(?:\w|::)[\w.:@/%-]{0,252}", re.ASCII)
+_VALID_HOST_NAME = re.compile(r"(?:\w|::)[\w.:@/%-]{0,252}", re.ASCII)
 """A host's name. It goes into a command, so it is no option and has nothing that a shell reads."""
 _RANGE = re.compile(r"(.*?)\[(\d{1,9}(?:-\d{1,9})?(?:,\d{1,9}(?:-\d{1,9})?)*)\](.*)", re.ASCII)
 _WORD = re.compile(r"(?:\[[\d,-]*\]|[^\s,;])+")
 _CELL = re.compile(r'(?:"[^"]*"|\[[\d,-]*\]|[^,;\t])*')
-_WITH_SLOTS = re.compile(
+_HOST_WITH_SLOTS = re.compile(
     r"(?:\d{1,9}\*)?"  # LSF: 8*host
     r"(?P<user>[^@]*@)?(?:\[(?P<address>[^\]]*:[^\]]*)\]|(?P<name>[^:*]+))"
     r"(?::(?P<slots>\d{1,9})(?::\w+)?|\*\d{1,9})?",  # MPICH: host:8[:interface]; Slurm: host*8
     re.ASCII,
 )
-_IGNORED = re.compile(
+_COMMENTS_AND_SETTINGS = re.compile(
     r"#.*"
     r"|^\s*rank\s+\d+\s*="  # Open MPI's rankfile: rank 0=host slot=0-3
     r"|(?<![\w-])[\w-]{1,30}\s?=\s?\S+"  # slots=8, ifhn=10.0.0.1
     r"|(?<=\d)\s+\S+@\S+\s+(?:UNDEFINED|<NULL>|\d[\d,:]*)\s*$",  # SGE: host 8 queue@host binding
     re.ASCII,
 )
-_HOST_COLUMN = re.compile(r"(?:host|node|machine)[ _-]?(?:name|list)?s?", re.IGNORECASE)
-_OTHER_HOST_COLUMN = re.compile(r"names?|ip|(?:ip[ _-]?)?address(?:es)?", re.IGNORECASE)
+_HOST_TITLE = re.compile(r"(?:host|node|machine)[ _-]?(?:name|list)?s?", re.IGNORECASE)
+_FALLBACK_HOST_TITLE = re.compile(r"names?|ip|(?:ip[ _-]?)?address(?:es)?", re.IGNORECASE)
 
 
 def parse_hosts(text: str) -> tuple[str, ...]:
     """Return the hosts of a list such as `a,b:8,n[01-04]`, or of the file of that name. A host may
     be repeated in a file, but not in a list. Raises UsageError.
     """
-    if "," not in text and (text.startswith((".", "/")) or is_file(text)):
+    names_a_file = "," not in text and (text.startswith((".", "/")) or is_file(text))
+    if names_a_file:
         names = list(dict.fromkeys(_within_limit(_hosts_in_file(text))))
     else:
         names = list(_within_limit(expand_hosts(text, "--hosts")))
@@ -55,11 +56,12 @@ def parse_hosts(text: str) -> tuple[str, ...]:
 
 
 def expand_hosts(text: str, error_prefix: str) -> Iterator[str]:
-    """Yield the names in a list, with ranges written as Slurm does. Raises UsageError, which begins
-    with `error_prefix`.
+    """Yield the host names in a list, with Slurm's ranges expanded: `n[01-02],a:8` gives n01, n02
+    and a. Raises UsageError, which begins with `error_prefix`.
     """
     pending = _WORD.findall(text)[::-1]  # a stack, with the next word on top
     for _ in range(MAX_LISTED):
+        # Replace the top word by its expansions, until the top is a name without a range.
         while pending and (match := _RANGE.fullmatch(pending[-1])) is not None:
             prefix, ranges, suffix = match.groups()  # the suffix may have further ranges
             numbers = reversed(_expand_ranges(ranges, error_prefix))
@@ -67,7 +69,7 @@ def expand_hosts(text: str, error_prefix: str) -> Iterator[str]:
         if not pending:
             return
         word = pending.pop()
-        if not _HOST.fullmatch(name := _without_slots(word)):
+        if not _VALID_HOST_NAME.fullmatch(name := _without_slots(word)):
             raise UsageError(f"{error_prefix}: {quoted(word)} is no name of a host")
         yield name
     if pending:
@@ -75,7 +77,9 @@ def expand_hosts(text: str, error_prefix: str) -> Iterator[str]:
 
 
 def _within_limit(names: Iterable[str]) -> Iterator[str]:
-    """Yield the names. Raises UsageError as soon as there are too many."""
+    """Yield the names. Raises UsageError as soon as there are more than MAX_HOSTS different ones,
+    or more than MAX_LISTED with repetitions.
+    """
     distinct: set[str] = set()
     for count, name in enumerate(names):
         distinct.add(name)
@@ -97,12 +101,14 @@ def _expand_ranges(ranges: str, error_prefix: str) -> list[str]:
 
 
 def _without_slots(word: str) -> str:
-    """Return a host without its number of slots. An IPv6 address has one only if it is in brackets,
-    as in `[fd00::1]:8`.
+    """Return a host's name without its number of slots (processes), which schedulers write as
+    `host:8`, `host*8` or `8*host`. An IPv6 address can have one only if it is in brackets, as in
+    `[fd00::1]:8`. A word of any other form is returned unchanged.
     """
-    match = _WITH_SLOTS.fullmatch(word)
-    if match is None or int(match["slots"] or 0) > MAX_SLOTS:
+    match = _HOST_WITH_SLOTS.fullmatch(word)
+    if match is None or int(match["slots"] or 0) > MAX_SLOTS:  # a larger number is a port
         return word
+    # `address` is what stands in brackets, and only an IPv6 address may stand there.
     if match["address"] and not _is_ipv6(match["address"]):
         return word
     return f"{match['user'] or ''}{match['address'] or match['name']}"
@@ -117,11 +123,15 @@ def _is_ipv6(text: str) -> bool:
 
 
 def _hosts_in_file(path: str) -> Iterator[str]:
-    """Yield the hosts that a file names, with repetitions. Raises UsageError."""
+    """Yield the hosts that a file names, with repetitions. The file is a scheduler's host file, or
+    a table with a column of hosts. Raises UsageError.
+    """
     lines = read_text(path, f"--hosts {path}").splitlines()
-    rows = [(number, _IGNORED.sub("", line)) for number, line in enumerate(lines, 1)]
+    rows = [(number, _COMMENTS_AND_SETTINGS.sub("", line)) for number, line in enumerate(lines, 1)]
     # Empty lines, and rules such as `-----`, are dropped.
     rows = [(number, line) for number, line in rows if re.search(r'[^\s,;"=-]', line)]
+
+    # Look for a header, which has a title such as "hostname", above the first host.
     for index, (_, line) in enumerate(rows):
         if (column := _host_column(line)) is not None:
             if len(_cells(line)) > 1:  # what stands above the header of a table is a title
@@ -131,22 +141,27 @@ def _hosts_in_file(path: str) -> Iterator[str]:
                 rows = rows[1:]
                 break
         if len(line.split()) == 1 and re.search(r"\d", line):
-            break  # the hosts have begun
+            break  # a single word with a digit is a host, so no header can follow
+
+    # The file is no table, so every word of a line may be a host.
     for number, line in rows:
         first, *others = _WORD.findall(line.replace('"', " "))
-        if not first.isdigit():  # numbers after a name count its slots, or list its cores
+        # Numbers after a name count its slots or list its cores, and are dropped. A word with "::"
+        # is an IPv6 address, and stays.
+        if not first.isdigit():
             others = [word for word in others if not re.fullmatch(r"[\d:-]+", word) or "::" in word]
         yield from expand_hosts(" ".join([first, *others]), f"--hosts {path}, line {number}")
 
 
 def _host_column(line: str) -> int | None:
     """Return the column of the hosts if this line is the header of a table, else None."""
-    if re.search(r"\d", line):
+    if re.search(r"\d", line):  # a line with a digit is taken for data, not for titles
         return None
     cells = _cells(line)
     # NODES is tried last: in the output of sinfo it is a count, and NODELIST has the names.
     columns = sorted(range(len(cells)), key=lambda column: cells[column].lower() == "nodes")
-    for title in (_HOST_COLUMN, _OTHER_HOST_COLUMN):
+    # Titles such as "host" or "node" are preferred to vaguer ones such as "name" or "ip".
+    for title in (_HOST_TITLE, _FALLBACK_HOST_TITLE):
         for column in columns:
             if title.fullmatch(cells[column].removesuffix(":")):
                 return column
@@ -154,7 +169,9 @@ def _host_column(line: str) -> int | None:
 
 
 def _hosts_in_table(rows: Iterable[tuple[int, str]], column: int, path: str) -> Iterator[str]:
-    """Yield the hosts in one column of numbered lines. Raises UsageError."""
+    """Yield the hosts in one column of a table. Each of `rows` is a line's number in the file
+    `path`, for errors, and its text. Raises UsageError.
+    """
     for number, line in rows:
         error_prefix, cells = f"--hosts {path}, line {number}", _cells(line)
         if cells[0].lower() == "total":
@@ -165,9 +182,11 @@ def _hosts_in_table(rows: Iterable[tuple[int, str]], column: int, path: str) -> 
 
 
 def _cells(line: str) -> list[str]:
-    """Split a line of a table at commas, semicolons or tabs; at spaces if it has none of those."""
+    """Split a line of a table at commas, semicolons or tabs; at spaces if it has none of those.
+    Quoted cells and ranges such as `[1,3]` stay whole.
+    """
     cells, position = [], 0
     while position <= len(line) and (cell := _CELL.match(line, position)) is not None:
         cells.append(cell[0].strip().strip('"'))
-        position = cell.end() + 1
+        position = cell.end() + 1  # skips the separator
     return cells if len(cells) > 1 else cells[0].split()

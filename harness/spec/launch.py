@@ -56,8 +56,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.launcher} {','.join(self.hosts)}".rstrip()
 
     def words(self) -> tuple[str, ...]:
-        """Return the command-line arguments that make this launch."""
+        """Return these settings as arguments of `emucoll run`, without those that are not set."""
         values = msgspec.structs.asdict(self)
+        # Two fields differ from their options: one in its form, the other in its name.
         values |= {"hosts": ",".join(self.hosts), "launch_timeout": self.timeout_s}
         return tuple(f"{_flag(name)}={values[name]}" for name in OPTIONS if values[name])
 
@@ -88,6 +89,7 @@ def pop_launch(options: dict[str, Any]) -> Launch | None:
         given["hosts"] = parse_hosts(given["hosts"])
     if "network" in given:
         given["network"] = _parse_network(given["network"])
+    # Hosts that attach are started by somebody else, and get longer to register.
     default_s = ATTACH_TIMEOUT_S if launcher.startswith("attach:") else TIMEOUT_S
     launch = Launch(timeout_s=given.pop("launch_timeout", default_s), **given)
     if not launch.timeout_s > 0:
@@ -108,13 +110,14 @@ def _parse_launcher(text: str) -> str:
     attach = re.fullmatch(r"attach:([0-9]{1,9})", name)
     if name in ("slurm", "ray") or (attach and 1 <= int(attach[1]) <= MAX_HOSTS):
         return name
+    # Anything else must be the template of a command, such as `ssh {host} {command}`.
     if "{host}" not in text or "{command}" not in text or "\0" in text:
         raise UsageError(
             f"--launcher {quoted(text)}: expected slurm, ray, attach:N with N up to {MAX_HOSTS}, "
             "or a command as 'ssh {host} {command}'"
         )
     try:
-        shlex.split(text)
+        shlex.split(text)  # only to find unbalanced quotes now
     except ValueError as error:
         raise UsageError(f"--launcher {quoted(text)}: {error}") from None
     return text

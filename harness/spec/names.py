@@ -19,9 +19,10 @@ def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str)
     if is_path(name):
         return
     if kind == "plan":
+        # A plan's name may end in `+multiroot`, and may name a release between two plans.
         if registered_name(name.removesuffix(MULTIROOT)) is not None:
             return
-        error = unknown_name_error(kind, name, PLANS, MULTIROOT)
+        error = unknown_name_error(kind, name, PLANS, suffix=MULTIROOT)
     else:
         registry = FORMATIONS if kind == "formation" else ALLGATHERS
         if name in registry:

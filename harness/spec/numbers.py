@@ -24,7 +24,7 @@ MAX_RANKS_PER_RANGE = 10_000
 """The most ranks in one range such as 7-9."""
 MAX_RANKS_LISTED = 2**20
 """The most ranks that one list may name."""
-_MAX_SPELLED_OUT = 10**15
+_LARGEST_READABLE_NUMBER = 10**15
 """The limit up to which a remark spells a number out. Larger ones are unreadable digit by digit,
 and no option accepts them.
 """
@@ -42,7 +42,7 @@ _NUMBER = r"(?:(?:\d{1,3}(?:[,_']\d{3})+|\d{1,40})(?:\.\d{0,40})?|\.\d{1,40})(?:
 _QUANTITY = re.compile(
     rf"(?P<sign>[+-]?)(?P<number>{_NUMBER})\s*(?P<unit>[a-zµμ]*)\s*", re.ASCII | re.IGNORECASE
 )
-_THOUSANDS = re.compile(r"(?<![\d.])[1-9]\d{0,2}(?:,\d{3})+(?![\d=])", re.ASCII)
+_NUMBER_WITH_COMMAS = re.compile(r"(?<![\d.])[1-9]\d{0,2}(?:,\d{3})+(?![\d=])", re.ASCII)
 """A number with commas between thousands, such as `98,304`. It does not match `8192,304`, nor the
 `7=20,100=5` of ranks and their values.
 """
@@ -59,21 +59,22 @@ class Quantity(NamedTuple):
 
 
 def parse_quantities(text: str) -> list[Quantity]:
-    """Return the quantities that make up a text such as `1h 30min`. The list is empty if any part
-    of the text is no quantity.
+    """Split a text such as `1h 30min` into its numbers, each with its unit. The list is empty if
+    the text is too long, or if any part of it is no number with an optional unit.
     """
-    written = normalize_text(text).strip()
-    if len(written) > _MAX_CHARACTERS:
+    normalized = normalize_text(text).strip()
+    if len(normalized) > _MAX_CHARACTERS:
         return []
     quantities: list[Quantity] = []
-    end = 0
-    while end < len(written):
-        match = _QUANTITY.match(written, end)
+    position = 0
+    while position < len(normalized):
+        match = _QUANTITY.match(normalized, position)
+        # Only the first quantity may have a sign.
         if match is None or (quantities and match["sign"]):
             return []
-        number = Fraction(re.sub("[,_']", "", match["number"]))
+        number = Fraction(re.sub("[,_']", "", match["number"]))  # drops thousands separators
         quantities.append(Quantity(-number if match["sign"] == "-" else number, match["unit"]))
-        end = match.end()
+        position = match.end()
     return quantities
 
 
@@ -86,12 +87,12 @@ def _parse_exact_number(text: str) -> Fraction | None:
 
 
 def parse_count(text: str) -> int:
-    """Return a whole number, which may be negative: the caller checks its range. Raises
-    UsageError.
+    """Return the whole number in a text such as `1024`, `98,304`, `96K` or `1e5`. It may be
+    negative: the caller checks its range. Raises UsageError.
     """
     if _DIGITS.fullmatch(text):  # a shortcut for nearly all numbers, in lists of thousands
         return int(text)
-    if re.search(r"\w\s*\.\.+\s*\d", text):
+    if re.search(r"\w\s*\.\.+\s*\d", text):  # as in 128..2048
         raise UsageError(
             f"{quoted(text)} is a series: expected one number; emucoll sweep runs series"
         )
@@ -100,14 +101,16 @@ def parse_count(text: str) -> int:
         raise UsageError(
             f"{quoted(text)} is no whole number: expected one such as 1024, 98,304, 96K or 1e5"
         )
-    written = normalize_text(text).strip()
-    if _DOTTED_THOUSANDS.fullmatch(written):
+    normalized = normalize_text(text).strip()
+    if _DOTTED_THOUSANDS.fullmatch(normalized):  # 98.304 means 98,304 in half of Europe
         raise UsageError(
             f"{quoted(text)} is no whole number: a point separates decimals; expected "
-            f"{written.replace('.', '')}, if that is meant"
+            f"{normalized.replace('.', '')}, if that is meant"
         )
     if count.denominator != 1:
         raise UsageError(f"{quoted(text)} is no whole number, but {float(count):g}")
+    # This limit only keeps the number convertible to a float. The message names a lower one, which
+    # is the most that options take.
     if abs(count) > _LARGEST_COUNT:
         raise UsageError(f"{quoted(text)} is too large: expected at most {2**63 - 1}")
     return count.numerator
@@ -126,19 +129,19 @@ def parse_number(text: str) -> float:
 
 def parse_share(text: str) -> float:
     """Return a share that is given as `0.9` or `90%`. Raises UsageError."""
-    written = normalize_text(text).strip()
-    if written.endswith("%"):
-        return parse_number(written[:-1]) / 100
-    return parse_number(written)
+    normalized = normalize_text(text).strip()
+    if normalized.endswith("%"):
+        return parse_number(normalized[:-1]) / 100
+    return parse_number(normalized)
 
 
 def split_list(text: str) -> list[str]:
-    """Return the parts of a list that is separated by commas, without the blanks around them. The
-    commas of `100,000` and `131,072` separate thousands, since no number of a list begins with a 0.
+    """Split a list at its commas, and strip the parts. A comma that can only separate thousands
+    does not split: `100,000` and `131,072` stay one number each, since no item would begin with 0.
     """
     return [
         part.strip()
-        for part in _THOUSANDS.sub(_join_if_one_number, normalize_text(text)).split(",")
+        for part in _NUMBER_WITH_COMMAS.sub(_join_if_one_number, normalize_text(text)).split(",")
     ]
 
 
@@ -146,12 +149,12 @@ def strip_thousands_commas(text: str) -> str:
     """Return `text` with `98,304` as `98304`. This is for texts in which a comma never separates
     two numbers.
     """
-    return _THOUSANDS.sub(lambda match: match[0].replace(",", ""), normalize_text(text))
+    return _NUMBER_WITH_COMMAS.sub(lambda match: match[0].replace(",", ""), normalize_text(text))
 
 
 def _join_if_one_number(match: re.Match[str]) -> str:
-    """Remove the commas from a match of `_THOUSANDS` if it can only be one number: no item of a
-    list begins with 0, so `100,000` is one number, whereas `128,256` may be two.
+    """Return matched digits with commas, with the commas removed if they can only be one number. No
+    item of a list begins with 0, so `100,000` is one number, whereas `128,256` may be two.
     """
     return match[0].replace(",", "") if ",0" in match[0] else match[0]
 
@@ -215,8 +218,8 @@ def parse_ranks(text: str) -> tuple[int, ...]:
                 f"{quoted(text)}: {part} is no range of at most {MAX_RANKS_PER_RANGE} ranks"
             )
         ranges.append(range(first, last + 1))
-    if (named := sum(map(len, ranges))) > MAX_RANKS_LISTED:
-        raise UsageError(f"{quoted(text)}: {named} ranks: expected at most {MAX_RANKS_LISTED}")
+    if (rank_count := sum(map(len, ranges))) > MAX_RANKS_LISTED:
+        raise UsageError(f"{quoted(text)}: {rank_count} ranks: expected at most {MAX_RANKS_LISTED}")
     ranks = sorted(chain.from_iterable(ranges))
     if (duplicate := first_repeated(ranks)) is not None:
         raise UsageError(f"{quoted(text)}: rank {duplicate} is named twice")
@@ -240,21 +243,23 @@ def reject_duplicates(text: str, values: Iterable[str | int | float]) -> None:
 
 
 def remark_on_number(text: str) -> str | None:
-    """Return how a number was understood, if its K could mean 1,000 or its comma could separate two
-    numbers; otherwise None.
+    """Return a warning that says how an ambiguous number was understood: the K of `96K` could mean
+    1,000, and the comma of `98,304` could separate two numbers. Return None for any other text.
     """
     quantities = parse_quantities(text)
+    # K, M, G and T are powers of 1,024.
     if len(quantities) == 1 and (unit := quantities[0].unit.upper()) in MULTIPLES:
         value = quantities[0].number * MULTIPLES[unit]
-        if abs(value) >= _MAX_SPELLED_OUT:
+        if abs(value) >= _LARGEST_READABLE_NUMBER:
             return None
         return f"{text.strip()} is taken for {float(value):,.15g}: {unit} is {MULTIPLES[unit]:,}"
     return remark_on_thousands(text)
 
 
 def remark_on_thousands(text: str) -> str | None:
-    """Return how a number was understood, if it has commas. Its letters are ignored, because
-    units of time and size may begin with M or T, too.
+    """Return a warning that says how a number with commas, such as `1,500ms`, was understood; None
+    if it has none. Unlike `remark_on_number` this says nothing about a letter after the number,
+    which may be a unit here.
     """
     joined = strip_thousands_commas(text).strip()
     if joined == normalize_text(text).strip():
@@ -263,22 +268,26 @@ def remark_on_thousands(text: str) -> str | None:
 
 
 def remark_on_numbers(text: str) -> str | None:
-    """Return how a list of numbers was understood, if there is another way; otherwise None."""
-    part_remarks = filter(None, map(remark_on_number, split_list(text.replace("..", ", "))))
+    """Return a warning that says how an ambiguous list of numbers was understood: about its commas,
+    or else about its first ambiguous number. Return None if nothing is ambiguous.
+    """
+    parts = split_list(text.replace("..", ", "))  # both ends of a series count as numbers
+    part_remarks = filter(None, map(remark_on_number, parts))
     return remark_on_list(text) or next(part_remarks, None)
 
 
 def remark_on_list(text: str) -> str | None:
-    """Return how the commas of a list were understood, if one of them may separate thousands;
-    otherwise None.
+    """Return a warning that says how a list was understood if one of its commas may separate
+    thousands, as in `98,304`; otherwise None.
     """
-    for match in _THOUSANDS.finditer(normalize_text(text)):
+    for match in _NUMBER_WITH_COMMAS.finditer(normalize_text(text)):
         joined = match[0].replace(",", "")
-        if _join_if_one_number(match) == joined:
+        was_taken_for_one_number = _join_if_one_number(match) == joined
+        if was_taken_for_one_number:
             return f"{match[0]} is taken for one number, {joined}"
         numbers = match[0].split(",")
-        # Numbers of ranks are often powers of two, and no power of two looks like two others with a
-        # comma. So several powers of two must be a list.
+        # It was taken for a list. That needs no remark if all items are powers of two, as numbers
+        # of ranks often are, or if the one number would be implausibly large.
         is_surely_list = all(int(number).bit_count() == 1 for number in numbers)
         if int(joined) <= _LARGEST_LIKELY_COUNT and not is_surely_list:
             several = f"{', '.join(numbers[:-1])} and {numbers[-1]}"

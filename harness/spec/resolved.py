@@ -54,7 +54,7 @@ class Resolved:
         """Return the local work of the splits, one for each kind of group: each rank sorts the
         colors and keys of all ranks to find its group.
         """
-        if self.groups.formation is not None:
+        if self.groups.formation is not None:  # only groups that are split off have no formation
             return ()
         return tuple(
             Local(
@@ -66,12 +66,15 @@ class Resolved:
 
     @property
     def local_work(self) -> tuple[Local, ...]:
-        """Return all loops that every rank runs by itself."""
+        """Return all CPU loops that every rank runs by itself: the plan's own, the sorts of splits,
+        and those of the process groups' initializations.
+        """
         return (*self.plan.locals, *self.split_sorts, *self.groups.loops.values())
 
     @cached_property
     def iterations(self) -> int:
-        """Return the total number of iterations of one rank's loops."""
+        """Return how many innermost iterations one rank runs in all its local CPU loops."""
+        # A process group's loop has the sizes (`extent`) of its group, any other those of the job.
         return sum(
             local.work.iterations(local.extent or self.extent) * local.work.calls(self.extent)
             for local in self.local_work
@@ -92,7 +95,12 @@ class Resolved:
         check_in: CheckInLayout | None,
         attempt: int = 0,
     ) -> Job:
-        """Return the communicator of all ranks, once its servers are known."""
+        """Return what every rank must know to join the communicator of all ranks.
+
+        The arguments are known only once the servers run; the rest comes from the spec. `magic` and
+        `comm` identify the communicator, `check_in` is the format of a rank's message to its root,
+        and `attempt` counts the restarts.
+        """
         spec = self.spec
         return Job(
             nranks=spec.nranks,
@@ -110,7 +118,9 @@ class Resolved:
 
 
 def resolve(spec: Spec) -> Resolved:
-    """Look up what `spec` names. Raises the errors of `emucoll.loading`."""
+    """Look up the plan, or the formation and AllGather, that `spec` names. Raises the errors of
+    `emucoll.loading`.
+    """
     plan = _find_or_build_plan(spec)
     return Resolved(
         spec=spec,
@@ -130,10 +140,14 @@ def _find_or_build_plan(spec: Spec) -> Plan:
     """Return the plan that the spec names, or one made of its formation and its AllGather."""
     if spec.plan is not None:
         plan = find_plan(spec.plan)
-        return plan if spec.nvls and spec.host_map.most > 1 else without_nvls(plan)
+        most_ranks_on_a_host = spec.host_map.most
+        # NVLink multicast (NVLS) needs several ranks on a host.
+        return plan if spec.nvls and most_ranks_on_a_host > 1 else without_nvls(plan)
     assert spec.allgather is not None and spec.record_bytes is not None, "without a plan"
     if spec.allgather == NO_ALLGATHER:
-        return Plan(spec.label, spec.label, find_formation(spec.formation), ())
+        return Plan(
+            name=spec.label, text=spec.label, formation=find_formation(spec.formation), steps=()
+        )
     schedule = find_schedule(spec.allgather)
     return one_allgather(find_formation(spec.formation), schedule, spec.record_bytes, spec.nranks)
 
@@ -145,12 +159,16 @@ def has_nvls(plan: str | None, hosts_have_it: bool) -> bool:
     Otherwise the field keeps its default, so that specs which run the same steps are equal, and a
     resumed sweep finds its stored runs.
     """
-    return hosts_have_it or plan is None or without_nvls(find_plan(plan)) is find_plan(plan)
+    if hosts_have_it or plan is None:
+        return True
+    # `without_nvls` returns the very same plan if it has no step to remove.
+    return without_nvls(find_plan(plan)) is find_plan(plan)
 
 
 def split_colors(kind: GroupKind, nranks: int) -> npt.NDArray[np.int32]:
-    """Return the color and the key of every rank in a split, shape (nranks, 2). Both are -1 for a
-    rank that is in no group.
+    """Return the color and the key that every rank passes to a split (`ncclCommSplit`), shape
+    (nranks, 2): the index of its group, and its position there. Both are -1 for a rank that is in
+    no group.
     """
     colors = np.full((nranks, 2), -1, dtype=np.int32)
     for index in range(kind.count):

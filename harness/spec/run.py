@@ -159,7 +159,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """The folder for the logs and dumps that a real job would leave behind."""
 
     def __post_init__(self) -> None:
-        # msgspec decodes a fault into the class of its target, which is all that the tag names.
+        # msgspec decodes a fault only into a base class such as RankFault. Convert each to its
+        # subclass, such as RankSlow. The struct is frozen, hence `force_setattr`.
         msgspec.structs.force_setattr(self, "inject", tuple(map(as_kind, self.inject)))
 
     def faults(self, kind: type[AnyFault]) -> list[AnyFault]:
@@ -180,7 +181,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_recorded(self) -> bool:
-        """Return whether every span is kept."""
+        """Return whether each rank's time in each phase is saved, which needs a folder `out`."""
         return self.record and self.out is not None
 
     @property
@@ -198,32 +199,16 @@ def is_endpoint(server: str) -> bool:
 
 
 def check(spec: Spec) -> None:
-    """Raise UsageError for values that no machine and no algorithm could run. Names and schedules
-    are checked by their registries.
+    """Raise UsageError for values of a spec that no machine and no algorithm could run. The names
+    of plans, formations and AllGathers are checked elsewhere, when they are looked up.
     """
     _check_counts(spec)
     _check_positive("--deadline", spec.deadline_s)
     _check_bind(spec.bind)
     _check_positive("--handshake-timeout", spec.handshake_s)
     _check_delays(spec)
-    is_libnccl = re.fullmatch(r"libnccl(:.+)?", spec.root, re.DOTALL)
-    if not (spec.root == "builtin" or is_libnccl or is_endpoint(spec.root)):
-        raise UsageError(
-            f"--root {spec.root!r}: expected builtin, libnccl, libnccl:PATH or HOST:PORT"
-        )
-    if spec.unique_id is not None and not is_endpoint(spec.root):
-        raise UsageError("--unique-id belongs to a root that already runs; give --root HOST:PORT")
-    paths = {
-        "--root": spec.root,
-        "--out": spec.out,
-        "--leave": spec.leave,
-        "--unique-id": spec.unique_id,
-    }
-    for flag, path in paths.items():
-        if path and ("\0" in path or not is_utf8(path)):
-            raise UsageError(f"{flag} {path!r}: expected a path in UTF-8, the encoding of results")
-    if spec.out == "":
-        raise UsageError("--out is empty: expected a directory ('.' for this one)")
+    _check_root(spec)
+    _check_paths(spec)
     check_groups(spec.groups, spec.nranks)
     _check_external_ranks(spec)
     _check_launch(spec)
@@ -242,6 +227,32 @@ def check(spec: Spec) -> None:
     _check_faults(spec)
 
 
+def _check_root(spec: Spec) -> None:
+    """Raise UsageError for an invalid --root, and for a --unique-id that does not go with it."""
+    is_libnccl = re.fullmatch(r"libnccl(:.+)?", spec.root, re.DOTALL)
+    if not (spec.root == "builtin" or is_libnccl or is_endpoint(spec.root)):
+        raise UsageError(
+            f"--root {spec.root!r}: expected builtin, libnccl, libnccl:PATH or HOST:PORT"
+        )
+    if spec.unique_id is not None and not is_endpoint(spec.root):
+        raise UsageError("--unique-id belongs to a root that already runs; give --root HOST:PORT")
+
+
+def _check_paths(spec: Spec) -> None:
+    """Raise UsageError for a path that a result could not store, and for an empty --out."""
+    paths = {
+        "--root": spec.root,  # may be libnccl:PATH
+        "--out": spec.out,
+        "--leave": spec.leave,
+        "--unique-id": spec.unique_id,
+    }
+    for flag, path in paths.items():
+        if path and ("\0" in path or not is_utf8(path)):
+            raise UsageError(f"{flag} {path!r}: expected a path in UTF-8, the encoding of results")
+    if spec.out == "":
+        raise UsageError("--out is empty: expected a directory ('.' for this one)")
+
+
 def _check_positive(flag: str, seconds: float) -> None:
     if not 0 < seconds < math.inf:
         raise UsageError(f"{flag} is {seconds:g} s: expected more than 0")
@@ -258,10 +269,10 @@ def _check_delays(spec: Spec) -> None:
             f"--hop-delay: {intra_host_s:g} s within a host is more than "
             f"{spec.hop_delay_s:g} s between hosts: expected the longer one first"
         )
-    if isinstance(spec.start_skew, LateRanks) and max(spec.start_skew.late_s) >= spec.nranks:
-        raise UsageError(
-            f"--start-skew: rank {max(spec.start_skew.late_s)} is none of 0 to {spec.nranks - 1}"
-        )
+    if isinstance(spec.start_skew, LateRanks):
+        highest_rank = max(spec.start_skew.late_s.keys())
+        if highest_rank >= spec.nranks:
+            raise UsageError(f"--start-skew: rank {highest_rank} is none of 0 to {spec.nranks - 1}")
     rate = spec.uid_stagger_rate
     if not (rate == 0 or _MIN_STAGGER_RATE <= rate < math.inf):
         raise UsageError(
@@ -271,7 +282,10 @@ def _check_delays(spec: Spec) -> None:
 
 
 def _check_group_calls(spec: Spec) -> None:
-    """Raise UsageError for options about calls of `new_group` that the run does not make."""
+    """Raise UsageError for options about `new_group` that do not go with the run's --group-init,
+    and for --used-groups that names a kind of group which the run lacks.
+    """
+    # Each option comes with the values of --group-init with which it has an effect.
     for flag, is_given, inits in (
         ("--group-callers", spec.group_callers != "all", CALLED_INITS),
         ("--group-barrier", spec.group_barrier != "off", CALLED_INITS),
@@ -279,22 +293,22 @@ def _check_group_calls(spec: Spec) -> None:
     ):
         if is_given and spec.group_init not in inits:
             raise UsageError(f"{flag} needs --groups with --group-init {' or '.join(inits)}")
-    names = [kind.name for kind in spec.groups]
+    kind_names = [kind.name for kind in spec.groups]
     for name in spec.used_groups or ():
-        if name not in names:
+        if name not in kind_names:
             raise UsageError(
-                f"--used-groups: no kind is {quoted(name)}: {suggest_name(name, names)}"
+                f"--used-groups: no kind is {quoted(name)}: {suggest_name(name, kind_names)}"
             )
 
 
 def _check_external_ranks(spec: Spec) -> None:
-    """Raise UsageError if the external ranks do not exist, are all ranks, or exclude another
-    option.
+    """Raise UsageError if the external ranks, which other programs run, do not exist or are all
+    ranks, or if the spec has groups, restarts or faults that they cannot take part in.
     """
     ranks = spec.external_ranks
     if not ranks:
         return
-    if ranks[-1] >= spec.nranks:
+    if ranks[-1] >= spec.nranks:  # they are in ascending order
         raise UsageError(
             f"--external-ranks: there is no rank {ranks[-1]}, expected 0 to {spec.nranks - 1}"
         )

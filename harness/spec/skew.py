@@ -43,7 +43,7 @@ def last_start_s(skew: StartSkew | None) -> tuple[float, float]:
         case UniformSkew(high_s=high_s):
             return 0.0, high_s
         case NormalSkew(mean_s=mean_s, deviation_s=deviation_s):
-            return 0.0, mean_s + 3 * deviation_s
+            return 0.0, mean_s + 3 * deviation_s  # hardly any rank is later than three sigma
         case LateRanks(late_s=late_s):
             return max(late_s.values()), max(late_s.values())
 

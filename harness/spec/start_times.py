@@ -23,4 +23,5 @@ def start_delay_s(skew: StartSkew | None, rank: int, seed: int) -> float:
 
 
 def _rank_rng(seed: int, rank: int) -> random.Random:
+    """Return a generator for one rank alone, so that its start does not depend on its worker."""
     return random.Random(f"start-skew {seed} {rank}")

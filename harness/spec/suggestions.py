@@ -21,18 +21,21 @@ def suggest_name(name: str, names: Iterable[str], suffix: str = "") -> str:
         return "(there are none)"
     suffix_note = f", some with {suffix}" if suffix else ""
     there_are = f"(there are: {', '.join(known)}{suffix_note})"
+    # Names with the suffix are suggested only to a user who seems to have typed one.
     candidates = [*known, *(base + suffix for base in known)] if "+" in name else known
-    folded = {candidate.casefold(): candidate for candidate in candidates}
+    by_folded_name = {candidate.casefold(): candidate for candidate in candidates}
     wanted = name.strip().casefold()
-    close = _match_nearest_release(wanted, folded) or difflib.get_close_matches(
-        wanted, folded, n=1, cutoff=0.4
+    # Releases are compared as numbers; any other name by its spelling.
+    matches = _match_nearest_release(wanted, by_folded_name) or difflib.get_close_matches(
+        wanted, by_folded_name, n=1, cutoff=0.4
     )
-    return f"did you mean {folded[close[0]]!r}? {there_are}" if close else there_are
+    return f"did you mean {by_folded_name[matches[0]]!r}? {there_are}" if matches else there_are
 
 
 def _match_nearest_release(wanted: str, names: Iterable[str]) -> list[str]:
-    """Return the name that differs from `wanted` only in its release, and has the nearest one. The
-    list is empty if there is none.
+    """Among the names that differ from `wanted` only in their release number, as `nccl-2.27.7` does
+    from `nccl-2.26`, find the one with the nearest release. Like `difflib.get_close_matches`,
+    return it in a list, which is empty if there is none.
     """
     if not parse_release(wanted):
         return []

@@ -29,7 +29,8 @@ def read_text(file: "str | Traversable", error_prefix: str) -> str:
     path = Path(file) if isinstance(file, str) else file
     try:
         with path.open("rb") as opened:
-            # `read(n)` allocates n bytes at once, so the limit is asked for only if it is needed.
+            # `read(n)` allocates n bytes at once, so a small read comes first. If the file goes on,
+            # reading one byte more than the limit shows whether it is too long.
             data = opened.read(_FIRST_READ_BYTES)
             if len(data) == _FIRST_READ_BYTES:
                 data += opened.read(MAX_FILE_BYTES + 1 - len(data))
@@ -73,6 +74,7 @@ def to_utf8(data: bytes) -> bytes:
     """Return text in UTF-8 without a byte-order mark, if `data` is text in UTF-8, UTF-16 or UTF-32.
     Other data is returned unchanged.
     """
+    # This works for any text. UTF-8 with a byte-order mark is reported as "utf-8-sig".
     encoding = json.detect_encoding(data)
     if encoding == "utf-8":
         return data
@@ -84,7 +86,7 @@ def to_utf8(data: bytes) -> bytes:
 
 def read_toml(file: "str | Traversable", error_prefix: str) -> dict[str, Any]:
     """Return the content of a TOML file. Raises UsageError, which begins with `error_prefix`."""
-    import tomllib  # workers read groups, but never TOML
+    import tomllib  # imported here, since workers import this module but read no TOML
 
     text = read_text(file, error_prefix)
     with _convert_parser_errors(f"{error_prefix}: it is no TOML"):
@@ -107,5 +109,5 @@ def _convert_parser_errors(error_prefix: str) -> Iterator[None]:
     except RecursionError:
         raise UsageError(f"{error_prefix}: too deeply nested") from None
     except ValueError as error:  # also raised for a number with more than 4,300 digits
-        reason = str(error).partition(";")[0]
+        reason = str(error).partition(";")[0]  # drops Python's advice on raising that limit
         raise UsageError(f"{error_prefix}: {reason}") from None

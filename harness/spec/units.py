@@ -77,11 +77,11 @@ def parse_time(text: str) -> float:
     """
     expected = "a time such as 50us, 5ms, 10s, 5min, 1h or 2d (a bare number is seconds)"
     quantities = parse_quantities(text)
-    if not quantities or (
-        len(quantities) > 1 and not all(quantity.unit for quantity in quantities)
-    ):
+    # Only a number that stands alone may lack its unit: `1h 30` is unclear.
+    lacks_a_unit = len(quantities) > 1 and not all(quantity.unit for quantity in quantities)
+    if not quantities or lacks_a_unit:
         raise UsageError(f"{quoted(text)} is not {expected}")
-    if quantities[0].number < 0:
+    if quantities[0].number < 0:  # only the first part can have a sign
         raise UsageError(f"{quoted(text)} is negative: expected {expected}")
     seconds, previous_unit_s = Fraction(0), None
     for number, unit in quantities:
@@ -91,7 +91,8 @@ def parse_time(text: str) -> float:
                 f"{quoted(text)}: no unit {unit!r}, expected {expected}; units are "
                 f"{', '.join(TIME_UNITS)}"
             )
-        if previous_unit_s is not None and unit_s >= previous_unit_s:  # as in `30min 1h`
+        # Units must get smaller from part to part, so `30min 1h` is rejected.
+        if previous_unit_s is not None and unit_s >= previous_unit_s:
             raise UsageError(f"{quoted(text)} is not {expected}")
         seconds, previous_unit_s = seconds + number * unit_s, unit_s
     try:
@@ -115,7 +116,8 @@ def parse_hop_delay(text: str) -> tuple[float, float | None]:
     within_host_s: float | None = None
     for part in rest:
         name, _, value = part.partition("=")
-        if name.strip() != "intra-host" or not value or within_host_s is not None:
+        is_given_twice = within_host_s is not None
+        if name.strip() != "intra-host" or not value or is_given_twice:
             raise UsageError(f"{quoted(text)}: expected a time, or one as in 5ms,intra-host=500us")
         within_host_s = parse_time(value)
     return parse_time(between_hosts), within_host_s
@@ -132,9 +134,10 @@ def parse_start_skew(text: str) -> StartSkew:
     if kind == "normal" and len(values) == 2:
         mean, deviation = values
         return NormalSkew(mean_s=parse_time(mean), deviation_s=parse_time(deviation))
-    pairs = [_LATE_RANK.fullmatch(part.strip()) for part in rest.split(",")]
-    matches = [match for match in pairs if match is not None]
-    if kind != "ranks" or len(matches) < len(pairs):
+    # The only form left is `ranks:`, in which every part must be RANK=TIME.
+    parts = [part.strip() for part in rest.split(",")]
+    matches = [match for part in parts if (match := _LATE_RANK.fullmatch(part)) is not None]
+    if kind != "ranks" or len(matches) < len(parts):
         raise UsageError(
             f"{quoted(text)}: expected uniform:T, normal:MEAN:DEVIATION or ranks:RANK=T,…, as in "
             "uniform:5s, normal:2s:500ms or ranks:7=20s,9=1s"
@@ -156,7 +159,7 @@ def parse_size(text: str) -> int:
     [(number, unit)] = quantities
     if number < 0:
         raise UsageError(f"{quoted(text)} is negative: expected {expected}")
-    if _BITS.fullmatch(unit):
+    if _BITS.fullmatch(unit):  # as in `Gb`, in contrast to `GB`
         raise UsageError(f"{quoted(text)}: {unit} are bits: expected bytes, as in 4{unit[:-1]}B")
     unit_bytes = _BYTES_PER_UNIT.get(unit.lower() or "b")
     if unit_bytes is None:
@@ -186,8 +189,8 @@ def parse_sizes(text: str) -> tuple[int, ...]:
 
 def parse_bandwidth(text: str) -> int:
     """Return the bytes per second in a text such as `2TB/s` or `500GB/s`. Raises UsageError."""
-    size, slash, per = normalize_text(text).rpartition("/")
-    if not slash or per.strip().lower() not in ("s", "sec", "second"):
+    size, slash, time_unit = normalize_text(text).rpartition("/")
+    if not slash or time_unit.strip().lower() not in ("s", "sec", "second"):
         raise UsageError(f"{quoted(text)}: expected bytes a second, as in 2TB/s or 500GB/s")
     if size.rstrip().endswith("b"):  # networks are rated in bits, so even `gb` may mean them
         raise UsageError(

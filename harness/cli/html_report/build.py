@@ -63,7 +63,7 @@ _TYPES_BY_SCHEMA: dict[str, type[AnyResult]] = {cls.schema: cls for cls in get_a
 _HOW_TO_MAKE = "emucoll run … --out {0} writes one, and so do emucoll profile and emucoll ft run"
 
 
-class _Directory(NamedTuple):
+class _SavedResults(NamedTuple):
     """What a command has saved in a directory. What is not there is None."""
 
     path: str
@@ -78,6 +78,7 @@ class _Directory(NamedTuple):
     def command(self) -> str:
         """The command that writes such a directory again, as advice to the user."""
         name = {ProfileResult: "profile", FtResult: "ft run"}.get(type(self.result), "run")
+        # The advice must not be to overwrite a run that the history keeps.
         is_in_history = Path(self.path, ENTRY_FILE).exists()
         out = "DIR" if is_in_history else printable(self.path).rstrip("/") or "/"
         return f"emucoll {name} … --out {out}"
@@ -93,19 +94,24 @@ def write_report(directory: str, out: str | None = None) -> ReportResult:
     result = saved.result
     file = str(Path(directory, REPORT_FILE)) if out is None else out
     check_file_writable(file)
-    path: list[PathSegment] | Missing = []
+
+    critical_path: list[PathSegment] | Missing = []
     if isinstance(result, RunResult | ProfileResult):
-        path = critical_path_to_show(result, saved.recording, saved.command)
-        page = _run_or_profile_page(result, saved, path)
+        critical_path = critical_path_to_show(result, saved.recording, saved.command)
+        page = _run_or_profile_page(result, saved, critical_path)
     elif isinstance(result, FtResult):
         page = job_page(result, saved.command)
     else:
         page = _multi_size_page(result)
-    exports = export_files(saved.samples) if out is None else {}
-    beside = {str(Path(directory, name)): data for name, data in exports.items()}
-    report = _save_page(page, file, result.schema, beside)
+
+    flame_graph_files = export_files(saved.samples) if out is None else {}
+    extra_files = {str(Path(directory, name)): data for name, data in flame_graph_files.items()}
+    report = _save_page(page, file, result.schema, extra_files)
+
+    # Of the result's warnings, only that about a full accept queue is repeated in the summary.
     report.warnings = [warning for warning in result.warnings if warning.code == QUEUE_WARNING]
-    report.critical_path = [] if isinstance(path, Missing) else path
+    report.critical_path = [] if isinstance(critical_path, Missing) else critical_path
+    # A newer release may have written fields that this one cannot show.
     for key in unknown_keys(Path(directory, RESULT_FILE).read_bytes(), type(result)):
         advice = f"{writer_release(result)}, which wrote it, shows it"
         report.missing.append(Missing(key, "this release of emucoll does not know it", advice))
@@ -116,16 +122,18 @@ def write_pair_report(directories: list[str], out: str | None) -> ReportResult:
     """Write the page about the runs in two directories, to `out` or into the second directory.
     Raises UsageError.
     """
-    a, b = map(_load_side, directories)
+    first, second = map(_load_side, directories)
     file = str(Path(directories[1], PAIR_FILE)) if out is None else out
     check_file_writable(file)
-    return _save_page(two_runs_page(a, b), file, RunResult.schema, beside={})
+    return _save_page(two_runs_page(first, second), file, RunResult.schema, extra_files={})
 
 
-def _save_page(page: Page, file: str, schema: str, beside: dict[str, bytes]) -> ReportResult:
-    """Save the page about a result of type `schema`, and the files `beside` it, given by path."""
+def _save_page(page: Page, file: str, schema: str, extra_files: dict[str, bytes]) -> ReportResult:
+    """Save `page` as `file`, and the contents of `extra_files` under their paths. Return a summary
+    of what was written; `schema` names the type of the result that the page is about.
+    """
     html = render_html(page).encode(errors="backslashreplace")
-    for path, data in (*beside.items(), (file, html)):
+    for path, data in (*extra_files.items(), (file, html)):
         save_file(data, path)
     return ReportResult(
         ok=True,
@@ -134,7 +142,7 @@ def _save_page(page: Page, file: str, schema: str, beside: dict[str, bytes]) -> 
         bytes=len(html),
         sections=[section.name for section in page.sections],
         missing=page.missing,
-        beside=list(beside),
+        beside=list(extra_files),
     )
 
 
@@ -158,36 +166,38 @@ def _multi_size_page(result: MultiSizeResult) -> Page:
 
 
 def _run_or_profile_page(
-    result: RunResult | ProfileResult, saved: _Directory, path: list[PathSegment] | Missing
+    result: RunResult | ProfileResult, saved: _SavedResults, path: list[PathSegment] | Missing
 ) -> Page:
     """Return the page of a run or a profile, whose critical path is `path`. In a profile, the
-    sections about ranks, servers and counts describe its largest run.
+    sections about ranks, servers and counts describe its largest run, and get a note that says so.
     """
-    command = saved.command
+    command = saved.command  # a section that lacks data advises to run this again
     ranks = ranks_section(saved.run, saved.recording, command)
     servers, counts = servers_section(saved.recording), counts_section(saved.run, command)
     if isinstance(result, RunResult):
         size = "" if result.spec is None else f"{result.spec.nranks:,} ranks"
-        verdict, time = verdict_section(result), phases_section(result, command)
+        verdict, timing = verdict_section(result), phases_section(result, command)
         environment = environment_section(result, describe_caveat(result))
     else:
         size = "" if result.spec is None else f"towards {result.spec.target:,} ranks"
-        verdict, time = profile_verdict_section(result), growth_section(result, command)
+        verdict, timing = profile_verdict_section(result), growth_section(result, command)
         environment = environment_section(result, CAVEAT, result.inputs)
-        ranks, servers, counts = (_name_run(part, saved.run) for part in (ranks, servers, counts))
+        ranks, servers, counts = (
+            _with_run_note(part, saved.run) for part in (ranks, servers, counts)
+        )
     flames = flames_section(result, saved.samples, command)
     critical_path = path if isinstance(path, Missing) else critical_path_section(result, path)
-    sections = [verdict, time, flames, ranks, critical_path, servers, counts, environment]
+    sections = [verdict, timing, flames, ranks, critical_path, servers, counts, environment]
     return Page("emucoll" if result.spec is None else f"{result.spec.label}: {size}", sections)
 
 
-def _name_run(section: Section | Missing, run: RunResult | None) -> Section | Missing:
+def _with_run_note(section: Section | Missing, run: RunResult | None) -> Section | Missing:
     """Begin a section of a profile's page with a note that it describes only the run `run`."""
     if run is None or isinstance(section, Missing):
         return section
     steps = None if run.spec is None else run.spec.steps
-    cut = "" if steps is None else f", whose AllGathers were cut to {steps} steps"
-    note = Text(f"Of a run of {run.nranks:,} ranks here{cut}.", "quiet")
+    steps_clause = "" if steps is None else f", whose AllGathers were cut to {steps} steps"
+    note = Text(f"Of a run of {run.nranks:,} ranks here{steps_clause}.", look="quiet")
     return replace(section, blocks=[note, *section.blocks])
 
 
@@ -197,6 +207,7 @@ def _load_side(directory: str) -> Side:
     if not isinstance(saved.result, RunResult):
         expected = "expected two single runs; emucoll compare takes sweeps"
         raise UsageError(f"{directory} holds {saved.result.schema}: {expected}")
+    # A run of the history is introduced by its id and commit, any other by its directory.
     source, history = directory, History()
     for run in history.entries():
         if run.commit is not None and history.library.folder(run.id) == directory:
@@ -204,18 +215,21 @@ def _load_side(directory: str) -> Side:
     return Side(saved.result, source, ranks_section(saved.run, saved.recording, saved.command))
 
 
-def _load_directory(directory: str) -> _Directory:
+def _load_directory(directory: str) -> _SavedResults:
     """Load a result, and for a run or profile also its recording and samples. Raises UsageError."""
     result = _load_result(directory)
     if not isinstance(result, RunResult | ProfileResult):
-        return _Directory(directory, result)
-    run, run_directory = result if isinstance(result, RunResult) else None, directory
+        return _SavedResults(directory, result)
+    run = result if isinstance(result, RunResult) else None
+    run_directory = directory
+    # A profile keeps a run of its largest size in a subfolder, and the recording is that run's.
     if run is None and Path(directory, RUN_FOLDER, RESULT_FILE).is_file():
         run_directory = str(Path(directory, RUN_FOLDER))
         largest = _load_result(run_directory)
         run = largest if isinstance(largest, RunResult) else None
     try:
         recording, samples = load_recording(run_directory), load_samples(directory)
+        # Without a known number of ranks, the recording may name any rank.
         nranks = INT_MAX if run is None else run.nranks or INT_MAX
         if recording is not None and not _is_consistent(recording, nranks):
             file = Path(run_directory, RECORDING_FILE)
@@ -224,15 +238,19 @@ def _load_directory(directory: str) -> _Directory:
         advice = _HOW_TO_MAKE.format(printable(directory))
         advice += "; or remove that file, for a report without it"
         raise UsageError(f"{error}\n{advice}") from error
-    return _Directory(directory, result, run, recording, samples)
+    return _SavedResults(directory, result, run, recording, samples)
 
 
 def _is_consistent(recording: Recording, nranks: int) -> bool:
-    """Return whether a recording's arrays fit each other, its names, and a run of `nranks`."""
+    """Return whether a recording's four columns, with one row per span, are equally long, name only
+    known phases and ranks below `nranks`, and have finite times.
+    """
     columns = (recording.rank, recording.phase, recording.begin, recording.end)
     if recording.rank.ndim != 1 or any(column.shape != recording.rank.shape for column in columns):
         return False
-    return len(recording.rank) == 0 or bool(
+    if len(recording.rank) == 0:  # an empty array has no minimum or maximum
+        return True
+    return bool(
         recording.phase.max() < len(recording.names)
         and 0 <= recording.rank.min() <= recording.rank.max() < nranks
         and np.isfinite(recording.begin).all()

@@ -30,10 +30,13 @@ _SWEEP_KEYS = ("repeat", "seed")
 
 
 def _adapt_to_sweep(option: Option) -> Option:
-    """Return an option of `run` as `emucoll sweep` takes it."""
+    """Return an option of `run` as `emucoll sweep` takes it. One that has a `list_type` then takes
+    a list of values, such as `-np 256,1024`.
+    """
     if option.list_type is not None:
         usage = f"{option.usage},…"
         option = replace(option, usage=usage, type=option.list_type, default=None, required=False)
+    # `in_sweep` has the option's own overrides for a sweep, such as another help text.
     return replace(option, **option.in_sweep)
 
 
@@ -65,15 +68,17 @@ def make_specs(options: Mapping[str, Any], repeat: int = 1) -> list[Spec]:
     """
     if options["nranks"] is None:
         raise UsageError("-np is missing: expected numbers of ranks, as in -np 256,1024")
-    lists = {
+    # Options with a `list_type` take several values. One that is not given has just its default.
+    values_by_option = {
         option.name: options[option.name] or (option.default_for(Spec),)
         for option in RUN_OPTIONS_BY_KEY.values()
         if option.list_type is not None
     }
-    check_run_count(math.prod(map(len, lists.values())), repeat)
+    check_run_count(math.prod(map(len, values_by_option.values())), repeat)
+    # `out` is the folder of the whole sweep, not that of a run.
     return [
-        make_spec({**options, **dict(zip(lists, values, strict=True)), "out": None})
-        for values in product(*lists.values())
+        make_spec({**options, **dict(zip(values_by_option, combination, strict=True)), "out": None})
+        for combination in product(*values_by_option.values())
     ]
 
 
@@ -100,6 +105,7 @@ def read_sweep_file(file: str, repeat: int | None = None) -> RunsFile:
     """
     content = read_toml(file, file)
     runs = content.pop("runs", None)
+    # What is left stands above the tables, and may only be `repeat` and `seed`.
     for key, value in content.items():
         if key not in _SWEEP_KEYS:
             raise UsageError(
@@ -108,7 +114,7 @@ def read_sweep_file(file: str, repeat: int | None = None) -> RunsFile:
         if not isinstance(value, int) or isinstance(value, bool):
             raise UsageError(f"{file}: {key} is {value!r}: expected a whole number")
     repeat = content.get("repeat") if repeat is None else repeat
-    tables = parse_tables(file, "runs", RUNS_EXAMPLE, runs)
+    tables = parse_tables(file, name="runs", example=RUNS_EXAMPLE, value=runs)
     specs = [
         command.spec for table in expand_tables(file, tables, repeat or 1) for command in table
     ]
@@ -138,14 +144,16 @@ def expand_tables(file: str, tables: Sequence[Table], repeat: int = 1) -> list[l
     """Return for each `[[runs]]` table a command for every combination of its values. Raises
     UsageError, also if `repeat` runs of each would be too many.
     """
-    grids = []
+    # First only list each option's values (an axis), so that the runs can be counted before any
+    # spec is made.
+    axes_per_table = []
     for table in tables:
         with _prefix_errors(f"{file}: {table.where}"):
-            grids.append(_parse_axes(table.content))
+            axes_per_table.append(_parse_axes(table.content))
     with _prefix_errors(file):
-        check_run_count(sum(math.prod(map(len, axes)) for axes in grids), repeat)
+        check_run_count(sum(math.prod(map(len, axes)) for axes in axes_per_table), repeat)
     commands = []
-    for table, axes in zip(tables, grids, strict=True):
+    for table, axes in zip(tables, axes_per_table, strict=True):
         with _prefix_errors(f"{file}: {table.where}"):
             runs = map(dict, product(*axes))
             commands.append([Command(_to_arguments(run), _to_spec(run)) for run in runs])
@@ -154,6 +162,7 @@ def expand_tables(file: str, tables: Sequence[Table], repeat: int = 1) -> list[l
 
 @contextmanager
 def _prefix_errors(location: str) -> Iterator[None]:
+    """Put `location` before the message of any UsageError that the block raises."""
     try:
         yield
     except UsageError as error:
@@ -176,25 +185,29 @@ _Axis: TypeAlias = list[tuple[str, _RawValue]]
 
 
 def _parse_axes(table: Mapping[str, object]) -> list[_Axis]:
-    """Return an axis for each option in a `[[runs]]` table. Raises UsageError for an unknown key,
-    and if the number of ranks is missing.
+    """Return an axis for each option in a `[[runs]]` table: a list of (key, value) pairs, one for
+    each value that is to be run. Raises UsageError for an unknown key, and if the number of ranks
+    is missing.
     """
-    keys = {"np": "nranks", **{key: key for key in _CLICK_OPTIONS if key != "out"}}
+    # `np` is short for `nranks`. `out` is not allowed, since it is not for a single run to choose.
+    valid_keys = {"np": "nranks", **{key: key for key in _CLICK_OPTIONS if key != "out"}}
     axes = []
-    for written, value in table.items():
-        key = written.replace("-", "_")
-        if key not in keys:
-            raise UsageError(f"unknown key {quoted(written)}: {suggest_name(key, keys)}")
-        option = RUN_OPTIONS_BY_KEY[keys[key]]
-        axes.append([(option.key, raw) for raw in _split_values(option, written, value)])
+    for written_key, value in table.items():
+        key = written_key.replace("-", "_")
+        if key not in valid_keys:
+            raise UsageError(f"unknown key {quoted(written_key)}: {suggest_name(key, valid_keys)}")
+        option = RUN_OPTIONS_BY_KEY[valid_keys[key]]
+        axes.append([(option.key, raw) for raw in _split_values(option, written_key, value)])
     if not any(key == "nranks" for axis in axes for key, _ in axis):
         raise UsageError("np is missing: expected numbers of ranks, as in np = [256, 1024]")
     return axes
 
 
 def _split_values(option: Option, written_key: str, value: object) -> Sequence[_RawValue]:
-    """Return one value for each run that an entry of a file asks for. Only options with a
-    `list_type` make several runs; for any other, a list is one value. Raises UsageError.
+    """Return the unparsed values that one entry of a table gives `option`, one for each run.
+
+    Only an option with a `list_type` makes several runs; for any other, a list is one value.
+    `written_key` is the entry's key as the user wrote it, for messages. Raises UsageError.
     """
     if _CLICK_OPTIONS[option.key].is_flag:
         if not isinstance(value, bool):
@@ -202,6 +215,7 @@ def _split_values(option: Option, written_key: str, value: object) -> Sequence[_
         return [value]
     texts = [str(item) for item in (value if isinstance(value, list | tuple) else [value])]
     if option.list_type is None:
+        # On the command line such a list is a repeated option, or one text with commas.
         return [tuple(texts) if option.multiple else ",".join(texts)]
     for text in texts:
         option.list_type.warn_if_ambiguous(written_key, text)
@@ -213,17 +227,19 @@ def _split_values(option: Option, written_key: str, value: object) -> Sequence[_
 
 def _to_arguments(run: Mapping[str, _RawValue]) -> tuple[str, ...]:
     """Return the options of one run as arguments of `emucoll run`."""
-    words: list[str] = []
+    arguments: list[str] = []
     for key, value in run.items():
         flag = RUN_OPTIONS_BY_KEY[key].flag
         if value is True:
-            words.append(flag)
+            arguments.append(flag)
         elif value is False:
-            words += _CLICK_OPTIONS[key].secondary_opts  # --no-record; a plain switch has none
+            # This is the negative flag, such as --no-record. A plain switch has none.
+            arguments += _CLICK_OPTIONS[key].secondary_opts
         else:
-            for text in (value,) if isinstance(value, str) else value:
-                words += [flag, text]
-    return tuple(words)
+            texts = (value,) if isinstance(value, str) else value  # a tuple repeats the option
+            for text in texts:
+                arguments += [flag, text]
+    return tuple(arguments)
 
 
 def _to_spec(run: Mapping[str, _RawValue]) -> Spec:
@@ -233,14 +249,14 @@ def _to_spec(run: Mapping[str, _RawValue]) -> Spec:
         option = _CLICK_OPTIONS[key]
         value: object
         try:
-            if isinstance(raw, tuple):
-                value = tuple(option.type.convert(text, option, None) for text in raw)
+            if isinstance(raw, tuple):  # a repeatable option, such as --inject
+                value = tuple(option.type.convert(text, param=option, ctx=None) for text in raw)
             else:
-                value = option.type.convert(raw, option, None)
+                value = option.type.convert(raw, param=option, ctx=None)
         except click.ClickException as error:
             raise UsageError(error.format_message()) from None
         options[RUN_OPTIONS_BY_KEY[key].name] = value
-    (spec,) = make_specs(options)
+    (spec,) = make_specs(options)  # every option has one value, so there is one combination
     return spec
 
 

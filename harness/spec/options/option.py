@@ -103,18 +103,19 @@ class Option:
 
     @property
     def flags(self) -> list[str]:
-        """All spellings of the option, such as `-np` and `--nranks`."""
+        """All flags in the option's usage text: `-np` and `--nranks` for `-np, --nranks N`."""
         return [word.removesuffix(",") for word in self.usage.split() if word.startswith("-")]
 
     @property
     def flag(self) -> str:
-        """The spelling that messages use: the first, and of `--x/--no-x` the positive one."""
+        """The flag that messages use: the first one, and of `--x/--no-x` the positive one."""
         return self.flags[0].partition("/")[0]
 
     @property
     def key(self) -> str:
         """The option's name in files and in Python: `record_bytes` for `--record-bytes`."""
-        return self.flags[-1].partition("/")[0].lstrip("-").replace("-", "_")
+        long_flag = self.flags[-1].partition("/")[0]  # of `--x/--no-x`, the positive one
+        return long_flag.lstrip("-").replace("-", "_")
 
     @property
     def name(self) -> str:
@@ -129,12 +130,14 @@ class Option:
 
     def to_click(self, spec_type: "SpecType | None" = None) -> click.Option:
         """Return the click option, for a command whose options fill the fields of `spec_type`."""
+        # `usage` is like `-np, --nranks N`. Its last word is the value's placeholder, or a flag.
         last_word = self.usage.split()[-1]
         metavar = None if last_word.startswith("-") else last_word
         settings: dict[str, Any] = {"type": self.type or click.STRING, "metavar": metavar}
-        if self.type is None and metavar is None:
+        if self.type is None and metavar is None:  # a switch, which takes no value
             settings = {"is_flag": True}
-        # To recent releases of click even `default=None` is a value, which satisfies `required`.
+        # Without a default, none is passed: to recent releases of click even `default=None` is a
+        # value, which satisfies `required`.
         if (default := self.default_for(spec_type)) is not msgspec.NODEFAULT:
             settings["default"] = default
         return click.Option(

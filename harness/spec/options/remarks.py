@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import click
 
-_KEY = __name__
+_REMARKS_KEY = __name__
 """The key under which click's context keeps the remarks of the running command."""
 
 
@@ -21,13 +21,14 @@ class Remark(NamedTuple):
 
 
 def remark(text: str, code: str = "reading") -> None:
-    """Print a remark with its warning code, once per command. Outside a command, as when called
-    from Python, this does nothing.
+    """Print a warning about the running command on stderr, once, and keep it for the command's
+    result. The default `code` is for how an ambiguous text was read. Outside a command, as when
+    called from Python, this does nothing.
     """
     context = click.get_current_context(silent=True)
     if context is None:
         return
-    printed: list[Remark] = context.meta.setdefault(_KEY, [])
+    printed: list[Remark] = context.meta.setdefault(_REMARKS_KEY, [])
     if Remark(code, text) not in printed:
         printed.append(Remark(code, text))
         with contextlib.suppress(OSError, ValueError):  # stderr may be closed
@@ -42,4 +43,4 @@ def has_remark(code: str) -> bool:
 def remarks() -> list[Remark]:
     """Return the remarks that the running command has made."""
     context = click.get_current_context(silent=True)
-    return [] if context is None else context.meta.get(_KEY, [])
+    return [] if context is None else context.meta.get(_REMARKS_KEY, [])

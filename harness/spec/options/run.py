@@ -50,6 +50,7 @@ PROCESS_GROUPS, SEVERAL_HOSTS, OUTPUT = "Process groups", "Several hosts", "Outp
 
 
 def _parse_ranks_per_host(text: str) -> RanksPerHost:
+    """Parse `8`, or `7,8,8` for hosts of different sizes. Equal sizes become one number."""
     return shortest_form(tuple(map(parse_count, split_list(text))))
 
 
@@ -351,20 +352,24 @@ def make_spec(options: dict[str, Any]) -> Spec:
     """Return the spec for the parsed values of RUN_OPTIONS. Raises UsageError."""
     fields = dict(options)
     fields["launch"] = pop_launch(fields)
-    if fields["handshake_s"] is None:  # with many ranks on few cores, one can be silent for long
-        extra_s = HANDSHAKE_S_PER_RANK * max(0, fields["nranks"])
+    # The default timeout grows with the ranks: with many on few cores, one can be silent for long.
+    if fields["handshake_s"] is None:
+        extra_s = HANDSHAKE_S_PER_RANK * max(0, fields["nranks"])  # nranks is not checked yet
         fields["handshake_s"] = DEFAULTS.handshake_s + extra_s
+    # --hop-delay is parsed into two values: between hosts, and within one.
     fields["hop_delay_s"], fields["intra_host_delay_s"] = options["hop_delay_s"]
-    look_in_working_folder()
+    look_in_working_folder()  # lets the user's own module:name be imported from there
     _fill_in_algorithm(fields)
     _fill_in_hosts(fields)
+    # A layout such as `megatron:tp=8` is kept as text, and expanded into this run's groups.
     if isinstance(fields["groups"], Layout):
         fields["group_layout"] = str(fields["groups"])
     if fields["groups"]:
         fields["groups"] = make_group_kinds(fields["groups"], fields["nranks"])
         fields["group_init"] = fields["group_init"] or default_group_init(fields["plan"])
     spec = Spec(**fields)
-    # The opposite case is rejected when a simulation starts, by `check_virtual_options`.
+    # Options that need virtual time are rejected here. Those that need real sockets are rejected
+    # when a simulation starts, by `check_virtual_options`.
     if spec.world != "virtual" and (flags := flags_needing_world(spec, "virtual")):
         raise UsageError(f"{flags[0]}: it needs --world virtual, too")
     check(spec)
@@ -382,21 +387,24 @@ def _fill_in_hosts(fields: dict[str, Any]) -> None:
         defaults = {"ranks_per_host": cluster.gpus_per_host, "nvls": cluster.has_nvls}
         cluster.check_room(fields["nranks"], fields["ranks_per_host"] or cluster.gpus_per_host)
     fields |= {name: value for name, value in defaults.items() if fields[name] is None}
-    fields["nvls"] = has_nvls(fields["plan"], fields["nvls"])
+    # Lack of NVLink multicast (NVLS) is stored only if it changes the plan, so that specs which run
+    # the same steps are equal.
+    fields["nvls"] = has_nvls(fields["plan"], hosts_have_it=fields["nvls"])
 
 
 def _fill_in_algorithm(fields: dict[str, Any]) -> None:
-    """Set `formation`, `allgather` and `record_bytes` where the user did not: from the plan, or
-    else to their defaults. Raises UsageError if one is given beside a plan, and for unknown names.
+    """Without a plan, give `formation`, `allgather` and `record_bytes` their defaults where the
+    user did not set them. With a plan, `formation` becomes the plan's and the other two stay None.
+    Raises UsageError if one is given beside a plan, and for unknown names.
     """
-    plan, parts = fields["plan"], ("formation", "allgather", "record_bytes")
+    plan, field_names = fields["plan"], ("formation", "allgather", "record_bytes")
     if plan is None:
-        fields |= {name: getattr(DEFAULTS, name) for name in parts if fields[name] is None}
+        fields |= {name: getattr(DEFAULTS, name) for name in field_names if fields[name] is None}
         check_known_name("formation", fields["formation"])
         if fields["allgather"] != NO_ALLGATHER:
             check_known_name("AllGather", fields["allgather"])
         return
-    for option in options_of_run(*parts):
+    for option in options_of_run(*field_names):
         if fields[option.name] is not None:
             raise UsageError(
                 f"--plan {plan} and {option.flag}: a plan has a formation and AllGathers of its "

@@ -30,7 +30,7 @@ MAX_BLOCKS_BY_EVENTS = 1 << 17
 """The number of delivered blocks above which an AllGather is vectorized: simulated round by
 round for all ranks at once, and not event by event.
 """
-_LAYOUT: dict[str, Kind] = {
+_KIND_BY_KEY: dict[str, Kind] = {
     "hosts": "count",
     "gpus_per_host": "count",
     "hosts_per_rack": "count",
@@ -61,10 +61,10 @@ KNOWN_LOOPS = ("ring_check", "same_process", "duplicate_gpu", "node_numbering", 
 """The loops of local work whose iteration time a file may give. `cpu.iteration` applies to these,
 and to no others.
 """
-_LAYOUT |= dict.fromkeys((f"{LOOPS_PREFIX}{name}" for name in KNOWN_LOOPS), "time")
+_KIND_BY_KEY |= dict.fromkeys((f"{LOOPS_PREFIX}{name}" for name in KNOWN_LOOPS), "time")
 NEW_GROUP_S = {"pytorch.new_group": 10e-6, "pytorch.new_group_rank": 160e-9}
 """The time of a call of `new_group`, and for each rank that it lists, unless a file has others."""
-_ANSWERS = {"yes": True, "true": True, "no": False, "false": False}
+_BOOL_BY_WORD = {"yes": True, "true": True, "no": False, "false": False}
 _OPTIONAL_KEYS = {
     "latency.jitter",
     "latency.jitter_distribution",
@@ -77,7 +77,7 @@ _OPTIONAL_KEYS = {
     *NEW_GROUP_S,
 }
 """The keys that may be missing."""
-_OPTIONAL_KEYS |= {key for key in _LAYOUT if key.startswith(LOOPS_PREFIX)}
+_OPTIONAL_KEYS |= {key for key in _KIND_BY_KEY if key.startswith(LOOPS_PREFIX)}
 LINEAR_SYN_RETRIES_SINCE = 6, 5
 """The Linux release since which a SYN is first sent again every second, and no longer only at
 growing intervals (tcp_syn_linear_timeouts).
@@ -109,10 +109,9 @@ class Setting:
 
     def new_group_s(self, size: float) -> float:
         """Return the seconds of one call of `new_group` for a group of `size` ranks."""
-        call_s, rank_s = (
-            self.loops_s.get(key, default_s) for key, default_s in NEW_GROUP_S.items()
-        )
-        return call_s + size * rank_s
+        # The cluster's own times, which are kept with those of its loops, replace the defaults.
+        times_s = {**NEW_GROUP_S, **self.loops_s}
+        return times_s["pytorch.new_group"] + size * times_s["pytorch.new_group_rank"]
 
 
 @dataclass(frozen=True)
@@ -148,13 +147,15 @@ class Cluster:
         values = self.profile.values
         if "latency.jitter" not in values:
             return Jitter()
-        shape = values.get("latency.jitter_distribution")
-        return Jitter(values["latency.jitter"].value, SHAPES[0] if shape is None else shape.words)
+        distribution = values.get("latency.jitter_distribution")
+        shape = SHAPES[0] if distribution is None else distribution.words  # default: exponential
+        return Jitter(mean_s=values["latency.jitter"].value, shape=shape)
 
     @property
     def has_old_syn_retries(self) -> bool:
-        """Return whether the cluster's kernel is older than LINEAR_SYN_RETRIES_SINCE; False if the
-        file does not name a kernel. Raises UsageError for a text that is no release.
+        """Return whether the cluster's kernel is older than Linux 6.5, and so sends a lost SYN
+        again only at growing intervals. False if the file does not name a kernel. Raises UsageError
+        for a text that is no release.
         """
         release = self.profile.values.get("kernel.release")
         if release is None:
@@ -162,27 +163,29 @@ class Cluster:
         numbers = re.match(r"(\d{1,4})\.(\d{1,4})(?!\d)", release.words.strip(), re.ASCII)
         if numbers is None:
             raise UsageError(f"{release.words!r}: expected a Linux release, such as 5.15")
-        return (int(numbers[1]), int(numbers[2])) < LINEAR_SYN_RETRIES_SINCE
+        major, minor = map(int, numbers.groups())
+        return (major, minor) < LINEAR_SYN_RETRIES_SINCE
 
     @property
     def has_nvls(self) -> bool:
         """Return whether the file says that hosts have NVLink multicast. Raises UsageError."""
         given = self.profile.values.get("nvlink_multicast")
         word = "no" if given is None else given.words.strip().lower()
-        if word not in _ANSWERS:
+        if word not in _BOOL_BY_WORD:
             raise UsageError(
                 f"{self.profile.name}: nvlink_multicast is {word!r}: expected yes or no"
             )
-        return _ANSWERS[word]
+        return _BOOL_BY_WORD[word]
 
     def check_room(self, nranks: int, ranks_per_host: RanksPerHost) -> None:
-        """Raise UsageError if the hosts are too small or too few for so many ranks on each, or if
-        there are too many ranks to simulate.
+        """Raise UsageError if the cluster's hosts have too few GPUs for `ranks_per_host`, if it has
+        too few hosts for `nranks` ranks, or if there are too many ranks to simulate.
         """
         check_simulated_ranks(nranks)
         name, gpus, sizes = self.profile.name, self.gpus_per_host, host_sizes(ranks_per_host)
         if max(sizes) > gpus:
             raise UsageError(f"--ranks-per-host is {max(sizes)}: expected at most {gpus} on {name}")
+        # A size below 1 is rejected later, with the spec's other numbers.
         if min(sizes) > 0 and (needed := HostMap(nranks, ranks_per_host).count) > self.hosts:
             raise UsageError(
                 f"--ranks-per-host {','.join(map(str, sizes))}: {nranks} ranks need {needed} "
@@ -195,6 +198,7 @@ class Cluster:
             hosts=hosts,
             costs=self.costs(),
             iteration_s=self.iteration_s,
+            # The file's times for single loops, and for calls of `new_group`.
             loops_s={
                 key.removeprefix(LOOPS_PREFIX): entry.value
                 for key, entry in self.profile.values.items()
@@ -206,7 +210,7 @@ class Cluster:
     def costs(self) -> Costs:
         """Return the costs of the cluster's network and processes."""
         values = {key: entry.value for key, entry in self.profile.values.items()}
-        is_old = self.has_old_syn_retries
+        has_old_kernel = self.has_old_syn_retries
         return Costs(
             latency_s=values["latency.between_hosts"],
             intra_host_latency_s=values["latency.within_host"],
@@ -221,8 +225,8 @@ class Cluster:
             accept_s=values["cpu.accept"],
             listen_s=values["cpu.listen"],
             somaxconn=int(values["kernel.somaxconn"]),
-            syn_retries_s=OLD_SYN_RETRIES_S if is_old else SYN_RETRIES_S,
-            syn_give_up_s=OLD_SYN_GIVE_UP_S if is_old else SYN_GIVE_UP_S,
+            syn_retries_s=OLD_SYN_RETRIES_S if has_old_kernel else SYN_RETRIES_S,
+            syn_give_up_s=OLD_SYN_GIVE_UP_S if has_old_kernel else SYN_GIVE_UP_S,
         )
 
 
@@ -230,7 +234,7 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
     """Return the cluster called `name`, or the one in the file of that path. Raises UsageError,
     also if it has no room for `nranks` ranks; `flag` is the option that asks for them.
     """
-    cluster = Cluster(read(FOLDER, name, _LAYOUT, _OPTIONAL_KEYS))
+    cluster = Cluster(read(FOLDER, name, _KIND_BY_KEY, _OPTIONAL_KEYS))
     slots = cluster.hosts * cluster.gpus_per_host
     if nranks > slots:
         raise UsageError(
@@ -246,7 +250,7 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
         cluster.has_old_syn_retries  # noqa: B018
     except UsageError as error:
         raise UsageError(f"{name}: kernel.release: {error}") from None
-    if cluster.profile.values["network.bandwidth"].low <= 0:
+    if cluster.profile.values["network.bandwidth"].low <= 0:  # the low end of its range
         raise UsageError(f"{name}: network.bandwidth is 0: expected more")
     if "latency.within_rack" in cluster.profile.values and cluster.hosts_per_rack == 1:
         raise UsageError(f"{name}: latency.within_rack: expected hosts_per_rack too, above 1")

@@ -45,7 +45,7 @@ class Jitter:
     def draw(self, rng: random.Random) -> float:
         """Sample one message's extra delay."""
         if self.shape == "lognormal":
-            return rng.lognormvariate(self._mu, SIGMA)
+            return rng.lognormvariate(self._lognormal_mu, SIGMA)
         if self.shape == "uniform":
             return rng.uniform(0.0, 2 * self.mean_s)
         return rng.expovariate(1 / self.mean_s)
@@ -53,14 +53,13 @@ class Jitter:
     def draw_many(self, rng: "np.random.Generator", count: int) -> Delays:
         """Sample the extra delays of many messages, shape (count,)."""
         if self.shape == "lognormal":
-            return rng.lognormal(self._mu, SIGMA, count)
+            return rng.lognormal(self._lognormal_mu, SIGMA, count)
         if self.shape == "uniform":
             return rng.uniform(0.0, 2 * self.mean_s, count)
         return rng.exponential(self.mean_s, count)
 
     @property
-    def _mu(self) -> float:
-        """Return the mean of the lognormal distribution's logarithm that gives delays the mean
-        `mean_s`.
-        """
+    def _lognormal_mu(self) -> float:
+        """The parameter mu with which lognormal delays have the mean `mean_s`."""
+        # A lognormal distribution has the mean exp(mu + sigma² / 2).
         return math.log(self.mean_s) - SIGMA**2 / 2

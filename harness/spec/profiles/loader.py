@@ -26,7 +26,7 @@ Kind: TypeAlias = Literal["time", "size", "count", "number", "share", "counts", 
 """The kind of a value: seconds, bytes, a whole number from 1 on, a number from 0 on, a number from
 0 to 1, a table of whole numbers by name, or words.
 """
-_EXPECTED = {
+_DESCRIPTIONS = {
     "time": "a time with its unit, such as 50us",
     "size": "a size with its unit, such as 3GB",
     "count": "a whole number, 1 or more",
@@ -36,7 +36,7 @@ _EXPECTED = {
     "text": "words",
 }
 """The description of each kind in errors."""
-_PARSE: dict[Kind, Callable[[str], float]] = {
+_PARSERS: dict[Kind, Callable[[str], float]] = {
     "count": parse_count,
     "number": parse_number,
     "share": parse_share,
@@ -106,11 +106,11 @@ def read(folder: str, name: str, layout: Mapping[str, Kind], optional: set[str])
 def read_file(
     file: Traversable, name: str, layout: Mapping[str, Kind], optional: set[str]
 ) -> Profile:
-    """Read the profile in the file `file`, which errors call `name`. The other arguments and
-    errors are those of `read`.
+    """Read the profile in `file`, which errors call `name`. `layout` has all possible keys, each
+    with the kind of its value; only those in `optional` may be missing. Raises UsageError.
     """
     content = read_toml(file, name)
-    text = content.pop("text", "")
+    text = content.pop("text", "")  # the profile's description; all other keys are values
     if not isinstance(text, str):
         raise UsageError(f"{name}: text is {quoted(text)}: expected words")
     values = {}
@@ -120,7 +120,7 @@ def read_file(
         values[key] = _parse_value(f"{name}: {key}", entry, layout[key])
     for key in layout:
         if key not in values and key not in optional:
-            raise UsageError(f"{name}: {key} is missing: expected {_EXPECTED[layout[key]]}")
+            raise UsageError(f"{name}: {key} is missing: expected {_DESCRIPTIONS[layout[key]]}")
     return Profile(name, text, values)
 
 
@@ -130,12 +130,13 @@ def _find_file(folder: str, name: str) -> Traversable:
         return files("emucoll.profiles").joinpath(folder, f"{name}.toml")
     if "/" in name or name.endswith(".toml") or os.path.isfile(name):
         return Path(name)
+    # The folder's name is the plural of what it holds, as in "clusters".
     raise unknown_name_error(folder.removesuffix("s"), name, bundled_names(folder))
 
 
 def _flatten_entries(content: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Yield all entries by dotted key. A table that has none of the keys of a value is a group of
-    entries.
+    """Yield the entries of nested TOML tables by dotted key, such as `latency.within_host`. A table
+    with a key such as `value` or `source` is one entry; any other table is descended into.
     """
     for name, entry in content.items():
         key = f"{prefix}{name}"
@@ -146,7 +147,9 @@ def _flatten_entries(content: dict[str, Any], prefix: str = "") -> Iterator[tupl
 
 
 def _parse_value(key: str, entry: object, kind: Kind) -> Value:
-    """Return the value that a file has at `key`. Raises UsageError, which begins with `key`."""
+    """Parse a profile's entry, such as `{ value = "50us", low = "20us", source = "…" }`, as a value
+    of this `kind`. Raises UsageError, which begins with `key`.
+    """
     if not isinstance(entry, dict):
         raise UsageError(
             f'{key} is {quoted(entry)}: expected {{ value = …, source = "…" }}, or an assumption'
@@ -156,24 +159,27 @@ def _parse_value(key: str, entry: object, kind: Kind) -> Value:
             raise UsageError(
                 f"{key}: unknown part {quoted(part)}: {suggest_name(part, _VALUE_KEYS)}"
             )
+    # Every value must say where it comes from: a source, or else the reason for assuming it.
     source, assumption = entry.get("source"), entry.get("assumption")
     why = assumption if source is None else source
     has_exactly_one = (source is None) != (assumption is None)
     if not has_exactly_one or not isinstance(why, str) or not why.strip():
         raise UsageError(f"{key}: expected its origin: either source or assumption, in words")
+
     if kind == "text":
-        return Value(0.0, 0.0, 0.0, source, why, words=_parse_text_entry(key, entry))
+        words = _parse_text_entry(key, entry)
+        return Value(value=0.0, low=0.0, high=0.0, source=source, why=why, words=words)
     if kind == "counts":
         counts = _parse_counts_entry(key, entry)
         total = float(sum(counts.values()))
-        return Value(total, total, total, source, why, counts)
+        return Value(value=total, low=total, high=total, source=source, why=why, counts=counts)
     numbers = {
         part: _parse_number_entry(f"{key}.{part}", entry[part], kind)
         for part in ("value", "low", "high")
         if part in entry
     }
     if "value" not in numbers:
-        raise UsageError(f"{key}: value is missing: expected {_EXPECTED[kind]}")
+        raise UsageError(f"{key}: value is missing: expected {_DESCRIPTIONS[kind]}")
     value = numbers["value"]
     low, high = numbers.get("low", value), numbers.get("high", value)
     if not low <= value <= high:
@@ -185,18 +191,20 @@ def _parse_text_entry(key: str, entry: Mapping[str, Any]) -> str:
     """Return the text of an entry; TOML's true and false count as texts. Raises UsageError."""
     words = entry.get("value")
     words = str(words).lower() if isinstance(words, bool) else words
-    if not isinstance(words, str) or not words.strip() or entry.keys() & {"low", "high"}:
-        raise UsageError(f"{key}: expected value, {_EXPECTED['text']}")
+    has_range = "low" in entry or "high" in entry  # only numbers may have one
+    if not isinstance(words, str) or not words.strip() or has_range:
+        raise UsageError(f"{key}: expected value, {_DESCRIPTIONS['text']}")
     return words
 
 
 def _parse_counts_entry(key: str, entry: Mapping[str, Any]) -> dict[str, int]:
     """Return a table of whole numbers. Raises UsageError, which begins with `key`."""
     counts = entry.get("value")
-    if not isinstance(counts, dict) or not counts or entry.keys() & {"low", "high"}:
-        raise UsageError(f"{key}: expected value, {_EXPECTED['counts']}")
+    has_range = "low" in entry or "high" in entry  # only single numbers may have one
+    if not isinstance(counts, dict) or not counts or has_range:
+        raise UsageError(f"{key}: expected value, {_DESCRIPTIONS['counts']}")
     return {
-        name: int(_parse_number_entry(f"{key}.value.{name!r}", count, "count"))
+        name: int(_parse_number_entry(f"{key}.value.{name!r}", count, kind="count"))
         for name, count in counts.items()
     }
 
@@ -209,15 +217,16 @@ def _parse_number_entry(key: str, given: object, kind: Kind) -> float:
         return _parse_with_unit(key, given, kind)
     low, high = _BOUNDS[kind]
     if isinstance(given, int | float | str) and not isinstance(given, bool):
-        with suppress(UsageError):
-            if low <= (value := _PARSE[kind](str(given))) <= high:
+        with suppress(UsageError):  # the error below names the key, which the parser's does not
+            if low <= (value := _PARSERS[kind](str(given))) <= high:
                 return value
-    raise UsageError(f"{key} is {quoted(given)}: expected {_EXPECTED[kind]}")
+    raise UsageError(f"{key} is {quoted(given)}: expected {_DESCRIPTIONS[kind]}")
 
 
 def _parse_with_unit(key: str, given: object, kind: Kind) -> float:
     """Return a time in seconds or a size in bytes, from a text with a unit. Raises UsageError."""
-    expected = _EXPECTED[kind]
+    expected = _DESCRIPTIONS[kind]
+    # The command line takes a bare number, but in a profile the text must end with a unit's letter.
     if not isinstance(given, str) or not normalize_text(given).strip()[-1:].isalpha():
         raise UsageError(f"{key} is {quoted(given)}: the unit is missing: expected {expected}")
     try:

@@ -20,9 +20,9 @@ from emucoll.harness.spec.profiles.clusters import Cluster, Hosts
 from emucoll.harness.spec.text_files import parse_json, read_text
 from emucoll.harness.spec.user_text import normalize_text, quoted
 
-_HEADER = re.compile(r"(?:(?:rank|host|node|machine|server)s?(?:name|list|id)?s?|names?)+")
+_TITLES = re.compile(r"(?:(?:rank|host|node|machine|server)s?(?:name|list|id)?s?|names?)+")
 """The letters of the titles that a spreadsheet or Slurm prints above its columns."""
-_LABELLED = re.compile(
+_RANK_AND_HOST = re.compile(
     r"(?:rank\s*)?(?P<rank>\d{1,9})\s*"
     r"(?:[:=]\s*(?P<host>[^\s:=]+)|[\s,;]+(?P<name>[^\s:=,;]*[a-z][^\s:=,;]*))(?:\s+slot=\S+)?",
     re.ASCII | re.IGNORECASE,
@@ -31,22 +31,22 @@ _LABELLED = re.compile(
 the hosts of two ranks.
 """
 _NUMBER = re.compile(r"-?\d{1,18}", re.ASCII)
-_NAME = re.compile(r"(?=.*[a-z]|\d+\.\d+\.\d+\.\d+$)[\w.-]{1,255}", re.ASCII | re.IGNORECASE)
+_HOST_NAME = re.compile(r"(?=.*[a-z]|\d+\.\d+\.\d+\.\d+$)[\w.-]{1,255}", re.ASCII | re.IGNORECASE)
 """A host's name or IPv4 address, but no number with decimals."""
 
 
 def read_rank_order(path: str, nranks: int, cluster: Cluster) -> Hosts:
     """Return the hosts of ranks 0 to `nranks` - 1, all of them in `cluster`. Raises UsageError."""
     error_prefix = f"--rank-order {path}"
-    numbers = _to_host_numbers(error_prefix, _read_hosts(path, error_prefix))[:nranks]
-    if len(numbers) < nranks:
+    host_numbers = _to_host_numbers(error_prefix, _read_hosts(path, error_prefix))[:nranks]
+    if len(host_numbers) < nranks:
         raise UsageError(
-            f"{error_prefix}: it has hosts for {len(numbers)} ranks: expected {nranks}"
+            f"{error_prefix}: it has hosts for {len(host_numbers)} ranks: expected {nranks}"
         )
-    if min(numbers) < 0 or max(numbers) >= cluster.hosts:
+    if min(host_numbers) < 0 or max(host_numbers) >= cluster.hosts:
         raise UsageError(f"{error_prefix}: expected hosts from 0 to {cluster.hosts - 1}")
-    hosts = np.array(numbers, dtype=np.int64)
-    counts = np.bincount(hosts)
+    hosts = np.array(host_numbers, dtype=np.int64)
+    counts = np.bincount(hosts)  # the number of ranks on each host
     if counts.max() > cluster.gpus_per_host:
         raise UsageError(
             f"{error_prefix}: host {counts.argmax()} has {counts.max()} ranks: expected at most "
@@ -56,29 +56,33 @@ def read_rank_order(path: str, nranks: int, cluster: Cluster) -> Hosts:
 
 
 def describe_surplus(path: str, nranks: int) -> str | None:
-    """Return a warning if the file has more hosts than the job has ranks. One file may serve
-    several sizes, but a title that is taken for a host shifts every rank. Raises UsageError if the
-    file seems to begin with one.
+    """Return a warning if the rank-order file lists more hosts than the job has ranks; else None.
+
+    Such a surplus is allowed, since one file may serve several sizes. But it may also be a title,
+    which would be taken for a host and shift every rank, so this raises UsageError if the file
+    seems to begin with one.
     """
     error_prefix = f"--rank-order {path}"
     hosts = _read_hosts(path, error_prefix)
     if len(hosts) <= nranks:
         return None
-    counts = f"{error_prefix}: it has {len(hosts)} hosts for {nranks} ranks"
-    if _begins_with_title([str(host).lower() for host in hosts], len(hosts) - nranks):
+    mismatch = f"{error_prefix}: it has {len(hosts)} hosts for {nranks} ranks"
+    if _begins_with_title([str(host).lower() for host in hosts], surplus=len(hosts) - nranks):
         raise UsageError(
-            f"{counts}, and the first, {quoted(hosts[0])}, looks like a title\nput # before a "
+            f"{mismatch}, and the first, {quoted(hosts[0])}, looks like a title\nput # before a "
             f"title; if it is a host, list exactly {nranks}"
         )
-    return f"{counts}: the first {nranks} are used, from {quoted(hosts[0])} on"
+    return f"{mismatch}: the first {nranks} are used, from {quoted(hosts[0])} on"
 
 
 def _begins_with_title(names: list[str], surplus: int) -> bool:
-    """Return whether the first `surplus` names are unlike the rest: the first has no digit while
-    all the rest have one, or each occurs once while all the rest recur.
+    """Return whether the first `surplus` words of a list of host names seem to be a title.
+
+    They do if the first has no digit while all the rest have one, or if each occurs once while all
+    the rest recur, as the names of hosts with several ranks do.
     """
     counts, rest = Counter(names), names[surplus:]
-    if counts[names[0]] > 1 or _NUMBER.fullmatch(names[0]):
+    if counts[names[0]] > 1 or _NUMBER.fullmatch(names[0]):  # a title is a word that occurs once
         return False
     has_digit = re.compile(r"\d").search
     if not has_digit(names[0]) and all(map(has_digit, rest)):
@@ -88,67 +92,79 @@ def _begins_with_title(names: list[str], surplus: int) -> bool:
 
 
 def _read_hosts(path: str, error_prefix: str) -> list[Any]:
-    """Return the file's entries in the order of their ranks."""
+    """Return each rank's host, as the number or name that the file has for it, in rank order."""
     text = normalize_text(read_text(path, error_prefix)).strip()
-    if text.startswith("["):
+    if text.startswith("["):  # a JSON list
         return list(parse_json(text, error_prefix))
     return _parse_host_lines(error_prefix, text)
 
 
-def _is_header(line: str, others: list[str]) -> bool:
-    """Return whether a line holds the titles of columns. A name that recurs is a host's."""
+def _is_header(line: str, below: list[str]) -> bool:
+    """Return whether a line holds only titles of columns, such as `Rank, Hostname`. A line that
+    recurs among the lines `below` it is a host that happens to have such a name.
+    """
     letters = re.sub(r"[\W_]+", "", line.lower())
-    return len(letters) < 64 and _HEADER.fullmatch(letters) is not None and line not in others
+    # Titles are short, and the limit bounds the time that the pattern takes.
+    return len(letters) < 64 and _TITLES.fullmatch(letters) is not None and line not in below
 
 
 def _parse_host_lines(error_prefix: str, text: str) -> list[int | str]:
     """Return the hosts in these lines of text, in the order of their ranks."""
+    # Drop comments, empty lines and the header; a table's rows become lines `RANK: HOST`.
     lines = [line.partition("#")[0].strip() for line in text.splitlines()]
     lines = [line for line in lines if _cells(line)]
     if lines and (table := _table_as_labelled_lines(error_prefix, lines)) is not None:
         lines = table
     elif lines and _is_header(lines[0], lines[1:]):
         del lines[0]
-    pairs = [pair for pair in map(_LABELLED.fullmatch, lines) if pair is not None]
+
+    # Unless every line pairs a rank with a host, the text is a plain list of hosts.
+    pairs = [pair for pair in map(_RANK_AND_HOST.fullmatch, lines) if pair is not None]
     if not pairs or len(pairs) < len(lines):
         return [_parse_host(cell) for line in lines for cell in _cells(line)]
-    by_rank = {int(pair["rank"]): pair["host"] or pair["name"] for pair in pairs}
-    if len(by_rank) < len(pairs) or max(by_rank) >= len(pairs):
+    # The pattern calls the host `host` after a colon or equals sign, and `name` without one.
+    host_by_rank = {int(pair["rank"]): pair["host"] or pair["name"] for pair in pairs}
+    is_rank_repeated = len(host_by_rank) < len(pairs)
+    is_rank_missing = max(host_by_rank) >= len(pairs)
+    if is_rank_repeated or is_rank_missing:
         raise UsageError(
             f"{error_prefix}: expected a line for each rank from 0 to {len(pairs) - 1}"
         )
-    return [_parse_host(by_rank[rank]) for rank in range(len(pairs))]
+    return [_parse_host(host_by_rank[rank]) for rank in range(len(pairs))]
 
 
 def _table_as_labelled_lines(error_prefix: str, lines: list[str]) -> list[str] | None:
     """Return a line `RANK: HOST` for each row if the first line has the titles of a rank column and
     a host column, and None otherwise. Raises UsageError for a row that lacks either.
     """
-    delimiter = next((mark for mark in ",;\t" if mark in lines[0]), None)
+    delimiter = next((mark for mark in ",;\t" if mark in lines[0]), None)  # None: blanks
 
     def split(line: str) -> list[str]:
         return [cell.strip(" \"'") for cell in line.split(delimiter)]
 
-    titles = [title.lower() if _is_header(title, []) else "" for title in split(lines[0])]
+    # Titles that are not about ranks or hosts become "".
+    titles = [title.lower() if _is_header(title, below=[]) else "" for title in split(lines[0])]
     rank_column = next((i for i, title in enumerate(titles) if title.startswith("rank")), None)
     host_column = next((i for i, title in enumerate(titles) if title and "rank" not in title), None)
     if rank_column is None or host_column is None:
         return None
     labelled = []
     for line in lines[1:]:
+        # A row without the header's delimiter is split at any separator, also at a colon.
         cells = split(line) if delimiter and delimiter in line else _cells(line.replace(":", " "))
-        text = (
+        labelled_line = (
             f"{cells[rank_column]}: {cells[host_column]}"
             if len(cells) > max(rank_column, host_column)
-            else ""
+            else ""  # the row is too short, and is rejected below
         )
-        if _LABELLED.fullmatch(text) is None:
+        if _RANK_AND_HOST.fullmatch(labelled_line) is None:
             raise UsageError(f"{error_prefix}: {quoted(line)}: expected a rank and its host")
-        labelled.append(text)
+        labelled.append(labelled_line)
     return labelled
 
 
 def _cells(line: str) -> list[str]:
+    """Split a line at blanks, commas, semicolons and quotes."""
     return [cell for cell in re.split(r"[\s,;\"']+", line) if cell]
 
 
@@ -157,25 +173,25 @@ def _parse_host(cell: str) -> int | str:
 
 
 def _to_host_numbers(error_prefix: str, hosts: list[Any]) -> list[int]:
-    """Return the hosts as numbers. Raises UsageError unless either all have a number or all have a
-    name.
+    """Return the hosts as numbers. Names are numbered in their natural order, node2 before node10.
+    Raises UsageError unless either all hosts are numbers or all are names.
     """
     expected = "expected the number of each rank's host, or the name of each"
     if not hosts:
         raise UsageError(f"{error_prefix}: it is empty: {expected}")
-    is_number = [type(host) is int for host in hosts]
+    is_number = [type(host) is int for host in hosts]  # unlike isinstance, excludes bools
     if all(is_number):
         return hosts
-    is_name = [isinstance(host, str) and _NAME.fullmatch(host) is not None for host in hosts]
+    is_name = [isinstance(host, str) and _HOST_NAME.fullmatch(host) is not None for host in hosts]
     if not all(is_name):
         is_valid = is_number if is_number[0] else is_name  # the first host decides
         first_invalid = hosts[is_valid.index(False)]
         raise UsageError(f"{error_prefix}: {quoted(first_invalid)}: {expected}")
     names = [host.lower() for host in hosts]
-    by_name = {
+    number_by_name = {
         name: number for number, name in enumerate(sorted(set(names), key=_natural_sort_key))
     }
-    return [by_name[name] for name in names]
+    return [number_by_name[name] for name in names]
 
 
 def _natural_sort_key(name: str) -> list[int | str]:
