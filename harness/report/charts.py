@@ -37,8 +37,8 @@ def cycle_colour(index: int) -> str:
 
 
 def figure(traces: Sequence[Json], x_title: str = "", y_title: str = "", **changes: Any) -> Json:
-    """Return a figure of `traces`. `changes` are attributes of plotly's layout; where both are
-    dicts, they are merged into the default.
+    """Return a plotly figure of `traces`, in the style that all pages share. `changes` override
+    attributes of the layout; if the default is a dict, the change is merged into it.
     """
     layout: Json = {
         "paper_bgcolor": "rgba(0,0,0,0)",
@@ -48,7 +48,7 @@ def figure(traces: Sequence[Json], x_title: str = "", y_title: str = "", **chang
         "hoverlabel": {"bgcolor": PANEL, "bordercolor": GRID, "font": {"color": TEXT}},
         "legend": {"font": {"size": 11}},
         "modebar": {"bgcolor": "rgba(0,0,0,0)", "color": MUTED, "activecolor": TEXT},
-        "uirevision": "kept",
+        "uirevision": "kept",  # any constant keeps the reader's zoom when the chart is redrawn
         "xaxis": _axis(x_title),
         "yaxis": _axis(y_title),
     }
@@ -58,6 +58,7 @@ def figure(traces: Sequence[Json], x_title: str = "", y_title: str = "", **chang
 
 
 def _axis(title: str) -> Json:
+    """Return plotly's layout of an axis, with `title` and the page's grid colour."""
     colours = {"gridcolor": GRID, "zerolinecolor": GRID, "linecolor": GRID}
     return {"title": {"text": title, "standoff": 10}, **colours, "automargin": True}
 
@@ -89,10 +90,12 @@ def error_bars(points: Iterable[tuple[float, float | None, float | None]]) -> Js
 
 def hover_template(unit: str) -> str:
     """Return the hovertemplate of a point's y value with its unit. Counts have no decimals."""
+    # The formats are d3's: `.4s` has an SI prefix, and `,.4~r` up to four significant digits.
     if unit == "bytes":
         return "%{y:.4s}B"
-    digits = ",.4~r" if unit == "s" or unit.startswith("%") or unit.endswith("/s") else ",.0f"
-    return f"%{{y:{digits}}} {unit}"
+    has_decimals = unit == "s" or unit.startswith("%") or unit.endswith("/s")
+    number_format = ",.4~r" if has_decimals else ",.0f"
+    return f"%{{y:{number_format}}} {unit}"
 
 
 def bar_chart_height_px(rows: int) -> int:
@@ -107,4 +110,5 @@ def flat_fill(colour: str) -> Json:
 
 def rows_in_order(labels: Sequence[str]) -> Json:
     """Return the attributes of a y axis whose categories are `labels`, from top to bottom."""
+    # The labels are reversed because plotly puts the first category at the bottom.
     return {"type": "category", "categoryorder": "array", "categoryarray": labels[::-1]}

@@ -17,13 +17,14 @@ from emucoll.harness.spec.profiles.inputs import Input
 
 
 def warning_notes(result: Document) -> Notes:
-    """Return the result's warnings, each under its code."""
-    return Notes([(warning.code, warning.text) for warning in result.warnings], "WARNING ")
+    """Return the result's warnings as a list, which is printed as `WARNING code: text`."""
+    return Notes([(warning.code, warning.text) for warning in result.warnings], prefix="WARNING ")
 
 
 def saved_line(result: Document, out: str | None, *, report: str = "", picture: str = "") -> Line:
-    """Return the line that reports whether the result was saved in the directory `out`. `report`
-    or `picture` is the name of a page that the command saves beside it.
+    """Return the line that lists the files which were saved in the directory `out` (`--out`), or
+    says that the result was not saved. `report` and `picture` are the file names of an HTML report
+    and of an HTML chart that the command saves beside the result; "" if it has none.
     """
     if out is None:
         with_picture = ", with a picture over n" if picture else ""
@@ -53,17 +54,18 @@ def describe_environment(environment: Environment) -> str:
 def environment_section(
     result: Document, caveat: str | None = None, inputs: Sequence[Input] = ()
 ) -> Section:
-    """Return a page's last section: warnings, the limits of the numbers (`caveat`), the machine,
-    the inputs of the calculation, and the spec.
+    """Return the last section of an HTML report: the warnings, what the numbers cannot show
+    (`caveat`), the machine and command line, the `inputs` of a calculation with their sources, and
+    all options (the spec).
     """
     warnings = Table(("warning", ""), warning_notes(result).entries, words=2)
     blocks: list[Block] = [warnings.unless_empty()]
     if caveat is not None:
         blocks.append(Text(f"What this cannot tell: {caveat}"))
     if result.environment is not None:
-        blocks.append(Text(describe_environment(result.environment), "quiet"))
+        blocks.append(Text(describe_environment(result.environment), look="quiet"))
         if result.environment.command is not None:
-            blocks.append(Text(result.environment.command, "code"))
+            blocks.append(Text(result.environment.command, look="code"))
     rows = [
         (entry.name, entry.origin, entry.because, f"{entry.value:g} {entry.unit or ''}".rstrip())
         for entry in inputs
@@ -72,15 +74,15 @@ def environment_section(
     if result.spec is not None:
         spec = msgspec.json.format(msgspec.json.encode(result.spec)).decode()
         blocks.append(Folded("What was asked for, defaults filled in", spec))
-    return Section("environment", "Warnings, limits and environment", blocks)
+    return Section(name="environment", title="Warnings, limits and environment", blocks=blocks)
 
 
 def chart_sections(
     charts: Sequence[Block], text: str, title: str = "Over the sizes"
 ) -> list[Section]:
     """Return a section with the charts, if there are any, and one with a command's text output."""
-    numbers = Section("numbers", "In numbers", [Text(text, "lines")])
-    return [Section("picture", title, charts), numbers] if charts else [numbers]
+    numbers = Section(name="numbers", title="In numbers", blocks=[Text(text, look="lines")])
+    return [Section(name="picture", title=title, blocks=charts), numbers] if charts else [numbers]
 
 
 def work_counts(work: Work) -> tuple[int | None, ...]:
@@ -89,7 +91,9 @@ def work_counts(work: Work) -> tuple[int | None, ...]:
 
 
 def work_table(work_by_role: Mapping[str, Work | None], caption: str = "Work") -> Table:
-    """Return a page's table of work, with a row for each role whose work was counted."""
+    """Return an HTML report's table of traffic, CPU time and memory, with a row for each role
+    (ranks, root, store, controller) that the run had.
+    """
     counters = ("messages", "bytes", "connections", "retries", "requests", "system calls")
     rows = []
     for role, work in work_by_role.items():

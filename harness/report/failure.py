@@ -13,14 +13,14 @@ from emucoll.harness.results.stacks import Stacks
 
 _MAX_WAITING_SHOWN = 20
 """The number of waiting ranks that are listed. The JSON lists all of them."""
-_LABEL_COLUMNS = len("  evidence: ")
+_MAX_LABEL_WIDTH = len("  evidence: ")
 """The room that is left for the longest label."""
 
 
 def render_failure(result: Document) -> str:
     """Return the failure and the ranks' stacks as plain text; "" if the command did not fail."""
     text = "".join(f"{printable(line.text)}\n" for line in failure_lines(result))
-    return text + render_stacks(None if result.error is None else result.error.stacks, "  ")
+    return text + render_stacks(None if result.error is None else result.error.stacks, indent="  ")
 
 
 def render_stacks(stacks: Stacks | None, indent: str = "") -> str:
@@ -32,13 +32,16 @@ def render_stacks(stacks: Stacks | None, indent: str = "") -> str:
 
 
 def failure_lines(result: Document) -> list[Line]:
-    """Return the lines that describe wrong blocks and the failure; none if the result is ok."""
+    """Return the lines that describe a failure: the blocks that an AllGather delivered with wrong
+    content, the error with its details, and the waiting ranks. There are none if the result is ok.
+    """
     lines = _wrong_block_lines(result) if isinstance(result, RunResult) else []
     if (error := result.error) is not None:
         where = ", ".join(f"{name} {value}" for name, value in _location(error)) or None
         details = {"where": where, "evidence": error.evidence, "cause": error.cause}
+        details["next"] = error.next  # advice on what to do
         lines += _labelled_lines("FAILED", error.what)
-        for label, text in (*details.items(), ("next", error.next)):
+        for label, text in details.items():
             if text is not None:
                 lines += _labelled_lines(f"  {label}", text)
         lines += _waiting_lines(error.waiting)
@@ -48,18 +51,20 @@ def failure_lines(result: Document) -> list[Line]:
 
 
 def _location(error: RunError) -> list[tuple[str, int | str]]:
-    """Return the known ones of the error's rank, phase, peer, worker and host, with their names."""
+    """Return where the error happened, as pairs like `("rank", 7)`. Unknown parts are left out."""
     names = ("rank", "phase", "peer", "worker", "host")
     return [(name, value) for name in names if (value := getattr(error, name)) is not None]
 
 
 def _wrong_block_lines(result: RunResult) -> list[str]:
-    """Return a line for each wrong block that the result lists, and one that counts the rest."""
+    """Return a line for each block that an AllGather delivered with wrong content. A result lists
+    only the first few of them, so a last line counts the rest.
+    """
     lines = []
     for wrong in result.wrong_blocks:
         block = "" if wrong.block is None else f", block {wrong.block}"
         lines.append(f"WRONG rank {wrong.rank}{block}: {wrong.what}")
-    unlisted = (result.wrong or 0) - len(lines)
+    unlisted = (result.wrong or 0) - len(lines)  # `wrong` counts all wrong blocks
     if lines and unlisted > 0:
         lines.append(f"and {unlisted} more wrong blocks")
     return lines
@@ -69,6 +74,7 @@ def _waiting_lines(waiting_ranks: list[Waiting]) -> list[str]:
     """Return a line for each waiting rank, with the peer or server that it waits for."""
     lines = ["  who waits for whom:"] if waiting_ranks else []
     for waiting in waiting_ranks[:_MAX_WAITING_SHOWN]:
+        # `for_` is the number of a rank, the name of a server, or None if it is not known.
         peer = f"rank {waiting.for_}" if isinstance(waiting.for_, int) else waiting.for_
         phase = "" if waiting.phase is None else f" in {waiting.phase}"
         lines.append(f"    rank {waiting.rank}{phase} waits for {peer or 'what it did not say'}")
@@ -81,26 +87,30 @@ def _labelled_lines(label: str, text: str) -> list[str]:
     """Return `label: text`, wrapped. Line breaks in `text`, as in a traceback, are preserved."""
     lines = []
     for line in text.splitlines() or [""]:
-        lines += wrap(line.replace("\t", "    "), WIDTH - _LABEL_COLUMNS) or [""]
+        # `wrap` returns no line for an empty one, which is to be kept.
+        lines += wrap(line.replace("\t", "    "), WIDTH - _MAX_LABEL_WIDTH) or [""]
     first, *rest = lines
     margin = " " * len(f"{label}: ")
     return [f"{label}: {first}", *(f"{margin}{line}".rstrip() for line in rest)]
 
 
 def failure_blocks(result: Document) -> list[Block]:
-    """Return a page's blocks about the failure; none if the result is ok."""
+    """Return the paragraphs and tables of an HTML report that describe a failure: the error, the
+    ranks' stacks, the waiting ranks, and the AllGather's blocks that arrived with wrong content.
+    There are none if the result is ok.
+    """
     error = result.error
     if error is None:
-        return [] if result.ok else [Text("FAILED", "bad")]
+        return [] if result.ok else [Text("FAILED", look="bad")]
     details = {"evidence": error.evidence, "likely cause": error.cause, "next": error.next}
     rows = _location(error) + [(label, text) for label, text in details.items() if text is not None]
     wrong_blocks = result.wrong_blocks if isinstance(result, RunResult) else []
     wrong_rows = [(wrong.rank, wrong.block, wrong.what) for wrong in wrong_blocks]
     wrong_caption = "Wrong blocks, the least travelled first"
     return [
-        Text(f"FAILED: {error.what}", "bad"),
+        Text(f"FAILED: {error.what}", look="bad"),
         Table(("", ""), rows, words=2).unless_empty(),
-        None if error.stacks is None else Text(render_stacks(error.stacks), "lines"),
+        None if error.stacks is None else Text(render_stacks(error.stacks), look="lines"),
         _waiting_table(error.waiting).unless_empty(),
         Table(("rank", "block", "what"), wrong_rows, words=3, caption=wrong_caption).unless_empty(),
     ]

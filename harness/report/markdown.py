@@ -27,13 +27,13 @@ def escape_markdown(text: str) -> str:
 
 
 def render_blocks(*blocks: Table | Notes | None) -> str:
-    """Return tables and lists as Markdown, with all their text escaped."""
+    """Return tables and lists as Markdown, with cells and list items escaped. None is skipped."""
     lines = []
     for block in blocks:
         if isinstance(block, Notes):
             for name, text in block.entries:
                 lines.append(f"- {escape_markdown(name)}: {escape_markdown(text)}")
-        elif block is not None:
+        elif isinstance(block, Table):
             lines += [f"| {' | '.join(block.head)} |", f"|{'---|' * len(block.head)}"]
             lines += [f"| {' | '.join(map(escape_markdown, row))} |" for row in block.cells]
             lines.append("")  # a table ends at an empty line

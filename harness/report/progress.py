@@ -39,14 +39,17 @@ class Progress:
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        """Show progress on `stream`, by default stderr: as a bar if that is a terminal, otherwise
+        as plain lines. With `enabled` False only notes, such as warnings, are written.
+        """
         self._out = _SafeStream(sys.stderr if stream is None else stream)
         self._clock = clock
         self._started = clock()
         self._last_shown = float("-inf")
         self._enabled = enabled
         self.expects_more_runs = False
-        """True if the command goes on after a run, so that a Ctrl-C at its very end still
-        counts.
+        """True if the command starts more runs after this one. A Ctrl-C that comes too late to end
+        this run must then still stop the command.
         """
         self._bar = _Bar(self._out) if enabled and self._out.can_redraw() else None
 
@@ -61,24 +64,25 @@ class Progress:
         """Show how many ranks are in each phase, the share of `stage` that is done (0 to 1), and
         the seconds that the stage will still take (None: not known yet).
 
-        This may be called at any rate; a call that comes too soon after the last drawing is
-        ignored.
+        This may be called at any rate. Every call is posted to the live web page's board, if there
+        is one, but the terminal is not redrawn if it was drawn a moment ago.
         """
         if (board := current_board()) is not None:
             board.post_phases(Bar(stage, fraction, time_left_s), phase_counts)
         if self._is_due():
-            left = ESTIMATING if time_left_s is None else _time_left_text(time_left_s)
-            self._show(stage, fraction, left, _ranks_text(phase_counts, nranks))
+            time_left = ESTIMATING if time_left_s is None else _time_left_text(time_left_s)
+            self._show(stage, fraction, time_left, _ranks_text(phase_counts, nranks))
 
     def step(self, stage: str, fraction: float, detail: str, time_left_s: float | None) -> None:
-        """Show progress of work that is not counted in ranks; `detail` says what is being done.
-        With `time_left_s` None nothing is said about the time left.
+        """Show progress of work that is not counted in ranks, on the terminal and on the live web
+        page's board if there is one. `fraction` is the share of `stage` that is done, and `detail`
+        says what is being done. With `time_left_s` None nothing is said about the time left.
         """
         if (board := current_board()) is not None:
             board.whole = Bar(detail, fraction, time_left_s)
         if self._is_due():
-            left = "" if time_left_s is None else _time_left_text(time_left_s)
-            self._show(stage, fraction, left, detail)
+            time_left = "" if time_left_s is None else _time_left_text(time_left_s)
+            self._show(stage, fraction, time_left, detail)
 
     def _is_due(self) -> bool:
         """Return whether progress is shown at all and enough time has passed since the last
@@ -87,16 +91,17 @@ class Progress:
         interval = PLAIN_INTERVAL_S if self._bar is None else DRAW_INTERVAL_S
         return self._enabled and self._clock() - self._last_shown >= interval
 
-    def _show(self, stage: str, fraction: float, left: str, detail: str) -> None:
-        """Draw the bar, or write a plain line. `left` describes the time left."""
+    def _show(self, stage: str, fraction: float, time_left: str, detail: str) -> None:
+        """Draw the progress bar or, where there is no terminal, write a plain line."""
         now = self._last_shown = self._clock()
         fraction = min(1.0, max(0.0, fraction))
-        stage, detail = printable(stage), printable(detail)  # users name spans and runs
+        # These texts can hold names that users chose, so control characters are escaped.
+        stage, detail = printable(stage), printable(detail)
         if self._bar is not None:
-            self._bar.draw(stage, fraction, left, detail)
+            self._bar.draw(stage, fraction, time_left, detail)
         else:
             elapsed = now - self._started
-            text = _join_texts(left, detail)
+            text = _join_texts(time_left, detail)
             self._out.write_line(f"[{elapsed:7.1f} s] {stage} {fraction:4.0%}  {text}")
 
     def note(self, text: str) -> None:
@@ -122,7 +127,7 @@ class Silent(Progress):
 
     def __init__(self) -> None:
         super().__init__(enabled=False)
-        self.expects_more_runs = True
+        self.expects_more_runs = True  # the enclosing command goes on after each run
 
     def note(self, text: str) -> None:
         """Drop the note."""
@@ -136,15 +141,16 @@ class Callback(Silent):
     def __init__(self, call: Callable[[str, float, str], None] | None) -> None:
         """Pass progress to `call`, or to nobody if it is None."""
         super().__init__()
-        self._call = call
+        self._callback = call
 
     def _is_due(self) -> bool:
-        return self._call is not None and self._clock() - self._last_shown >= DRAW_INTERVAL_S
+        return self._callback is not None and self._clock() - self._last_shown >= DRAW_INTERVAL_S
 
-    def _show(self, stage: str, fraction: float, left: str, detail: str) -> None:
+    def _show(self, stage: str, fraction: float, time_left: str, detail: str) -> None:
+        """Pass the progress to the callback instead of drawing it."""
         self._last_shown = self._clock()
-        if self._call is not None:
-            self._call(stage, min(1.0, max(0.0, fraction)), _join_texts(left, detail))
+        if self._callback is not None:
+            self._callback(stage, min(1.0, max(0.0, fraction)), _join_texts(time_left, detail))
 
 
 class _Bar:
@@ -156,38 +162,40 @@ class _Bar:
     """
 
     def __init__(self, out: "_SafeStream") -> None:
+        """Start the bar on `out`. A narrow terminal gets no elapsed time and no detail."""
         # Imported here: where stderr is no terminal, rich's import would only cost time.
         from rich.console import Console
         from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
         from rich.progress import Progress as RichProgress
         from rich.table import Column
 
-        def column(width_ratio: int | None = None) -> Column:
-            return Column(no_wrap=True, overflow="ellipsis", ratio=width_ratio)
+        def column(ratio: int | None = None) -> Column:
+            """Return a one-line column. Those with a `ratio` share the spare width by it."""
+            return Column(no_wrap=True, overflow="ellipsis", ratio=ratio)
 
         self._console = Console(file=cast(TextIO, out), highlight=False, markup=False)
         elapsed = TimeElapsedColumn(table_column=column())
-        left = TextColumn("{task.fields[left]}", markup=False, table_column=column())
-        detail = TextColumn("{task.fields[detail]}", markup=False, table_column=column(2))
+        time_left = TextColumn("{task.fields[time_left]}", markup=False, table_column=column())
+        detail = TextColumn("{task.fields[detail]}", markup=False, table_column=column(ratio=2))
         has_room = self._console.width >= MIN_COLUMNS_FOR_DETAIL
         self._progress = RichProgress(
             TextColumn("{task.description}", markup=False, table_column=column()),
-            BarColumn(bar_width=None, table_column=column(1)),
+            BarColumn(bar_width=None, table_column=column(ratio=1)),
             TaskProgressColumn(table_column=column()),
-            *([elapsed, left, detail] if has_room else [left]),
+            *([elapsed, time_left, detail] if has_room else [time_left]),
             expand=True,
             console=self._console,
-            auto_refresh=False,
-            transient=True,
+            auto_refresh=False,  # rich's thread would take CPU time from the measured run
+            transient=True,  # the bar is erased at the end
             redirect_stdout=False,
             redirect_stderr=False,
         )
-        self._task = self._progress.add_task("starting", total=1.0, left="", detail="")
+        self._task = self._progress.add_task("starting", total=1.0, time_left="", detail="")
         self._progress.start()
 
-    def draw(self, stage: str, fraction: float, left: str, detail: str) -> None:
+    def draw(self, stage: str, fraction: float, time_left: str, detail: str) -> None:
         self._progress.update(
-            self._task, description=stage, completed=fraction, left=left, detail=detail
+            self._task, description=stage, completed=fraction, time_left=time_left, detail=detail
         )
         self._progress.refresh()
 
@@ -232,12 +240,14 @@ class _SafeStream(TextIOBase):
         return True
 
     def write(self, text: str) -> int:
-        """Write the text, unless that would block or the stream was given up."""
+        """Write the text, or drop it if writing would block or the stream has failed before. It is
+        always reported as written, because progress output must never fail a run.
+        """
         if self._stream is not None and is_ready_to_write(self._stream):
             try:
                 self._stream.write(text)
             except (OSError, ValueError):
-                self._give_up()
+                self._abandon_stream()
         return len(text)
 
     def write_line(self, text: str) -> None:
@@ -245,13 +255,14 @@ class _SafeStream(TextIOBase):
         self.flush()
 
     def flush(self) -> None:
+        """Flush the stream. If that fails, all further output is dropped instead of raising."""
         if self._stream is not None:
             try:
                 self._stream.flush()
             except (OSError, ValueError):
-                self._give_up()
+                self._abandon_stream()
 
-    def _give_up(self) -> None:
+    def _abandon_stream(self) -> None:
         """Give the stream up, because it is closed, full or its reader is gone.
 
         Its descriptor is redirected to /dev/null, with what is still buffered: Python flushes
@@ -285,14 +296,14 @@ def _ranks_text(phase_counts: Mapping[str, int], nranks: int) -> str:
     return f"{nranks} ranks: {phases}" if phases else f"{nranks} ranks"
 
 
-def _join_texts(left: str, detail: str) -> str:
+def _join_texts(time_left: str, detail: str) -> str:
     """Join both texts, the time left first, so that it survives when the line is cut at its end."""
-    return ", ".join(text for text in (left, detail) if text)
+    return ", ".join(text for text in (time_left, detail) if text)
 
 
 def _time_left_text(seconds: float) -> str:
     """Return the time left as text: `about 1 min 20 s left`."""
-    if not 0 <= seconds < 1e6:
+    if not 0 <= seconds < 1e6:  # negative, NaN, or more than eleven days
         return "an unknown time left"
     minutes, rest = divmod(round(seconds), 60)
     return f"about {minutes} min {rest} s left" if minutes else f"about {rest} s left"

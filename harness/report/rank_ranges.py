@@ -11,8 +11,8 @@ _MAX_RANGES_NAMED = 6
 
 
 def name_ranks(ranks: Collection[int], nranks: int, ranks_per_host: RanksPerHost) -> str:
-    """Return a text that names these ranks of a run with `nranks` ranks. If they are all the ranks
-    of their hosts, the hosts are named as well.
+    """Name these ranks of a run with `nranks` ranks: `rank 5`, `all 64 ranks` or, if they fill
+    whole hosts, `host 1 (ranks 8 to 15)`.
     """
     ranks = set(ranks)
     if len(ranks) == nranks > 1:
@@ -21,6 +21,7 @@ def name_ranks(ranks: Collection[int], nranks: int, ranks_per_host: RanksPerHost
     host_map = HostMap(nranks, ranks_per_host)
     hosts = {host_map.host_of(rank) for rank in ranks}
     fills_hosts = len(ranks) == sum(len(host_map.ranks_of(host)) for host in hosts)
+    # Where a host has only one rank, naming the host would say the same thing twice.
     if ranks_per_host != 1 and fills_hosts and len(ranks) > 1:
         return f"{name_numbers('host', hosts)} ({text})"
     return text
@@ -33,8 +34,9 @@ def name_numbers(noun: str, numbers: Iterable[int]) -> str:
     numbers = sorted(set(numbers))
     ranges = _consecutive_ranges(numbers)
     items: list[str] = []
-    for span in ranges[:_MAX_RANGES_NAMED]:
-        items += [f"{span[0]} to {span[-1]}"] if len(span) > 2 else map(str, span)
+    for stretch in ranges[:_MAX_RANGES_NAMED]:
+        # One or two consecutive numbers are listed singly.
+        items += [f"{stretch[0]} to {stretch[-1]}"] if len(stretch) > 2 else map(str, stretch)
     if unnamed := sum(map(len, ranges[_MAX_RANGES_NAMED:])):
         items.append(f"{unnamed} more")
     plural = "s" if len(numbers) > 1 else ""

@@ -9,7 +9,10 @@ MAX_PLACES_SHOWN, MAX_CALLERS_SHOWN, MAX_CYCLE_SHOWN = 12, 4, 16
 
 
 def stack_lines(stacks: Stacks) -> list[str]:
-    """Describe where in the code the ranks wait, and any wait cycle. Nothing is escaped."""
+    """Describe the places in the code at which ranks wait, the ranks that wait for each other in a
+    cycle with their local variables, and the workers that did not answer. The caller has to escape
+    control characters.
+    """
     lines = [line for place in stacks.places[:MAX_PLACES_SHOWN] for line in _place_lines(place)]
     if (more := len(stacks.places) - MAX_PLACES_SHOWN) > 0:
         lines.append(f"and {more} more places (--json lists them all)")
@@ -22,7 +25,9 @@ def stack_lines(stacks: Stacks) -> list[str]:
 
 
 def describe_cycle(stacks: Stacks) -> str:
-    """Return the ranks that wait for each other, in the order in which they do."""
+    """Describe a deadlock in which each rank waits for the next, as in `3 ranks wait in a circle:
+    0 → 1 → 2 → 0`.
+    """
     cycle = stacks.cycle
     if len(cycle) == 1:
         return f"rank {cycle[0]} waits for itself"
@@ -30,19 +35,22 @@ def describe_cycle(stacks: Stacks) -> str:
     if len(cycle) > MAX_CYCLE_SHOWN:
         shown.append("…")
     text = f"{len(cycle)} ranks wait in a circle: {' → '.join(shown)} → {cycle[0]}"
+    # Which rank is to set a key of the store can only be guessed from the key's name.
     if stacks.cycle_is_guessed:
         text += " (if the last number in a store's key is the rank that sets it)"
     return text
 
 
 def _place_lines(place: Place) -> list[str]:
-    """Describe a place in the code: its ranks, its callers, and the first rank's variables."""
+    """Describe a line of code at which ranks wait: these ranks, the line, its callers, and the
+    first rank's local variables.
+    """
     ranks = name_numbers("rank", place.ranks)
-    if len(place.ranks) > 1:
+    if len(place.ranks) > 1:  # `ranks 2 to 9` becomes `8 ranks (2 to 9)`
         ranks = f"{pluralize(len(place.ranks), 'rank')} ({ranks.removeprefix('ranks ')})"
-    if place.phase == "bootstrap.barrier":
+    if place.phase == "bootstrap.barrier":  # emucoll's own barrier after the ring has formed
         return [f"{ranks}: formed, waiting for the others"]
-    if place.file is None:
+    if place.file is None:  # ranks that have not started have a phase, but no line of code
         return [f"{ranks}: {place.phase}"]
     state = "blocking the worker" if place.blocks_worker else "waiting"
     call = "" if place.call is None else f" in {place.call}"

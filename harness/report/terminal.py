@@ -23,7 +23,9 @@ def join_blocks(blocks: Iterable[Sequence[str]]) -> str:
 
 
 def text_lines(part: Part) -> list[str]:
-    """Return the lines of text output that show `part`."""
+    """Return the lines of text output that show `part`. A string is a paragraph and is wrapped, but
+    a `Line` is not.
+    """
     match part:
         case None:
             return []
@@ -35,12 +37,13 @@ def text_lines(part: Part) -> list[str]:
             return text_lines([f"{part.prefix}{name}: {text}" for name, text in part.entries])
         case Table():
             return wrap_comment(part.caption) + _table_lines(part)
-        case _:
+        case _:  # a sequence of parts
             return [line for element in part for line in text_lines(element)]
 
 
 def _table_lines(table: Table) -> list[str]:
     """Return a table's one or two lines of headings, followed by its rows."""
+    # A heading may have its unit after a line break. The units get a line of their own.
     titles, line_breaks, units = zip(
         *(heading.partition("\n") for heading in table.head), strict=True
     )
@@ -50,7 +53,8 @@ def _table_lines(table: Table) -> list[str]:
         for column, title in enumerate(titles)
         if column < table.words or title in table.also_words
     ]
-    lines = align([*head, *table.cells], word_columns)
+    lines = align([*head, *table.cells], left=word_columns)
+    # Every line now begins with `#`. As in nccl-tests, rows that programs read must not.
     if table.is_data:
         lines[len(head) :] = [line.replace("#", " ", 1) for line in lines[len(head) :]]
     return lines

@@ -38,19 +38,21 @@ class TimeLeft:
 
     def note(self, now_s: float, share: float) -> None:
         """Record that this share of the work, 0 to 1, is done at `now_s`."""
-        before = self._steps[-1][1] if self._steps else 0.0
-        if share >= before + MIN_SHARE_STEP and now_s > self.began_s:
+        _, last_share = self._steps[-1] if self._steps else (self.began_s, 0.0)
+        # Tiny steps are dropped to save memory, and a step that took no time gives no pace.
+        if share >= last_share + MIN_SHARE_STEP and now_s > self.began_s:
             self._steps.append((now_s, share))
 
     def left_s(self, now_s: float) -> float | None:
         """Return the seconds from now until all of the work is done, or None while too little is
-        done for an estimate. It is None again when the estimate has run out and no progress was
-        recorded since.
+        done for an estimate. It is also None if no progress was recorded for much longer than the
+        rest should have taken.
         """
         if not self._steps:
             return None
-        at_s, share = self._steps[-1]
+        at_s, share = self._steps[-1]  # the latest report: its time, and the share that was done
         passed_s = at_s - self.began_s
+        # After a long time a smaller share is enough for an estimate.
         min_share = MIN_SHARE_TO_ESTIMATE if passed_s < EARLY_ESTIMATE_S else EARLY_ESTIMATE_SHARE
         if share < min_share:
             return None
@@ -59,13 +61,15 @@ class TimeLeft:
         if first_s - self.began_s > MAX_WARMUP_SHARE * passed_s:
             first_s, first_share = self.began_s, 0.0
         mean_pace = (share - first_share) / (at_s - first_s)
+        # The mean pace is slow to notice a change, and that of the latter half of the time swings
+        # with every hiccup, so their geometric mean is used.
         late_pace = (share - self._share_at(at_s - passed_s / 2)) / (passed_s / 2)
-        pace = (mean_pace * late_pace) ** 0.5  # their geometric mean
+        pace = (mean_pace * late_pace) ** 0.5
         estimated_s = max(0.0, 1.0 - share) / pace
-        since_s = now_s - at_s
-        if since_s > 2 * estimated_s + 1.0:  # long overdue
+        since_report_s = now_s - at_s
+        if since_report_s > 2 * estimated_s + 1.0:  # long overdue
             return None
-        return max(0.0, estimated_s - since_s)
+        return max(0.0, estimated_s - since_report_s)
 
     def _share_at(self, when_s: float) -> float:
         """Return the share that was done at `when_s`, as if it had grown evenly between the

@@ -13,7 +13,7 @@ from emucoll.harness.results.schema import Document, RunResult
 from emucoll.harness.spec.text_files import to_utf8
 
 
-class _Tagged(msgspec.Struct):
+class _SchemaField(msgspec.Struct):
     """The field that every result's JSON begins with."""
 
     schema: str
@@ -44,8 +44,9 @@ def to_diffable_json(result: Document) -> bytes:
 
 
 def _on_one_line(json_list: re.Match[bytes]) -> bytes:
-    """Join the lines of an indented JSON list."""
-    return re.sub(rb"\n *", b"", re.sub(rb",\n *", b", ", json_list[0]))
+    """Join the lines of an indented JSON list, with one space after each comma."""
+    items_joined = re.sub(rb",\n *", b", ", json_list.group())
+    return re.sub(rb"\n *", b"", items_joined)  # the line breaks inside the two brackets
 
 
 def _escape_unencodable(value: object) -> object:
@@ -65,10 +66,10 @@ def read_schema_name(data: bytes) -> str:
     """Return the `schema` field of the JSON in `data`, such as "emucoll.run/1". Raises UsageError
     if `data` is not JSON or has no such field.
     """
-    if _HUGE_INTEGER.search(data):
+    if _HUGE_INTEGER.search(data):  # calculating with it would overflow a float
         raise UsageError("not a result of emucoll: a number in it has more than 300 digits")
     try:
-        return msgspec.json.decode(to_utf8(data), type=_Tagged).schema
+        return msgspec.json.decode(to_utf8(data), type=_SchemaField).schema
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UsageError(f"not a result of emucoll: {error}") from error
     except RecursionError:
@@ -88,6 +89,7 @@ def decode(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
     try:
         return msgspec.json.decode(data, type=expected)
     except msgspec.DecodeError as error:
+        # A newer release may have written it. If that does not explain it, report the first error.
         with contextlib.suppress(msgspec.DecodeError):
             return decode_newer(data, expected)
         raise UsageError(f"not a result of emucoll: {error}") from error

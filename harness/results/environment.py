@@ -76,6 +76,7 @@ def read_environment(loop_name: str) -> Environment:
 def _command_line() -> str | None:
     """Return the command line, or None if the running program is not emucoll's command."""
     program = Path(sys.argv[0])
+    # The command is either the installed script, or one of its two main modules.
     if not any(map(program.match, ("emucoll", "emucoll/__main__.py", "harness/cli/main.py"))):
         return None
     return shlex.join(["emucoll", *sys.argv[1:]])
@@ -98,7 +99,7 @@ def _memory_bytes() -> int | None:
 
 def _max_open_files() -> int | None:
     """Return the hard limit of open files; where it is unlimited, the kernel's own limit."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY:
         return hard
     nr_open = _read_first_line("/proc/sys/fs/nr_open")

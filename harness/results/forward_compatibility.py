@@ -21,7 +21,7 @@ _LEFT_OUT = object()
 """Stands for a value of an unknown type, which is left out of the result."""
 _MAX_VALUES_NAMED = 5
 """The number of unknown values that the warning names; it only counts the rest."""
-_EMPTY = (b"null", b"[]", b"{}")
+_EMPTY_JSON = (b"null", b"[]", b"{}")
 """JSON values that hold no information."""
 
 AnyDocument = TypeVar("AnyDocument", bound=Document)
@@ -48,7 +48,7 @@ def decode_newer(data: bytes, expected: type[AnyDocument]) -> AnyDocument:
     Raises msgspec.DecodeError if the JSON does not fit `expected` for another reason.
     """
     unknown: _Unknown = {}
-    result = _convert_struct(msgspec.json.decode(data), expected, "", unknown)
+    result = _convert_struct(msgspec.json.decode(data), expected, json_path="", unknown=unknown)
     warning = RunWarning(code=NOT_KNOWN, text=_warning_text(unknown, writer_release(result)))
     result.warnings = [*result.warnings, warning]
     return result
@@ -65,14 +65,14 @@ def unknown_names(spec: AlgorithmNames) -> list[str]:
     not have, each as text such as `plan 'nccl-3.0'`.
     """
     names: dict[Literal["plan", "formation", "AllGather"], str | None] = {"plan": spec.plan}
-    if spec.plan is None:
+    if spec.plan is None:  # a plan brings its own formation and AllGathers
         allgather = None if spec.allgather in ("", NO_ALLGATHER) else spec.allgather
         names = {"formation": spec.formation, "AllGather": allgather}
     unknown = []
     for kind, name in names.items():
         try:
             if name is not None:
-                check_known_name(kind, name)
+                check_known_name(kind, name)  # raises UsageError for an unknown name
         except UsageError:
             unknown.append(f"{kind} {name!r}")
     return unknown
@@ -83,15 +83,20 @@ def unknown_keys(data: bytes, expected: type[msgspec.Struct]) -> list[str]:
     `expected`.
     """
     known = {field.encode_name for field in msgspec.structs.fields(expected)}
+    # msgspec does not list the key of the tag, such as "schema", among the fields.
     known.add(expected.__struct_config__.tag_field or "")
     members = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
     return [
-        name for name, value in members.items() if name not in known and bytes(value) not in _EMPTY
+        name
+        for name, value in members.items()
+        if name not in known and bytes(value) not in _EMPTY_JSON
     ]
 
 
 def _warning_text(unknown: _Unknown, writer: str) -> str:
-    """Return the warning that lists the unknown values. `writer` is the release that wrote them."""
+    """Return the warning about values in a result that this release does not know. `unknown` maps
+    each to the JSON paths at which it occurs, and `writer` names the newer release that wrote them.
+    """
     texts = []
     for value, json_paths in list(unknown.items())[:_MAX_VALUES_NAMED]:
         more = f" and {len(json_paths) - 1} more places" if len(json_paths) > 1 else ""
@@ -116,7 +121,7 @@ def _convert(value: Any, expected: Any, json_path: str, unknown: _Unknown) -> An
         origin, arguments = get_origin(expected), get_args(expected)
         if origin is Literal and isinstance(value, str):
             unknown.setdefault(value, []).append(json_path)
-            return value
+            return value  # an unknown string is kept as it is
         if origin in (Union, types.UnionType):
             return _convert_union(value, arguments, json_path, unknown)
         is_homogeneous = arguments[1:] in ((), (...,))  # list[T] or tuple[T, ...]
@@ -151,7 +156,7 @@ def _convert_union(value: Any, members: tuple[Any, ...], json_path: str, unknown
     ]
     if isinstance(value, dict) and structs:
         tag_field = structs[0].__struct_config__.tag_field
-        if tag_field is None:
+        if tag_field is None:  # msgspec allows only one struct in a union without tags
             return _convert(value, structs[0], json_path, unknown)
         tag = value.get(tag_field)
         for member in structs:
@@ -160,6 +165,7 @@ def _convert_union(value: Any, members: tuple[Any, ...], json_path: str, unknown
         if isinstance(tag, str):
             unknown.setdefault(tag, []).append(f"{json_path}.{tag_field}")
             return None if type(None) in members else _LEFT_OUT
+    # No struct applies. A string may fit a Literal, a list a list[T], and an object a dict[K, V].
     for member in members:
         origin = get_origin(member)
         if (origin is Literal and isinstance(value, str)) or origin is type(value):
@@ -170,8 +176,9 @@ def _convert_union(value: Any, members: tuple[Any, ...], json_path: str, unknown
 def _convert_struct(
     value: Any, expected: type[AnyStruct], json_path: str, unknown: _Unknown
 ) -> AnyStruct:
-    """Convert a JSON object field by field. Raises msgspec.ValidationError if a required field is
-    missing.
+    """Convert a JSON object at `json_path` to the struct `expected`, field by field. Values that
+    only a newer release knows are recorded in `unknown`. Raises msgspec.ValidationError if a
+    required field is missing, or if a field holds an object of an unknown type (`_LEFT_OUT`).
     """
     if not isinstance(value, dict):
         return msgspec.convert(value, expected)  # raises with msgspec's message

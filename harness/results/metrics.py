@@ -37,12 +37,14 @@ class Metric(NamedTuple):
 
 def extract_metrics(result: RunResult) -> dict[str, Metric]:
     """Return the metrics that a run has, by names such as `ranks.messages`, `store.cpu_s` or
-    `bootstrap.ring.cpu_s`. Those without a value are left out.
+    `bootstrap.ring.cpu_s`. Those without a value are left out. A metric's kind says how noisy it
+    is: counts are "exact", while "time", "cpu" and "memory" are measured.
     """
     is_simulated = result.kind == "simulated"
     metrics: dict[str, Metric] = {}
 
     def add(name: str, value: float | None, unit: str = "", kind: Kind = "exact") -> None:
+        """Add a metric to `metrics`, unless the run has no value for it."""
         if value is not None:
             # Simulated values have no noise.
             metrics[name] = Metric(float(value), unit, "exact" if is_simulated else kind)
@@ -62,7 +64,7 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
         add(f"{role}.cpu_s", work.cpu_s, "s", "cpu")
     for phase in result.phases:
         add(f"{phase.name}.cpu_s", phase.cpu_s, "s", "cpu")
-        if is_simulated:
+        if is_simulated:  # only then is a phase's wall time a metric
             add(f"{phase.name}.mean_s", phase.mean_s, "s", "time")
     return metrics
 
@@ -73,8 +75,8 @@ def is_count(name: str) -> bool:
 
 
 def is_zero_if_absent(name: str) -> bool:
-    """Return whether a run lacks this metric only if it does no such work: a run without a store
-    makes no requests to one. Any other metric that a run lacks is unknown.
+    """Return whether the metric counts as 0 in a run that lacks it, and not as unknown. That holds
+    for counts of work: a run without a store makes no requests to one.
     """
     return name.rpartition(".")[2] in (*COUNTS, "transfers", "rounds")
 
@@ -98,4 +100,5 @@ def expand_metric_name(name: str) -> list[str]:
     if name in (*COUNTS, "cpu_s"):
         return [f"{role}.{name}" for role in _ROLES]
     known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS)
-    raise UsageError(f"no metric is called {quoted(name)}: {suggest_name(name, known, '.cpu_s')}")
+    suggestion = suggest_name(name, known, suffix=".cpu_s")
+    raise UsageError(f"no metric is called {quoted(name)}: {suggestion}")

@@ -23,8 +23,10 @@ def largest_phase(result: RunResult) -> Phase | None:
     """
     self_s = {phase.name: phase.mean_s or 0.0 for phase in result.phases}
     for phase in result.phases:
-        if phase.within in self_s:
+        if phase.within in self_s:  # `within` names the phase's parent
             self_s[phase.within] -= phase.mean_s or 0.0
+    # A top-level phase has no parent. A parent that is not itself a phase marks time outside the
+    # ranks' own total, such as the wait for their start, which does not count either.
     candidates = [
         replace(phase, mean_s=self_s[phase.name])
         for phase in result.phases

@@ -14,13 +14,15 @@ from emucoll.harness.results.storage import RECORDING_FILE
 from emucoll.harness.spec.text_files import is_file
 
 _SERIES_PREFIX, _SERVED_PREFIX = "series.", "served."
-_COLUMNS = ("rank", "phase", "peer", "begin", "end")
+_SPAN_COLUMNS = ("rank", "phase", "peer", "begin", "end")
 
 
 def pack_recording(recording: Recording) -> bytes:
     """Return the recording as the bytes of the file recording.npz."""
     packed = io.BytesIO()
-    arrays = {name: getattr(recording, name) for name in _COLUMNS}
+    # The archive is flat. It has the columns of the ranks' spans under their own names, each
+    # process's samples as `series.PROCESS.COLUMN`, and the servers' spans as `served.COLUMN`.
+    arrays = {name: getattr(recording, name) for name in _SPAN_COLUMNS}
     for process, columns in recording.series.items():
         arrays |= {f"{_SERIES_PREFIX}{process}.{name}": values for name, values in columns.items()}
     if recording.served is not None:
@@ -40,19 +42,21 @@ def load_recording(directory: str) -> Recording | None:
         return None
     try:
         with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
+            # Each process's samples are stored as `series.PROCESS.COLUMN`, the columns of the
+            # ranks' spans under their own names, and the servers' spans as `served.COLUMN`.
             series: dict[str, dict[str, npt.NDArray[np.float64]]] = {}
             for key in archive.files:
                 if key.startswith(_SERIES_PREFIX):
                     process, _, name = key.removeprefix(_SERIES_PREFIX).rpartition(".")
                     series.setdefault(process, {})[name] = archive[key]
-            columns = {name: archive[name] for name in _COLUMNS}
+            columns = {name: archive[name] for name in _SPAN_COLUMNS}
             served = {
                 key.removeprefix(_SERVED_PREFIX): archive[key]
                 for key in archive.files
                 if key.startswith(_SERVED_PREFIX)
             }
             return Recording(
-                [str(name) for name in archive["names"]],
+                names=[str(name) for name in archive["names"]],
                 **columns,
                 series=series,
                 served=ServerSpans(**served) if served else None,

@@ -41,10 +41,11 @@ def load_recorded(directory: str) -> RecordedRun:
     try:
         result, times = load(directory)
     except UsageError as error:
-        largest = Path(directory) / RUN_FOLDER
-        if is_file(largest / RESULT_FILE):
+        # `emucoll profile` saves its largest run in a subfolder, which the user may have meant.
+        largest_run = Path(directory) / RUN_FOLDER
+        if is_file(largest_run / RESULT_FILE):
             raise UsageError(
-                f"--from {directory}: that is a profile's directory; its largest run: {largest}"
+                f"--from {directory}: that is a profile's directory; its largest run: {largest_run}"
             ) from error
         raise UsageError(f"--from {directory}: {error}; {_EXPECTED_DIRECTORY}") from error
     recording = load_recording(directory)
@@ -52,7 +53,8 @@ def load_recorded(directory: str) -> RecordedRun:
         raise UsageError(
             f"--from {directory}: the run has no recording: {explain_no_recording(result)}"
         )
-    spec, totals = result.spec, times.get("total", np.empty(0))
+    spec, totals = result.spec, times.get("total", np.empty(0))  # each rank's total seconds
+    # External ranks were run by other programs, and have recorded nothing.
     ranks = [] if spec is None else sorted(set(range(spec.nranks)) - set(spec.external_ranks))
     if spec is None or len(totals) != spec.nranks or not ranks:
         raise UsageError(

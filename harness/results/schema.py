@@ -436,7 +436,7 @@ def bandwidth(
     """
     if seconds <= 0:
         return None, None
-    received_bytes = transfers / nranks * record_bytes
+    received_bytes = transfers / nranks * record_bytes  # by one rank; a block is one rank's record
     return (received_bytes + record_bytes) / seconds / 1e9, received_bytes / seconds / 1e9
 
 
@@ -460,7 +460,8 @@ def failure_result(
     warnings: list[RunWarning] | None = None,
 ) -> RunResult:
     """Return the result of a run that failed before anything ran, as `--json` prints it for a usage
-    error. `spec` is None if the error came before there was one.
+    error. `what` says what happened, and `next` what the user can do about it. `spec` is None if
+    the error came before the options were parsed.
     """
     return RunResult(
         spec=spec,

@@ -207,7 +207,7 @@ def load(directory: str | os.PathLike[str]) -> tuple[RunResult, dict[str, npt.ND
     path = Path(directory)
     try:
         result = from_json((path / RESULT_FILE).read_bytes())
-        # Opened here: numpy leaves it open where the archive is damaged.
+        # The file is opened here, because numpy would leave it open if the archive is damaged.
         with (path / RANKS_FILE).open("rb") as file, np.load(file, allow_pickle=False) as packed:
             ranks = {phase: packed[phase] for phase in packed.files}
     except UsageError as error:
@@ -221,7 +221,8 @@ def load(directory: str | os.PathLike[str]) -> tuple[RunResult, dict[str, npt.ND
 
 def _pack_rank_times(ranks: Mapping[str, npt.NDArray[np.float64]]) -> memoryview:
     """Return the content of ranks.npz, which has an array of seconds by rank for each phase."""
-    assert not {"file", "allow_pickle"} & set(ranks), "numpy takes these names for itself"
+    # The phases' names become keyword arguments of `np.savez`, and must not clash with its own.
+    assert {"file", "allow_pickle"}.isdisjoint(ranks), "numpy takes these names for itself"
     arrays: dict[str, Any] = {}
     for phase, times in ranks.items():
         assert times.ndim == 1, f"phase {phase}: expected one time per rank, not {times.shape}"
@@ -277,8 +278,8 @@ def _open_atomically(path: Path) -> Iterator[BinaryIO]:
 
 
 def _check_regular_file(path: Path) -> None:
-    """Raise OSError if `path` is a folder or a device: a device would be replaced by the renamed
-    file.
+    """Raise OSError if `path` exists and is not a regular file. Files are saved by renaming a
+    temporary one, which would replace a device or a pipe.
     """
     if path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "it is a folder" if path.is_dir() else "it is no file")
@@ -291,7 +292,7 @@ def _temporary_path(path: Path) -> Path:
 
 
 def _remove_quietly(path: Path) -> None:
-    """Remove a file if it exists. Errors are ignored: they would hide the one that led here."""
+    """Remove a file if it exists. Errors are ignored, so that a clean-up hides no earlier error."""
     with contextlib.suppress(OSError, ValueError):
         path.unlink(missing_ok=True)
 

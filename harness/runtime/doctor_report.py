@@ -10,13 +10,16 @@ from emucoll.harness.runtime.preflight.choose_layout import Layout, explain_bloc
 
 
 def render_doctor(result: DoctorResult, layout: Layout) -> str:
-    """Return the text of `emucoll doctor` for one machine."""
+    """Return the text of `emucoll doctor`: how the ranks would be laid out on worker processes, a
+    table of this machine's limits beside what the run needs, and whether the run fits.
+    """
     window = "all ranks start together"
-    if layout.window is not None:
+    if layout.window is not None:  # the start window limits how many ranks bootstrap at once
         window = f"{layout.window} in formation at once per worker"
     rows, remedies = [], []
     for limit in layout.limits:
         verdict = "ok" if limit.ok else "REFUSED"
+        # The conclusion explains the limits that block the run. The others get their remedy here.
         if not limit.ok and not limit.blocks_run:
             verdict = "warning" if limit.severity == "warn" else "note"
             remedy = Line(f"  remedy: {limit.remedy}")
@@ -39,7 +42,7 @@ def _conclusion(result: DoctorResult, layout: Layout) -> Part:
     estimate = result.estimate
     assert estimate is not None
     verdict = "It fits."
-    if not layout.base.demand.has_groups:
+    if not layout.base.demand.has_groups:  # process groups are given for one number of ranks
         largest = layout.largest_that_fits
         verdict = f"It fits; with the same flags -np {largest} is the most that would."
     traffic = f"{estimate.transfers:,} blocks delivered, {estimate.bytes:,} bytes moved"

@@ -37,41 +37,44 @@ _MIN_SHARE_COLOURED = 0.001
 def ranks_section(
     result: RunResult | None, recording: Recording | None, command: str
 ) -> Section | Missing:
-    """Return the section about ranks over time, or a note that nothing was recorded.
+    """Return an HTML report's section about ranks over time: a heat map of all ranks' phases, and a
+    Gantt chart of a few notable ranks. If nothing was recorded, return a note that says why.
 
-    `result` is None for a profile that has kept no run. `command` is how to repeat it.
+    `result` is None if `emucoll profile` has kept no run. `command` is the command line to suggest
+    for getting a recording.
     """
     heatmap = None if recording is None else build_heatmap(recording)
     if recording is None or heatmap is None:
         why = NO_LARGEST_RUN
         if result is not None:
             why = f"no span was kept (recording.npz): {explain_no_recording(result)}"
-        return Missing("ranks", why, f"{command} keeps them, if it comes to its end")
+        return Missing("ranks", why, next=f"{command} keeps them, if it comes to its end")
     names, gantt_rows = recording.names, _notable_ranks(recording)
     colours = _phase_colours(names, heatmap, list(gantt_rows.values()))
+    # The legend needs an entry for "other phases" if a chart shows a phase without its own colour.
     shown = {names[phase] for spans in gantt_rows.values() for phase in spans.phase}
     # A cell holds its phase's index + 1.
     shown |= {names[cell - 1] for cell in np.unique(heatmap.cells) if cell != NO_PHASE}
     others = [("other phases", charts.OTHER)] if shown - set(colours) else []
+    gantt_figure = _gantt_figure(names, heatmap, gantt_rows, colours)
     blocks: list[Block] = [
-        Text(_EXPLANATION, "quiet"),
+        Text(_EXPLANATION, look="quiet"),
         Legend([*colours.items(), *others, (_NO_PHASE_LABEL, charts.NOTHING)]),
-        Chart("heat", _heatmap_figure(names, heatmap, colours), 520),
-        Chart(
-            "lanes", _gantt_figure(names, heatmap, gantt_rows, colours), 90 + 50 * len(gantt_rows)
-        ),
+        Chart("heat", _heatmap_figure(names, heatmap, colours), height_px=520),
+        Chart("lanes", gantt_figure, height_px=90 + 50 * len(gantt_rows)),
     ]
     if omitted := sum(spans.left_out for spans in gantt_rows.values()):
         note = f"The shortest {omitted:,} spans of these ranks are not shown."
-        blocks.append(Text(note, "quiet"))
+        blocks.append(Text(note, look="quiet"))
     return Section("ranks", "All ranks over time", blocks)
 
 
 def _notable_ranks(recording: Recording) -> dict[str, Lane]:
-    """Return the spans of the ranks with extreme total times and of rank 0, by the label of their
-    row. A rank that qualifies twice gets one row.
+    """Return the spans of the slowest, the median and the fastest rank and of rank 0, by the label
+    of their row in the Gantt chart. A rank that qualifies twice gets one row.
     """
-    ranks, totals_s = rank_totals_s(recording, (START_SKEW,))
+    # A start that was delayed on purpose does not make a rank slow.
+    ranks, totals_s = rank_totals_s(recording, excluded_phases=(START_SKEW,))
     labels: dict[int, str] = {}
     for name, rank in extreme_ranks(ranks, totals_s).items():
         labels.setdefault(rank, f"{name}: rank {rank:,}")
@@ -82,7 +85,7 @@ def _notable_ranks(recording: Recording) -> dict[str, Lane]:
 
 def _phase_colours(names: list[str], heatmap: Heatmap, lanes: list[Lane]) -> dict[str, str]:
     """Give a colour to each phase that takes a large share of all ranks' time, or of the time of
-    one rank in `lanes`.
+    one rank in `lanes`, which are the rows of the Gantt chart. `names` are the names of all phases.
     """
     shares = heatmap.shares[1:]  # the first is that of NO_PHASE
     total_s = heatmap.time_edges_s[-1] - heatmap.time_edges_s[0]
@@ -96,12 +99,14 @@ def _phase_colours(names: list[str], heatmap: Heatmap, lanes: list[Lane]) -> dic
 
 def _heatmap_figure(names: list[str], heatmap: Heatmap, colours: dict[str, str]) -> Json:
     """Return the heat map of ranks by time. `names` are all phases, and some have `colours`."""
-    # A cell's value is an index into `shades`: no phase, a coloured phase, or any other phase.
+    # The plotted values are indices into `shades`: no phase, a coloured phase, or any other phase.
     shades = [charts.NOTHING, *colours.values(), charts.OTHER]
     labels = [_NO_PHASE_LABEL, *colours, "other phases"]
-    shade_by_name = {name: index for index, name in enumerate(colours, 1)}
-    phase_shades = [shade_by_name.get(name, len(shades) - 1) for name in names]
-    shade_by_cell = np.array([0, *phase_shades], dtype=np.uint8)
+    shade_by_name = {name: index for index, name in enumerate(colours, start=1)}
+    no_phase_shade, other_shade = 0, len(shades) - 1
+    phase_shades = [shade_by_name.get(name, other_shade) for name in names]
+    # The cells of `heatmap` hold 0 for no phase, and otherwise the phase's index + 1.
+    shade_by_cell = np.array([no_phase_shade, *phase_shades], dtype=np.uint8)
     # Each shade is listed at both ends of its interval, so that plotly does not blend them.
     colour_scale = [
         [edge / len(shades), shade]
@@ -112,9 +117,10 @@ def _heatmap_figure(names: list[str], heatmap: Heatmap, colours: dict[str, str])
     trace = {
         "type": "heatmap",
         "z": _pack_array(shade_by_cell[heatmap.cells]),
+        # The coordinates are the middle of each column's period, and of each row's ranks.
         "x": _pack_array((times_s[:-1] + times_s[1:]) / 2),
         "y": _pack_array((ranks[:-1] + ranks[1:] - 1) / 2),
-        "zmin": -0.5,
+        "zmin": -0.5,  # this puts each index in the middle of its shade's interval
         "zmax": len(shades) - 0.5,
         "colorscale": colour_scale,
         "showscale": False,
@@ -122,7 +128,7 @@ def _heatmap_figure(names: list[str], heatmap: Heatmap, colours: dict[str, str])
     }
     layout = _shared_time_axis(heatmap, tickformat=",d")
     figure = charts.figure([trace], "seconds since the start", "rank", **layout)
-    # The page's script makes each cell's hover text from `names`.
+    # The page's script looks up each cell's hover text under the figure's key "names".
     return figure | {"names": [charts.escape_label(label) for label in labels]}
 
 
@@ -136,7 +142,9 @@ def _pack_array(values: npt.NDArray[Any]) -> Json:
 
 
 def _shared_time_axis(heatmap: Heatmap, **y_axis: Any) -> Json:
-    """Return the layout that aligns both charts' time axes: the same range and the same margin."""
+    """Return the plotly layout that aligns the time axes of the heat map and the Gantt chart below
+    it: the same range and the same left margin. `y_axis` has further attributes of the y axis.
+    """
     time_range = [float(heatmap.time_edges_s[0]), float(heatmap.time_edges_s[-1])]
     x_axis = {"range": time_range, "automargin": False}
     return {"margin": {"l": 140}, "xaxis": x_axis, "yaxis": {"automargin": False, **y_axis}}
@@ -145,7 +153,10 @@ def _shared_time_axis(heatmap: Heatmap, **y_axis: Any) -> Json:
 def _gantt_figure(
     names: list[str], heatmap: Heatmap, rows: dict[str, Lane], colours: dict[str, str]
 ) -> Json:
-    """Return a row of bars for each rank in `rows`, with a trace for each depth and phase."""
+    """Return a Gantt chart with a row of bars for each rank in `rows`, which has the ranks' spans
+    by their label. `names` are the names of all phases, and `heatmap` gives the time axis.
+    """
+    # Each nesting depth and phase gets a plotly trace. A bar has its row, its start and its length.
     bars: dict[tuple[int, int], list[tuple[str, float, float]]] = {}
     for row, spans in rows.items():
         columns = (spans.depth, spans.phase, spans.begin, spans.end)

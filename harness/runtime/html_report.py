@@ -31,12 +31,14 @@ _STATISTIC_MARKERS = {
 
 
 def verdict_section(result: RunResult) -> Section:
-    """Return a run's first section: the verdict, the gravest warnings, and any failure."""
+    """Return the first section of a run's HTML report: a summary if the run finished, warnings if
+    the harness's CPU was saturated or an accept queue overflowed, and any failure.
+    """
     blocks: list[Block] = [
-        None if result.total_s is None else Text(_verdict_text(result), "lead"),
-        Text(_SATURATED_NOTE, "bad") if result.saturated else None,
+        None if result.total_s is None else Text(_verdict_text(result), look="lead"),
+        Text(_SATURATED_NOTE, look="bad") if result.saturated else None,
         *(
-            Text(warning.text, "bad")
+            Text(warning.text, look="bad")
             for warning in result.warnings
             if warning.code == QUEUE_WARNING
         ),
@@ -53,12 +55,14 @@ def _verdict_text(result: RunResult) -> str:
     if largest is not None and largest.mean_s is not None:
         mean = format_seconds(largest.mean_s)
         text += f"; the largest phase was {largest.name}, {mean} in the mean"
+        # `largest.mean_s` is the self time, which matters if the phase is the parent of others.
         if any(phase.within == largest.name for phase in result.phases):
             text += " without the phases within it"
         if result.mean_total_s:
             text += f", {largest.mean_s / result.mean_total_s:.0%} of a rank's own total"
+        # emucoll's own barrier is never the largest phase, but is mentioned if it took longer.
         text += _note_longer_barrier(result.phases, largest.mean_s)
-    if result.wrong is not None:
+    if result.wrong is not None:  # None if the AllGathers' blocks were not verified
         text += f"; {format_count(result.wrong)} blocks were wrong"
     return f"{text}. {'All is well.' if result.ok else 'It failed.'}"
 
@@ -73,7 +77,9 @@ def _note_longer_barrier(phases: list[Phase], largest_s: float) -> str:
 
 
 def phases_section(result: RunResult, command: str) -> Section | Missing:
-    """Return a chart and a table of the time by phase. `command` is how to repeat the run."""
+    """Return an HTML report's section with a chart and a table of the time by phase. If the run has
+    no phases, return a note that suggests repeating it with the command line `command`.
+    """
     if not result.phases:
         why = "the run ended before its phases could be told"
         return Missing.after_failure("time", why, command)
@@ -83,15 +89,19 @@ def phases_section(result: RunResult, command: str) -> Section | Missing:
     if barriers := [phase.name for phase in timed if phase.name in EMUCOLL_ONLY_PHASES]:
         note = f"{barriers[0]} is emucoll's own: there a rank waits until all have formed. "
         note += "In a real job it would wait in the first AllGather instead."
-        blocks.append(Text(note, "quiet"))
+        blocks.append(Text(note, look="quiet"))
     return Section("time", "Time by phase", blocks)
 
 
 def _phases_chart(phases: list[Phase], all_names: set[str]) -> Chart:
-    """Return a bar for each phase's mean, with marks for its median, p99 and maximum."""
+    """Return a chart with a bar for each phase's mean, and marks for its median, p99 and maximum.
+    `all_names` names all phases of the run, including those that have no time and so no bar.
+    """
 
     def label(name: str, parent: str | None) -> str:
-        """Indent a nested phase, and mark one that is not part of a rank's total."""
+        """Return a phase's label. A nested phase is indented, by trailing spaces since labels are
+        flush right. A `parent` that is not a phase means that the time is outside a rank's total.
+        """
         name = charts.escape_label(name)
         if parent is None:
             return name
@@ -150,12 +160,13 @@ def _phases_table(result: RunResult) -> Table:
 def counts_section(result: RunResult | None, command: str) -> Section | Missing:
     """Return the tables of work, memory and descriptors: the numbers that hold on a cluster, too.
 
-    `result` is None for a profile that has kept no run. `command` is how to repeat it.
+    Without data, return a note that suggests the command line `command`. `result` is None if
+    `emucoll profile` has kept no run.
     """
     if result is None:
-        return Missing("counts", NO_LARGEST_RUN, f"{command} keeps one")
+        return Missing("counts", why=NO_LARGEST_RUN, next=f"{command} keeps one")
     caption = "Work"
-    if len(result.restarts) > 1:
+    if len(result.restarts) > 1:  # with --restarts, this lists every bring-up of all ranks
         caption += f": of ranks in the last bring-up, of servers in all {len(result.restarts)}"
     tables = (
         work_table(asdict(result.work), caption),
@@ -172,6 +183,7 @@ def counts_section(result: RunResult | None, command: str) -> Section | Missing:
 def _memory_table(result: RunResult) -> Table:
     """Return a table of memory and descriptors; values that are not known are left out."""
     memory, descriptors = result.memory, result.descriptors
+    # A simulation has no worker processes, so its peak is that of a single rank.
     holder = "rank" if result.kind == "simulated" else "worker"
     entries = (
         ("worker memory per rank", memory.rss_bytes_per_rank, format_bytes),
@@ -189,7 +201,7 @@ def _allgathers_table(gathers: list[AllGather]) -> Table:
     rows = []
     for gather in gathers:
         steps = format_count(gather.steps)
-        if gather.of_steps not in (None, gather.steps):
+        if gather.of_steps not in (None, gather.steps):  # only the first steps were run (--steps)
             steps += f" of {gather.of_steps:,}"
         setup = gather.name, gather.phase, describe_flow(gather), format_count(gather.record_bytes)
         traffic = steps, format_count(gather.transfers), format_or_dash(gather.busbw, ".3g")

@@ -34,7 +34,10 @@ name: a server reads all requests that have arrived together at once.
 
 
 def servers_section(recording: Recording | None) -> Section | Missing:
-    """Return the section about servers and workers, or a note that nothing was recorded."""
+    """Return an HTML report's section about servers and workers: charts of their sampled counters
+    (`recording.series`), and a table of the servers' work (`recording.served`). If neither was
+    recorded, return a note that says so.
+    """
     if recording is None or (not recording.series and recording.served is None):
         advice = "emucoll run … --out DIR, in the world loopback and without --no-record, does"
         return Missing("servers", "no process was sampled over time", advice)
@@ -42,19 +45,22 @@ def servers_section(recording: Recording | None) -> Section | Missing:
     until_s = 0.0
     for process in sorted(recording.series, key=natural_sort_key):
         columns = recording.series[process]
-        if len(columns.get("t", ())):
+        if len(columns.get("t", ())):  # the times of the samples
             until_s = max(until_s, float(columns["t"][-1]))
             for counter in to_counters(columns):
                 counters.setdefault(counter.name, {})[process] = counter
     blocks: list[Block] = []
     for name, caption, counter_name in _CHARTS:
+        # A chart shows either all workers or all servers.
+        is_worker_chart = name.startswith("worker")
         lines = {
             process: counter
             for process, counter in counters.get(counter_name, {}).items()
-            if process.startswith("worker") == name.startswith("worker")
+            if process.startswith("worker") == is_worker_chart
         }
         if any(len(counter.at_s) for counter in lines.values()):  # a short run has too few samples
             blocks.append(_step_chart(name, caption, lines, until_s))
+    # The counts of ranks are summed over all workers, and share one chart.
     progress: list[str] = [name for name in ("ranks formed", "ranks done") if name in counters]
     if sums := {name: _sum_counters(list(counters[name].values())) for name in progress}:
         blocks.append(_step_chart("progress", "Ranks formed and done", sums, until_s))
@@ -77,6 +83,7 @@ def _activity_table(spans: ServerSpans, phase_names: Sequence[str]) -> Table:
         for phase in np.unique(spans.phase[spans.server == server]).tolist():
             selected = (spans.server == server) & (spans.phase == phase)
             seconds = duration_s[selected]
+            # The rank that the longest span served is negative if it is not known, as for a store.
             peer = int(spans.peer[selected][seconds.argmax()])
             slowest_for = f"rank {peer:,}" if peer >= 0 else None
             activity = _ACTIVITY_NAMES.get(phase_names[phase], phase_names[phase])
@@ -96,13 +103,16 @@ def _sum_counters(counters: Sequence[Counter]) -> Counter:
     at_s = np.unique(np.concatenate([counter.at_s for counter in counters]))
     total = np.zeros(len(at_s))
     for counter in counters:
+        # Find the counter's latest sample at each of the times; -1 before its first.
         latest = np.searchsorted(counter.at_s, at_s, side="right") - 1
         total += np.where(latest >= 0, counter.values[np.maximum(latest, 0)], 0.0)
     return Counter(counters[0].name, counters[0].unit, at_s, total)
 
 
 def _step_chart(name: str, caption: str, lines: Mapping[str, Counter], until_s: float) -> Chart:
-    """Return a chart with a step line for each counter in `lines`, which maps labels to them."""
+    """Return a chart with a step line for each counter in `lines`, which has them by label. All
+    counters have the same unit, and their lines end at the time `until_s`.
+    """
     unit = next(iter(lines.values())).unit
     traces = []
     for index, (label, counter) in enumerate(lines.items()):
@@ -123,8 +133,8 @@ def _step_chart(name: str, caption: str, lines: Mapping[str, Counter], until_s: 
         "seconds since the start",
         unit,
         yaxis={"rangemode": "tozero", "exponentformat": "SI"},
-        showlegend=len(lines) <= len(charts.PALETTE),
+        showlegend=len(lines) <= len(charts.PALETTE),  # with more lines the colours repeat
         legend=charts.LEGEND_ABOVE,
         margin={"t": 40},
     )
-    return Chart(name, figure, 300, caption, is_half=True)
+    return Chart(name, figure, height_px=300, caption=caption, is_half=True)

@@ -16,7 +16,9 @@ MAX_REPEATS = 1000
 
 
 def check_repeats(spec: Spec, repeat: int, warmup: int) -> None:
-    """Raise UsageError if the spec cannot be run so often."""
+    """Raise UsageError if `--repeat` or `--warmup` is out of range, or if they ask for several runs
+    of a spec that involves processes which emucoll does not start, and so cannot start again.
+    """
     for flag, count, least in (("--repeat", repeat, 1), ("--warmup", warmup, 0)):
         if not least <= count <= MAX_REPEATS:
             raise UsageError(f"{flag} is {count}: expected {least} to {MAX_REPEATS}")
@@ -38,7 +40,7 @@ def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> 
         return run(spec, progress)
     repeats = []
     progress.expects_more_runs = True
-    for number in range(1 - warmup, repeat + 1):
+    for number in range(1 - warmup, repeat + 1):  # the warm-up runs have the numbers up to 0
         progress.note(f"run {number} of {repeat}" if number > 0 else "warming up")
         result = run(spec, progress)
         if not result.ok:
@@ -49,5 +51,5 @@ def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> 
     # The last run has saved its result already, but without the repeats.
     file = f"{spec.out}/{RESULT_FILE}"
     if spec.out is not None and not try_save(result, lambda: save_file(to_json(result), file)):
-        result.exit_code = USAGE
+        result.exit_code = USAGE  # an --out that cannot be written is a usage error
     return result

@@ -32,7 +32,9 @@ _MAX_EXTERNAL_RANKS_SHOWN = 32
 
 
 def render_run(result: RunResult, kept_in: str | None = None) -> str:
-    """Return the text of a whole run, for stdout. `kept_in` is its folder in the history."""
+    """Return the full report of a run for stdout, in the style of nccl-tests. `kept_in` is the
+    folder in which the history of runs has saved it, if any.
+    """
     caveat = describe_caveat(result)
     return render_text(
         _header(result),
@@ -59,6 +61,7 @@ def _header(result: RunResult) -> list[str]:
     lines = [] if result.spec is None else _spec_lines(result.spec, result)
     if result.environment is not None:
         lines.append(describe_environment(result.environment))
+    # A real server is NCCL's root or PyTorch's store, in place of emucoll's built-in one.
     real = [f"{role}: {server}" for role, server in result.servers.items() if server != "built-in"]
     if real:
         lines.append(f"real servers {', '.join(map(printable, real))}")
@@ -66,6 +69,7 @@ def _header(result: RunResult) -> list[str]:
         times = f"total {result.total_s:.3f} s from the start barrier to the last rank done"
         if result.mean_total_s is not None:
             times += f"; a rank's own total {result.mean_total_s:.3f} s in the mean"
+        # Charged work is timed on one rank, and that time is then added to every rank's.
         if result.charged_s is not None:
             times += f"; of each, {result.charged_s:.3f} s of local work are charged, not run"
         lines.append(f"{times} ({result.kind})")
@@ -73,7 +77,11 @@ def _header(result: RunResult) -> list[str]:
 
 
 def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
-    """Return the lines that describe what was run, and with which options."""
+    """Return the lines that describe what was run: three for every run, and one for each further
+    option that is in effect. Most are worded like the flags of `emucoll run`.
+    """
+    # A start window limits how many ranks bootstrap at once. Without one all start together, unless
+    # --start-skew delays some.
     start = "all ranks start together" if spec.start_skew is None else "no start-window"
     if result.start_window is not None:
         start = f"start-window {result.start_window} per worker"
@@ -84,6 +92,7 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
         f"world {'hosts' if spec.launch else spec.world} IPv{spec.ip} seed {spec.seed} "
         f"deadline {spec.deadline_s:g} s",
     ]
+    # The driver is the loop that ran an AllGather's steps: "compiled", "python" or "both".
     if drivers := {gather.driver for gather in result.allgathers if gather.driver}:
         driver = "compiled and python" if len(drivers) > 1 or "both" in drivers else drivers.pop()
         order = " in ring order" if spec.serve == "in-ring-order" else ""
@@ -99,7 +108,7 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     if spec.groups:
         groups = spec.group_layout or format_groups(spec.groups)
         lines.append(f"groups {printable(groups)} by {spec.group_init}")
-    if spec.group_init in CALLED_INITS:
+    if spec.group_init in CALLED_INITS:  # the ranks call PyTorch's `new_group`
         lines.append(f"group-callers {spec.group_callers} group-barrier {spec.group_barrier}")
     if external := spec.external_ranks[:_MAX_EXTERNAL_RANKS_SHOWN]:
         lines.append(f"external ranks {' '.join(map(str, external))}")
@@ -120,7 +129,7 @@ def _describe_servers(spec: Spec, result: RunResult) -> str:
 def _describe_algorithms(spec: Spec) -> str:
     """Return the plan, or the formation and AllGather, that the spec names."""
     formation = f"formation {printable(spec.formation)}"
-    if spec.plan is not None:
+    if spec.plan is not None:  # a plan is a whole initialization, and brings its own AllGathers
         channels = "" if spec.channels is None else f" channels {spec.channels}"
         return f"plan {printable(spec.plan)} {formation}{channels}"
     allgather = printable(spec.allgather or "")
@@ -137,7 +146,7 @@ def _hosts_table(result: RunResult) -> Part:
         servers = "servers" if host.has_servers else ""
         rows.append((host.name, " ".join(host.addresses), host.ranks, host.workers, clock, servers))
     table = Table(("host", "address", "ranks", "workers", "clock", ""), rows, words=2)
-    if result.resolution_s is None:
+    if result.resolution_s is None:  # the step to which times are rounded, since clocks differ
         return table
     return [table, f"wall times are rounded to {result.resolution_s * 1e3:g} ms"]
 
@@ -190,10 +199,12 @@ def _restarts_table(bring_ups: Sequence[BringUp]) -> Part:
 def _nccl_tests_table(result: RunResult) -> Part:
     """Return the AllGathers in the format of all_gather_perf, each followed by its name and steps.
 
-    `size` is the size of one rank's result, and `count` the size of what one rank sends.
+    `size` is the size of one rank's result, and `count` the size of what one rank sends. As in
+    nccl-tests, a last line gives the number of wrong values.
     """
     if not result.allgathers or not result.nranks:
         return None
+    # The blocks that external ranks received are not counted, so these ranks are left out.
     nranks = result.nranks if result.spec is None else result.spec.ranks_here
     head = ["size\n(B)", "count\n(elements)", "type", "redop", "root", "time\n(us)"]
     head += ["algbw\n(GB/s)", "busbw\n(GB/s)", "#wrong", "allgather", "steps"]
@@ -201,6 +212,7 @@ def _nccl_tests_table(result: RunResult) -> Part:
     for gather, name in zip(result.allgathers, _gather_names(result.allgathers), strict=True):
         # A rank ends up with the blocks that it has received, and its own.
         blocks = nranks if gather.transfers is None else gather.transfers // nranks + 1
+        # An AllGather has no reduction and no root, which nccl-tests shows as `none` and -1.
         buffer = (blocks * gather.record_bytes, gather.record_bytes, "uint8", "none", -1)
         rows.append((*buffer, *_nccl_tests_measurements(gather), name, _format_steps(gather)))
     verdict = "N/A, nothing was verified"
@@ -248,17 +260,20 @@ def _deliveries_table(gathers: Sequence[AllGather]) -> Part:
             notes.append(f"NOTE {gather.name}: {text}")
         if gather.note is not None:
             notes.append(f"NOTE {gather.name}: {gather.note}")
-    return [Table(head, rows).unless_empty(), *dict.fromkeys(notes)]
+    return [Table(head, rows).unless_empty(), *dict.fromkeys(notes)]  # each note only once
 
 
 def describe_flow(gather: AllGather) -> str | None:
-    """Return how an AllGather's blocks travelled, such as `lockstep sized`; None if not known."""
+    """Return how an AllGather's blocks travelled (`lockstep` or `cut-through`) and how they were
+    framed (`sized` or `bare`), such as `lockstep sized`; None if neither is known.
+    """
     return " ".join(filter(None, (gather.flow, gather.frames))) or None
 
 
 def _is_partial(gather: AllGather) -> bool:
     """Return whether only the first steps of the AllGather were run."""
-    return gather.steps is not None and gather.of_steps not in (None, gather.steps)
+    steps_run, all_steps = gather.steps, gather.of_steps
+    return steps_run is not None and all_steps is not None and steps_run != all_steps
 
 
 def _format_steps(gather: AllGather) -> str:
@@ -276,13 +291,15 @@ def _phases_table(result: RunResult) -> Table | None:
     decimals = 3 if result.mean_total_s is None or result.mean_total_s >= 1 else 6
 
     def row(prefix: str, phase: Phase) -> Row:
+        """Return a phase's row of the table, with `prefix` before its name."""
         times = (phase.mean_s, phase.p50_s, phase.p99_s, phase.max_s, phase.cpu_s)
         return (prefix + phase.name, *(_format_time(time, decimals) for time in times), phase.kind)
 
     rows = [row("  " * depth, phase) for depth, phase in _walk_phases(result.phases)]
     total = _format_time(result.mean_total_s, decimals)
     rows.append(("mean total", total, "", "", "", "", "the sum of those not indented"))
-    # A phase whose parent is no phase, such as admission, is not part of a rank's total.
+    # `within` names a phase's parent, and is None at the top level. A parent that is not itself a
+    # phase marks time outside a rank's total, such as the wait for its start.
     parents = {None, *(phase.name for phase in result.phases)}
     rows += [row("outside it: ", phase) for phase in result.phases if phase.within not in parents]
     head = ("phase", "mean\n(s)", "p50\n(s)", "p99\n(s)", "max\n(s)", "cpu\n(s, all)", "kind")
@@ -301,7 +318,9 @@ def _walk_phases(
 
 
 def _work_table(result: RunResult) -> Part:
-    """Return the counted work by role (ranks, root, store, controller), and the hot keys."""
+    """Return a table of the counted work by role (ranks, root, store, controller), and a line about
+    the store's most requested keys.
+    """
     counters = ("messages", "bytes", "conns", "retries", "requests", "syscalls")
     rows = []
     for role, work in asdict(result.work).items():
@@ -313,16 +332,18 @@ def _work_table(result: RunResult) -> Part:
 
 
 def _describe_hot_keys(result: RunResult) -> str | None:
-    """Name the store's keys that were requested at least once for every two ranks."""
+    """Name the store's keys that got at least half as many requests as there are ranks."""
     threshold = (result.nranks or 0) / 2
     hot_keys = [hot_key for hot_key in result.hot_keys if hot_key.requests >= threshold]
-    if not hot_keys or threshold <= 1:  # one reader per key is normal
+    # With up to two ranks a single request would reach the threshold, and that is normal for a key.
+    if not hot_keys or threshold <= 1:
         return None
     requests = (f"{hot_key.key!r} {hot_key.requests} times" for hot_key in hot_keys)
     return f"the store was asked for {', '.join(requests)}"
 
 
 def _describe_memory(result: RunResult) -> str | None:
+    """Return a line about the memory that the run used; None if nothing of it was measured."""
     memory, parts = result.memory, []
     if memory.rss_bytes_per_rank is not None:
         parts.append(f"{memory.rss_bytes_per_rank / 2**10:.2f} KiB of worker per rank")
@@ -334,10 +355,12 @@ def _describe_memory(result: RunResult) -> str | None:
 
 
 def _describe_descriptors(result: RunResult) -> str | None:
+    """Return a line about the run's open file descriptors; None if they were not counted."""
     descriptors, parts = result.descriptors, []
     if descriptors.held_per_rank is not None:
         parts.append(f"{descriptors.held_per_rank:g} held per rank")
     if descriptors.peak_per_worker is not None:
+        # A simulation has no worker processes, so its peak is that of a single rank.
         holder = "rank" if result.spec is not None and result.spec.world == "virtual" else "worker"
         parts.append(f"{descriptors.peak_per_worker} in a {holder} at its peak")
     return f"descriptors {', '.join(parts)}" if parts else None
@@ -378,7 +401,7 @@ def describe_caveat(result: RunResult) -> str | None:
 
 
 def _result_files_line(result: RunResult) -> Line | None:
-    """Return a line that names the files which --out has saved."""
+    """Return a line that names the files which --out has saved, or says that none were."""
     if result.spec is None:
         return None
     if result.spec.out is None:

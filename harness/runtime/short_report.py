@@ -34,8 +34,9 @@ def render_short(
 ) -> str:
     """Return a command's five-line summary, for a terminal.
 
-    `worked` follows "OK" if the command succeeded; `ran`, `time` and `longest` follow the labels of
-    those names. `kept_as` is the run's id in the history, and `caveats` are further warnings.
+    The lines say what has `worked` (or else what failed), what `ran`, the `time` that it took, its
+    `longest` part, and how to see more. The details of a failure come before them, and the result's
+    warnings and the further `caveats` after them. `kept_as` is the run's id in the history of runs.
     """
     error, details = result.error, ""
     if error is not None:
@@ -58,8 +59,8 @@ def render_short(
 
 
 def _describe_further_output(result: Document, kept_as: str | None) -> str:
-    """Return the commands that show all tables and the HTML report. `kept_as` is the run's id in
-    the history.
+    """Return a hint at the flags and commands that show all tables and the HTML report. `kept_as`
+    is the run's id in the history of runs; None if it was not kept there.
     """
     out = result.spec.out if result.spec is not None and is_saved(result) else None
     tables = "-v" if kept_as is None else f"-v, or emucoll show {kept_as}"
@@ -73,6 +74,7 @@ def render_short_run(result: RunResult, kept_as: str | None) -> str:
     """Return the five-line summary of `emucoll run`."""
     spec = result.spec
     assert spec is not None, "a run that has begun has a spec"
+    # Only a simulated run has a cluster profile.
     where = f"in virtual time on {spec.cluster}" if spec.cluster else "over real sockets"
     if result.hosts:
         where += f" on {pluralize(len(result.hosts), 'host')}"
@@ -91,7 +93,9 @@ def render_short_run(result: RunResult, kept_as: str | None) -> str:
 
 
 def _describe_time(result: RunResult) -> str:
-    """Return the total time, with its spread over repeats or else with the bootstrap's time."""
+    """Return the total time, and whether it was measured or simulated. A repeated run has the
+    median and the spread; a single run also has the time of its ring formation (bootstrap).
+    """
     if result.total_s is None:
         return UNKNOWN
     if len(totals := [repeat.total_s for repeat in result.repeats]) > 1:
@@ -113,8 +117,10 @@ def _describe_longest(result: RunResult) -> str:
 
 
 def _caveats(result: RunResult) -> list[RunWarning]:
-    """Return, as warnings, the caveats that the full tables print beside their numbers."""
-    texts = {}
+    """Return warnings about the ways in which a run's times differ from a real cluster's. The full
+    report has them beside its tables, which the short summary leaves out.
+    """
+    texts = {}  # by the warning's code
     if result.saturated:
         texts["saturated"] = (
             "emucoll's own CPU was the limit; counts carry over to a cluster, seconds do not"

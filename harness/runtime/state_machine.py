@@ -123,7 +123,9 @@ class RankFailure:
 
     @property
     def weight(self) -> BlameWeight:
-        """The weight, which depends on the kind of exception."""
+        """How likely this failure is the cause of the run's other failures, and not their
+        consequence. It depends on the kind of exception.
+        """
         return _RANK_WEIGHTS[self.report.kind]
 
 
@@ -242,7 +244,7 @@ class RunStateMachine:
                 return self._on_deadline()
             case RankFailure() | HarnessFailure() | ProcessLoss() | HostLoss() | UsageMistake():
                 return self._on_failure(event)
-            case TimeUp():
+            case TimeUp():  # the wait for further failures, or for the workers' reports, is over
                 return self._end_run() if self.stage is Stage.DIAGNOSING else []
             case ProcessEvent():
                 return self._on_progress(event)
@@ -263,6 +265,7 @@ class RunStateMachine:
             return []
         if not self._arrive_at_barrier(event.process, processes):
             return []
+        # The ranks are done. With --restarts they are brought up again instead of closing the run.
         if next_stage is Stage.CLOSING and self.restarts:
             self.restarts -= 1
             self.stage = Stage.PREPARING
@@ -277,13 +280,14 @@ class RunStateMachine:
         the count then begins anew.
         """
         self._arrived.add(process)
-        if not expected <= self._arrived:
-            return False
-        self._arrived.clear()
-        return True
+        all_arrived = expected <= self._arrived
+        if all_arrived:
+            self._arrived.clear()
+        return all_arrived
 
     def _on_failure(self, trouble: Failure) -> list[Instruction]:
-        """Keep the likeliest cause so far. After a first failure wait a short time for others, but
+        """Keep the failure that is the likeliest cause so far, which is that of the highest weight.
+        After a first failure wait a short time for others, since it may be only a consequence, but
         end the run at once for a usage mistake.
         """
         is_first = self.trouble is None
@@ -300,14 +304,14 @@ class RunStateMachine:
         """End the run at its deadline. If ranks were running, first ask the workers what these wait
         for.
         """
-        if self.stage is Stage.DIAGNOSING:
+        if self.stage is Stage.DIAGNOSING:  # the run has failed already, and is about to end
             return []
         ranks_were_running = self.stage in (Stage.FORMING, Stage.RECORDS, Stage.GATHERING)
         self.trouble = DeadlineMissed(self.stage)
         self.stage = Stage.DIAGNOSING
         if not ranks_were_running:
             return self._end_run()
-        self._arrived.clear()
+        self._arrived.clear()  # from now on it counts the workers that have answered
         return [Instruction.DUMP, Instruction.WAIT_DUMP]
 
     def _end_run(self) -> list[Instruction]:

@@ -42,17 +42,17 @@ def validate_run(resolved: Resolved) -> None:
 
 
 def _check_user_algorithms(resolved: Resolved) -> None:
-    """Raise UsageError if a user's own AllGather or local work is wrong for this number of
-    ranks.
+    """Raise UsageError if an AllGather schedule that a user wrote is wrong for this number of
+    ranks, or if a step of local (CPU) work in the plan has no valid number of iterations.
     """
-    plan, extent = resolved.plan, resolved.extent
+    plan, job_size = resolved.plan, resolved.extent  # the size in ranks, hosts and channels
     for gather in plan.gathers:
         schedule = gather.schedule
         if schedule in ALLGATHERS.values():  # built in
             continue
         try:
-            mistake = next(mistakes(schedule, extent.nranks, gather.record_bytes), None)
-        except Exception as error:
+            mistake = next(mistakes(schedule, job_size.nranks, gather.record_bytes), None)
+        except Exception as error:  # the user's code may raise anything; `told` says where and what
             raise UsageError(
                 f"AllGather {schedule.name}: its formulas failed{told(error)}"
             ) from error
@@ -60,7 +60,7 @@ def _check_user_algorithms(resolved: Resolved) -> None:
             raise UsageError(f"AllGather {schedule.name}: {mistake}")
     for local in plan.locals:
         try:
-            iterations = local.work.iterations(extent) * local.work.calls(extent)
+            iterations = local.work.iterations(job_size) * local.work.calls(job_size)
         except Exception as error:
             raise UsageError(
                 f"local work {local.work.name}: iterations failed{told(error)}"
@@ -73,33 +73,40 @@ def _check_user_algorithms(resolved: Resolved) -> None:
 
 
 def _check_server_options(resolved: Resolved) -> None:
-    """Raise UsageError if an option is about a server that the run does not have or cannot use."""
-    spec, servers = resolved.spec, resolved.servers
+    """Raise UsageError if `--root`, `--store` or `--inject` is about a server that the run does not
+    have, or if the real server that they ask for (NCCL's root, PyTorch's store) cannot be used.
+    """
+    spec, servers = resolved.spec, resolved.servers  # "root", "store" or both, as the run needs
     formation_server = resolved.plan.formation.server
     formation = f"formation {resolved.formation_name}"
     if spec.root != "builtin" and "root" not in servers:
         raise UsageError(f"--root {spec.root}: {formation} has no root, but a {formation_server}")
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if (server == "torch" or server.startswith("libnccl")) and spec.ip == "6":
+            role = flag.removeprefix("--")
             raise UsageError(
-                f"{flag} {server}: the real {flag[2:]} listens on an IPv4 address; leave --ip 6 out"
+                f"{flag} {server}: the real {role} listens on an IPv4 address; leave --ip 6 out"
             )
     if spec.store != "builtin" and "store" not in servers:
         raise UsageError(f"--store {spec.store}: {formation} has no store, but a root")
     if spec.store == "torch":
         require_torch()
     if spec.root.startswith("libnccl"):
-        find_library(spec.root.partition(":")[2] or None)
+        _, _, library_path = spec.root.partition(":")  # `libnccl` or `libnccl:PATH`
+        find_library(library_path or None)  # raises if it is not found
     for fault in spec.faults(ServerKill):
         if fault.server not in servers:
             raise UsageError(f"--inject {fault}: {formation} has no {fault.server}")
 
 
 def _check_external_servers(resolved: Resolved) -> None:
-    """Raise UsageError if a server at a given address cannot serve the run."""
+    """Raise UsageError if a root or store that runs already, and was given as HOST:PORT, cannot
+    serve the run, or if an injected fault would have to kill it.
+    """
     spec = resolved.spec
     external_store(spec)  # raises for an invalid address
     if external_root(spec) is not None:
+        # A root bootstraps only one communicator, once. Process groups and restarts need more.
         nroots = resolved.nroots + len(resolved.groups.roots)
         if nroots > 1 or spec.restarts:
             raise UsageError(
@@ -113,16 +120,17 @@ def _check_external_servers(resolved: Resolved) -> None:
 
 
 def _check_external_ranks(resolved: Resolved) -> None:
-    """Raise UsageError if the run has external ranks and an AllGather that does not deliver their
-    records one by one. Their content is not known beforehand, so it must be possible to tell them
-    apart on arrival.
+    """Raise UsageError if the run has external ranks, which other programs run, and an AllGather
+    that does not deliver their records one by one. The content of these records is not known
+    beforehand, so it must be possible to tell them apart on arrival.
     """
     spec = resolved.spec
     if not spec.external_ranks:
         return
     for gather in reversed(resolved.plan.gathers):
         schedule = gather.schedule
-        if schedule.flow != "lockstep" or schedule.peers(spec.nranks):
+        is_ring = not schedule.peers(spec.nranks)  # it needs no peers but its two neighbours
+        if schedule.flow != "lockstep" or not is_ring:
             raise UsageError(
                 "--external-ranks: an external rank's record is not known before it arrives, and "
                 f"{schedule.name} does not bring records one by one: use --allgather ring or "
@@ -132,9 +140,10 @@ def _check_external_ranks(resolved: Resolved) -> None:
 
 def _check_store_barriers(spec: Spec) -> None:
     """Raise UsageError if the store barriers of `new_group` would take too many requests."""
+    # The requests grow with ranks × groups only if every rank takes part in each group's barrier.
     if spec.group_barrier == "off" or spec.group_callers == "members":
         return
-    groups = sum(kind.count for kind in spec.groups)
+    groups = sum(group_kind.count for group_kind in spec.groups)
     if (requests := BARRIER_REQUESTS * spec.nranks * groups) > MAX_BARRIER_REQUESTS:
         raise UsageError(
             f"--group-barrier: {spec.nranks:,} ranks in the barriers of {groups:,} groups make "
@@ -144,7 +153,9 @@ def _check_store_barriers(spec: Spec) -> None:
 
 
 def check_group_options(resolved: Resolved) -> None:
-    """Raise UsageError if the process groups cannot be created as the options say."""
+    """Raise UsageError if the process groups cannot be created as the options say: they need ring
+    AllGathers and, if they are split from the parent communicator, all ranks' addresses.
+    """
     spec, plan = resolved.spec, resolved.plan
     if not spec.groups:
         return
@@ -156,15 +167,17 @@ def check_group_options(resolved: Resolved) -> None:
             f"--groups: every group runs the AllGathers of all ranks, and {name} is "
             f"no ring: {'choose another --allgather' if spec.plan is None else 'take another plan'}"
         )
-    if resolved.groups.formation is None:
-        book = plan.address_book(plan.p2p)
-        if book is None:
+    # A split has no bootstrap of its own. Its ranks connect to the point-to-point listeners whose
+    # addresses one of the parent's AllGathers has gathered, so that one must run to its end.
+    if resolved.groups.formation is None:  # the groups are split from the parent
+        address_source = plan.address_book(listener=plan.p2p)
+        if address_source is None:
             raise UsageError(
                 f"--group-init {spec.group_init}: ranks find each other by the addresses that an "
                 f"AllGather has brought, and records of {spec.record_bytes} bytes hold none: use "
                 "--record-bytes 28, or a --plan"
             )
-        gather_index, _ = book
+        gather_index, _ = address_source
         gather = plan.gathers[gather_index]
         if gather.rounds(spec.nranks, spec.steps) < gather.schedule.rounds(spec.nranks):
             raise UsageError(
@@ -174,8 +187,11 @@ def check_group_options(resolved: Resolved) -> None:
 
 
 def _check_root_count(resolved: Resolved) -> None:
-    """Raise UsageError if several roots are asked for and the formation cannot use them."""
+    """Raise UsageError if `--roots` is given and the ring formation (bootstrap) cannot use several
+    roots.
+    """
     spec, formation = resolved.spec, resolved.plan.formation
+    # Only a formation with several roots has `ranks_per_root`; for all others it is 0.
     if spec.roots is None or formation.ranks_per_root:
         return
     its_server = "one root" if formation.server == "root" else f"no root, but a {formation.server}"

@@ -27,6 +27,8 @@ def render_html(page: Page) -> str:
         lstrip_blocks=True,
     )
     templates.filters["json"] = _script_safe_json
+    # The template chooses each block's markup by `type_name`. It embeds all of plotly.js, so that
+    # the page needs no network.
     return templates.get_template("page.html").render(
         page=page, type_name=lambda block: type(block).__name__, plotly=get_plotlyjs()
     )
@@ -41,4 +43,5 @@ def _escape_control_characters(value: Any) -> Any:
 def _script_safe_json(value: object) -> str:
     """Return `value` as JSON in which nothing can end the script element that holds it."""
     text = msgspec.json.encode(value).decode()
+    # `<` could begin `</script>`, and older JavaScript takes U+2028 and U+2029 for line breaks.
     return text.replace("<", "\\u003c").replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")

@@ -54,60 +54,72 @@ class Board:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._opened = time.monotonic()
+        self._command_began = time.monotonic()
         self.whole: Bar | None = None
         """The progress of a command that makes several runs."""
-        self.begin_run("", is_simulated=False)
+        self.begin_run(title="", is_simulated=False)  # sets the attributes of a single run
 
     def begin_run(self, title: str, is_simulated: bool) -> None:
         """Clear what the previous run has posted, and start the clock of a new one."""
         with self._lock:
             self._title, self._is_simulated = title, is_simulated
-            self._began = time.monotonic()
-            self._stage: Bar | None = None
-            self._moments: list[tuple[float, dict[str, int]]] = []
+            self._run_began = time.monotonic()
+            self._stage_progress: Bar | None = None
+            self._phase_history: list[tuple[float, dict[str, int]]] = []
+            """Samples of the seconds since the run began, and the number of ranks by phase."""
             self._vitals: dict[str, tuple[Vitals, Vitals]] = {}
+            """The previous and the latest counters of each process, by its name."""
 
     def post_phases(self, stage: Bar | None, phases: Mapping[str, int]) -> None:
-        """Record the run's progress, and how many ranks are in each phase."""
-        now_s = round(time.monotonic() - self._began, 2)
+        """Record the progress of the run's current `stage`, and add the number of ranks in each
+        phase to the history. The history is thinned out to at most MAX_MOMENTS samples.
+        """
+        now_s = round(time.monotonic() - self._run_began, 2)
         with self._lock:
-            self._stage, moments = stage, self._moments
+            self._stage_progress = stage
+            history = self._phase_history  # pairs of a time and the counts
             # The last sample is replaced until it is far enough from the one before it.
-            if len(moments) > 1 and moments[-1][0] - moments[-2][0] < now_s / MAX_MOMENTS:
-                moments.pop()
-            if len(moments) >= MAX_MOMENTS:
-                del moments[1::2]
-            moments.append((now_s, dict(phases)))
+            if len(history) > 1 and history[-1][0] - history[-2][0] < now_s / MAX_MOMENTS:
+                history.pop()
+            if len(history) >= MAX_MOMENTS:
+                del history[1::2]
+            history.append((now_s, dict(phases)))
 
     def post_vitals(self, process: str, vitals: Vitals) -> None:
         """Record a process's latest counters, and keep the previous ones for computing rates."""
         with self._lock:
-            _, before = self._vitals.get(process, (vitals, vitals))
-            self._vitals[process] = before, vitals
+            # A process's first report also stands in for its previous one.
+            _, previous = self._vitals.get(process, (vitals, vitals))
+            self._vitals[process] = previous, vitals
 
     def snapshot(self) -> Snapshot:
-        """Return the present state. The processes named `worker…` are summed as the ranks."""
+        """Return all that the live page shows now. Each server has figures of its own; those of the
+        worker processes, which run the ranks, are summed.
+        """
         with self._lock:
-            figures = {name: _figures(*pair) for name, pair in self._vitals.items()}
-            workers = [figures.pop(name) for name in self._vitals if name.startswith("worker")]
-            slow = [rank for _, vitals in self._vitals.values() for rank in vitals.slowest]
+            # `_vitals` has the pair of each process's last two reports.
+            figures = {name: _rates_and_gauges(*pair) for name, pair in self._vitals.items()}
+            workers = [figures[name] for name in figures if name.startswith("worker")]
+            servers = {name: figures[name] for name in figures if not name.startswith("worker")}
+            slow = [rank for _, latest in self._vitals.values() for rank in latest.slowest]
             rates = _sum_by_name([worker.rates for worker in workers])
             levels = _sum_by_name([worker.levels for worker in workers])
             return Snapshot(
-                elapsed_s=time.monotonic() - self._opened,
+                elapsed_s=time.monotonic() - self._command_began,
                 run=self._title,
                 is_simulated=self._is_simulated,
-                bars=[bar for bar in (self.whole, self._stage) if bar is not None],
-                moments=list(self._moments),
+                bars=[bar for bar in (self.whole, self._stage_progress) if bar is not None],
+                moments=list(self._phase_history),
                 ranks=Figures(rates, levels),
-                servers=figures,
+                servers=servers,
                 slowest=sorted(slow, key=lambda rank: -rank.seconds)[:MAX_SLOWEST],
             )
 
 
-def _figures(before: Vitals, now: Vitals) -> Figures:
-    """Return the rates between two reports of a process, and its latest levels."""
+def _rates_and_gauges(before: Vitals, now: Vitals) -> Figures:
+    """Return the rate per second of each counter (`totals`) between two reports of a process, and
+    its latest gauges (`levels`). There are no rates if no time has passed.
+    """
     passed_s = now.at_s - before.at_s
     # Totals restart from 0 when the ranks are restarted, so a difference can be negative.
     rates = {

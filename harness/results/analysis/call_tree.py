@@ -57,13 +57,15 @@ def build_tree(
 ) -> CallTree:
     """Merge sampled `stacks` (outermost function first), which took `seconds` each, into a tree.
 
-    With `growths`, by function name, each stack's time is extrapolated by the growth of its
-    innermost function, or by `default_growth` if that function has none.
+    `growths` says, by function name, how a function's time grows towards a larger number of ranks:
+    by which factor, and with which exponent. Each stack's time is multiplied by the factor of its
+    innermost function, or by that of `default_growth` if that function has none.
     """
+    # The tree is a set of parallel lists, with an entry for each node. Node 0 is the root.
     names, parents, depths, self_s = [root_name], [-1], [0], [0.0]
     # For the mean exponents: the time whose exponent is known, and that time × its exponent.
     known_s, weighted_exponents = [0.0], [0.0]
-    children: dict[tuple[int, str], int] = {}
+    children: dict[tuple[int, str], int] = {}  # each node, by its parent and its function
     for stack, sampled_s in zip(stacks, seconds, strict=True):
         node = 0
         for function in stack:
@@ -84,6 +86,8 @@ def build_tree(
     total_s = _subtree_sums(parents, self_s)
     known_s = _subtree_sums(parents, known_s)
     weighted_exponents = _subtree_sums(parents, weighted_exponents)
+    # A node's exponent is the mean over its subtree, weighted by time. It is given only if the
+    # exponents of at least half of that time are known.
     exponents = [
         weighted / known if known > 0 and known >= total / 2 else None
         for weighted, known, total in zip(weighted_exponents, known_s, total_s, strict=True)
@@ -104,19 +108,19 @@ def prune_tree(tree: CallTree, least_share: float = 0.001, max_nodes: int = 3000
     """Return the tree without nodes below `least_share` of the total time, and with only the
     `max_nodes` largest. The time of removed nodes stays in the totals of their parents.
     """
-    min_s = least_share * tree.total_s[0]
+    min_s = least_share * tree.total_s[0]  # node 0 is the root, which has no parent (-1)
     large = [node for node in range(1, len(tree.names)) if tree.total_s[node] >= min_s]
     # A parent is never smaller than its children, and comes before them: it is kept if they are.
     large.sort(key=lambda node: (-tree.total_s[node], node))
     kept = [0, *sorted(large[: max_nodes - 1])]
     new_index = {old: new for new, old in enumerate(kept)}
     return CallTree(
-        [tree.names[node] for node in kept],
-        [-1, *(new_index[tree.parents[node]] for node in kept[1:])],
-        [tree.own_s[node] for node in kept],
-        [tree.total_s[node] for node in kept],
-        [tree.exponents[node] for node in kept],
-        [tree.depths[node] for node in kept],
+        names=[tree.names[node] for node in kept],
+        parents=[-1, *(new_index[tree.parents[node]] for node in kept[1:])],
+        own_s=[tree.own_s[node] for node in kept],
+        total_s=[tree.total_s[node] for node in kept],
+        exponents=[tree.exponents[node] for node in kept],
+        depths=[tree.depths[node] for node in kept],
     )
 
 
@@ -147,6 +151,7 @@ def to_speedscope(name: str, profiles: Sequence[Profile], exporter: str) -> dict
     """Return the JSON of a speedscope file, with a profile of type "sampled" for each of
     `profiles`. The last one is shown when the file is opened.
     """
+    # All profiles share one list of frames, and their stacks hold indices into it.
     frame_indices: dict[str, int] = {}
     exported = []
     for profile in profiles:

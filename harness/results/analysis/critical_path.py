@@ -20,7 +20,7 @@ import numpy.typing as npt
 from emucoll.harness.results.spans import Recording, ServerSpans
 from emucoll.spans import ANSWER, NO_PEER, PEER_ALL, PEER_ROOT, PEER_STORE, SERVED
 
-_SERVERS = {PEER_ROOT: "root", PEER_STORE: "store"}
+_SERVER_NAMES = {PEER_ROOT: "root", PEER_STORE: "store"}
 """The names of the servers, by the code that stands for each as a span's peer."""
 _FIRST_SYN_RETRY_S = 1.0
 """Seconds after which the kernel first repeats an unanswered request for a connection."""
@@ -88,20 +88,23 @@ def find_critical_path(
     backwards: list[PathSegment] = []
     last_span = spans.end.argmax()
     rank, now = int(spans.rank[last_span]), float(spans.end[last_span])
-    visited_now: set[int] = set()  # detects ranks that wait for each other in a cycle
+    # The ranks that the walk has passed without moving back in time. Meeting one again is a cycle.
+    visited_now: set[int] = set()
     while now > 0:
         visited_now.add(rank)
         interval = index.interval_before(rank, now)
-        if interval is None:  # before its first span, or it is external and has none
+        if interval is None:
+            # The rank was still waiting for its start, or is an external program without spans.
             phase = "admission" if len(index.spans_of_rank(rank)) else "external"
-            backwards.append(PathSegment(f"rank {rank}", phase, "own", 0.0, now))
+            backwards.append(PathSegment(f"rank {rank}", phase, "own", from_s=0.0, until_s=now))
             break
         cause = index.find_cause(rank, interval)
-        if cause.since >= now:  # the wait took no time
+        if cause.since >= now:  # the wait took no time, so it adds no segment
             if cause.rank not in visited_now:
                 rank = cause.rank
                 continue
-            cause = _Cause(rank, interval.since, "own")
+            # Break the cycle by counting the interval as this rank's own work.
+            cause = _Cause(rank, interval.since, kind="own")
         owner, phase = cause.server or f"rank {rank}", spans.names[interval.phase]
         backwards.append(PathSegment(owner, phase, cause.kind, cause.since, now))
         rank, now = cause.rank, cause.since
@@ -132,10 +135,16 @@ class _SpanIndex:
         participants: Callable[[str, int], Sequence[int] | None],
         full_queues: Collection[str],
     ) -> None:
-        """Index the spans. The other parameters are those of `find_critical_path`."""
+        """Sort the spans by rank and start time, so that those of one rank can be looked up.
+
+        `sync_phases` maps the names of phases that no rank leaves before all have entered to their
+        kind (`steps` or `barrier`). `participants(phase, rank)` returns the ranks that synchronize
+        there, or None for all. `full_queues` names the servers whose accept queue was full.
+        """
         self._spans = spans
         self._full_queues = full_queues
-        # Of spans that begin and end together the inner one ended first, and has to come last.
+        # Sort by rank, then by start, and outer spans before inner ones. Of two spans with equal
+        # times the inner one was recorded first, so the order of recording is reversed.
         inner_last = -np.arange(len(spans.rank))
         self._order = np.lexsort((inner_last, -spans.end, spans.begin, spans.rank))
         self._nranks = int(spans.rank.max()) + 1
@@ -148,53 +157,65 @@ class _SpanIndex:
         }
         self._participants = participants
         self._last_to_enter: dict[tuple[int, int | None], tuple[int, float]] = {}
+        """The cache of `_find_last_to_enter`."""
         served = spans.served
         self._roots = None
-        if served is not None and (served.server >= 0).any():  # a real root records no spans
+        # Roots are the servers numbered from 0. Only emucoll's own record spans; NCCL's do not.
+        if served is not None and (served.server >= 0).any():
             self._roots = _RootActivity(spans, served)
 
     def spans_of_rank(self, rank: int) -> npt.NDArray[np.intp]:
-        """Return the indices of a rank's spans, by start time. An external rank has none."""
+        """Return the indices of a rank's spans, by start time. A rank that an external program ran
+        has none.
+        """
         if rank >= self._nranks:
             return np.empty(0, np.intp)
         return self._order[self._rank_offsets[rank] : self._rank_offsets[rank + 1]]
 
     def interval_before(self, rank: int, now: float) -> _Interval | None:
-        """Return the interval that `rank` was in just before `now`; None before its first span."""
+        """Return the period that ends at `now` and in which the innermost span of `rank` stayed the
+        same; None if the rank's first span had not begun by then.
+        """
         spans, indices = self._spans, self.spans_of_rank(rank)
         begins, ends = spans.begin[indices], spans.end[indices]
         open_spans = indices[(begins < now) & (ends >= now)]
         earlier_ends = ends[ends < now]
-        since = float(earlier_ends.max()) if len(earlier_ends) else 0.0
-        if not len(open_spans):  # time between two spans is the rank's own
-            return _Interval(0, NO_PEER, since, since, now) if len(earlier_ends) else None
-        innermost = open_spans[-1]
+        last_end = float(earlier_ends.max()) if len(earlier_ends) else 0.0
+        if not len(open_spans):  # between two spans the rank waits for nobody
+            gap = _Interval(phase=0, peer=NO_PEER, begin=last_end, since=last_end, end=now)
+            return gap if len(earlier_ends) else None
+        innermost = open_spans[-1]  # it began last
         phase, peer = int(spans.phase[innermost]), int(spans.peer[innermost])
         begin = float(spans.begin[innermost])
-        return _Interval(phase, peer, begin, max(begin, since), now)
+        # If a span within it has ended since it began, the period starts only there.
+        return _Interval(phase, peer, begin, since=max(begin, last_end), end=now)
 
     def find_cause(self, rank: int, interval: _Interval) -> _Cause:
         """Return what `rank` waited for in this interval: a server, the last rank to enter a
-        barrier or AllGather, a peer's message, or nothing but its own work.
+        barrier or AllGather, a peer's message, or nothing but its own work. The cause names the
+        rank and the time from which the critical path continues backwards.
         """
-        roots, peer = self._roots, interval.peer
+        roots, peer = self._roots, interval.peer  # `roots` is None if no root recorded its work
         if roots is not None and (root_work := roots.cause_of_wait(rank, interval)) is not None:
             return root_work
+        # Where all ranks wait for each other, the last one to enter has held up the others.
         if interval.phase in self._sync_phases or peer == PEER_ALL:
             last_rank, entered_s = self._find_last_to_enter(interval.phase, rank)
             kind = self._sync_phases.get(interval.phase, "message")
             return _Cause(last_rank, interval.since if last_rank == rank else entered_s, kind)
         if self._waits_for_accept_queue(rank, interval):
-            return _Cause(rank, interval.since, "syn-retry", _SERVERS[peer])
+            return _Cause(rank, interval.since, kind="syn-retry", server=_SERVER_NAMES[peer])
+        # Until a root begins to serve the rank, the request is on its way or in a queue.
         if peer == PEER_ROOT and roots is not None and not roots.has_begun_serving(rank, interval):
-            return _Cause(rank, interval.since, "message")
-        if peer in _SERVERS:
-            return _Cause(rank, interval.since, "serve", _SERVERS[peer])
+            return _Cause(rank, interval.since, kind="message")
+        if peer in _SERVER_NAMES:
+            return _Cause(rank, interval.since, kind="serve", server=_SERVER_NAMES[peer])
+        # Another recorded rank is the cause only if it sent after this one had begun to wait.
         if peer not in (NO_PEER, rank) and peer < self._nranks:
             sent_s = self._latest_send_time(peer, rank, interval)
             if sent_s > interval.since:
-                return _Cause(peer, sent_s, "message")
-        return _Cause(rank, interval.since, "own")
+                return _Cause(peer, sent_s, kind="message")
+        return _Cause(rank, interval.since, kind="own")
 
     def _waits_for_accept_queue(self, rank: int, interval: _Interval) -> bool:
         """Return whether the rank spent this interval retransmitting its SYN to a server.
@@ -202,7 +223,7 @@ class _SpanIndex:
         That is so if it is the rank's first wait for a server whose accept queue was full, and if
         the wait is at least as long as the kernel takes to retransmit.
         """
-        if _SERVERS.get(interval.peer) not in self._full_queues:
+        if _SERVER_NAMES.get(interval.peer) not in self._full_queues:
             return False
         indices = self.spans_of_rank(rank)
         wait_begins = self._spans.begin[indices][self._spans.peer[indices] == interval.peer]
@@ -226,6 +247,7 @@ class _SpanIndex:
         when. The answer is cached for the whole group.
         """
         members = self._participants(self._spans.names[phase], rank)
+        # None stands for all ranks. A smaller group is identified by its first member.
         phase_and_group = phase, None if members is None else members[0]
         if phase_and_group not in self._last_to_enter:
             indices = np.flatnonzero(self._spans.phase == phase)
@@ -246,7 +268,8 @@ class _RootActivity:
 
     def __init__(self, spans: Recording, served: ServerSpans) -> None:
         """Sort the roots' spans by root and time, and find when each root was idle. The arrays have
-        one entry per span, in which a root served one rank.
+        one entry per span, in which a bootstrap root either read a rank's check-in, or answered a
+        rank with its successor's address. `served` has the servers' spans, and `spans` the ranks'.
         """
         order = np.lexsort((served.begin, served.server))
         order = order[served.server[order] >= 0]  # the store has a negative number
@@ -258,11 +281,13 @@ class _RootActivity:
             zip(self._peer[answers].tolist(), answers.tolist(), strict=True)
         )
 
+        # Find when the same root had finished its previous span; -inf before its first one.
         previous_ends = np.concatenate([[-np.inf], ends[:-1]])
         first_of_each_root = np.flatnonzero(np.diff(self._root, prepend=-1))
         previous_ends[first_of_each_root] = -np.inf
         requested_s = _last_request_times(spans, self._peer, ends)
-        # After a long pause the request cannot have been queued: it arrived when it was served.
+        # A request arrives when it is sent. But if the root was busy then, and afterwards paused
+        # for long, the request cannot have been in its queue: it arrived when it was served.
         arrived_late = (requested_s < previous_ends) & (
             self._begin - previous_ends > _MAX_CORE_WAIT_S
         )
@@ -270,6 +295,7 @@ class _RootActivity:
         self._busy_starts = np.flatnonzero(~is_answer & (self._arrival_s >= previous_ends))
         """The check-ins that arrived at an idle root."""
 
+        # Find for each rank when a root first served it; inf if none did.
         self._first_served_s = np.full(int(self._peer.max(initial=0)) + 1, np.inf)
         np.minimum.at(self._first_served_s, self._peer, self._begin)
 
@@ -278,17 +304,20 @@ class _RootActivity:
         return rank < len(self._first_served_s) and bool(self._first_served_s[rank] < interval.end)
 
     def cause_of_wait(self, rank: int, interval: _Interval) -> _Cause | None:
-        """Return why a root answered `rank` only in this interval; None if none answered in it.
+        """If a bootstrap root answered `rank` in this interval, return that root's work as the
+        cause of the rank's wait; otherwise None.
 
         The time since the root was last idle is the root's. The critical path continues with the
         rank whose check-in began that busy period.
         """
-        answer = self._answer_by_rank.get(rank)
+        answer = self._answer_by_rank.get(rank)  # an index into the arrays of the roots' spans
         if answer is None or not interval.since <= self._begin[answer] < interval.end:
             return None
+        # Find the last check-in before this answer that arrived at an idle root.
         check_in = self._busy_starts[np.searchsorted(self._busy_starts, answer, side="right") - 1]
         root = f"root {self._root[answer]}"
-        return _Cause(int(self._peer[check_in]), float(self._arrival_s[check_in]), "serve", root)
+        first_rank, busy_since_s = int(self._peer[check_in]), float(self._arrival_s[check_in])
+        return _Cause(first_rank, busy_since_s, kind="serve", server=root)
 
 
 def _last_request_times(
@@ -306,6 +335,7 @@ def _last_request_times(
     keys = spans.rank[requests] + spans.begin[requests] / scale_s
     positions = np.searchsorted(keys, ranks + until_s / scale_s, side="right") - 1
     latest = requests[np.maximum(positions, 0)]
+    # For a rank without such a request, the search has landed on another rank's.
     return np.where(spans.rank[latest] == ranks, spans.begin[latest], until_s)
 
 

@@ -49,7 +49,8 @@ class ExactGrowth(NamedTuple):
 
     def growth_factor(self, largest: int, n: int) -> float:
         """Return the ratio of the value at `n` ranks to the value at `largest`, the largest size
-        that was fitted.
+        that was fitted. Each term of the fitted sum, such as `n log n`, contributes its own ratio,
+        weighted by its share of the value at `largest`.
         """
         factor = 0.0
         for name, share in self.shares.items():
@@ -60,32 +61,36 @@ class ExactGrowth(NamedTuple):
 
 def fit_exact_growth(sizes: Sequence[int], values: Sequence[float]) -> ExactGrowth:
     """Fit noise-free `values` at ascending numbers of ranks with the shortest sum of TERMS, such as
-    `n² + n`, that is within TOLERANCE of all of them.
+    `n² + n`, that is within TOLERANCE of all of them. The result has a text that names the sum, and
+    each term's share of the value at the largest size. Without a fit, the text gives the reason.
     """
     n, observed = np.array(sizes, dtype=float), np.array(values, dtype=float)
     if not observed.any():
-        return ExactGrowth(ALL_ZERO, {})
+        return ExactGrowth(ALL_ZERO, shares={})
     if len(n) < MIN_SIZES:
-        return ExactGrowth(NOT_ENOUGH_SIZES, {})
-    if (observed <= 0).any():
-        return ExactGrowth(NONE_FITS, {})
+        return ExactGrowth(NOT_ENOUGH_SIZES, shares={})
+    if (observed <= 0).any():  # the fit minimizes relative errors, which need positive values
+        return ExactGrowth(NONE_FITS, shares={})
     for term_count in (1, 2, 3):
         fits = [_fit_terms(names, n, observed) for names in combinations(TERMS, term_count)]
-        error, factors = min(fits, key=lambda fit: fit[0])
+        error, factors = min(fits, key=lambda error_and_factors: error_and_factors[0])
         if error <= TOLERANCE:
             at_largest = {name: factors[name] * float(TERMS[name](n)[-1]) for name in factors}
             shares = {name: value / sum(at_largest.values()) for name, value in at_largest.items()}
+            # The text names the largest term first, and leaves out negligible ones.
             shown = [name for name in shares if shares[name] >= MIN_SHARE_SHOWN]
             shown.sort(key=lambda name: shares[name])
             return ExactGrowth(" + ".join(reversed(shown)), shares)
-    return ExactGrowth(NONE_FITS, {})
+    return ExactGrowth(NONE_FITS, shares={})
 
 
 def predict_growth_factor(by_size: Mapping[int, float], n: int) -> float:
     """Return the ratio of the expected value at `n` ranks to the value at the largest size.
 
-    It follows the sum of terms that fits the largest sizes. If none does, it follows the power by
-    which the value grew between the last two sizes, limited to between n⁰ and n².
+    `by_size` has a noise-free value for each number of ranks. The ratio follows the sum of terms,
+    such as `n² + n`, that fits the largest sizes. If none does, it follows the power by which the
+    value grew between the last two sizes, limited to between n⁰ and n². With only one size, the
+    growth is taken to be linear.
     """
     points = [(size, value) for size, value in sorted(by_size.items()) if value > 0]
     if not points:
@@ -93,7 +98,7 @@ def predict_growth_factor(by_size: Mapping[int, float], n: int) -> float:
     largest, _ = points[-1]
     sizes, values = zip(*points[-MIN_SIZES:], strict=True)
     growth = fit_exact_growth(sizes, values)
-    if growth.shares:
+    if growth.shares:  # empty if no sum fits
         return growth.growth_factor(largest, n)
     slope = exponent_between(*points[-2], *points[-1]) if len(points) > 1 else 1.0
     return float((n / largest) ** min(max(slope, 0.0), 2.0))
@@ -112,7 +117,7 @@ def _fit_terms(names: Sequence[str], n: Array, observed: Array) -> tuple[float, 
 
     # Dividing by the observed values makes the errors relative, and the target all ones.
     terms = np.stack([TERMS[name](n) / observed for name in names], axis=1)
-    scale = terms.max(axis=0)
+    scale = terms.max(axis=0)  # the terms differ by orders of magnitude, so each is scaled to 1
     factors, _ = nnls(terms / scale, np.ones(len(n)))
     error = float(np.abs(terms / scale @ factors - 1).max())
     return error, dict(zip(names, factors / scale, strict=True))

@@ -64,7 +64,7 @@ _MAX_CHI_EXCESS = 4.0
 """A fit is worse than the best one if its χ² is larger by more than this."""
 _POWERS = np.round(np.arange(-1.0, 4.005, 0.01), 2)
 """The exponents that are tried."""
-_REFITS = 3
+_REWEIGHTING_ROUNDS = 3
 """The number of times that a fit is repeated with weights from the previous one."""
 _MIN_DIFFERENCE = 1e-12
 """The smallest relative difference at which a term counts as different from a constant."""
@@ -133,10 +133,12 @@ class Growth:
         if self._measured is None:
             return None
         sizes, target = self._measured.n, np.array([n], dtype=float)
+        # Each model is evaluated at the measured sizes to weigh it, and at the target to predict.
         families = zip(_model_families(sizes, sizes), _model_families(target, sizes), strict=True)
         low, median, high = predict_range(families, self._measured, _RANGE_PROBABILITY)
         value = self.fits[0].at(n) if self.fits else median
-        return Extrapolation(min(low, value), value, max(high, value))
+        # The range is widened if the best fit lies outside it.
+        return Extrapolation(low=min(low, value), value=value, high=max(high, value))
 
 
 def fit_growth(
@@ -144,8 +146,9 @@ def fit_growth(
     samples: Sequence[Sequence[float]],
     relative_errors: Sequence[float] | None = None,
 ) -> Growth:
-    """Return how a measured quantity grows with the number of ranks. `samples` has one or several
-    values for each of `sizes`, none below 0.
+    """Return how a measured quantity grows with the number of ranks: the complexity classes
+    ("laws", such as `n log n`) that fit it, and its exponent. `samples` has one or several values
+    for each of `sizes`, none below 0.
 
     `relative_errors` has for each size the relative standard error of its mean, where that is
     known: for counted samples it is 1/√count. Without it, the error is estimated from the
@@ -154,19 +157,20 @@ def fit_growth(
     if len(sizes) == 0:
         return Growth("not enough evidence")
     if not any(value for repeats in samples for value in repeats):
-        return Growth("nothing")
+        return Growth("nothing")  # all values are 0
     if relative_errors is None:
         measured = _with_estimated_errors(sizes, samples)
     else:
         measured = _with_known_errors(sizes, samples, relative_errors)
     if len(measured.n) < MIN_SIZES:
         return Growth("not enough evidence")
-    if np.any(measured.values <= 0):
+    if np.any(measured.values <= 0):  # the fits use relative errors, which need positive values
         return Growth("none fits")
     exponent = _fit_exponent(measured)
     fits = _best_fits(measured)
     if not fits:
         return Growth("none fits", exponent=exponent, _measured=measured)
+    # If the best class is the constant, `constant + factor nᵖ` fits with a factor of 0 and any p.
     if fits[0].law == CONSTANT:
         exponent = _fit_pure_power(measured)
     return Growth("law", fits, exponent, measured)
@@ -176,17 +180,23 @@ def _best_fits(measured: Measurements) -> tuple[Fit, ...]:
     """Return the complexity class that fits best, followed by those that are about as good. The
     result is empty if none fits, or if a power, a step or a sum of two terms is likelier.
     """
-    chi_squared = dict(filter(None, (_fit_complexity(name, measured) for name in TERMS)))
+    # A class that fails the χ² test gives None. The others give their fit and its χ².
+    candidates = (_fit_complexity(name, measured) for name in TERMS)
+    chi_squared = dict(candidate for candidate in candidates if candidate is not None)
     if not chi_squared:
         return ()
+    # The best class has the lowest leave-one-out error. Others are kept if their χ² is nearly the
+    # lowest.
     best, *others = sorted(chi_squared, key=lambda fit: fit.error)
     limit = min(chi_squared.values()) + _MAX_CHI_EXCESS
     fits = [best, *(fit for fit in others if chi_squared[fit] <= limit)]
-    # If chance can explain the growth, there is none: the constant comes first.
+    # If a constant is among them, chance can explain the growth, so the constant comes first.
     fits.sort(key=lambda fit: fit.law != CONSTANT)
 
+    # Compare the best class's marginal likelihood (evidence) with that of other kinds of growth.
     *classes, powers, steps, pairs = _model_families(measured.n, measured.n)
-    (best_evidence,) = log_evidence(classes[list(TERMS).index(fits[0].law)], measured)
+    models_by_class = dict(zip(TERMS, classes, strict=True))
+    (best_evidence,) = log_evidence(models_by_class[fits[0].law], measured)
     for family, odds in zip((powers, steps, pairs), _PRIOR_ODDS_OF_OTHER_GROWTH, strict=True):
         evidence = log_evidence(family, measured)
         log_mean_evidence = np.logaddexp.reduce(evidence) - np.log(len(evidence))
@@ -204,6 +214,7 @@ def _with_known_errors(
     A size whose values are all 0 may just have had too little to be sampled, so it is left out if a
     larger size has a value.
     """
+    # For each entry of a size: the sum of its values, that sum's absolute error, and their number.
     by_size: dict[int, list[tuple[float, float, int]]] = {}
     for size, repeats, relative_error in zip(sizes, samples, relative_errors, strict=True):
         total = float(np.sum(repeats))
@@ -212,7 +223,7 @@ def _with_known_errors(
     largest_nonzero = max(
         size for size, repeats in zip(sizes, samples, strict=True) if any(repeats)
     )
-    rows = []
+    rows = []  # the size, the mean, and its relative error
     for size, entries in sorted(by_size.items()):
         totals, errors, counts = np.array(entries, dtype=float).T
         if total := np.sum(totals):
@@ -220,7 +231,8 @@ def _with_known_errors(
         elif size > largest_nonzero:
             rows.append((size, 0.0, 0.0))
     n, means, pooled_errors = np.array(rows, dtype=float).T
-    return Measurements(n, means, np.hypot(pooled_errors, SYSTEMATIC_ERROR), np.inf)
+    # Errors that are known, and not estimated, have infinitely many degrees of freedom.
+    return Measurements(n, means, np.hypot(pooled_errors, SYSTEMATIC_ERROR), noise_dof=np.inf)
 
 
 def _with_estimated_errors(
@@ -235,6 +247,8 @@ def _with_estimated_errors(
     ascending = sorted(by_size)
     means = np.array([np.mean(by_size[size]) for size in ascending])
     counts = np.array([len(by_size[size]) for size in ascending])
+    # The noise is the pooled standard deviation of the values, relative to their size's mean.
+    # Without repetitions (no degree of freedom), or with a mean of 0, a default is assumed.
     noise_dof = int(np.sum(counts - 1))
     noise = ERROR_IF_UNREPEATED
     if noise_dof and np.all(means > 0):
@@ -243,6 +257,7 @@ def _with_estimated_errors(
             for size, mean in zip(ascending, means, strict=True)
         )
         noise = float(np.sqrt(squares / noise_dof))
+    # Repetitions reduce the noise of a mean, but not its systematic error.
     relative_errors = np.sqrt(noise**2 / counts + SYSTEMATIC_ERROR**2)
     return Measurements(np.array(ascending, dtype=float), means, relative_errors, noise_dof)
 
@@ -252,7 +267,8 @@ def _model_families(n: Floats, sizes: Floats) -> list[GrowthModels]:
     measured `sizes`: a family for each of TERMS in order, then powers, steps, and sums of two
     terms.
     """
-    largest = sizes[-1:]
+    largest = sizes[-1:]  # as an array, which the functions of TERMS take
+    # The constant's term is 0 and cannot be scaled to 1, so all ones stand for it below.
     shapes = [term(n) / term(largest) for name, term in TERMS.items() if name != CONSTANT]
     return [
         *(mix_with_constant([shape]) for shape in (np.ones_like(n), *shapes)),
@@ -269,14 +285,15 @@ def _fit_complexity(name: str, measured: Measurements) -> tuple[Fit, float] | No
     term = TERMS[name](measured.n)
     constant, factor = map(float, _least_squares(term, measured))
     chi_squared = float(_chi_squared(constant + factor * term, measured))
-    dof = len(measured.n) - (1 if name == CONSTANT else 2)
+    dof = len(measured.n) - (1 if name == CONSTANT else 2)  # less one for each fitted parameter
     if chi_squared > _chi_squared_limit(_FIT_CONFIDENCE, dof, measured.noise_dof):
         return None
     errors = []
     for left_out in range(len(measured.n)):
         intercept, slope = _least_squares(np.delete(term, left_out), measured.without(left_out))
         errors.append(np.log(measured.values[left_out] / (intercept + slope * term[left_out])))
-    return Fit(name, constant, factor, float(np.sqrt(np.mean(np.square(errors))))), chi_squared
+    rms_error = float(np.sqrt(np.mean(np.square(errors))))
+    return Fit(name, constant, factor, rms_error), chi_squared
 
 
 @lru_cache(maxsize=256)
@@ -301,10 +318,11 @@ def _least_squares(terms: Floats, measured: Measurements) -> tuple[Floats, Float
     Relative errors are minimized by iteratively reweighted least squares: each round takes its
     weights from the previous round's prediction.
     """
+    # Each row is scaled to at most 1. The tiny lower bound is for a row of zeros.
     scale = np.maximum(terms.max(axis=-1, keepdims=True), np.finfo(float).tiny)
     x, y = terms / scale, measured.values
     predicted = y
-    for _ in range(_REFITS):
+    for _ in range(_REWEIGHTING_ROUNDS):
         weights = 1 / (predicted * measured.relative_errors) ** 2
         # Solve the normal equations by Cramer's rule.
         sum_w, sum_x, sum_xx = (np.sum(weights * x**power, axis=-1) for power in (0, 1, 2))
@@ -315,10 +333,12 @@ def _least_squares(terms: Floats, measured: Measurements) -> tuple[Floats, Float
             factor = (sum_xy * sum_w - sum_y * sum_x) / determinant
             factor_alone = sum_xy / sum_xx
         # Where one parameter is negative or undetermined, fit the other one alone.
+        # A determinant near 0 means that x is as good as constant, so its factor is undetermined.
         only_constant = ~(determinant > _MIN_DIFFERENCE * sum_w * sum_xx) | (factor < 0)
         only_factor = ~only_constant & (constant < 0)
         constant = np.where(only_constant, sum_y / sum_w, np.where(only_factor, 0.0, constant))
         factor = np.where(only_constant, 0.0, np.where(only_factor, factor_alone, factor))
+        # The next round divides by the prediction, so it must stay above 0.
         predicted = np.maximum(constant[..., None] + factor[..., None] * x, 1e-9 * y)
     return constant, factor / scale[..., 0]
 
@@ -330,7 +350,9 @@ def _chi_squared(predicted: Floats, measured: Measurements) -> Floats:
 
 
 def _fit_exponent(measured: Measurements) -> Exponent | None:
-    """Return the exponent p > 0 of `constant + factor nᵖ`; None if no p fits."""
+    """Fit `constant + factor nᵖ` for each p > 0 of a grid. Return the best p with its confidence
+    interval; None if no p fits.
+    """
     powers = _POWERS[_POWERS > 0]
     terms = (measured.n / measured.n[0]) ** powers[:, None]
     constant, factor = _least_squares(terms, measured)
@@ -339,9 +361,10 @@ def _fit_exponent(measured: Measurements) -> Exponent | None:
 
 
 def _fit_pure_power(measured: Measurements) -> Exponent | None:
-    """Return the exponent p of `factor nᵖ`, for a quantity that does not grow; None if no p
-    fits.
+    """Fit `factor nᵖ`, without a constant, for each p of a grid. Return the best p with its
+    confidence interval; None if no p fits. This is used for a quantity that does not grow.
     """
+    # There is a row for each p. Its best log(factor) is the weighted mean of log(value / nᵖ).
     log_ratios = np.log(measured.values / (measured.n / measured.n[0]) ** _POWERS[:, None])
     weights = 1 / measured.relative_errors**2
     log_factors = np.sum(weights * log_ratios, axis=-1, keepdims=True) / np.sum(weights)
@@ -358,9 +381,10 @@ def _exponent_interval(
     best, dof = int(chi_squared.argmin()), len(measured.n) - parameters
     if chi_squared[best] > _chi_squared_limit(_FIT_CONFIDENCE, dof, measured.noise_dof):
         return None
-    margin = _chi_squared_limit(_EXPONENT_CONFIDENCE, 1, measured.noise_dof)
+    # The interval is for a single parameter, the exponent, so it has one degree of freedom.
+    margin = _chi_squared_limit(_EXPONENT_CONFIDENCE, dof=1, noise_dof=measured.noise_dof)
     near = powers[chi_squared <= chi_squared[best] + margin]
-    return Exponent(float(powers[best]), float(near[0]), float(near[-1]))
+    return Exponent(value=float(powers[best]), low=float(near[0]), high=float(near[-1]))
 
 
 def effective_exponent(complexity: str, sizes: Sequence[int]) -> float:

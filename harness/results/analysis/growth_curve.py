@@ -21,11 +21,13 @@ def extrapolation_curve(
         return None
     n = np.geomspace(first_n, last_n, _POINTS)
     term = TERMS.get(complexity)
-    if term is None:
+    if term is None:  # a power of n is a straight line between the logarithms
         values = first_value * (last_value / first_value) ** (
             np.log(n / first_n) / np.log(last_n / first_n)
         )
         return n.tolist(), values.tolist()
+    # Stretch the term's curve so that it passes through both points. The constant's term does not
+    # rise, so then the values are spaced evenly.
     shape = term(n)
     rise = shape[-1] - shape[0]
     share = (shape - shape[0]) / rise if rise else np.linspace(0.0, 1.0, _POINTS)

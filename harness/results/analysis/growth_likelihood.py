@@ -27,7 +27,7 @@ _UNIFORM_PRIOR = _SHARES * (1 - _SHARES)
 """Weights that make all shares between 0 and 1 equally likely."""
 _LOG_UNIFORM_PRIOR = 1 - _SHARES
 """Weights that make shares equally likely on a logarithmic scale, and so prefer small ones."""
-_WEIGHTS = (
+_SHARE_PRIORS = (
     _UNIFORM_PRIOR / _UNIFORM_PRIOR.sum() / 2 + _LOG_UNIFORM_PRIOR / _LOG_UNIFORM_PRIOR.sum() / 2
 )
 """The prior of each share: half of it is uniform from 0 to 1, half is log-uniform."""
@@ -80,7 +80,7 @@ class Measurements(NamedTuple):
 class _Likelihoods(NamedTuple):
     """The likelihood of the measured values under each model (a row) with each share (a column)."""
 
-    logs: Floats
+    log_likelihoods: Floats
     """The logarithm of the likelihood, with the weight of the share included."""
     levels: Floats
     """The logarithm of the likeliest value at the largest size."""
@@ -89,12 +89,12 @@ class _Likelihoods(NamedTuple):
 def mix_with_constant(shapes: Sequence[Floats]) -> GrowthModels:
     """Return a model for each of `shapes`: the mixture of a constant with that shape."""
     faster = np.stack(shapes)
-    return GrowthModels(np.ones_like(faster), faster)
+    return GrowthModels(slower=np.ones_like(faster), faster=faster)
 
 
 def mix_pairs(shapes: Sequence[Floats]) -> GrowthModels:
     """Return a model for each pair of `shapes`, which are ordered from slow to fast growth."""
-    slower, faster = np.triu_indices(len(shapes), 1)
+    slower, faster = np.triu_indices(len(shapes), k=1)  # all pairs of indices i < j
     rows = np.stack(shapes)
     return GrowthModels(rows[slower], rows[faster])
 
@@ -110,14 +110,17 @@ def step_models(n: Floats, sizes: Floats) -> GrowthModels:
     """Return the models, evaluated at `n`, that jump up at one of the measured `sizes`. Apart from
     the jump, a model is constant or linear.
     """
+    # A jump at the smallest size would not show in the measurements, so that size is left out.
     steps = np.stack([np.where(n >= size, 1.0, 0.0) for size in sizes[1:]])
     flat, linear = np.ones_like(steps), np.tile(n / sizes[-1], (len(steps), 1))
+    # Each model mixes a shape with a copy of it that is 0 before the jump.
     return GrowthModels(np.concatenate([flat, linear]), np.concatenate([steps, linear * steps]))
 
 
 def log_evidence(models: GrowthModels, measured: Measurements) -> Floats:
     """Return the logarithm of each model's likelihood, averaged over the mixing shares."""
-    return np.asarray(np.logaddexp.reduce(_compute_likelihoods(models, measured).logs, axis=-1))
+    by_model_and_share = _compute_likelihoods(models, measured).log_likelihoods
+    return np.asarray(np.logaddexp.reduce(by_model_and_share, axis=-1))
 
 
 def predict_range(
@@ -132,7 +135,10 @@ def predict_range(
     weight_parts, prediction_parts = [], []
     for at_measured, at_target in families:
         likelihoods = _compute_likelihoods(at_measured, measured)
-        weight_parts.append((likelihoods.logs - np.log(len(likelihoods.logs))).ravel())
+        model_count = len(likelihoods.log_likelihoods)
+        weight_parts.append((likelihoods.log_likelihoods - np.log(model_count)).ravel())
+        # A prediction is the model's fitted level times its shape at the only target size; in
+        # logarithms, their sum.
         prediction_parts.append((likelihoods.levels + _log_mixtures(at_target)[..., 0]).ravel())
     log_weights, log_values = np.concatenate(weight_parts), np.concatenate(prediction_parts)
     # The fitted level is itself uncertain, so each prediction is spread over a few quantiles.
@@ -158,14 +164,17 @@ def _log_mixtures(models: GrowthModels) -> Floats:
 
 
 def _compute_likelihoods(models: GrowthModels, measured: Measurements) -> _Likelihoods:
-    """Return the likelihood of each model with each mixing share, at its best-fitting level.
+    """Return the log-likelihood of each growth model with each mixing share of its two shapes, and
+    the level at which it fits best: the logarithm of the factor that scales it to the values.
 
     The errors follow Student's t distribution, since their size is known only from a few values.
     """
     precision = 1 / measured.relative_errors**2
     log_ratios = np.log(measured.values) - _log_mixtures(models)
-    levels = log_ratios @ precision / precision.sum()
+    levels = log_ratios @ precision / precision.sum()  # the weighted mean over the sizes
     chi_squared = (log_ratios - levels[..., None]) ** 2 @ precision
     dof = min(max(measured.noise_dof, MIN_DEGREES_OF_FREEDOM), MAX_DEGREES_OF_FREEDOM)
-    logs = -(dof + len(measured.values) - 1) / 2 * np.log1p(chi_squared / dof)
-    return _Likelihoods(logs + np.log(_WEIGHTS), levels)
+    # This is the log-density of the multivariate t distribution, without its constant. Fitting the
+    # level has used up one of the values.
+    log_likelihoods = -(dof + len(measured.values) - 1) / 2 * np.log1p(chi_squared / dof)
+    return _Likelihoods(log_likelihoods + np.log(_SHARE_PRIORS), levels)

@@ -64,7 +64,7 @@ def build_heatmap(spans: Recording, columns: int = 400, rows: int = 300) -> Heat
     rows = min(rows, nranks)
     rank_edges = np.ceil(np.arange(rows + 1) * nranks / rows).astype(np.int64)
     from_s = min(0.0, float(spans.begin.min()))
-    until_s = max(float(spans.end.max()), from_s + 1e-9)
+    until_s = max(float(spans.end.max()), from_s + 1e-9)  # the period must not be empty
     # A span covers the columns whose middle lies within it.
     columns_per_s = columns / (until_s - from_s)
     first_column = np.ceil((spans.begin - from_s) * columns_per_s - 0.5).astype(np.int64)
@@ -72,6 +72,7 @@ def build_heatmap(spans: Recording, columns: int = 400, rows: int = 300) -> Heat
     # A rank's spans are in the order of their ends. In reverse, outer spans come first, and inner
     # ones are painted over them.
     visible = np.flatnonzero(widths > 0)[::-1]
+    # Group the visible spans by the row of their rank, and keep their order within each row.
     span_rows = np.searchsorted(rank_edges, spans.rank[visible], side="right") - 1
     by_row = np.argsort(span_rows, kind="stable")
     spans_by_row = np.split(visible[by_row], np.searchsorted(span_rows[by_row], np.arange(1, rows)))
@@ -81,20 +82,20 @@ def build_heatmap(spans: Recording, columns: int = 400, rows: int = 300) -> Heat
     totals = np.zeros(value_count)
     for row, indices in enumerate(spans_by_row):
         first_rank, end_rank = rank_edges[row : row + 2]
-        starts = (spans.rank[indices].astype(np.int64) - first_rank) * columns + first_column[
-            indices
-        ]
+        # Paint the row's spans on a grid with a line for each rank. A span's value is its phase's
+        # index + 1, since 0 is NO_PHASE.
         grid = np.full((end_rank - first_rank, columns), NO_PHASE, dtype=np.int64)
-        _fill_ranges(
-            grid.ravel(), starts, widths[indices], spans.phase[indices].astype(np.int64) + 1
-        )
+        lines = spans.rank[indices].astype(np.int64) - first_rank
+        starts = lines * columns + first_column[indices]
+        values = spans.phase[indices].astype(np.int64) + 1
+        _fill_ranges(grid.ravel(), starts, widths[indices], values)
         # Each column gets bins of its own, so that one bincount makes all their histograms.
         bins = (grid + value_count * np.arange(columns)).ravel()
         counts = np.bincount(bins, minlength=value_count * columns).reshape(columns, value_count)
         cells[row] = counts.argmax(axis=1)
         totals += counts.sum(axis=0)
     time_edges_s = np.linspace(from_s, until_s, columns + 1)
-    return Heatmap(cells, time_edges_s, rank_edges, totals / (nranks * columns))
+    return Heatmap(cells, time_edges_s, rank_edges, shares=totals / (nranks * columns))
 
 
 def _fill_ranges(
@@ -103,6 +104,8 @@ def _fill_ranges(
     """Set `array[start : start + length] = value` for all ranges, vectorized. Where ranges overlap,
     the later one wins.
     """
+    # Lay the ranges end to end and number their elements. Shifting each range from its offset in
+    # that row to its start gives the indices.
     offsets = np.cumsum(lengths) - lengths
     indices = np.repeat(starts - offsets, lengths) + np.arange(int(lengths.sum()))
     array[indices] = np.repeat(values, lengths)
@@ -126,15 +129,18 @@ def rank_totals_s(
 
 def build_lane(spans: Recording, rank: int, max_spans: int = 500) -> Lane:
     """Return the `max_spans` longest spans of `rank`, with their nesting depth and self time."""
-    indices = np.flatnonzero(spans.rank == rank)[::-1]  # reversed, outer spans come first
+    # Spans are recorded as they end, so in reverse order outer spans come before inner ones.
+    indices = np.flatnonzero(spans.rank == rank)[::-1]
     lengths = spans.end[indices] - spans.begin[indices]
-    kept = indices[np.sort(np.argsort(-lengths, kind="stable")[:max_spans])]
+    longest = np.argsort(-lengths, kind="stable")[:max_spans]
+    kept = indices[np.sort(longest)]
     begin, end = spans.begin[kept], spans.end[kept]
     # contains[i, j]: span i contains span j, which is possible only for i < j.
     contains = np.triu((begin[:, None] <= begin) & (end[:, None] >= end), k=1)
     depth = contains.sum(axis=0)
     self_s = end - begin
     for child in np.flatnonzero(depth):
-        parent = np.flatnonzero(contains[:, child])[-1]
+        parent = np.flatnonzero(contains[:, child])[-1]  # the innermost span that contains it
         self_s[parent] -= end[child] - begin[child]
-    return Lane(rank, spans.phase[kept], begin, end, depth, self_s, len(indices) - len(kept))
+    left_out = len(indices) - len(kept)
+    return Lane(rank, spans.phase[kept], begin, end, depth, self_s, left_out)

@@ -41,17 +41,19 @@ def label_notable_ranks(
         notes.setdefault(rank, []).append(note)
     if requested is None:
         leaders = (hosts.ranks_of(host).start for host in range(MAX_LEADERS_SHOWN))
-        requested = [*notes, *set(leaders).intersection(ranks)]
+        requested = [*notes, *set(leaders).intersection(ranks)]  # `notes` has the extreme ranks
     labels = {}
     for rank in sorted(set(requested)):
         rank_notes = notes.get(rank, [])
-        if rank == hosts.beside(rank).start and ranks_per_host != 1:
-            rank_notes = [*rank_notes, f"leader of host {hosts.host_of(rank)}"]
+        host = hosts.host_of(rank)
+        # With one rank per host every rank is a leader, which is not worth a note.
+        if rank == hosts.ranks_of(host).start and ranks_per_host != 1:
+            rank_notes = [*rank_notes, f"leader of host {host}"]
         labels[rank] = f"rank {rank} ({', '.join(rank_notes)})" if rank_notes else f"rank {rank}"
     return labels
 
 
 def natural_sort_key(name: str) -> list[tuple[bool, int | str]]:
-    """Return a sort key that puts `worker 2` before `worker 10`, and servers before workers."""
+    """Return a sort key that compares numbers in a name by value: `worker 2` before `worker 10`."""
     parts = re.split(r"(\d+)", name)
     return [(part.isdigit(), int(part) if part.isdigit() else part) for part in parts]

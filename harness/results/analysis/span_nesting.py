@@ -24,8 +24,8 @@ def nest_spans(spans: Iterable[tuple[str, int, int]]) -> list[list[SpanTree]]:
     """Return one rank's spans as lanes of trees.
 
     Spans are given as (name, begin, end), in the order of their ends. A lane lists its outermost
-    spans in the order of time, and these never overlap. Where times do not decide, dotted names do:
-    `a.b` belongs into `a`.
+    spans in the order of time, and these never overlap. Each span goes into the first lane in which
+    it overlaps no other span only partly.
     """
     lanes: list[list[SpanTree]] = []
     for index, (name, begin, end) in enumerate(spans):
@@ -36,6 +36,7 @@ def nest_spans(spans: Iterable[tuple[str, int, int]]) -> list[list[SpanTree]]:
         else:  # it overlaps a span in every lane
             lane, enclosed = [], 0
             lanes.append(lane)
+        # The lane's last spans, which this one encloses, become its children.
         split = len(lane) - enclosed
         children = lane[split:]
         del lane[split:]
@@ -49,10 +50,11 @@ def _count_enclosed(lane: list[SpanTree], name: str, begin: int) -> int | None:
     """
     count = 0
     for other in reversed(lane):
-        # An empty span at the outer one's start came before it, unless its name is a child's.
-        is_within = other.begin == begin and other.name.startswith(f"{name}.")
-        if other.end < begin or (other.end == begin and not is_within):
-            break
+        # A span of no length right at `begin` is enclosed only if its dotted name says so: `a.b`
+        # belongs into `a`.
+        is_child_at_start = other.begin == begin and other.name.startswith(f"{name}.")
+        if other.end < begin or (other.end == begin and not is_child_at_start):
+            break  # this span and all earlier ones were over before `begin`
         if other.begin < begin:
             return None
         count += 1

@@ -32,11 +32,11 @@ class _Column(NamedTuple):
     unit: str
     form: Literal["rate", "level"]
     """`rate` for a running total that is shown as its change per second, `level` for a gauge."""
-    factor: float = 1.0
+    unit_factor: float = 1.0
     """The factor that converts the recorded unit to the shown one."""
 
 
-_COLUMNS = {
+_SHOWN_COLUMNS = {
     "cpu_s": _Column("CPU", "% of a core", "rate", 100.0),
     "requests": _Column("requests", "requests/s", "rate"),
     "connections": _Column("connections", "connections/s", "rate"),
@@ -51,14 +51,17 @@ _COLUMNS = {
 
 def to_counters(series: Mapping[str, npt.NDArray[np.float64]]) -> list[Counter]:
     """Convert one process's samples to curves. `series` has the sample times under `t`, and an
-    array for each sampled column.
+    array for each sampled column. Running totals become rates per second, and gauges stay as they
+    are. The curves begin at time 0, the start of the run; samples can be older than that.
     """
     times = series["t"]
     elapsed_s = np.diff(times)
-    usable = (elapsed_s > 0) & (times[1:] > 0)  # the periods between samples that end after time 0
-    first = max(0, int(np.searchsorted(times, 0.0, side="right")) - 1)  # the sample valid at time 0
+    # A rate needs a period between two samples that is not empty and ends after time 0.
+    usable = (elapsed_s > 0) & (times[1:] > 0)
+    # A gauge begins with the last sample up to time 0, if there is one.
+    first_sample = max(0, int(np.searchsorted(times, 0.0, side="right")) - 1)
     counters = []
-    for key, column in _COLUMNS.items():
+    for key, column in _SHOWN_COLUMNS.items():
         samples = series.get(key)
         # A column that could not always be read has fewer values, whose times are unknown.
         if samples is None or len(samples) != len(times):
@@ -66,7 +69,7 @@ def to_counters(series: Mapping[str, npt.NDArray[np.float64]]) -> list[Counter]:
         if column.form == "rate":
             at_s, values = times[:-1][usable], np.diff(samples)[usable] / elapsed_s[usable]
         else:
-            at_s, values = times[first:], samples[first:]
+            at_s, values = times[first_sample:], samples[first_sample:]
         at_s = np.maximum(at_s, 0.0)
-        counters.append(Counter(column.name, column.unit, at_s, column.factor * values))
+        counters.append(Counter(column.name, column.unit, at_s, column.unit_factor * values))
     return counters

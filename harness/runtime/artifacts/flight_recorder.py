@@ -12,29 +12,33 @@ MAX_LISTED_RANKS = 4096
 
 @lru_cache(maxsize=1024)
 def _group_config(group: Group) -> dict[str, str]:
+    """Return a group's entry in a dump's `pg_config`. The ranks of a very large group are left out,
+    because the dumps of all its members would repeat them.
+    """
     listed = list(group.members) if len(group.members) <= MAX_LISTED_RANKS else []
     return {"name": group.name, "desc": group.description, "ranks": str(listed)}
 
 
 def render_dump(process: Process, snapshot: JobSnapshot) -> bytes:
     """Return the pickled flight-recorder dump of a process."""
+    # The process's groups, each once, with the default group first. Their indices are the `pg_id`s.
     groups = list(dict.fromkeys((snapshot.world, *(init.group for init in process.inits))))
     status = {}
     for index, group in enumerate(groups):
         calls = [call for call in process.calls if call.group is group]
         completed = [call.number for call in calls if call.completed_s is not None]
-        status[str(index)] = {
+        status[str(index)] = {  # -1 means that no such collective is known
             "last_enqueued_collective": calls[-1].number if calls else -1,
             "last_started_collective": -1,
             "last_completed_collective": max(completed, default=-1),
         }
     content = {
-        "version": "2.10",
+        "version": "2.10",  # of the dump's format
         "comm_lib_version": snapshot.version,
         "pg_config": {group.name: _group_config(group) for group in groups},
         "pg_status": status,
         "entries": [
-            _dump_entry(call, index, groups.index(call.group))
+            _dump_entry(call, record_id=index, pg_id=groups.index(call.group))
             for index, call in enumerate(process.calls)
         ],
     }
@@ -43,10 +47,11 @@ def render_dump(process: Process, snapshot: JobSnapshot) -> bytes:
 
 def _dump_entry(call: Call, record_id: int, pg_id: int) -> dict[str, object]:
     """Return the flight recorder's entry for one call, with PyTorch's keys."""
-    size, completed_s = len(call.group.members), call.completed_s
+    group_size, completed_s = len(call.group.members), call.completed_s
+    # All other collectives have as many elements in their output as in their input.
     output_elements = {
-        "_all_gather_base": call.elements * size,
-        "_reduce_scatter_base": call.elements // size,
+        "_all_gather_base": call.elements * group_size,
+        "_reduce_scatter_base": call.elements // group_size,
     }
     return {
         "record_id": record_id,

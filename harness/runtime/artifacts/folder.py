@@ -15,7 +15,9 @@ ANSWER_FILE, LOGS, DUMPS = "answer.json", "logs", "dumps"
 
 
 def render_files(snapshot: JobSnapshot) -> Iterator[tuple[str, bytes]]:
-    """Yield the name and content of each file. A dead process has a log, but no dump."""
+    """Yield the name and content of each file that a job leaves: NCCL logs, flight-recorder dumps,
+    PyTorch's errors, and the status of NCCL's RAS. A dead process has a log, but no dump.
+    """
     logs, ras = LogWriter(snapshot), RasWriter(snapshot)
     for process, place in zip(snapshot.processes, snapshot.places, strict=True):
         if process.state != "never-started":
@@ -30,12 +32,14 @@ def render_files(snapshot: JobSnapshot) -> Iterator[tuple[str, bytes]]:
 
 
 def answer_file(answer: Answer) -> tuple[str, bytes]:
-    """Return the name and content of the answer."""
+    """Return the name and content of the file that says what a diagnosis should find."""
     return ANSWER_FILE, msgspec.json.encode(answer) + b"\n"
 
 
 def make_empty_folder(folder: str, flag: str) -> None:
-    """Create the folder that `flag` names. Raises UsageError if it has files already."""
+    """Create `folder`, which the user gave with the option `flag`. Raises UsageError if it has
+    files already, or if its name is empty, which would mean the working directory.
+    """
     try:
         Path(folder).mkdir(parents=True, exist_ok=True)
         if not folder or any(Path(folder).iterdir()):
@@ -47,7 +51,9 @@ def make_empty_folder(folder: str, flag: str) -> None:
 
 
 def write_files(folder: Path, files: Iterable[tuple[str, bytes]]) -> None:
-    """Write files by their names in `folder`. Raises UsageError."""
+    """Create the subfolders for logs and dumps in `folder`, and write `files`, which are pairs of a
+    relative path and its content. Raises UsageError.
+    """
     try:
         for name in (LOGS, DUMPS):
             (folder / name).mkdir(parents=True, exist_ok=True)
@@ -58,8 +64,8 @@ def write_files(folder: Path, files: Iterable[tuple[str, bytes]]) -> None:
 
 
 def write_artifacts(folder: str, snapshot: JobSnapshot, answer: Answer) -> None:
-    """Write the files of a job's snapshot into `folder`, and the answer beside them. Raises
-    UsageError.
+    """Write a simulated job's logs, dumps and RAS status into `folder`, and beside them the
+    `answer` that a diagnosis should find. Raises UsageError.
     """
     write_files(Path(folder), render_files(snapshot))
     write_files(Path(folder), [answer_file(answer)])

@@ -16,7 +16,7 @@ from emucoll.harness.runtime.artifacts.snapshot import (
 
 BOOTSTRAP_PARTS = ("create", "send", "recv", "ring", "delay")
 _INIT_PARTS = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "graphs", "connections")
-_FUNCTION = "ncclCommInitRankConfig"
+_INIT_FUNCTION = "ncclCommInitRankConfig"
 
 
 @lru_cache(maxsize=1024)
@@ -29,9 +29,9 @@ class LogWriter:
     """Renders the NCCL logs of the processes in a snapshot."""
 
     def __init__(self, snapshot: JobSnapshot) -> None:
-        """Count each group's ranks by host."""
+        """Count each group's ranks by host, for the `nNodes` and `localRanks` of the logs."""
         self._snapshot = snapshot
-        self._by_host = {
+        self._rank_counts_by_host = {
             group: Counter(snapshot.places[rank].host for rank in group.members)
             for group in snapshot.groups
         }
@@ -39,7 +39,7 @@ class LogWriter:
     def render_log(self, process: Process) -> str:
         """Return the text of a process's NCCL_DEBUG_FILE."""
         place = self._snapshot.places[process.rank]
-        lines = [
+        lines = [  # each with its seconds since the job's start
             (0.0, f"NCCL INFO Bootstrap: Using eth0:{place.address}<0>"),
             (0.0, f"NCCL INFO NCCL version {self._snapshot.version}+cuda13.0"),
         ]
@@ -55,15 +55,17 @@ class LogWriter:
         return "".join(f"[{format_stamp(int(at_s))}] {origin} {text}\n" for at_s, text in lines)
 
     def _init_lines(self, init: Init, comm: str, place: Placement) -> Iterator[tuple[float, str]]:
-        """Yield the time and text of each line that an initialization has printed so far. `comm` is
-        the text `comm ADDRESS rank N`.
+        """Yield the time and text of each line that NCCL has logged so far for one rank's
+        initialization of a communicator. `comm` is the text `comm ADDRESS rank N`.
         """
+        # `seconds` has the durations by the names of NCCL's timers, and is empty if none is known.
         size, device, seconds = len(init.group.members), place.device, init.seconds
-        by_host, total_s = self._by_host[init.group], seconds.get("total", 0.0)
+        by_host, total_s = self._rank_counts_by_host[init.group], seconds.get("total", 0.0)
         bootstrap_end_s = init.began_s + seconds.get("bootstrap", 0.0)
+        bus_id = 0x1B000 + (device << 16)  # made up, and distinct for each GPU of a host
         init_text = (
-            f"{_FUNCTION} {comm} nranks {size} cudaDev {device} nvmlDev {device} busId "
-            f"{0x1B000 + (device << 16):x} commId {init.group.comm_id:#x}"
+            f"{_INIT_FUNCTION} {comm} nranks {size} cudaDev {device} nvmlDev {device} busId "
+            f"{bus_id:x} commId {init.group.comm_id:#x}"
         )
         yield init.began_s, f"{init_text} - Init START"
         if init.progress >= InitStage.BOOTSTRAPPED:
@@ -82,6 +84,6 @@ class LogWriter:
         if init.progress is InitStage.DONE and seconds:
             parts = ", ".join(f"{name} {seconds.get(name, 0.0):.2f}" for name in _INIT_PARTS)
             rest_s = max(0.0, total_s - sum(seconds.get(name, 0.0) for name in _INIT_PARTS))
-            subject = f"{_FUNCTION}: rank {init.position} nranks {size}"
+            subject = f"{_INIT_FUNCTION}: rank {init.position} nranks {size}"
             timings = f"total {total_s:.2f} ({parts}, rest {rest_s:.2f})"
             yield init.began_s + total_s, f"Init timings - {subject} {timings}"

@@ -21,14 +21,15 @@ _COLLECTIVES = {
 }
 _Details = tuple[int, list[str], list[str]]
 """A communicator's id, its lines about missing ranks, and those about differing counts."""
-_CUDA_VERSION, _NCCL_IN_PROGRESS, _QUERIED_AFTER_S = 13000, 7, 600
+_CUDA_VERSION, _QUERIED_AFTER_S = 13000, 600
+_NCCL_SUCCESS, _NCCL_IN_PROGRESS = 0, 7
 
 
 class _Member(NamedTuple):
     position: int
     place: Placement
     is_dead: bool
-    is_ready: bool
+    is_initialized: bool
     counts: dict[str, int]
 
     @property
@@ -41,16 +42,20 @@ class RasWriter:
     """Renders the RAS status of a snapshot."""
 
     def __init__(self, snapshot: JobSnapshot) -> None:
-        """Collect what each rank would answer."""
+        """Collect for each communicator what its ranks would report to NCCL's RAS subsystem: their
+        state, and how many collectives of each type they have launched.
+        """
         self._snapshot = snapshot
         self._members: defaultdict[Group, list[_Member]] = defaultdict(list)
         for process, place in zip(snapshot.processes, snapshot.places, strict=True):
             launched = Counter((call.group, call.operation) for call in process.calls)
             for init in process.inits:
                 if init.progress > InitStage.BEGUN:  # RAS knows a rank only after its bootstrap
+                    # `_COLLECTIVES` maps PyTorch's names of the collectives to NCCL's.
                     counts = {name: launched[init.group, op] for op, name in _COLLECTIVES.items()}
-                    is_dead, is_ready = process.state == "dead", init.progress is InitStage.DONE
-                    member = _Member(init.position, place, is_dead, is_ready, counts)
+                    is_dead = process.state == "dead"
+                    is_initialized = init.progress is InitStage.DONE
+                    member = _Member(init.position, place, is_dead, is_initialized, counts)
                     self._members[init.group].append(member)
 
     def as_json(self) -> bytes:
@@ -85,11 +90,12 @@ class RasWriter:
     def as_text(self) -> str:
         """Return what `ncclras -v` prints."""
         world = self._members.get(self._snapshot.world, [])
+        # Before the bootstrap has ended, RAS knows no other rank: the job seems to have one GPU.
         nodes, gpus = len({member.place.host for member in world}) or 1, len(world) or 1
         rows, errors, warnings = self._communicator_lines()
         if dead := [member.place for member in world if member.is_dead]:
             subject = f"{len(dead)} job {'process is' if len(dead) == 1 else 'processes are'}"
-            errors[:0] = [
+            errors[:0] = [  # the dead processes come first
                 "DEAD",
                 f"  {subject} considered dead (unreachable via the RAS network)",
                 *(f"  Process {pid} on node {ip} managing GPU {gpu}" for _, ip, pid, gpu in dead),
@@ -101,7 +107,7 @@ class RasWriter:
             "\nJob summary\n===========\n",
             "  Nodes  Processes         GPUs  Processes     GPUs",
             "(total)   per node  per process    (total)  (total)",
-            f"{nodes:7}  {gpus // nodes:9}  {1:11}  {gpus:9}  {gpus:7}",
+            f"{nodes:7}  {gpus // nodes:9}  {1:11}  {gpus:9}  {gpus:7}",  # one GPU per process
             "\nCommunicators... (0.00s)\n=============\n",
             "Group     Comms     Nodes     Ranks     Ranks     Ranks    Status  Errors",
             "    #  in group  per comm  per node  per comm  in group",
@@ -111,9 +117,11 @@ class RasWriter:
         return "\n".join(lines)
 
     def _communicator_lines(self) -> tuple[list[str], list[str], list[str]]:
-        """Return the lines of three sections: the table, the errors and the warnings. Communicators
-        with the same size and state share a row of the table.
+        """Return the lines of three sections of `ncclras -v`: the table of communicators, the
+        errors (missing ranks) and the warnings (differing counts of collectives).
         """
+        # Communicators with the same size, number of nodes, status and problems share a table row.
+        # One without a living rank is left out, since nobody can report it.
         by_row: defaultdict[tuple[int, int, str, str], list[_Details]] = defaultdict(list)
         for group, members in self._members.items():
             if alive := [member for member in members if not member.is_dead]:
@@ -122,10 +130,11 @@ class RasWriter:
                 mismatches = list(_mismatch_lines(alive))
                 lines_by_problem = {"INCOMPLETE": missing, "MISMATCH": mismatches}
                 problems = ",".join(name for name, lines in lines_by_problem.items() if lines)
-                status = "RUNNING" if all(member.is_ready for member in alive) else "INIT"
+                status = "RUNNING" if all(member.is_initialized for member in alive) else "INIT"
                 nodes = len({member.place.host for member in alive})
                 key = len(group.members), nodes, status, problems
                 by_row[key].append((group.comm_id, missing, mismatches))
+        # The largest communicators come first. Errors and warnings name each as #ROW-NUMBER.
         rows, errors, warnings = [], [], []
         for row, key in enumerate(sorted(by_row, reverse=True)):
             (size, nodes, status, problems), count = key, len(by_row[key])
@@ -152,7 +161,8 @@ def _rank_json(member: _Member) -> dict[str, object]:
     if member.is_dead:
         return rank | {"status": {"unresponsive": True, "considered_dead": True}}
     flags = dict.fromkeys(("finalize_called", "destroy_flag", "abort_flag"), False)
-    status = {"init_state": 0 if member.is_ready else _NCCL_IN_PROGRESS, "async_error": 0, **flags}
+    init_state = _NCCL_SUCCESS if member.is_initialized else _NCCL_IN_PROGRESS
+    status = {"init_state": init_state, "async_error": _NCCL_SUCCESS, **flags}
     return rank | {"status": status, "collective_counts": member.counts}
 
 
@@ -167,9 +177,9 @@ def _mismatch_lines(members: list[_Member]) -> Iterator[str]:
         if len(by_count) == 1:
             continue
         yield f"  Communicator ranks have different {name} operation counts"
-        for count in sorted(
-            by_count, key=lambda count: (len(by_count[count]), count), reverse=True
-        ):
+        # The count that most ranks have comes first; among equally common ones, the highest.
+        counts = sorted(by_count, key=lambda count: (len(by_count[count]), count), reverse=True)
+        for count in counts:
             ranks = by_count[count]
             launched = (
                 f"launched up to operation {count}" if count else "not launched any operations"

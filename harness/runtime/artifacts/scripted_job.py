@@ -18,6 +18,8 @@ FaultKind: TypeAlias = Literal[
     "never-started", "never-came", "died", "late", "rank-twice", "stuck-connecting",
     "other-collective", "other-size", "other-dtype", "never-returned",
 ]  # fmt: skip
+_MISMATCH_FAULTS = ("other-collective", "other-size", "other-dtype")
+"""The faults with which a rank calls a collective differently from the rest of its group."""
 
 
 class Step(NamedTuple):
@@ -44,17 +46,21 @@ class ScriptedJob:
     def __init__(
         self, snapshot: JobSnapshot, rng: random.Random, ahead: int = 0, first_number: int = 1
     ) -> None:
-        """A rank enqueues `ahead` more collectives behind one that is stuck, as its CPU runs ahead
-        of the GPU. `first_number` is the sequence number of each group's first collective.
+        """Prepare to record a made-up job in `snapshot`, with a clock for each rank.
+
+        A rank enqueues `ahead` more collectives behind one that is stuck, as its CPU runs ahead of
+        the GPU. `first_number` is the sequence number of each group's first collective.
         """
-        self._processes, self._rng, self._ahead = snapshot.processes, rng, ahead
+        self._processes, self._rng, self._run_ahead_calls = snapshot.processes, rng, ahead
         self._now_s = [0.0] * len(snapshot.processes)
-        self._stuck_budget: dict[int, int] = {}
+        self._stuck_calls_left: dict[int, int] = {}
         """The stuck ranks, and how many more collectives each of them will enqueue."""
-        self._next_number = Counter(dict.fromkeys(snapshot.groups, first_number))
+        self._next_sequence_number = Counter(dict.fromkeys(snapshot.groups, first_number))
 
     def run(self, steps: Sequence[Step], fault: Fault | None) -> None:
-        """Run all steps, and inject `fault` at its step."""
+        """Run each step of the script in all its process groups, and inject `fault` at its step.
+        Before a step, each rank computes for a slightly random time.
+        """
         for index, step in enumerate(steps):
             faults: dict[int, FaultKind] = {}
             if fault is not None and fault.step == index:
@@ -72,20 +78,21 @@ class ScriptedJob:
     def _inject(self, fault: Fault) -> dict[int, FaultKind]:
         """Delay or stop the fault's ranks, and return the kind of fault by rank."""
         for rank in fault.ranks:
-            self._now_s[rank] += fault.late_s
+            self._now_s[rank] += fault.late_s  # 0 unless the fault is a delay
             if fault.kind in ("never-started", "died"):
                 self._processes[rank].state = "dead" if fault.kind == "died" else "never-started"
             if fault.kind in ("never-started", "died", "never-came"):
-                self._stuck_budget[rank] = 0
+                self._stuck_calls_left[rank] = 0  # it takes part in nothing from now on
         return dict.fromkeys(fault.ranks, fault.kind)
 
     def _store_barrier(self, group: Group) -> None:
         """Run PyTorch's store barrier: if a rank is missing, all others time out."""
-        arrived = [rank for rank in group.members if rank not in self._stuck_budget]
+        # `_stuck_calls_left` has the ranks that hang, and how many calls each will still enqueue.
+        arrived = [rank for rank in group.members if rank not in self._stuck_calls_left]
         if len(arrived) == len(group.members):
             return
         for rank in arrived:
-            self._stuck_budget[rank] = 0
+            self._stuck_calls_left[rank] = 0
             self._processes[rank].error = (
                 "torch.distributed.DistStoreError: Timed out initializing process group in store "
                 f"based barrier on rank {rank}, for key: store_based_barrier_key:{group.name} "
@@ -97,19 +104,21 @@ class ScriptedJob:
         """Initialize the group's communicator, and record how far each rank gets. `faults` has the
         faults of this step by rank.
         """
-        members, kinds = group.members, set(map(faults.get, group.members))
+        members, fault_kinds = group.members, set(map(faults.get, group.members))
         began_s = [self._now_s[rank] for rank in members]
         bootstrap_end_s = max(began_s) + _RING_S
-        progress = InitStage.CONNECTED if "stuck-connecting" in kinds else InitStage.DONE
-        if "rank-twice" in kinds or any(rank in self._stuck_budget for rank in members):
+        # If one rank hangs while it connects, the others connect but never finish. If a rank is
+        # missing, or two claim the same number, nobody gets through the bootstrap.
+        progress = InitStage.CONNECTED if "stuck-connecting" in fault_kinds else InitStage.DONE
+        if "rank-twice" in fault_kinds or any(rank in self._stuck_calls_left for rank in members):
             progress = InitStage.BEGUN
         for position, rank in enumerate(members):
-            if rank in self._stuck_budget:
+            if rank in self._stuck_calls_left:  # it hangs in an earlier step, and never gets here
                 continue
             bootstrap_s = bootstrap_end_s - began_s[position]
             # In `recv` a rank waits until the next one in the ring has checked in.
             recv_s = max(0.0, began_s[(position + 1) % len(members)] - began_s[position])
-            seconds = {
+            seconds = {  # by the names of the timers in NCCL's log
                 "total": bootstrap_s + _CONNECT_S,
                 "bootstrap": bootstrap_s,
                 "recv": recv_s,
@@ -124,42 +133,49 @@ class ScriptedJob:
             self._processes[rank].inits.append(init)
             self._now_s[rank] = bootstrap_end_s + _CONNECT_S
             if progress is not InitStage.DONE:
-                self._stuck_budget[rank] = 0
+                self._stuck_calls_left[rank] = 0
 
     def _run_collective(self, group: Group, step: Step, faults: dict[int, FaultKind]) -> None:
         """Record one collective on each rank that still enqueues calls. It completes nowhere if a
         member is stuck or calls it with other arguments. `faults` has the faults of this step by
         rank.
         """
+        # `_stuck_calls_left` has the ranks that hang, and how many calls each will still enqueue.
         ends_s = max(self._now_s[rank] for rank in group.members) + _COLLECTIVE_S
         is_blocked = any(
-            rank in self._stuck_budget or faults.get(rank, "").startswith("other")
+            rank in self._stuck_calls_left or faults.get(rank) in _MISMATCH_FAULTS
             for rank in group.members
         )
         for rank in group.members:
-            if self._stuck_budget.get(rank) == 0:
+            if self._stuck_calls_left.get(rank) == 0:
                 continue
-            kind, process = faults.get(rank), self._processes[rank]
-            returns = not is_blocked and kind != "never-returned"
+            fault, process = faults.get(rank), self._processes[rank]
+            completes = not is_blocked and fault != "never-returned"
             call = Call(
                 group=group,
-                number=self._next_number[group],
-                operation="broadcast" if kind == "other-collective" else step.operation,
-                elements=step.elements * (2 if kind == "other-size" else 1),
-                dtype="Float" if kind == "other-dtype" else "BFloat16",
+                number=self._next_sequence_number[group],
+                operation="broadcast" if fault == "other-collective" else step.operation,
+                elements=step.elements * (2 if fault == "other-size" else 1),
+                dtype="Float" if fault == "other-dtype" else "BFloat16",
                 created_s=self._now_s[rank],
-                completed_s=ends_s if returns else None,
+                completed_s=ends_s if completes else None,
             )
             process.calls.append(call)
-            if returns:
+            if completes:
                 self._now_s[rank] = ends_s
             else:
-                self._stuck_budget[rank] = self._stuck_budget.get(rank, self._ahead + 1) - 1
+                # The CPU runs ahead of the GPU, so a rank enqueues a few more calls behind the
+                # first that hangs. `calls_left` includes the call that was just recorded.
+                calls_left = self._stuck_calls_left.get(rank, self._run_ahead_calls + 1)
+                self._stuck_calls_left[rank] = calls_left - 1
                 process.error = process.error or _watchdog_message(call)
-        self._next_number[group] += 1
+        self._next_sequence_number[group] += 1
 
 
 def _watchdog_message(call: Call) -> str:
+    """Return the error that PyTorch's NCCL watchdog prints when `call` times out. It spells
+    `all_reduce` as `ALLREDUCE`.
+    """
     return (
         f"Watchdog caught collective operation timeout: WorkNCCL(SeqNum={call.number}, OpType="
         f"{call.operation.upper().replace('ALL_', 'ALL')}, NumelIn={call.elements}, "

@@ -100,22 +100,25 @@ class JobSnapshot:
         makes the communicators' ids differ from other jobs'; `version` is NCCL's.
         """
         self.hosts, self.version, self._identity = hosts, version, identity
+        # The formulas only have to give plausible values, which are distinct where they must be.
         self.places = [
             Placement(
-                f"rack{host // HOSTS_PER_RACK:04}-node{host % HOSTS_PER_RACK}",
-                f"10.{host // 62_500}.{host // 250 % 250}.{host % 250 + 1}",
-                4000 + host % 97 * 16 + device,
-                device,
+                host=f"rack{host // HOSTS_PER_RACK:04}-node{host % HOSTS_PER_RACK}",
+                address=f"10.{host // 62_500}.{host // 250 % 250}.{host % 250 + 1}",
+                pid=4000 + host % 97 * 16 + device,
+                device=device,
             )
             for host, size in enumerate(hosts.sizes)
             for device in range(size)
         ]
-        self.processes = list(map(Process, range(len(self.places))))
+        self.processes = [Process(rank) for rank in range(len(self.places))]
         self.groups: list[Group] = []
         self.world = self.add_group("default_pg", range(len(self.places)))
 
     def add_group(self, description: str, members: Sequence[int]) -> Group:
-        """Return a new group, named by its number as PyTorch does."""
+        """Add a process group and return it. It is named by its number, as in PyTorch, and its
+        NCCL commId is a hash of that name and the job's identity.
+        """
         name = str(len(self.groups))
         digest = blake2b(f"{self._identity} {name}".encode(), digest_size=8).digest()
         # The top bit gives every commId 16 hexadecimal digits.
