@@ -44,7 +44,7 @@ def blame_full_queue(result: RunResult) -> None:
     if error is None or injected:
         return
     for queue in result.full_queues:
-        if error.peer in queue.who.split():
+        if error.peer in queue.who.split():  # such as "root" in "root 0" or "group root 3"
             cause, remedy = _explain_queue(queue, result.nranks or 0)
             result.error = msgspec.structs.replace(error, cause=cause, next=remedy)
             return
@@ -54,17 +54,18 @@ def _explain_queue(queue: FullQueue, nranks: int) -> tuple[str, str]:
     """Return what happened at a queue, and what helps in a run of `nranks` ranks."""
     owner = queue.who if queue.who[-1].isdigit() else f"the {queue.who}"  # "root 0", "the store"
     if queue.backlog < LISTEN_BACKLOG:  # the kernel granted less than listen() asked for
-        bound = "net.core.somaxconn"
+        limited_by = "net.core.somaxconn"
+        # Advise room for all ranks, but no more than listen() asks for, and more than there is now.
         enough = max(queue.backlog + 1, min(nranks, LISTEN_BACKLOG))
         remedy = f"on its host: sysctl -w net.core.somaxconn={enough}"
     else:
-        bound = "as many as NCCL and PyTorch ask for"
+        limited_by = "as many as NCCL and PyTorch ask for"
         remedy = (
             "a larger net.core.somaxconn does not help: let fewer ranks start at once, or use "
             "several roots"
         )
     cause = (
-        f"the accept queue of {owner} is {queue.backlog:,} long ({bound}) and was "
+        f"the accept queue of {owner} is {queue.backlog:,} long ({limited_by}) and was "
         f"full: {queue.dropped_syns:,} SYNs were dropped, and sent again a second or more later"
     )
     return cause, remedy
@@ -84,6 +85,7 @@ def find_full_queue(
     too_short = [limit for limit in exceeded if limit.name in ("backlog_root", "backlog_store")]
     if dropped <= 0 or not too_short:
         return []
+    # `limit.have` is net.core.somaxconn, if known. A queue is no longer than listen() asks for.
     backlog = min(LISTEN_BACKLOG if limit.have is None else limit.have for limit in too_short)
     names = " or ".join(limit.name.removeprefix("backlog_") for limit in too_short)
     return [FullQueue(who=names, backlog=min(int(backlog), LISTEN_BACKLOG), dropped_syns=dropped)]

@@ -22,9 +22,9 @@ NOT_STARTED = {
     START_SKEW: "the rank had not started yet: --start-skew makes it late",
 }
 """The phases of ranks that have not started, each with the cause in words."""
-_FORMED = "bootstrap.barrier"
+_FORMED_PHASE = "bootstrap.barrier"
 """The phase in which a rank that has formed waits for all others."""
-_CHECKED_IN = ("bootstrap.recv", "bootstrap.connect", "bootstrap.accept", _FORMED)
+_CHECKED_IN_PHASES = ("bootstrap.recv", "bootstrap.connect", "bootstrap.accept", _FORMED_PHASE)
 """The phases of a rank that has checked in with the root."""
 
 
@@ -52,7 +52,7 @@ def redirect_waits_to_root(waits: list[Wait], nranks: int) -> list[Wait]:
     """Replace "waits for all ranks" with "waits for the root" once all ranks have checked in. A
     root that collects check-ins owes every rank its answer from then on.
     """
-    if sum(wait.phase in _CHECKED_IN for wait in waits) < nranks:
+    if sum(wait.phase in _CHECKED_IN_PHASES for wait in waits) < nranks:
         return waits
     return [
         wait._replace(peer=PEER_ROOT)
@@ -73,8 +73,9 @@ def choose_culprit(
     """
     if cut_off := _find_cut_off_rank(spec, waits, now_s):
         return cut_off
-    # A rank that has formed has sent everything, so whoever still waits for it is the slow one.
-    formed = {rank for rank, wait in waits.items() if wait.phase == _FORMED}
+    # A rank that has formed has sent everything, so whoever still waits for it is the slow one: a
+    # chain of waits ends there.
+    formed = {rank for rank, wait in waits.items() if wait.phase == _FORMED_PHASE}
     chain_end = find_culprit(
         [wait._replace(peer=NO_PEER) if wait.peer in formed else wait for wait in waits.values()]
     )
@@ -82,9 +83,10 @@ def choose_culprit(
     culprit = waits[chain_end.rank] if chain_end else next(waiting_for_done, None)
     if culprit is None or silent_worker is None:
         return culprit
-    if culprit.peer >= 0 and culprit.peer not in waits and culprit.peer not in done:
+    waits_for_rank = culprit.peer >= 0  # negative peers stand for a server, all ranks or nobody
+    if waits_for_rank and culprit.peer not in waits and culprit.peer not in done:
         # Nobody has reported its peer, which is therefore the likelier cause.
-        return Wait(culprit.peer, UNKNOWN, NO_PEER, silent_worker)
+        return Wait(rank=culprit.peer, phase=UNKNOWN, peer=NO_PEER, worker=silent_worker)
     return culprit
 
 
@@ -95,7 +97,8 @@ def _find_cut_off_rank(spec: Spec, waits: Mapping[int, Wait], now_s: float) -> W
     host_of = spec.host_map.host_of
     dead_hosts = {fault.host for fault in spec.faults(HostDead) if fault.at_s <= now_s}
     for wait in waits.values():
-        if wait.peer >= 0 and any(
+        waits_for_rank = wait.peer >= 0  # negative peers stand for a server, all ranks or nobody
+        if waits_for_rank and any(
             fault.disconnects(host_of(wait.rank), host_of(wait.peer), now_s)
             for fault in spec.inject
         ):
@@ -116,19 +119,23 @@ def find_culprit(waits: list[Wait]) -> Wait | None:
         wait.rank: wait.peer for wait in waits if wait.peer in by_rank and wait.peer != wait.rank
     }
     waiter_counts = Counter(peers.values())
-    if not waiter_counts:
+    if not waiter_counts:  # no rank waits for another rank
         idle = [wait for wait in waits if wait.phase in NOT_STARTED]
         if not idle and any(wait.peer == PEER_ALL for wait in waits):
-            # Several ranks may keep all others waiting: a stagger lets the last of them go last.
+            # Several ranks may keep all others waiting. Take the highest, which NCCL's stagger
+            # delays the longest.
             idle = [wait for wait in waits if wait.peer == NO_PEER][-1:]
         return idle[0] if idle else None
     if ends := [by_rank[rank] for rank in waiter_counts if rank not in peers]:
+        # Among the ends of chains, prefer ranks that have not started, then those that are at work
+        # and not idle in a barrier or in the event loop.
         not_started = [end for end in ends if end.phase in NOT_STARTED]
         working = [end for end in ends if not end.phase.endswith((".barrier", "loop"))]
         candidates = [end.rank for end in not_started or working or ends]
     else:
         chain = follow_waits(by_rank, next(iter(waiter_counts)))
         candidates = chain[chain.index(peers[chain[-1]]) :]  # the circle in which the chain ends
+    # The candidate with the most waiters wins; in a tie, the lowest rank.
     return by_rank[max(candidates, key=lambda rank: (waiter_counts[rank], -rank))]
 
 

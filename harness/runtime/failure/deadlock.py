@@ -27,6 +27,7 @@ def join_stacks(reports: Mapping[str, RankStacks], processes: Iterable[str] = ()
     """Merge the workers' stack reports, which are keyed by worker name, and look for a cycle of
     waiting ranks. Workers among `processes` that have sent no report are listed as silent.
     """
+    # Each worker reports its part of the ranks at a line of code. Merge the parts of each line.
     places: dict[object, Place] = {}
     parts = (place for report in reports.values() for place in report.places)
     for part in sorted(parts, key=lambda part: part.ranks[0]):
@@ -34,13 +35,15 @@ def join_stacks(reports: Mapping[str, RankStacks], processes: Iterable[str] = ()
         places.setdefault(key, replace(part, ranks=[])).ranks += part.ranks
     for place in places.values():
         place.ranks.sort()
+    # Look for a cycle among the peers that are certain first, and only then with guessed ones.
     peers = _known_peers(list(reports.values()))
-    guessed: dict[int, int] = {}  # from the numbers in the store's keys that ranks wait for
+    guessed_peers: dict[int, int] = {}  # from the numbers in the store's keys that ranks wait for
     for report in reports.values():
-        guessed |= report.peers_by_key
+        guessed_peers |= report.peers_by_key
     certain_cycle = find_cycle(peers)
-    cycle = certain_cycle or find_cycle(guessed | peers)
+    cycle = certain_cycle or find_cycle(guessed_peers | peers)
     return Stacks(
+        # The most suspicious first: a blocked worker, the user's code, places with few ranks.
         places=sorted(
             places.values(),
             key=lambda place: (not place.blocks_worker, not place.is_users, len(place.ranks)),
@@ -59,6 +62,8 @@ def join_stacks(reports: Mapping[str, RankStacks], processes: Iterable[str] = ()
 
 def _known_peers(reports: list[RankStacks]) -> dict[int, int]:
     """Map each rank to the rank that it waits for, where its span or its connection shows that."""
+    # Ranks that wait on a connection: virtual time reports the peer, and over TCP it is the rank
+    # that owns the socket at the far end.
     owners = {name: rank for report in reports for name, rank in report.owners.items()}
     connected = {rank: peer for report in reports for rank, peer in report.connected.items()}
     for report in reports:
@@ -69,10 +74,12 @@ def _known_peers(reports: list[RankStacks]) -> dict[int, int]:
             owner = owners.get(far_end, owners.get(listener))
             if owner is not None:
                 connected[rank] = owner
+    # Ranks that wait at the store or at a listener, and whose spans name a peer.
     peers = dict(connected)
     for report in reports:
         peers |= report.peers
-        # Nobody waits to be dialled by a rank that already waits on a connection with it.
+        # If the named peer already waits on a connection with the accepting rank, it has connected,
+        # so it is not the one that is waited for.
         peers |= {
             rank: peer for rank, peer in report.accepting.items() if connected.get(peer) != rank
         }
@@ -80,14 +87,16 @@ def _known_peers(reports: list[RankStacks]) -> dict[int, int]:
 
 
 def find_cycle(peers: Mapping[int, int]) -> list[int]:
-    """Return ranks of which each waits for the next, from the lowest on; empty without a cycle."""
+    """Return a cycle of ranks in which each waits for the next, beginning with the lowest; empty if
+    there is none. `peers` maps each rank to the rank that it waits for.
+    """
     unvisited = dict(peers)
     for rank in sorted(peers):
         chain: list[int] = []
         while rank in unvisited:
             chain.append(rank)
             rank = unvisited.pop(rank)
-        if rank in chain:
+        if rank in chain:  # the walk has come back to a rank of its own
             cycle = chain[chain.index(rank) :]
             lowest = cycle.index(min(cycle))
             return cycle[lowest:] + cycle[:lowest]
@@ -103,28 +112,31 @@ def explain_hang(spec: Spec, outcome: Outcome) -> RunError:
     if not outcome.stacks:
         return error
     stacks = join_stacks(outcome.stacks, outcome.pids)
-    if any(place.is_users for place in stacks.places) and _prefer_stacks(hang, stacks, error):
+    is_in_users_code = any(place.is_users for place in stacks.places)
+    if is_in_users_code and _do_stacks_explain_better(hang, stacks, error):
         error = replace(_explain_by_stacks(hang, stacks), waiting=error.waiting)
     return replace(error, stacks=stacks)
 
 
-def _prefer_stacks(hang: Hang, stacks: Stacks, error: RunError) -> bool:
+def _do_stacks_explain_better(hang: Hang, stacks: Stacks, error: RunError) -> bool:
     """Return whether the ranks' stacks explain a hang better than `error`, which was derived from
     their phases and peers alone.
     """
     if any(place.blocks_worker for place in stacks.places):
         return True
     is_any_absent = any(place.phase in NOT_STARTED for place in stacks.places)
+    # These causes lie outside the user's code, and `error` names them.
     if hang.spec.inject or is_any_absent or stacks.silent or hang.is_root_blocked():
         return False
     # Peers connect in any order, so the one that an accepting rank's span names may have come.
     accepting = {rank for report in hang.outcome.stacks.values() for rank in report.accepting}
-    is_unsure = error.peer is None or not accepting.isdisjoint((error.rank, error.peer))
+    is_unsure = error.peer is None or error.rank in accepting or error.peer in accepting
     return bool(stacks.cycle) or is_unsure
 
 
 def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
     """Return the error of a run in which at least one rank is stuck in the user's code."""
+    # The places are sorted with the most suspicious first.
     places, evidence = [place for place in stacks.places if place.is_users], []
     if places[0].blocks_worker:
         places, ranks = places[:1], places[0].ranks
@@ -132,6 +144,7 @@ def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
         cause = "a long loop, or a call such as time.sleep: a worker's ranks share one thread"
     elif stacks.cycle:
         ranks, in_cycle = stacks.cycle, set(stacks.cycle)
+        # Keep only the ranks of the cycle, and the places at which they wait.
         places = [replace(place, ranks=sorted(in_cycle & set(place.ranks))) for place in places]
         places = [place for place in places if place.ranks]
         finding = "a deadlock of"
@@ -141,21 +154,22 @@ def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
         ranks = places[0].ranks
         finding = "your code has not returned in"
         cause = "nobody sends, sets or dials what they wait for; or they need more time"
-    lines = []
+    source_lines = []
     for place in places[:MAX_PLACES_NAMED]:
-        lines.append(f"{place.file}:{place.line}")
-        evidence.append(f"{name_numbers('rank', place.ranks)} at {lines[-1]}: {place.code}")
+        source_lines.append(f"{place.file}:{place.line}")
+        evidence.append(f"{name_numbers('rank', place.ranks)} at {source_lines[-1]}: {place.code}")
     evidence.append(hang.stuck_keys_text().removeprefix("; "))
     all_ranks = name_numbers("rank", (rank for place in places for rank in place.ranks))
-    hint = "" if stacks.cycle else hang.deadline_hint
+    hint = "" if stacks.cycle else hang.deadline_hint  # more time does not end a deadlock
     return RunError(
         what=f"{hang.headline}: {finding} {all_ranks}",
         evidence="\n".join(evidence).strip(),
         cause=cause,
-        next=f"look at {' and '.join(dict.fromkeys(lines))}{hint}",
+        next=f"look at {' and '.join(dict.fromkeys(source_lines))}{hint}",
         rank=ranks[0],
         phase=next(place.phase for place in places if ranks[0] in place.ranks),
-        peer=stacks.cycle[1 % len(stacks.cycle)] if stacks.cycle else None,  # it may be itself
+        # The next rank of the cycle; in a cycle of one that is the rank itself.
+        peer=stacks.cycle[1 % len(stacks.cycle)] if stacks.cycle else None,
         worker=_reporting_worker(ranks[0], hang.outcome),
         ranks=ranks if len(ranks) > 1 else [],
     )

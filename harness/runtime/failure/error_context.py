@@ -14,7 +14,7 @@ PEER_NAMES: dict[int, int | str | None] = {
     PEER_ALL: "all ranks",
 }
 """The names that errors use for a peer that is not a single rank."""
-_ALL_FORMED = (Stage.RECORDS, Stage.GATHERING, Stage.CLOSING)
+_STAGES_AFTER_FORMATION = (Stage.RECORDS, Stage.GATHERING, Stage.CLOSING)
 
 
 def worker_index(name: str) -> int:
@@ -37,7 +37,7 @@ def describe_activity(outcome: Outcome) -> str:
 def describe_progress(spec: Spec, outcome: Outcome) -> str:
     """Return how many ranks had formed and how many had finished, as text."""
     formed = sum(progress.formed for progress in outcome.progress.values())
-    if outcome.stage in _ALL_FORMED:  # the workers' last reports may be older
+    if outcome.stage in _STAGES_AFTER_FORMATION:  # the workers' last reports may be older
         formed = spec.nranks
     gathered = sum(progress.gathered for progress in outcome.progress.values())
     return f"{formed} of {spec.nranks} ranks had formed, {gathered} were done"

@@ -41,7 +41,7 @@ from emucoll.harness.runtime.state_machine import (
 from emucoll.harness.spec.faults import Fault, RankRaise, ServerKill, WorkerKill
 from emucoll.harness.spec.run import Spec
 
-_RANK_FAILURES = {
+_CAUSE_AND_REMEDY_BY_KIND = {
     "silent": (
         "the peer that it asked did not answer in time",
         "look at its peer; if it only needs more time, give it with --deadline",
@@ -83,14 +83,15 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
         case HostLoss() as loss:
             return _explain_lost_host(outcome, loss), HARNESS
         case RankFailure() as failure:
+            # A refused connection or a timeout is not the algorithm's fault; other failures are.
             exit_code = HARNESS if failure.report.kind in ("network", "silent") else WRONG
             return _explain_failed_rank(spec, failure), exit_code
         case UsageMistake(what):
-            return _explain_reported_problem(outcome, what, None, "correct the command"), USAGE
+            remedy = "correct the command"
+            return _explain_reported_problem(outcome, what, cause=None, remedy=remedy), USAGE
         case HarnessFailure(what):
-            return _explain_reported_problem(
-                outcome, what, *_harness_cause_and_remedy(spec)
-            ), HARNESS
+            cause, remedy = _harness_cause_and_remedy(spec)
+            return _explain_reported_problem(outcome, what, cause, remedy), HARNESS
         case _:
             assert_never(outcome.trouble)
 
@@ -125,7 +126,8 @@ def explain_wrong_data(run: RunResult, placement: Placement) -> RunError:
     [worker] = [index for index, share in enumerate(placement.shares) if first.rank in share]
     cause = f"rank {first.peer} sent it wrong, or it changed on its way from there"
     remedy = f"look at rank {first.peer}"
-    transfers = sum(gather.transfers or 0 for gather in run.allgathers) * max(1, len(run.restarts))
+    bring_ups = max(1, len(run.restarts))  # `run.wrong` counts the blocks of all bring-ups
+    transfers = sum(gather.transfers or 0 for gather in run.allgathers) * bring_ups
     if (run.wrong or 0) > transfers / 2:
         cause = (
             f"most of all {transfers} blocks are wrong: the formation has connected ranks to "
@@ -162,7 +164,7 @@ def _explain_lost_process(spec: Spec, outcome: Outcome, lost: ProcessLoss) -> Ru
     details = f"; its last words: {lost.last_output}" if lost.last_output else ""
     if lost.process == FORK_SERVER_NAME:
         details += "; the run's other processes are forked from it, and end with it"
-    kind, _, index = lost.process.partition(" ")
+    kind, _, index = lost.process.partition(" ")  # such as "worker 3", "root" or "store"
     cause, remedy = _cause_and_remedy_of_loss(spec, lost)
     return RunError(
         what=f"{'the forking process' if kind == FORK_SERVER_NAME else lost.process} was lost",
@@ -180,10 +182,10 @@ def _explain_lost_process(spec: Spec, outcome: Outcome, lost: ProcessLoss) -> Ru
 
 def _cause_and_remedy_of_loss(spec: Spec, lost: ProcessLoss) -> tuple[str, str]:
     """Return the likely cause of a process's end, and what to do next."""
-    kills: dict[str, Fault] = {kill.server: kill for kill in spec.faults(ServerKill)}
-    kills |= {f"worker {kill.worker}": kill for kill in spec.faults(WorkerKill)}
-    if lost.process in kills:
-        return f"injected: --inject {kills[lost.process]}", REMOVE_FAULTS
+    injected_kills: dict[str, Fault] = {kill.server: kill for kill in spec.faults(ServerKill)}
+    injected_kills |= {f"worker {kill.worker}": kill for kill in spec.faults(WorkerKill)}
+    if lost.process in injected_kills:
+        return f"injected: --inject {injected_kills[lost.process]}", REMOVE_FAULTS
     if lost.exit_code == -signal.SIGKILL:
         cause = "it was killed by somebody, or by the kernel because memory ran out"
         return cause, "look for `Killed process` in the kernel log; run it again"
@@ -195,26 +197,30 @@ def _cause_and_remedy_of_loss(spec: Spec, lost: ProcessLoss) -> tuple[str, str]:
 def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
     """Return the error for a rank whose code raised an exception."""
     failed = failure.report
+    # Trouble with a connection may come from an injected fault. A slow host or link can explain
+    # only a timeout.
     if failed.kind in ("closed", "network", "silent"):
         wait, timed_out = (failed.rank, failed.peer), failed.kind == "silent"
         if faults := find_blamed_faults(spec, [wait], failure.at_s, include_slowdowns=timed_out):
             return _explain_injected_fault(spec, failure, faults)
-    peer = PEER_NAMES.get(failed.peer, failed.peer)
-    cause, remedy = _RANK_FAILURES[failed.kind]
-    if failed.kind == "closed":
+    peer = PEER_NAMES.get(failed.peer, failed.peer)  # a name such as "root", or a rank
+    cause, remedy = _CAUSE_AND_REMEDY_BY_KIND[failed.kind]
+    if failed.kind == "closed":  # the peer has closed the connection
         neighbours = {(failed.rank + 1) % spec.nranks, (failed.rank - 1) % spec.nranks}
         if external := neighbours.intersection(spec.external_ranks):
             peer = min(external)
             cause = f"rank {peer} beside it is external: the program that is it has gone"
             remedy = f"look at what the program of rank {peer} said last"
-        elif spec.world == "virtual":  # which has no --workers
+        elif spec.world == "virtual":  # the usual remedy needs --workers, which it lacks
             remedy = "look at its peer"
-    raises = injected_cause(fault for fault in spec.faults(RankRaise) if fault.rank == failed.rank)
+    injected_raise = injected_cause(
+        fault for fault in spec.faults(RankRaise) if fault.rank == failed.rank
+    )
     return RunError(
         what=f"rank {failed.rank} failed in phase {failed.phase}",
         evidence=failed.what,
-        cause=raises or cluster_faults_cause(spec) or cause,
-        next=REMOVE_FAULTS if raises else remedy,
+        cause=injected_raise or cluster_faults_cause(spec) or cause,
+        next=REMOVE_FAULTS if injected_raise else remedy,
         rank=failed.rank,
         phase=failed.phase,
         peer=peer,
@@ -226,18 +232,19 @@ def _explain_injected_fault(spec: Spec, failure: RankFailure, faults: list[Fault
     """Return the error for a rank that failed because of a fault in the modelled cluster. It blames
     the fault, not the rank that noticed it first.
     """
-    failed, faulty = failure.report, affected_ranks(spec, faults)
-    rank = faulty[0] if faulty and failed.rank not in faulty else failed.rank
+    failed, faulty_ranks = failure.report, affected_ranks(spec, faults)
+    is_bystander = bool(faulty_ranks) and failed.rank not in faulty_ranks
+    blamed = faulty_ranks[0] if is_bystander else failed.rank
     # "rank 3 crashed, and failed in …", or "host 1 is dead: rank 3 failed in …"
-    subject = ", and" if faulty == [failed.rank] else f": rank {failed.rank}"
+    subject = ", and" if faulty_ranks == [failed.rank] else f": rank {failed.rank}"
     return RunError(
         what=f"{describe_faults(faults)}{subject} failed in phase {failed.phase}",
         evidence=failed.what,
         cause=injected_cause(faults),
         next=REMOVE_FAULTS,
-        rank=rank,
+        rank=blamed,
         phase=failed.phase,
-        peer=PEER_NAMES.get(failed.peer, failed.peer) if rank == failed.rank else None,
+        peer=None if is_bystander else PEER_NAMES.get(failed.peer, failed.peer),
         worker=0,  # virtual time has one worker
-        ranks=faulty if len(faulty) > 1 else [],
+        ranks=faulty_ranks if len(faulty_ranks) > 1 else [],
     )

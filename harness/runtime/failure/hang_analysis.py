@@ -57,13 +57,14 @@ class Hang:
     """The facts about a hung run from which the rules work."""
 
     def __init__(self, spec: Spec, outcome: Outcome) -> None:
+        """Sort the workers' reports of a hung run: which ranks are done, absent or waiting, which
+        rank holds the others up, and which injected faults explain that.
+        """
         self.spec, self.outcome = spec, outcome
         if isinstance(outcome.trouble, Standstill):  # in virtual time: more time would not help
             self.is_standstill, self.ended_s = True, outcome.trouble.at_s
-            reason, self.deadline_hint = (
-                f"nothing is under way at {self.ended_s:g} s of virtual time",
-                "",
-            )
+            reason = f"nothing is under way at {self.ended_s:g} s of virtual time"
+            self.deadline_hint = ""
         else:
             self.is_standstill, self.ended_s = False, spec.deadline_s
             reason = f"the deadline of {spec.deadline_s:g} s passed"
@@ -89,19 +90,24 @@ class Hang:
 
         first_silent = next(map(worker_index, self.silent_workers), None)
         self.culprit = choose_culprit(spec, self.waits, self.done, first_silent, self.ended_s)
-        self.faults = [] if self.absent else self.blamed_faults(not self.is_standstill)
+        # A rank that has not started explains the hang by itself. A slow host or link can explain
+        # a missed deadline, but no standstill.
+        include_slowdowns = not self.is_standstill
+        self.faults = [] if self.absent else self.blamed_faults(include_slowdowns)
         """The injected faults that explain the hang."""
 
     def is_root_blocked(self) -> bool:
-        """Return whether ranks wait behind a silent peer of the root, or such peers have taken half
-        of the run's time. A root reads one peer at a time.
+        """Return whether the root, which reads one peer at a time, is held up by peers that send
+        nothing: either connections queue behind such a peer now, or such peers have taken half of
+        the time until the deadline.
         """
-        root = self.outcome.held_up
-        if root is None:
+        stall = self.outcome.held_up
+        if stall is None:
             return False
-        if root.silent_s >= _MIN_SILENCE_S and root.waiting:
+        if stall.silent_s >= _MIN_SILENCE_S and stall.waiting:
             return True
-        return root.silent_s + root.wasted_s >= self.spec.deadline_s / 2
+        # `silent_s` is the wait for the present peer, `wasted_s` that for peers rejected earlier.
+        return stall.silent_s + stall.wasted_s >= self.spec.deadline_s / 2
 
     def blamed_faults(self, include_slowdowns: bool) -> list[Fault]:
         """Return the injected faults that keep the unfinished ranks from their peers."""
@@ -109,22 +115,24 @@ class Hang:
         return find_blamed_faults(self.spec, pairs, self.ended_s, include_slowdowns)
 
     def name_ranks(self, ranks: Collection[int]) -> str:
-        """Return these ranks in words, with their hosts if they fill them."""
+        """Return these ranks in words, with their hosts if they are all ranks of those hosts."""
         return name_ranks(ranks, self.spec.nranks, self.spec.ranks_per_host)
 
-    def list_waiting(self, first_for: Collection[int] = ()) -> list[Waiting]:
-        """Return the stuck ranks for the result; first those that wait for one of `first_for`."""
-        stuck = sorted(self.stuck, key=lambda wait: wait.peer not in first_for)
+    def list_waiting(self, prioritized_peers: Collection[int] = ()) -> list[Waiting]:
+        """Return the stuck ranks as the result lists them. The list is cut short, so ranks that
+        wait for one of `prioritized_peers` come first.
+        """
+        stuck = sorted(self.stuck, key=lambda wait: wait.peer not in prioritized_peers)
         return [
             Waiting(rank=wait.rank, phase=wait.phase, for_=PEER_NAMES.get(wait.peer, wait.peer))
             for wait in stuck[:_MAX_WAITING_LISTED]
         ]
 
-    def phases_text(self, first_for: Collection[int] = ()) -> str:
+    def phases_text(self, prioritized_peers: Collection[int] = ()) -> str:
         """Return how many stuck ranks are in the five most common phases. In a tie, phases of ranks
-        that wait for one of `first_for` come first.
+        that wait for one of `prioritized_peers` come first.
         """
-        stuck = sorted(self.stuck, key=lambda wait: wait.peer not in first_for)
+        stuck = sorted(self.stuck, key=lambda wait: wait.peer not in prioritized_peers)
         counts = Counter(wait.phase for wait in stuck).most_common(5)
         return "ranks that wait: " + ", ".join(f"{count} in {phase}" for phase, count in counts)
 
@@ -138,6 +146,7 @@ class Hang:
         if waiters:
             more = f" and {len(waiters) - _MAX_NAMED} more" if len(waiters) > _MAX_NAMED else ""
             return f"ranks {named}{more} wait for {pronoun}"
+        # No rank waits for these peers by name, but ranks may wait for everybody.
         if for_all := sum(wait.peer == PEER_ALL for wait in self.stuck):
             included = "this one" if len(peers) == 1 else "them"
             return f"{for_all} ranks wait for all ranks, {included} among them"
@@ -155,33 +164,38 @@ class Hang:
 
 
 def several_ranks_are_missing(hang: Hang) -> RunError | None:
-    """If several ranks have not started, blame them all, whichever is waited for most."""
+    """If several ranks have not started, blame all of them, and not just the one that most ranks
+    wait for. Return None otherwise.
+    """
     missing = [wait for wait in hang.absent if wait.phase in _ABSENCE_TEXTS]
     if len(missing) < 2:
         return None
     ranks, first = [wait.rank for wait in missing], missing[0]
-    by_phase: dict[str, list[int]] = {}
+    ranks_by_phase: dict[str, list[int]] = {}
     for wait in missing:
-        by_phase.setdefault(wait.phase, []).append(wait.rank)
-    findings = [f"{hang.name_ranks(by_phase[phase])} {_ABSENCE_TEXTS[phase]}" for phase in by_phase]
+        ranks_by_phase.setdefault(wait.phase, []).append(wait.rank)
+    findings = [
+        f"{hang.name_ranks(ranks_by_phase[phase])} {_ABSENCE_TEXTS[phase]}"
+        for phase in ranks_by_phase
+    ]
     if faults := hang.blamed_faults(include_slowdowns=False):
         findings.append(describe_faults(faults))
     causes = _injected_rank_causes(hang.spec, ranks)
     if len(causes) > 1:
         causes = [f"{causes[0]} and {len(causes) - 1} more"]
-    if START_SKEW in by_phase:
+    if START_SKEW in ranks_by_phase:
         causes.append("--start-skew makes ranks late")
-    peers = set(ranks)
+    awaited = set(ranks)
     return RunError(
         what=f"{hang.headline}: {', and '.join(findings)}",
         evidence=f"{len(ranks)} of {hang.spec.nranks} ranks are not there; "
-        f"{hang.waiters_text(peers)}; {hang.phases_text(peers)}{hang.stuck_keys_text()}",
+        f"{hang.waiters_text(awaited)}; {hang.phases_text(awaited)}{hang.stuck_keys_text()}",
         cause="; ".join(causes),
         next=f"look at {hang.name_ranks(ranks)}{hang.deadline_hint}",
         rank=first.rank,
         phase=first.phase,
         worker=first.worker,
-        waiting=hang.list_waiting(first_for=peers),
+        waiting=hang.list_waiting(prioritized_peers=awaited),
         ranks=ranks,
     )
 
@@ -190,18 +204,20 @@ def root_is_blocked(hang: Hang) -> RunError | None:
     """If the root is stuck reading a peer that sends nothing, blame that peer. The ranks behind it
     have sent their check-ins and wait for each other, but none of them is at fault.
     """
-    spec, root = hang.spec, hang.outcome.held_up
-    if root is None or hang.absent or not hang.is_root_blocked():
+    spec, stall = hang.spec, hang.outcome.held_up
+    # A rank that has not started is the better explanation, and is left to other rules.
+    if stall is None or hang.absent or not hang.is_root_blocked():
         return None
     evidence = ["the root reads one peer at a time"]
-    if root.silent_s >= _MIN_SILENCE_S:
-        peer = root.peer or "one that has gone"
-        behind = "1 connection waits" if root.waiting == 1 else f"{root.waiting} connections wait"
-        evidence.append(f"{peer} has said nothing for {root.silent_s:.1f} s; {behind} behind it")
-    if root.wasted_s >= _MIN_SILENCE_S:
-        evidence.append(f"{root.wasted_s:.1f} s went to peers that it has turned away")
-    evidence.append(f"it has read {root.checked_in} check-ins of {spec.nranks} ranks")
-    if root.peer is not None and root.peer.startswith("worker"):
+    if stall.silent_s >= _MIN_SILENCE_S:
+        peer = stall.peer or "one that has gone"
+        behind = "1 connection waits" if stall.waiting == 1 else f"{stall.waiting} connections wait"
+        evidence.append(f"{peer} has said nothing for {stall.silent_s:.1f} s; {behind} behind it")
+    if stall.wasted_s >= _MIN_SILENCE_S:
+        evidence.append(f"{stall.wasted_s:.1f} s went to peers that it has turned away")
+    evidence.append(f"it has read {stall.checked_in} check-ins of {spec.nranks} ranks")
+    # The peer's address is preceded by a worker's name if the connection is one of this run's.
+    if stall.peer is not None and stall.peer.startswith("worker"):
         cause = "that worker is stopped, or gets no CPU"
     else:
         external = "the program of an external rank, or " if spec.external_ranks else ""
@@ -225,9 +241,10 @@ def server_does_not_answer(hang: Hang) -> RunError | None:
     """If all ranks wait for the root or the store, directly or through others, blame the server."""
     spec, culprit = hang.spec, hang.culprit
     if culprit is not None:
-        host = spec.host_map.host_of(culprit.rank)
-        if any(fault.disconnects(host, None, hang.ended_s) for fault in spec.inject):
+        host, any_host = spec.host_map.host_of(culprit.rank), None
+        if any(fault.disconnects(host, any_host, hang.ended_s) for fault in spec.inject):
             return None  # the rank is cut off, so the server that it waits for is not to blame
+    # The culprit is the end of the chain of waits. Without one, see what all stuck ranks wait for.
     suspects = hang.stuck if culprit is None else [culprit]
     servers = Counter(wait.peer for wait in suspects if wait.peer in (PEER_ROOT, PEER_STORE))
     if not servers:
@@ -235,6 +252,7 @@ def server_does_not_answer(hang: Hang) -> RunError | None:
     [(server, _)] = servers.most_common(1)
     name, address = ("root", spec.root) if server == PEER_ROOT else ("store", spec.store)
     pid = hang.outcome.pids.get(name)
+    # Only a server that this run has started has a process id.
     place = f"at {address}" if pid is None else f"process {pid}"
     waiters = [wait for wait in hang.stuck if wait.peer == server]
     first = waiters[0]
@@ -253,7 +271,7 @@ def server_does_not_answer(hang: Hang) -> RunError | None:
         phase=first.phase,
         peer=name,
         worker=first.worker,
-        waiting=hang.list_waiting(first_for=[server]),
+        waiting=hang.list_waiting(prioritized_peers=[server]),
     )
 
 
@@ -262,10 +280,12 @@ def workers_do_not_answer(hang: Hang) -> RunError | None:
     the other workers.
     """
     silent, spec = hang.silent_workers, hang.spec
+    # The phase of a rank is UNKNOWN if its worker has not answered.
     is_culprit_reported = hang.culprit is not None and hang.culprit.phase != UNKNOWN
-    if not silent or not hang.outcome.waiting or is_culprit_reported:
+    has_any_worker_answered = bool(hang.outcome.waiting)
+    if not silent or not has_any_worker_answered or is_culprit_reported:
         return None
-    ranks = sorted(set(range(spec.nranks)) - hang.done - hang.waits.keys())
+    ranks = sorted(set(range(spec.nranks)) - hang.done - hang.waits.keys())  # the unreported ones
     verb = "does" if len(silent) == 1 else "do"
     return RunError(
         what=f"{hang.headline}: {', '.join(silent[:_MAX_NAMED])} {verb} not answer: "
@@ -286,16 +306,13 @@ def allgather_needs_more_time(hang: Hang) -> RunError | None:
     waits for its neighbour all the time.
     """
     spec, outcome = hang.spec, hang.outcome
-    shares = [progress.share for progress in outcome.progress.values()]
-    if hang.culprit is None or outcome.stage is not Stage.GATHERING or not any(shares):
+    shares = [progress.share for progress in outcome.progress.values()]  # done, by worker
+    has_made_progress = outcome.stage is Stage.GATHERING and any(shares)
+    # The ranks of a running ring wait for each other, so one of them is always chosen as culprit.
+    if hang.culprit is None or not has_made_progress:
         return None
-    if (
-        hang.is_standstill
-        or hang.absent
-        or hang.silent_workers
-        or spec.inject
-        or spec.external_ranks
-    ):
+    is_something_amiss = hang.is_standstill or hang.absent or hang.silent_workers
+    if is_something_amiss or spec.inject or spec.external_ranks:
         return None
     delay = f"; every message is {spec.hop_delay_s:g} s late" if spec.hop_delay_s else ""
     return RunError(
@@ -309,7 +326,9 @@ def allgather_needs_more_time(hang: Hang) -> RunError | None:
 
 
 def one_rank_holds_it_up(hang: Hang) -> RunError | None:
-    """Blame the culprit, or rather a rank that has an injected fault which explains the hang."""
+    """Blame a single rank: a waiting rank that is hit by an injected fault which explains the hang,
+    or else the culprit at the end of the chain of waits. Return None if there is no culprit.
+    """
     spec, culprit = hang.spec, hang.culprit
     if culprit is None:
         return None
@@ -322,7 +341,7 @@ def one_rank_holds_it_up(hang: Hang) -> RunError | None:
         peer = f"{peer}, which is done: what it sent has not come"
     remedy = f"look at rank {rank}{hang.deadline_hint}"
     if rank_causes := _injected_rank_causes(spec, [rank]):
-        [cause] = rank_causes
+        [cause] = rank_causes  # one rank has at most one
     elif cluster_cause := cluster_faults_cause(spec):
         cause, remedy = cluster_cause, REMOVE_FAULTS
     else:
@@ -330,15 +349,15 @@ def one_rank_holds_it_up(hang: Hang) -> RunError | None:
     return RunError(
         what=f"{hang.headline}: {describe_faults(hang.faults) or f'rank {rank} holds it up'}",
         evidence=f"rank {rank} is in phase {culprit.phase} and waits for {peer}; "
-        f"{hang.waiters_text([rank])}; {hang.phases_text()}{_circle_text(hang, rank)}"
+        f"{hang.waiters_text([rank])}; {hang.phases_text()}{_cycle_text(hang, rank)}"
         f"{hang.stuck_keys_text()}{hang.silent_workers_text()}",
         cause=cause,
         next=remedy,
         rank=rank,
         phase=culprit.phase,
         peer=PEER_NAMES.get(culprit.peer, culprit.peer),
-        worker=None if culprit.phase == EXTERNAL else culprit.worker,
-        waiting=hang.list_waiting(first_for=[rank]),
+        worker=None if culprit.phase == EXTERNAL else culprit.worker,  # no worker runs that rank
+        waiting=hang.list_waiting(prioritized_peers=[rank]),
     )
 
 
@@ -356,11 +375,14 @@ def _injected_rank_causes(spec: Spec, ranks: Sequence[int]) -> list[str]:
 def _likely_cause(hang: Hang, culprit: Wait) -> str:
     """Return why the culprit may be stuck, if no injected fault explains it."""
     spec, servers = hang.spec, hang.outcome.servers.values()
+    # NOT_STARTED has a cause for each phase of a rank that has not started.
     cause = NOT_STARTED.get(
         culprit.phase, "the rank, or the peer that it waits for, is stuck or slow"
     )
+    # The rank waits for the answer of a root that was given by address, and not started here.
     if culprit.phase == "bootstrap.recv" and is_endpoint(spec.root):
         return cause + _external_root_text(spec)
+    # The rank is another program, and a server has turned a client away.
     if culprit.phase == EXTERNAL and any(server.dropped_count for server in servers):
         return f"{cause}; or it came and was turned away (warning strangers-dropped): see its magic"
     if spec.hop_delay_s:
@@ -381,10 +403,11 @@ def _external_root_text(spec: Spec) -> str:
     )
 
 
-def _circle_text(hang: Hang, rank: int) -> str:
+def _cycle_text(hang: Hang, rank: int) -> str:
     """Return `; ` and the ranks that wait for each other in a circle, if `rank` is in one."""
     chain = follow_waits(hang.waits, rank)
-    if len(chain) < 2 or hang.waits[chain[-1]].peer != rank:
+    is_cycle = len(chain) >= 2 and hang.waits[chain[-1]].peer == rank
+    if not is_cycle:
         return ""
     shown = list(map(str, chain))
     if len(shown) > _MAX_CIRCLE_SHOWN:

@@ -27,7 +27,9 @@ def find_blamed_faults(
         for fault in spec.inject
         if any(fault.blocks(rank, peer, hosts, now_s) for rank, peer in waits)
     ]
-    return blocking or [fault for fault in spec.inject if include_slowdowns and fault.is_slowdown]
+    if blocking or not include_slowdowns:
+        return blocking
+    return [fault for fault in spec.inject if fault.is_slowdown]
 
 
 def affected_ranks(spec: Spec, faults: Sequence[Fault]) -> list[int]:
@@ -56,4 +58,5 @@ def cluster_faults_cause(spec: Spec) -> str | None:
     """Return the faults of the modelled cluster (hosts, links and crashes) as the cause of an
     error; None if there are none. They can make any rank fail, not only one that they name.
     """
+    # These are the faults that exist only in virtual time.
     return injected_cause(fault for fault in spec.inject if "loopback" not in fault.worlds)

@@ -98,13 +98,13 @@ class Layout:
 
 
 def choose_layout(demand: Demand, machine: Machine, costs: Costs | None = None) -> Layout:
-    """Return the layout of `demand` on `machine`. If no layout fits, return the least demanding
-    one, with the limits that block it.
+    """Return the layout (the number of workers, and the start window) with which `demand` runs on
+    `machine`. If no layout fits, return the least demanding one, with the limits that block it.
 
     Raises UsageError for counts below 1.
     """
     base = _initial_usage(demand, machine, costs)
-    usage, limits = _first_that_fits(base)
+    usage, limits = _first_candidate_that_fits(base)
     return Layout(
         nranks=usage.nranks,
         workers=usage.workers,
@@ -121,7 +121,7 @@ def fits(demand: Demand, machine: Machine, costs: Costs | None = None) -> bool:
 
     Raises UsageError for counts below 1.
     """
-    _, limits = _first_that_fits(_initial_usage(demand, machine, costs))
+    _, limits = _first_candidate_that_fits(_initial_usage(demand, machine, costs))
     return not any(limit.blocks_run for limit in limits)
 
 
@@ -132,7 +132,7 @@ def explain_blocking_limits(layout: Layout) -> str:
     lines = [f"{layout.nranks:,} ranks don't fit this machine."]
     for limit in layout.blocking_limits:
         lines += [f"  {limit.name}: {limit.because}", f"    remedy: {limit.remedy}"]
-    if layout.base.demand.has_groups:
+    if layout.base.demand.has_groups:  # groups fix the number of ranks, so no other is proposed
         lines.append("Take fewer ranks or groups; emucoll project takes --groups at any size.")
     elif largest := layout.largest_that_fits:
         lines.append(f"With the same flags -np {largest} is the most that fits.")
@@ -152,7 +152,7 @@ def _initial_usage(demand: Demand, machine: Machine, costs: Costs | None) -> Res
     return ResourceUsage(demand=demand, machine=machine, costs=costs or Costs())
 
 
-def _first_that_fits(base: ResourceUsage) -> tuple[ResourceUsage, tuple[Limit, ...]]:
+def _first_candidate_that_fits(base: ResourceUsage) -> tuple[ResourceUsage, tuple[Limit, ...]]:
     """Return the first candidate that fits, with its limits. If none fits, return the last
     candidate, which demands the least.
     """
@@ -164,23 +164,28 @@ def _first_that_fits(base: ResourceUsage) -> tuple[ResourceUsage, tuple[Limit, .
 
 
 def _candidates(base: ResourceUsage) -> Iterator[ResourceUsage]:
-    """Yield the layouts to try, the preferred ones first: layouts without a window come before
-    those with one, and as many workers as are useful before as few as possible.
+    """Yield the layouts to try, the preferred ones first.
+
+    Layouts with the user's start window, or none, come first. Then come those with a window that is
+    chosen here, which saves descriptors by letting only some ranks form at once. Within each, as
+    many workers as are useful come before as few as possible.
     """
     for workers in _worker_counts(base, base.demand.window):
         yield replace(base, workers=workers, window=base.demand.window)
     may_choose_window = base.demand.windowable and base.demand.window is None
-    window_saves_fds = base.extra_descriptors > 0 or base.store_descriptors > 0
+    window_saves_fds = base.extra_fds_while_forming > 0 or base.store_descriptors > 0
     if may_choose_window and window_saves_fds and base.free_descriptors is not None:
-        for workers in _worker_counts(base, MIN_START_WINDOW, _workers_to_fill_store(base)):
+        wanted = _workers_to_fill_store(base)
+        for workers in _worker_counts(base, window=MIN_START_WINDOW, wanted=wanted):
             yield replace(base, workers=workers, window=_widest_window(base, workers))
 
 
 def _worker_counts(base: ResourceUsage, window: int | None, wanted: int = 1) -> list[int]:
-    """Return the numbers of workers to try: first the most that descriptors, ports and cores ask
-    for, as far as memory allows; then the fewest that are possible.
+    """Return the numbers of workers to try with this start window: first the most that descriptors,
+    ports and cores ask for, as far as memory allows; then the fewest that are possible. If the user
+    has chosen a number, that is the only one.
 
-    `wanted` is a number of workers that is useful for another reason.
+    `wanted` is a further number of workers that the caller would like to have.
     """
     if base.demand.workers is not None:
         return [min(base.demand.workers, base.nranks)]
@@ -197,20 +202,23 @@ def _min_workers_for_ports(base: ResourceUsage) -> int:
     """Return the fewest workers whose source addresses hold all listeners in the half of the port
     range that the kernel gives to listeners. The other half is then left for connections.
     """
+    # With IPv6 all workers share the address ::1, so more workers bring no more ports.
     if not base.half_port_range or base.demand.ipv6:
         return 1
     return ceil_div(base.nranks * max(1, base.demand.listeners_per_rank), base.half_port_range)
 
 
 def _max_workers_for_memory(base: ResourceUsage) -> int:
-    """Return the most workers that there is memory for."""
+    """Return the most workers that there is memory for, in the machine and in the cgroup. `base` is
+    the usage with one worker.
+    """
     machine = base.machine
     available = [] if machine.memory_available_bytes is None else [machine.memory_available_bytes]
     if machine.cgroup_memory_limit_bytes is not None:
         available.append(
             machine.cgroup_memory_limit_bytes - (machine.cgroup_memory_used_bytes or 0)
         )
-    if not available:
+    if not available:  # no limit is known
         return base.nranks
     with_one_worker = base.memory_bytes
     per_further_worker = max(1, replace(base, workers=2).memory_bytes - with_one_worker)
@@ -224,8 +232,10 @@ def _workers_to_fill_store(base: ResourceUsage) -> int:
     """
     if not base.free_descriptors:
         return 1
-    held = base.nranks * base.demand.formed_descriptors
-    return ceil_div(held + base.store_capacity * base.extra_descriptors, base.free_descriptors)
+    fds_of_all_ranks = base.nranks * base.demand.formed_descriptors
+    # As many ranks as the store can serve at once hold further descriptors while they form.
+    fds_while_forming = base.store_capacity * base.extra_fds_while_forming
+    return ceil_div(fds_of_all_ranks + fds_while_forming, base.free_descriptors)  # of one worker
 
 
 def _widest_window(base: ResourceUsage, workers: int) -> int | None:
@@ -235,24 +245,28 @@ def _widest_window(base: ResourceUsage, workers: int) -> int | None:
     The window is never smaller than MIN_START_WINDOW, below which ranks would wait for each other
     forever.
     """
-    most_ranks = ceil_div(base.nranks, workers)
-    bounds = [most_ranks]
+    ranks_per_worker = ceil_div(base.nranks, workers)
+    bounds = [ranks_per_worker]
     if base.free_descriptors is not None:
         free = base.free_descriptors
-        if base.extra_descriptors:
-            held = most_ranks * base.demand.formed_descriptors
-            bounds.append((free - held) // base.extra_descriptors)
+        if base.extra_fds_while_forming:
+            # A worker: what its formed ranks leave over is for the ranks that are forming.
+            held = ranks_per_worker * base.demand.formed_descriptors
+            bounds.append((free - held) // base.extra_fds_while_forming)
         if base.store_descriptors:
+            # The store: it serves the windows of all workers, and keeps a margin for connections
+            # that it has not seen close yet.
             usable = int(free * base.costs.store_share)
             bounds.append(usable // (workers * base.store_descriptors))
     window = max(MIN_START_WINDOW, min(bounds))
-    return window if window < most_ranks else None
+    return window if window < ranks_per_worker else None
 
 
 def _most_ranks_that_fit(base: ResourceUsage, base_fits: bool) -> int:
     """Return the most ranks that fit the machine, by bisection. That is sound because a run that
     fits also fits with fewer ranks. `base_fits` is whether `base` itself fits.
     """
+    # `low` ranks always fit, and `high` ranks never do.
     low, high = (base.nranks, INT_MAX + 1) if base_fits else (0, base.nranks)
     while high - low > 1:
         middle = (low + high) // 2
@@ -272,19 +286,23 @@ def _estimate_time_and_memory(usage: ResourceUsage) -> Estimates:
     busy_cores = min(usage.cores, usage.workers)
     start_s = costs.import_s + usage.processes * costs.process_start_s / usage.cores
     formation_s = usage.nranks * costs.cpu_per_formed_rank_s / busy_cores + demand.stagger_s
-    formation_s += demand.skew_s
+    formation_s += demand.skew_s  # the last rank starts late on purpose
     transfers, moved_bytes, messages = 0, 0, 0.0
     for gather in demand.gathers:
         delivered = usage.nranks * usage.blocks(gather)
         transfers += delivered
         moved_bytes += delivered * gather.record_bytes
+        # Cut-through coalesces blocks, so only their bytes cost time.
         messages += 0.0 if gather.cut_through else delivered * gather.messages_per_block
     bytes_s = moved_bytes / (costs.bytes_per_s_per_core * busy_cores)
     messages_s = messages / (costs.lockstep_messages_per_s_per_core * busy_cores)
+    # CPU work and injected latency overlap; the ranks' local work comes on top.
     allgather_s = max(messages_s + bytes_s, demand.latency_s) + demand.local_s
+    # Processes start once, but with restarts the ranks are brought up several times.
     formation_s *= demand.bring_ups
     allgather_s *= demand.bring_ups
     total_s = start_s + formation_s + allgather_s
+    # However fast the machine is, the run cannot be shorter than its injected delays.
     injected_delay_s = (demand.latency_s + demand.least_skew_s) * demand.bring_ups
     return Estimates(
         transfers=transfers * demand.bring_ups,

@@ -115,39 +115,42 @@ def _make_limit(
 def _check_ranks(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the number of ranks against the largest that a message can hold."""
     source = "a rank travels as an i32"
-    yield _make_limit("ranks", INT_MAX, usage.nranks, "ranks", f"-np {INT_MAX}", source=source)
+    need, remedy = usage.nranks, f"-np {INT_MAX}"
+    yield _make_limit("ranks", INT_MAX, need, calculation="ranks", remedy=remedy, source=source)
 
 
 def _check_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the descriptors that the fullest worker needs for its ranks."""
     demand, machine, reserve = usage.demand, usage.machine, usage.costs.reserve_descriptors
-    extra = usage.extra_descriptors  # of a rank that is still in ring formation (bootstrap)
+    extra = usage.extra_fds_while_forming
     held = usage.max_ranks_per_worker * demand.formed_descriptors
     need = held + usage.max_forming_per_worker * extra + reserve
     calculation = f"{pluralize(usage.max_ranks_per_worker, 'rank')} × {demand.formed_descriptors}"
     if extra:
         calculation += f" + {usage.max_forming_per_worker:,} in formation × {extra} more"
     calculation += f" + {reserve} of the worker's own"
+    # If the user has chosen too few workers, advise the fewest that could do, with the user's start
+    # window or else the smallest one.
     smallest_window = MIN_START_WINDOW if demand.windowable else None
-    fewest = usage.min_workers_for_fds(demand.window or smallest_window)
+    fewest_workers = usage.min_workers_for_fds(demand.window or smallest_window)
     remedy = _nofile_advice(need)
-    if demand.workers is not None and usage.workers < fewest:
-        remedy = f"--workers {fewest}, or {remedy}"
+    if demand.workers is not None and usage.workers < fewest_workers:
+        remedy = f"--workers {fewest_workers}, or {remedy}"
     yield _make_limit(
         "descriptors",
-        machine.nofile_hard,
-        need,
-        calculation,
-        remedy,
+        maximum=machine.nofile_hard,
+        need=need,
+        calculation=calculation,
+        remedy=remedy,
         source="hard limit of open files of a worker",
         note=_explain_no_window(usage),
     )
     yield _make_limit(
         "descriptors_soft",
-        machine.nofile_soft,
-        need,
-        calculation,
-        "none needed",
+        maximum=machine.nofile_soft,
+        need=need,
+        calculation=calculation,
+        remedy="none needed",
         severity="info",
         source="soft limit of open files of a worker",
         note="every process raises its own to the hard limit",
@@ -167,7 +170,9 @@ def _nofile_advice(need: int) -> str:
 
 
 def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
-    """Check the descriptors that the store needs for ranks in formation."""
+    """Check the descriptors that the store needs: for the ranks in ring formation, or for all ranks
+    at once if process groups use it. The limit of a store on another machine is not known.
+    """
     demand, reserve = usage.demand, usage.costs.reserve_descriptors
     per_rank = demand.store_descriptors_per_unformed_rank
     if demand.uses_store == "none" or per_rank < 1:
@@ -177,7 +182,8 @@ def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     if usage.window is not None:
         clients += f" (at most {usage.window:,} in each of {pluralize(usage.workers, 'worker')})"
     remedy = _nofile_advice(need)
-    if demand.windowable and (demand.window is not None or demand.workers is not None):
+    is_layout_users_choice = demand.window is not None or demand.workers is not None
+    if demand.windowable and is_layout_users_choice:
         remedy = f"fewer --workers or a smaller --start-window, or {remedy}"
     # Process groups connect all ranks to the store later. The larger of the two peaks counts.
     if (with_groups := usage.nranks * demand.store_descriptors_per_rank + reserve) >= need:
@@ -187,10 +193,10 @@ def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     external = demand.uses_store == "external"
     yield _make_limit(
         "store_descriptors",
-        None if external else usage.machine.nofile_hard,
-        need,
-        f"{clients} × {per_rank} + {reserve} of the store's own",
-        remedy,
+        maximum=None if external else usage.machine.nofile_hard,
+        need=need,
+        calculation=f"{clients} × {per_rank} + {reserve} of the store's own",
+        remedy=remedy,
         source="limit of open files of the store" + (", wherever it runs" if external else ""),
     )
 
@@ -201,21 +207,25 @@ def _check_roots(usage: ResourceUsage) -> Iterator[Limit]:
     if roots < 2:
         return
     need = usage.root_descriptors + reserve
-    fewer = "fewer groups, as each has a root" if usage.demand.group_roots else "fewer --roots"
-    yield _make_limit(
-        "root_descriptors",
-        usage.machine.nofile_hard,
-        need,
-        f"{roots:,} roots × (a listener + a connection) + {reserve} of their process's own",
-        f"{fewer}, or {_nofile_advice(need)}",
-        source="hard limit of open files of the roots' process",
+    fewer_roots = (
+        "fewer groups, as each has a root" if usage.demand.group_roots else "fewer --roots"
     )
     yield _make_limit(
+        "root_descriptors",
+        maximum=usage.machine.nofile_hard,
+        need=need,
+        calculation=f"{roots:,} roots × (a listener + a connection) + {reserve} of their "
+        "process's own",
+        remedy=f"{fewer_roots}, or {_nofile_advice(need)}",
+        source="hard limit of open files of the roots' process",
+    )
+    would_widening_do = roots <= MAX_PORT_RANGE // 2  # listeners get half of the widest port range
+    yield _make_limit(
         "root_ports",
-        usage.half_port_range,
-        roots,
-        f"{roots:,} roots × a listener, all on one address",
-        f"{fewer}, or {_WIDEN_PORT_RANGE}" if roots <= MAX_PORT_RANGE // 2 else fewer,
+        maximum=usage.half_port_range,
+        need=roots,
+        calculation=f"{roots:,} roots × a listener, all on one address",
+        remedy=f"{fewer_roots}, or {_WIDEN_PORT_RANGE}" if would_widening_do else fewer_roots,
         source=_LISTENER_HALF,
     )
 
@@ -229,20 +239,20 @@ def _check_start_window(usage: ResourceUsage) -> Iterator[Limit]:
     if usage.demand.windowable:
         yield _make_limit(
             "start_window",
-            usage.demand.window,
-            MIN_START_WINDOW,
-            "ranks in formation at once in a worker, at least",
-            f"--start-window {MIN_START_WINDOW}, or none: it is then chosen",
+            maximum=usage.demand.window,
+            need=MIN_START_WINDOW,
+            calculation="ranks in formation at once in a worker, at least",
+            remedy=f"--start-window {MIN_START_WINDOW}, or none: it is then chosen",
             source="--start-window",
             note="rank r waits for rank r + 1 while it forms, so with 1 or 2 they wait forever",
         )
-    else:
+    else:  # no rank is answered before all have come, so a window must hold all ranks
         yield _make_limit(
             "start_window",
-            usage.demand.window,
-            usage.nranks,
-            "all ranks in formation at once",
-            "no --start-window",
+            maximum=usage.demand.window,
+            need=usage.nranks,
+            calculation="all ranks in formation at once",
+            remedy="no --start-window",
             source="--start-window",
             note=_WHY_NO_WINDOW,
         )
@@ -251,13 +261,13 @@ def _check_start_window(usage: ResourceUsage) -> Iterator[Limit]:
 def _check_open_files(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the open files of all processes together."""
     reserve, machine = usage.costs.reserve_descriptors, usage.machine
-    need = usage.sockets + usage.processes * reserve
+    need, sockets = usage.sockets + usage.processes * reserve, pluralize(usage.sockets, "socket")
     yield _make_limit(
         "open_files",
-        machine.files_max,
-        need,
-        f"{pluralize(usage.sockets, 'socket')} + {usage.processes:,} processes × {reserve}",
-        f"sysctl -w fs.file-max={need + (machine.files_open or 0)}",
+        maximum=machine.files_max,
+        need=need,
+        calculation=f"{sockets} + {usage.processes:,} processes × {reserve}",
+        remedy=f"sysctl -w fs.file-max={need + (machine.files_open or 0)}",
         source="fs.file-max",
         used=machine.files_open,
     )
@@ -268,32 +278,33 @@ def _check_open_files(usage: ResourceUsage) -> Iterator[Limit]:
 
 def _check_addresses(usage: ResourceUsage) -> Iterator[Limit]:
     """Check that the loopback interface has the addresses that the run needs."""
-    if usage.machine.loopback_is_up is False:
+    if usage.machine.loopback_is_up is False:  # None means unknown
         yield _make_limit(
             "loopback",
-            0,
-            1,
-            "the interface lo, over which all ranks connect",
-            "ip link set lo up",
+            maximum=0,
+            need=1,
+            calculation="the interface lo, over which all ranks connect",
+            remedy="ip link set lo up",
             source="loopback interfaces that are up",
         )
     if usage.demand.ipv6:
         has_ipv6 = usage.machine.ipv6_loopback
         yield _make_limit(
             "ipv6_loopback",
-            None if has_ipv6 is None else int(has_ipv6),
-            1,
-            "the address ::1",
-            "sysctl -w net.ipv6.conf.lo.disable_ipv6=0, or IPv4",
+            maximum=None if has_ipv6 is None else int(has_ipv6),
+            need=1,
+            calculation="the address ::1",
+            remedy="sysctl -w net.ipv6.conf.lo.disable_ipv6=0, or IPv4",
             source="IPv6 on the loopback interface",
         )
         return
+    # With IPv4 every process has a source address of its own.
     yield _make_limit(
         "source_addresses",
-        LOOPBACK_ADDRESSES,
-        usage.workers + usage.servers,
-        f"{pluralize(usage.workers, 'worker')} + {pluralize(usage.servers, 'server')}",
-        f"--workers {LOOPBACK_ADDRESSES - usage.servers}",
+        maximum=LOOPBACK_ADDRESSES,
+        need=usage.workers + usage.servers,
+        calculation=f"{pluralize(usage.workers, 'worker')} + {pluralize(usage.servers, 'server')}",
+        remedy=f"--workers {LOOPBACK_ADDRESSES - usage.servers}",
         source="addresses in 127.0.0.0/8",
     )
 
@@ -302,7 +313,7 @@ def _check_ports(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the ephemeral ports of one source address: all of them, the half that the kernel
     prefers for listeners, and those left for outgoing connections.
     """
-    machine, half, connections = usage.machine, usage.half_port_range, usage.server_connections
+    machine, connections = usage.machine, usage.server_connections
     per_rank = usage.demand.listeners_per_rank
     listeners = f"{pluralize(usage.ranks_per_address, 'rank')} × {pluralize(per_rank, 'listener')}"
     port_range = f"ports of one address, ip_local_port_range {machine.port_low}-{machine.port_high}"
@@ -311,29 +322,31 @@ def _check_ports(usage: ResourceUsage) -> Iterator[Limit]:
     to_server = f"{pluralize(connections, 'connection')} to one server at once"
     yield _make_limit(
         "ports",
-        usage.ports,
-        usage.listeners + connections,
-        f"{listeners} + {to_server}",
-        _ports_advice(usage, usage.listeners + connections, MAX_PORT_RANGE),
+        maximum=usage.ports,
+        need=usage.listeners + connections,
+        calculation=f"{listeners} + {to_server}",
+        remedy=_ports_advice(usage, usage.listeners + connections, max_possible=MAX_PORT_RANGE),
         source=port_range,
         note=_explain_no_window(usage),
     )
     yield _make_limit(
         "listener_ports",
-        half,
-        usage.listeners,
-        listeners,
-        _ports_advice(usage, usage.listeners, MAX_PORT_RANGE // 2),
+        maximum=usage.half_port_range,
+        need=usage.listeners,
+        calculation=listeners,
+        remedy=_ports_advice(usage, usage.listeners, max_possible=MAX_PORT_RANGE // 2),
         severity="warn",
         source=_LISTENER_HALF,
         note="the others take ports that connections from any address then lack",
     )
     yield _make_limit(
         "connection_ports",
-        _ports_for_connections(usage),
-        connections,
-        f"{to_server}, from one address",
-        _ports_advice(usage, max(usage.listeners, connections), MAX_PORT_RANGE // 2),
+        maximum=_ports_for_connections(usage),
+        need=connections,
+        calculation=f"{to_server}, from one address",
+        remedy=_ports_advice(
+            usage, max(usage.listeners, connections), max_possible=MAX_PORT_RANGE // 2
+        ),
         source="ports that no listener on any address holds",
     )
 
@@ -345,43 +358,45 @@ def _ports_advice(usage: ResourceUsage, need: int, max_possible: int) -> str:
     remedies = [_WIDEN_PORT_RANGE] if need <= max_possible else []
     if usage.demand.ipv6:
         remedies.append("IPv4, where every worker has an address of its own")
-    elif usage.demand.workers is not None:
+    elif usage.demand.workers is not None:  # the user has fixed the number of workers
         remedies.append("more --workers: every one has an address of its own")
     return ", or ".join(remedies) or "fewer ranks"
 
 
 def _ports_for_connections(usage: ResourceUsage) -> int | None:
-    """Return the expected number of ports that connections may use: one half of the range, less
-    what listeners take of it when the other half is full. Each address's listeners take such ports
-    at random, and a port that is taken on any address is lost for connections from all of them.
+    """Return the expected number of ports that outgoing connections may use; None if unknown.
+
+    The kernel gives one half of the port range to listeners and the other to connections. Listeners
+    that do not fit into their half take ports of the other one at random, and a port that is taken
+    on any address is lost for connections from all addresses.
     """
     half = usage.half_port_range
     if not half:
         return half
-    excess = min(half, max(0, usage.listeners - half))
+    overflowing_listeners = min(half, max(0, usage.listeners - half))
     addresses = 1 if usage.demand.ipv6 else usage.workers
-    chance_free_on_one_address = 1 - excess / half
+    chance_free_on_one_address = 1 - overflowing_listeners / half
     return int(half * chance_free_on_one_address**addresses)
 
 
 def _check_backlogs(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the accept queues of the root and the store."""
     machine = usage.machine
-    overflow = (
+    overflow_note = (
         "the others send their SYN again after 1, 2, 3, 4, 5, 7, 11 s (before kernel 6.5: 1, "
         "3, 7 s), as they would in a cluster, and times to connect show it"
     )
     if machine.tcp_abort_on_overflow:
-        overflow += (
+        overflow_note += (
             "; as tcp_abort_on_overflow is on, connections whose handshake was under way when the "
             "queue filled up are reset"
         )
     if machine.tcp_max_syn_backlog is not None:
-        overflow += f"; tcp_max_syn_backlog is {machine.tcp_max_syn_backlog:,}"
-    for name, kind in (("root", usage.demand.uses_root), ("store", usage.demand.uses_store)):
-        if kind == "none":
+        overflow_note += f"; tcp_max_syn_backlog is {machine.tcp_max_syn_backlog:,}"
+    for name, placement in (("root", usage.demand.uses_root), ("store", usage.demand.uses_store)):
+        if placement == "none":
             continue
-        external = kind == "external"
+        external = placement == "external"  # its machine's somaxconn cannot be read from here
         need, server = usage.max_forming_ranks, f"the {name}"
         if name == "root":
             need = min(need, usage.max_ranks_per_root)
@@ -389,43 +404,44 @@ def _check_backlogs(usage: ResourceUsage) -> Iterator[Limit]:
                 server = f"one of {usage.roots:,} roots"
         yield _make_limit(
             f"backlog_{name}",
-            None if external else machine.somaxconn,
-            need,
-            f"ranks that may connect to {server} at once",
-            f"sysctl -w net.core.somaxconn={need} net.ipv4.tcp_max_syn_backlog={need}",
+            maximum=None if external else machine.somaxconn,
+            need=need,
+            calculation=f"ranks that may connect to {server} at once",
+            remedy=f"sysctl -w net.core.somaxconn={need} net.ipv4.tcp_max_syn_backlog={need}",
             severity="warn",
             source=f"net.core.somaxconn of the {name}" + (", wherever it runs" if external else ""),
-            note=overflow,
+            note=overflow_note,
         )
 
 
 def _check_connection_tables(usage: ResourceUsage) -> Iterator[Limit]:
     """Check the kernel's tables of tracked connections and of those in TIME_WAIT."""
     machine, per_rank = usage.machine, usage.connections_per_rank
-    tracked, need = machine.conntrack_count, usage.connections
+    tracked_now, need = machine.conntrack_count, usage.connections
     closed = usage.connections - usage.nranks  # only each rank's ring connection stays open
     ranks = pluralize(usage.nranks, "rank")
     second_check_ins = f" + {usage.roots:,} ranks' second check-in" if usage.roots > 1 else ""
     if_full = "a full table drops packets"
-    if not tracked:
+    if not tracked_now:
         if_full += ", if loopback is tracked: nothing is now"
     yield _make_limit(
         "conntrack",
-        machine.conntrack_max,
-        need,
-        f"{ranks} × {pluralize(per_rank, 'connection')}{second_check_ins}",
-        f"sysctl -w net.netfilter.nf_conntrack_max={need + (tracked or 0)}",
-        severity="refuse" if tracked else "warn",
+        maximum=machine.conntrack_max,
+        need=need,
+        calculation=f"{ranks} × {pluralize(per_rank, 'connection')}{second_check_ins}",
+        remedy=f"sysctl -w net.netfilter.nf_conntrack_max={need + (tracked_now or 0)}",
+        # An empty table suggests that loopback connections are not tracked at all.
+        severity="refuse" if tracked_now else "warn",
         source="nf_conntrack_max",
-        used=tracked,
+        used=tracked_now,
         note=if_full,
     )
     yield _make_limit(
         "time_wait",
-        machine.tcp_max_tw_buckets,
-        closed,
-        f"{ranks} × {per_rank - 1} closed while forming{second_check_ins}",
-        f"sysctl -w net.ipv4.tcp_max_tw_buckets={closed}",
+        maximum=machine.tcp_max_tw_buckets,
+        need=closed,
+        calculation=f"{ranks} × {per_rank - 1} closed while forming{second_check_ins}",
+        remedy=f"sysctl -w net.ipv4.tcp_max_tw_buckets={closed}",
         severity="warn",
         source="net.ipv4.tcp_max_tw_buckets",
         note="the others skip TIME_WAIT and the kernel logs it; on loopback that does no harm",
@@ -442,10 +458,10 @@ def _check_memory(usage: ResourceUsage) -> Iterator[Limit]:
     note = "swapping would spoil every time measured" if machine.swap_bytes else ""
     yield _make_limit(
         "memory",
-        machine.memory_available_bytes,
-        need,
-        calculation,
-        "fewer ranks or smaller records, or more memory",
+        maximum=machine.memory_available_bytes,
+        need=need,
+        calculation=calculation,
+        remedy="fewer ranks or smaller records, or more memory",
         source="MemAvailable",
         unit="bytes",
         note=note,
@@ -453,11 +469,11 @@ def _check_memory(usage: ResourceUsage) -> Iterator[Limit]:
     advised_limit = need + (used or 0)
     yield _make_limit(
         "cgroup_memory",
-        machine.cgroup_memory_limit_bytes,
-        need,
-        calculation,
-        f"the cgroup's memory.max at {advised_limit} (docker: --memory, systemd: MemoryMax), or "
-        "fewer ranks",
+        maximum=machine.cgroup_memory_limit_bytes,
+        need=need,
+        calculation=calculation,
+        remedy=f"the cgroup's memory.max at {advised_limit} (docker: --memory, systemd: "
+        "MemoryMax), or fewer ranks",
         source="memory limit of the cgroup",
         used=used,
         unit="bytes",
@@ -482,15 +498,15 @@ def _check_tcp_memory(usage: ResourceUsage) -> Iterator[Limit]:
     _, pressure, hard_limit = usage.machine.tcp_mem_pages or (None, None, None)
     used = usage.machine.tcp_mem_used_pages
     ring, expected = pluralize(usage.nranks, "ring connection"), usage.ring_pages
-    want = (used or 0) + expected
+    low = (used or 0) + expected
     # The three thresholds of tcp_mem (low, pressure, high) in the kernel's default ratio, 3:4:6.
-    remedy = f"sysctl -w net.ipv4.tcp_mem='{want} {ceil_div(want * 4, 3)} {2 * want}'"
+    remedy = f"sysctl -w net.ipv4.tcp_mem='{low} {ceil_div(low * 4, 3)} {2 * low}'"
     yield _make_limit(
         "tcp_mem",
-        hard_limit,
-        2 * usage.nranks,
-        f"{ring} × 2 ends × 1 page, the least that holds data",
-        remedy,
+        maximum=hard_limit,
+        need=2 * usage.nranks,
+        calculation=f"{ring} × 2 ends × 1 page, the least that holds data",
+        remedy=remedy,
         source="hard limit of tcp_mem",
         used=used,
         unit="pages",
@@ -498,10 +514,11 @@ def _check_tcp_memory(usage: ResourceUsage) -> Iterator[Limit]:
     )
     yield _make_limit(
         "tcp_mem_pressure",
-        pressure,
-        expected,
-        f"{ring} × {pluralize(expected // usage.nranks, 'page')} for a record under way",
-        remedy,
+        maximum=pressure,
+        need=expected,
+        calculation=f"{ring} × {pluralize(expected // usage.nranks, 'page')} for a record "
+        "under way",
+        remedy=remedy,
         severity="warn",
         source="pressure threshold of tcp_mem",
         used=used,
@@ -520,10 +537,10 @@ def _check_cpu(usage: ResourceUsage) -> Iterator[Limit]:
     if online is not None:
         yield _make_limit(
             "cpu_affinity",
-            machine.cores_allowed,
-            online,
-            "cores online",
-            f"taskset -c 0-{online - 1}, or a wider cpuset",
+            maximum=machine.cores_allowed,
+            need=online,
+            calculation="cores online",
+            remedy=f"taskset -c 0-{online - 1}, or a wider cpuset",
             severity="warn",
             source="cores that this process may run on",
             note="expect the speed of these",
@@ -531,10 +548,10 @@ def _check_cpu(usage: ResourceUsage) -> Iterator[Limit]:
     if allowed is not None:
         yield _make_limit(
             "cpu_quota",
-            machine.cgroup_cores,
-            allowed,
-            "cores to run on",
-            "no quota in the cgroup's cpu.max (docker: --cpus, systemd: CPUQuota)",
+            maximum=machine.cgroup_cores,
+            need=allowed,
+            calculation="cores to run on",
+            remedy="no quota in the cgroup's cpu.max (docker: --cpus, systemd: CPUQuota)",
             severity="warn",
             source="CPU quota of the cgroup, in cores",
             note="a process above it stands still until its period ends, and times show it",
@@ -549,37 +566,37 @@ def _check_threads(usage: ResourceUsage) -> Iterator[Limit]:
     calculation = f"{usage.processes:,} processes × {pluralize(per_process, 'thread')}"
     if root_threads:
         calculation += f" + {root_threads:,} of roots"
+    # Every thread takes a process id, so both limits apply to threads.
     ceilings = [
         ceiling for ceiling in (machine.pid_max, machine.threads_max) if ceiling is not None
     ]
-    in_cgroup, in_system = (
-        need + (machine.cgroup_pids_used or 0),
-        need + (machine.threads_used or 0),
-    )
+    # The advised limits leave room for the threads that exist already.
+    pids_max = need + (machine.cgroup_pids_used or 0)
+    advised = need + (machine.threads_used or 0)
     yield _make_limit(
         "cgroup_pids",
-        machine.cgroup_pids_limit,
-        need,
-        calculation,
-        f"the cgroup's pids.max at {in_cgroup} (docker: --pids-limit, systemd: TasksMax)",
+        maximum=machine.cgroup_pids_limit,
+        need=need,
+        calculation=calculation,
+        remedy=f"the cgroup's pids.max at {pids_max} (docker: --pids-limit, systemd: TasksMax)",
         source="pids.max of the cgroup",
         used=machine.cgroup_pids_used,
     )
     yield _make_limit(
         "threads",
-        min(ceilings, default=None),
-        need,
-        calculation,
-        f"sysctl -w kernel.pid_max={in_system} kernel.threads-max={in_system}",
+        maximum=min(ceilings, default=None),
+        need=need,
+        calculation=calculation,
+        remedy=f"sysctl -w kernel.pid_max={advised} kernel.threads-max={advised}",
         source="the smaller of kernel.pid_max and kernel.threads-max",
         used=machine.threads_used,
     )
     yield _make_limit(
         "user_threads",
-        machine.nproc_soft,
-        need,
-        calculation,
-        f"ulimit -u {in_system}",
+        maximum=machine.nproc_soft,
+        need=need,
+        calculation=calculation,
+        remedy=f"ulimit -u {advised}",
         severity="warn",
         source="ulimit -u, for all threads of a user other than root",
     )

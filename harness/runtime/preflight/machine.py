@@ -82,12 +82,12 @@ def read_machine(root: Path = Path("/")) -> Machine:
     Where there is no /proc (not Linux), descriptors and cores come from the C library. The page
     size always does.
     """
-    is_local = root == Path("/")
+    is_real_root = root == Path("/")
     ipv4 = root / "proc/sys/net/ipv4"
     netfilter = root / "proc/sys/net/netfilter"
     kernel = root / "proc/sys/kernel"
     nofile_soft, nofile_hard = _read_rlimit(
-        root, "Max open files", resource.RLIMIT_NOFILE, is_local
+        root, "Max open files", resource.RLIMIT_NOFILE, is_real_root
     )
     files = _read_numbers(root / "proc/sys/fs/file-nr")  # allocated, unused, maximum
     port_range = _read_numbers(ipv4 / "ip_local_port_range")
@@ -100,7 +100,7 @@ def read_machine(root: Path = Path("/")) -> Machine:
         nofile_hard=nofile_hard,
         files_max=_read_number(root / "proc/sys/fs/file-max"),
         files_open=files[0] - files[1] if len(files) >= 2 else None,
-        cores_online=_cores_online(root, is_local),
+        cores_online=_cores_online(root, is_real_root),
         cores_allowed=_cores_allowed(root),
         cgroup_cores=_cgroup_cores(root),
         page_bytes=os.sysconf("SC_PAGE_SIZE"),
@@ -119,7 +119,7 @@ def read_machine(root: Path = Path("/")) -> Machine:
         tcp_wmem_bytes=_read_triple(ipv4 / "tcp_wmem"),
         conntrack_max=_read_number(netfilter / "nf_conntrack_max"),
         conntrack_count=_read_number(netfilter / "nf_conntrack_count"),
-        nproc_soft=_read_rlimit(root, "Max processes", resource.RLIMIT_NPROC, is_local)[0],
+        nproc_soft=_read_rlimit(root, "Max processes", resource.RLIMIT_NPROC, is_real_root)[0],
         pid_max=_read_number(kernel / "pid_max"),
         threads_max=_read_number(kernel / "threads-max"),
         threads_used=_threads_used(root),
@@ -158,6 +158,7 @@ def _read_text(path: Path) -> str | None:
 
 
 def _read_lines(path: Path) -> list[str]:
+    """Return the lines of a file; none if it can't be read."""
     return (_read_text(path) or "").splitlines()
 
 
@@ -188,24 +189,25 @@ def _read_number(path: Path) -> int | None:
 
 
 def _read_triple(path: Path) -> Triple | None:
+    """Return the numbers in a file that holds exactly three; None otherwise."""
     numbers = _read_numbers(path)
     return (numbers[0], numbers[1], numbers[2]) if len(numbers) == 3 else None
 
 
 def _read_rlimit(
-    root: Path, title: str, kind: int, is_local: bool
+    root: Path, title: str, rlimit: int, is_real_root: bool
 ) -> tuple[int | None, int | None]:
     """Return the soft and the hard limit in the line `title` of /proc/self/limits; None for
-    unlimited. Without that line, getrlimit is called for `kind`, unless `root` is a test's tree
-    (`is_local` is False).
+    unlimited. Without that line, getrlimit is called for `rlimit`, unless `root` is a test's tree
+    (`is_real_root` is False).
     """
     for line in _read_lines(root / "proc/self/limits"):
         if line.startswith(title):
             words = line.removeprefix(title).split()
             return (_to_int(words[0]), _to_int(words[1])) if len(words) >= 2 else (None, None)
-    if not is_local:
+    if not is_real_root:
         return None, None
-    soft, hard = resource.getrlimit(kind)
+    soft, hard = resource.getrlimit(rlimit)
     unlimited = resource.RLIM_INFINITY
     return (None if soft == unlimited else soft, None if hard == unlimited else hard)
 
@@ -222,12 +224,12 @@ def _count_cpus(text: str) -> int | None:
     return total
 
 
-def _cores_online(root: Path, is_local: bool) -> int | None:
+def _cores_online(root: Path, is_real_root: bool) -> int | None:
     """Return the number of online cores from `root`/sys. If that is unreadable and `root` is the
-    real root folder (`is_local`), fall back to `os.cpu_count`.
+    real root folder (`is_real_root`), fall back to `os.cpu_count`.
     """
-    size = _count_cpus(_read_text(root / "sys/devices/system/cpu/online") or "")
-    return os.cpu_count() if size is None and is_local else size
+    cores = _count_cpus(_read_text(root / "sys/devices/system/cpu/online") or "")
+    return os.cpu_count() if cores is None and is_real_root else cores
 
 
 def _cores_allowed(root: Path) -> int | None:
@@ -271,6 +273,7 @@ def _loopback_is_up(root: Path) -> bool | None:
     namespace than the process's.)
     """
     lines = _read_lines(root / "proc/net/igmp")
+    # The second word of an interface's line is its name. An empty file tells nothing.
     return any(line.split()[1:2] == ["lo"] for line in lines) if lines else None
 
 
@@ -288,6 +291,7 @@ def _tcp_mem_used_pages(root: Path) -> int | None:
     """Return the pages of memory that TCP sockets use, those of IPv6 included."""
     for line in _read_lines(root / "proc/net/sockstat"):
         words = line.split()
+        # The line reads "TCP: inuse 5 orphan 0 tw 2 alloc 7 mem 1".
         if words[:1] == ["TCP:"] and "mem" in words[:-1]:
             return _to_int(words[words.index("mem") + 1])
     return None
@@ -315,8 +319,11 @@ class _Mount:
 
 
 def _cgroup_mounts(root: Path) -> list[_Mount]:
-    """Return the cgroup hierarchies that mountinfo lists. Its lines have the form: id parent device
-    top point options… - type source super-options.
+    """Return the cgroup hierarchies that mountinfo lists, or else those at the usual places.
+
+    A line of mountinfo has the form `id parent device top point options… - type source
+    super-options`, where `top` is the mounted group and `point` the mount point. The super-options
+    of v1 name its controllers; v2 has all controllers, which an empty set stands for.
     """
     mounts = []
     for line in _read_lines(root / "proc/self/mountinfo"):
@@ -331,12 +338,13 @@ def _cgroup_mounts(root: Path) -> list[_Mount]:
 def _default_mounts(root: Path) -> list[_Mount]:
     """Return the cgroup hierarchies at their usual places, for a machine without mountinfo."""
     base, top = root / "sys/fs/cgroup", PurePosixPath("/")
-    names = {"memory": "memory", "cpu": "cpu", "cpu,cpuacct": "cpu", "pids": "pids"}
+    controller_by_folder = {"memory": "memory", "cpu": "cpu", "cpu,cpuacct": "cpu", "pids": "pids"}
     v1 = [
-        _Mount(frozenset({controller}), top, base / name)
-        for name, controller in names.items()
-        if (base / name).is_dir()
+        _Mount(frozenset({controller}), top, base / folder)
+        for folder, controller in controller_by_folder.items()
+        if (base / folder).is_dir()
     ]
+    # v2, which names no controllers, is either in "unified" beside v1, or at the base itself.
     return [*v1, _Mount(frozenset(), top, base / "unified"), _Mount(frozenset(), top, base)]
 
 
@@ -356,9 +364,9 @@ def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     """
     for mount in _cgroup_mounts(root):
         for controllers, group in _process_cgroups(root):
-            if mount.controllers:
+            if mount.controllers:  # cgroup v1: a hierarchy has certain controllers
                 applies = controller in mount.controllers and controller in controllers
-            else:
+            else:  # cgroup v2: neither the mount nor the process's group names any
                 applies = not controllers
             if not applies:
                 continue
@@ -382,7 +390,7 @@ def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
         used = used_v2 or _read_number(group / "memory.usage_in_bytes") or 0
         # The kernel reclaims inactive page cache before it kills a process.
         working_set = max(0, used - _inactive_file_bytes(group))
-        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):  # the last is of v1
             limit = _read_number(group / name)
             if limit is not None and limit < _UNLIMITED_BYTES:
                 yield limit, working_set
@@ -417,6 +425,7 @@ def _cgroup_cores(root: Path) -> float | None:
         if quota is None:  # cpu.max is of cgroup v2; these two files are of v1
             quota = _read_number(group / "cpu.cfs_quota_us")
             period = _read_number(group / "cpu.cfs_period_us")
+        # v1 writes a quota of -1 where there is none.
         if quota is not None and period is not None and quota > 0 and period > 0:
             quotas.append(quota / period)
     return min(quotas, default=None)

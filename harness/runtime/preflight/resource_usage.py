@@ -197,7 +197,7 @@ class ResourceUsage:
         return self.nranks if self.window is None else min(self.window * self.workers, self.nranks)
 
     @property
-    def forming_bound(self) -> int:
+    def forming_ranks_bound(self) -> int:
         """An upper bound of the ranks that are in ring formation (bootstrap) at once.
 
         Unlike `max_forming_ranks`, it never shrinks when ranks are added. An automatic start window
@@ -205,6 +205,7 @@ class ResourceUsage:
         smaller one.
         """
         is_window_automatic = self.window is not None and self.demand.window is None
+        # An automatic window never admits more ranks than the store has descriptors for.
         return self.store_capacity if is_window_automatic else self.max_forming_ranks
 
     def blocks(self, gather: GatherDemand) -> int:
@@ -228,6 +229,7 @@ class ResourceUsage:
         demand = self.demand
         if demand.uses_root == "none" or demand.nroots == 0:
             return 0
+        # Without a fixed number, there is a root for every `ranks_per_root` ranks, or just one.
         requested = demand.nroots or ceil_div(self.nranks, demand.ranks_per_root or self.nranks)
         return min(requested, self.nranks)
 
@@ -268,7 +270,7 @@ class ResourceUsage:
         return None if nofile is None else max(0, nofile - self.costs.reserve_descriptors)
 
     @property
-    def extra_descriptors(self) -> int:
+    def extra_fds_while_forming(self) -> int:
         """The descriptors that a rank holds only while it forms."""
         return max(0, self.demand.unformed_descriptors - self.demand.formed_descriptors)
 
@@ -282,8 +284,8 @@ class ResourceUsage:
 
     @property
     def store_capacity(self) -> int:
-        """How many ranks the store's descriptors let form at once: all, if the store isn't started
-        by this run or has no limit.
+        """The most ranks that can be in ring formation at once before the store runs out of
+        descriptors. That is all ranks if this run starts no store, or if the limit is unknown.
         """
         if self.free_descriptors is None or self.store_descriptors < 1:
             return self.nranks
@@ -295,7 +297,8 @@ class ResourceUsage:
         those of several roots.
         """
         formed = self.nranks * self.demand.formed_descriptors
-        forming = self.forming_bound * (self.extra_descriptors + self.store_descriptors)
+        fds_per_forming_rank = self.extra_fds_while_forming + self.store_descriptors
+        forming = self.forming_ranks_bound * fds_per_forming_rank
         return formed + forming + self.root_descriptors
 
     @property
@@ -312,10 +315,11 @@ class ResourceUsage:
         if self.free_descriptors is None:
             return 1
         fds_per_rank = max(1, self.demand.formed_descriptors)
-        ranks_per_worker = self.free_descriptors // (fds_per_rank + self.extra_descriptors)
-        if window is not None:
-            outside_window = self.free_descriptors - self.extra_descriptors * window
-            ranks_per_worker = max(ranks_per_worker, outside_window // fds_per_rank)
+        ranks_per_worker = self.free_descriptors // (fds_per_rank + self.extra_fds_while_forming)
+        if window is not None:  # only the ranks in the window need the extra descriptors
+            fds_left = self.free_descriptors - self.extra_fds_while_forming * window
+            ranks_per_worker = max(ranks_per_worker, fds_left // fds_per_rank)
+        # If not even one rank fits, the nearest to it is a worker for each rank.
         return ceil_div(self.nranks, ranks_per_worker) if ranks_per_worker > 0 else self.nranks
 
     # -- Ports
@@ -362,8 +366,8 @@ class ResourceUsage:
         if self.demand.uses_root == self.demand.uses_store == "none":
             return 0
         clients = self.nranks if self.demand.uses_store != "none" else self.max_ranks_per_root
-        if self.demand.ipv6:
-            return min(clients, self.forming_bound)
+        if self.demand.ipv6:  # all workers share the address ::1; with IPv4 each has its own
+            return min(clients, self.forming_ranks_bound)
         return min(
             clients, self.max_ranks_per_worker, self.demand.window or self.max_ranks_per_worker
         )
@@ -400,7 +404,9 @@ class ResourceUsage:
 
     @property
     def bytes_per_rank(self) -> int:
-        """The memory that one rank takes in its worker."""
+        """The memory that one rank takes in its worker: a fixed part, and the bytes of an AllGather
+        that it holds on their way in and out.
+        """
         copies = self.costs.record_copies_per_rank
         return self.costs.worker_bytes_per_rank + copies * self.piece_bytes
 
@@ -432,6 +438,7 @@ class ResourceUsage:
         """
         pages = 0
         for min_default_max in (self.machine.tcp_rmem_bytes, self.machine.tcp_wmem_bytes):
+            # The kernel holds the bytes under way, up to the largest buffer that it allows.
             max_buffer = self.piece_bytes if min_default_max is None else min_default_max[-1]
             held = min(self.piece_bytes, max_buffer)
             pages += ceil_div(held + self.costs.skb_overhead_bytes, self.page_bytes)

@@ -13,13 +13,13 @@ def gathered_share(sent_bytes: float, gathers: Iterable[tuple[Schedule, Traffic]
     The share is one of time, not of bytes. In lockstep a message costs far more than its bytes do:
     an AllGather of 120-byte records takes about as long as one of 2,288 bytes.
     """
-    costs, done_s, whole_s = Costs(), 0.0, 0.0
+    costs, done_s, total_s = Costs(), 0.0, 0.0
     for schedule, traffic in gathers:
         work_s = traffic.sent_bytes / costs.bytes_per_s_per_core
         if schedule.flow == "lockstep":
             work_s += traffic.messages / costs.lockstep_messages_per_s_per_core
-        whole_s += work_s
+        total_s += work_s
         if traffic.sent_bytes:
             done_s += work_s * min(1.0, max(0.0, sent_bytes / traffic.sent_bytes))
-        sent_bytes -= traffic.sent_bytes
-    return done_s / whole_s if whole_s else 1.0
+        sent_bytes -= traffic.sent_bytes  # the rest was sent in the later AllGathers
+    return done_s / total_s if total_s else 1.0

@@ -34,15 +34,15 @@ class RankFaults:
         """
         self._never_starting = {fault.rank for fault in spec.faults(RankNeverStart)}
         self._raising = {fault.rank for fault in spec.faults(RankRaise)}
-        self._factors = {fault.rank: fault.factor for fault in spec.faults(RankSlow)}
-        self._flips: dict[int, set[int]] = {}
+        self._slowdown_factors = {fault.rank: fault.factor for fault in spec.faults(RankSlow)}
+        self._flip_positions: dict[int, set[int]] = {}
         for fault in spec.faults(RankCorrupt):
             if not plan.gathers:
                 raise UsageError(f"--inject corrupt={fault.where}: the run has no AllGather")
             position = flip_position(spec, plan.gathers[-1], fault.where)
-            self._flips.setdefault(fault.rank, set()).add(position)
+            self._flip_positions.setdefault(fault.rank, set()).add(position)
         for kill in spec.faults(WorkerKill):
-            _check_kill(kill, spec, plan)
+            _check_kill_can_happen(kill, spec, plan)
 
     def never_starts(self, rank: int) -> bool:
         """Return whether this rank never starts."""
@@ -54,7 +54,7 @@ class RankFaults:
 
     def slowdown_factor(self, rank: int) -> float:
         """Return the factor by which this rank's own work takes longer than usual."""
-        return self._factors.get(rank, 1.0)
+        return self._slowdown_factors.get(rank, 1.0)
 
     def corrupting_wrapper(self, rank: int) -> Callable[[Channel], Channel] | None:
         """Return a function that wraps a channel so that the rank's bytes are flipped on it; None
@@ -62,7 +62,7 @@ class RankFaults:
 
         It is applied to all channels on which the rank sends its blocks, one after the other.
         """
-        positions = self._flips.get(rank)
+        positions = self._flip_positions.get(rank)
         if not positions:
             return None
         return partial(_CorruptingChannel, positions=positions, sent=_SentCount())
@@ -70,6 +70,10 @@ class RankFaults:
 
 def flip_position(spec: Spec, gather: Gather, where: str) -> int:
     """Return the position of the byte to flip among those that a rank sends in the AllGather.
+
+    `where` is the value of `--inject corrupt=`. With "header" it is the first byte of the first
+    header. Otherwise it is the last byte of a block: of the "last" one, of the first "forwarded"
+    one, or else of the very first.
 
     Raises UsageError if there is no such byte.
     """
@@ -86,8 +90,10 @@ def flip_position(spec: Spec, gather: Gather, where: str) -> int:
     if gather.record_bytes == 0:
         raise UsageError(f"--inject corrupt={where}: records of 0 bytes have no byte to flip")
     blocks = _block_ends(schedule, spec.nranks, rounds, gather.record_bytes)
-    # A block that the sender does not own (an offset other than 0) is one that it forwards.
-    ends = [end for owner_offset, end in blocks if owner_offset or where != "forwarded"]
+    if where == "forwarded":  # leave out the sender's own block
+        ends = [end for owner_offset, end in blocks if owner_offset != 0]
+    else:
+        ends = [end for _, end in blocks]
     if not ends:
         raise UsageError(f"--inject corrupt={where}: no block is forwarded in {rounds} step(s)")
     block_end = ends[-1] if where == "last" else ends[0]
@@ -97,10 +103,11 @@ def flip_position(spec: Spec, gather: Gather, where: str) -> int:
 def _block_ends(
     schedule: Schedule, n: int, rounds: int, record_bytes: int
 ) -> Iterator[tuple[int, int]]:
-    """Yield every block that a rank sends: the owner of the block, as an offset from the sender (0:
-    its own), and the position of the block's end among the bytes sent.
+    """Yield a pair for every block that a rank sends: the block's owner, as an offset from the
+    sender (0: its own block), and the number of bytes sent up to the block's end.
 
-    Only what goes to rank + 1 counts, or what goes to the schedule's peers if it has any.
+    Only the channels on which bytes can be flipped count: the one to rank + 1, or all of them if
+    the schedule has peers beyond the ring's neighbours.
     """
     sent_bytes = 0
     peers = schedule.peers(n)
@@ -112,15 +119,17 @@ def _block_ends(
                 if transfer.part is Part.HEADER:
                     sent_bytes += HEADER_BYTES
                     continue
-                for block in reversed(range(transfer.blocks)):  # the highest goes first
+                for block in reversed(range(transfer.blocks)):  # sent in descending order
                     sent_bytes += record_bytes
                     yield (transfer.sends + block) % n, sent_bytes
 
 
-def _check_kill(kill: WorkerKill, spec: Spec, plan: Plan) -> None:
-    """Raise UsageError if no block arrives in the plan, so that the worker would never be killed.
-    Otherwise a successful run would seem to have survived its fault.
+def _check_kill_can_happen(kill: WorkerKill, spec: Spec, plan: Plan) -> None:
+    """Raise UsageError if no block arrives in the plan. The worker is killed when its first block
+    arrives, so the run would succeed and seem to have survived its fault.
     """
+    # Bytes arrive in an AllGather that has a round, and either headers or records that are not
+    # empty.
     if any(
         gather.schedule.rounds(spec.nranks)
         and (gather.schedule.frames == "sized" or gather.record_bytes)
@@ -187,6 +196,7 @@ class _CorruptingChannel(_ForwardingChannel):
         self._sent = sent
 
     def send(self, data: Buffer, messages: int = 1) -> Awaitable[None]:
+        """Send `data`, with the bytes inverted whose positions in the rank's output are chosen."""
         start = self._sent.bytes
         self._sent.bytes += len(data)
         for position in self._positions:

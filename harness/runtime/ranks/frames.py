@@ -17,14 +17,14 @@ from emucoll.trace import Metered
 
 MAX_TASK_DEPTH = 16
 """How far tasks that wait for tasks are followed. They may wait for each other in a circle."""
-_STEPPING = (within.__code__, drive.__code__, drive_all.__code__)
+_COROUTINE_DRIVERS = (within.__code__, drive.__code__, drive_all.__code__)
 """The functions that step a coroutine instead of awaiting it."""
-_ASYNCIO = os.path.dirname(asyncio.__file__) + os.sep
-_PACKAGE = os.path.dirname(emucoll.__file__)
-_PLUMBING = (
-    _ASYNCIO,
+_ASYNCIO_FOLDER = os.path.dirname(asyncio.__file__) + os.sep
+_PACKAGE_FOLDER = os.path.dirname(emucoll.__file__)
+_WAITING_CODE_PREFIXES = (
+    _ASYNCIO_FOLDER,
     *(
-        f"{_PACKAGE}/{part}"
+        f"{_PACKAGE_FOLDER}/{part}"
         for part in ("net/", "sim/", "engine/", "formation/base.", "formation/store_")
     ),
 )
@@ -39,18 +39,21 @@ def is_users(frame: FrameType) -> bool:
 
 
 def waiting_frames(task: object, depth: int = 0) -> list[FrameType]:
-    """Return the frames of a suspended task, the outermost first. Where it waits for several
-    things at once, one of those that have not finished is followed.
+    """Return the frames of a suspended task, the outermost first, followed by those of a task that
+    it waits for. If it waits for several, one that has not finished is followed. `depth` counts the
+    tasks followed so far, since they may wait for each other in a circle.
     """
     if depth > MAX_TASK_DEPTH:
         return []
     if not isinstance(task, asyncio.Task | DirectTask):
-        return _frames_of_any(getattr(task, "_children", ()), depth)  # what asyncio.gather returns
+        # A plain future has no frames, but that of asyncio.gather has its tasks in `_children`.
+        return _frames_of_any(getattr(task, "_children", ()), depth)
     frames = list(_follow_awaits(task.get_coro()))
     # The future that the task is suspended on, in asyncio's Task and in emucoll's DirectTask.
     awaited: list[object] = [getattr(task, "_fut_waiter", None), getattr(task, "_waits_for", None)]
-    if frames and frames[-1].f_code.co_filename.startswith(_ASYNCIO):
-        # wait_for, wait and TaskGroup await a future of their own, and hold the tasks beside it.
+    if frames and frames[-1].f_code.co_filename.startswith(_ASYNCIO_FOLDER):
+        # wait_for, wait and TaskGroup await a future of their own. The tasks are in their local
+        # variables: alone, as a set, or in a TaskGroup's `_tasks`.
         for value in frames[-1].f_locals.values():
             value = getattr(value, "_tasks", value)
             awaited += value if isinstance(value, set) else [value]
@@ -77,10 +80,11 @@ def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
             frame, coroutine = coroutine.gi_frame, coroutine.gi_yieldfrom
         else:
             return
-        if frame is None:
+        if frame is None:  # the coroutine has finished
             return
-        if frame.f_code in _STEPPING:
-            # These hold their coroutines in a local variable. Follow the first that is unfinished.
+        if frame.f_code in _COROUTINE_DRIVERS:
+            # These helpers step coroutines instead of awaiting them, and hold them in a local
+            # variable. Follow the first that is unfinished.
             stepped = frame.f_locals.get("coroutines") or [frame.f_locals["coroutine"]]
             chains = (list(_follow_awaits(inner)) for inner in stepped)
             yield from next(filter(None, chains), ())
@@ -93,20 +97,20 @@ def index_of_place(frames: Sequence[FrameType]) -> int:
     """Return the index of the frame to show for a rank: the innermost one in the user's code, else
     the innermost one outside asyncio and the network. `frames` has the outermost first.
     """
-    users = [index for index, frame in enumerate(frames) if is_users(frame)]
-    algorithms = [
+    in_users_code = [index for index, frame in enumerate(frames) if is_users(frame)]
+    in_algorithms = [
         index
         for index, frame in enumerate(frames)
-        if not frame.f_code.co_filename.startswith(_PLUMBING)
+        if not frame.f_code.co_filename.startswith(_WAITING_CODE_PREFIXES)
     ]
-    return max(users or algorithms, default=0)
+    return max(in_users_code or in_algorithms, default=0)
 
 
 def short_file_name(frame: FrameType) -> str:
     """Return the frame's file, relative to emucoll's package or the working folder if possible."""
     file = frame.f_code.co_filename
-    if file.startswith(_PACKAGE + os.sep):
-        return f"emucoll{file.removeprefix(_PACKAGE)}"
+    if file.startswith(_PACKAGE_FOLDER + os.sep):
+        return f"emucoll{file.removeprefix(_PACKAGE_FOLDER)}"
     try:
         return file.removeprefix(os.getcwd() + os.sep)
     except FileNotFoundError:  # the working folder was removed
@@ -114,7 +118,9 @@ def short_file_name(frame: FrameType) -> str:
 
 
 def call_name(frame: FrameType) -> str:
-    """Return the frame's function as algorithms know it: `Channel.recv` in either world."""
+    """Return the name of the frame's function, without the prefix of the class that implements it:
+    `TcpChannel.recv`, `VirtualChannel.recv` and `LateChannel.recv` all become `Channel.recv`.
+    """
     name = frame.f_code.co_qualname
     for prefix in ("Tcp", "Virtual", "Late"):
         name = name.removeprefix(prefix)

@@ -42,7 +42,7 @@ _MAX_NAMED_BLOCKS = 16
 """The most wrong blocks that the report of one kind names."""
 _FIRST_BARRIER_TAG = 1 << 28
 """The tag of the first kind's barriers: above those of all ranks, below that of a split."""
-_COLORS = "colors"
+_COLORS_PHASE = "colors"
 
 VectorizeGather = Callable[[Rank, Gather, Sequence[int]], Awaitable[None] | None]
 """Lets a rank take part in a vectorized AllGather of these members, which sends no block. It
@@ -89,14 +89,15 @@ class _KindState:
         default_factory=dict
     )
     """The AllGathers and their members, by the group's number and the phase."""
-    kept: list[Channel | Listener] = field(default_factory=list)
+    open_sockets: list[Channel | Listener] = field(default_factory=list)
     is_vectorized: bool = False
     stages_s: dict[str, tuple[float, float]] = field(default_factory=dict)
     """When the first rank began and the last one ended the calls, and the first use."""
 
     def report(self) -> GroupResults:
         """Return the results of this kind for the worker's ranks."""
-        named = [  # with the ranks' numbers in the whole job, not in their group
+        # `members` turns a rank's number in its group into its number in the whole job.
+        wrong_blocks = [
             Wrong(members[rank], members[block], difference, members[peer], step)
             for collective, members in self.collectives.values()
             for rank, block, difference, peer, step in collective.wrong.named
@@ -106,9 +107,9 @@ class _KindState:
             connections=self.counters.connects,
             requests=self.trace.requests,
             retries=self.trace.retries,
-            descriptors=len(self.kept),
+            descriptors=len(self.open_sockets),
             wrong=sum(collective.wrong.count for collective, _ in self.collectives.values()),
-            wrong_blocks=named[:_MAX_NAMED_BLOCKS],
+            wrong_blocks=wrong_blocks[:_MAX_NAMED_BLOCKS],
             is_vectorized=self.is_vectorized,
         )
 
@@ -126,73 +127,83 @@ class Groups:
         charges: Mapping[str, float],
         attempt: int,
     ) -> None:
-        """`work` runs a rank's local work. In virtual time `charges` has the time of a call."""
+        """Work out, for each kind of group (such as `tp`), which groups the worker's `ranks` are
+        in.
+
+        `work` runs a rank's local work. In virtual time `charges` has the seconds of one call of
+        `new_group`, by phase. `attempt` counts the earlier bring-ups of these ranks.
+        """
         self.vectorize: VectorizeGather | None = None
-        self._spec, self._plan, self._groups = resolved.spec, resolved.plan, resolved.groups
-        self._hosts = resolved.extent.host_map
-        self._has_barrier = self._plan.has_addresses(resolved.extent, self._spec.steps)
-        self._loops = {local.phase: local for local in resolved.local_work}
+        self._spec, self._plan, self._group_plan = resolved.spec, resolved.plan, resolved.groups
+        self._host_map = resolved.extent.host_map
+        self._runs_host_barrier = self._plan.has_addresses(resolved.extent, self._spec.steps)
+        self._local_work = {local.phase: local for local in resolved.local_work}
         self._since_start_s = since_start_s
-        self._work, self._engine = work, engine
-        self._ids: tuple[UniqueId, ...] = ()
-        self._kinds: list[_KindState] = []
+        self._run_local_work, self._engine = work, engine
+        self._unique_ids: tuple[UniqueId, ...] = ()
+        self._kind_states: list[_KindState] = []
         local_ranks, first_ids = range(ranks[0].rank, ranks[-1].rank + 1), [0]
         for number, kind in enumerate(self._spec.groups):
-            nroots = (self._groups.nroots(kind, size) for size in kind.sizes)
+            nroots = (self._group_plan.nroots(kind, size) for size in kind.sizes)
+            # Each root has a unique id, and those of all kinds are in one list. This is where each
+            # group's ids begin in it; a kind begins where the one before it has ended.
             first_ids = list(accumulate(nroots, initial=first_ids[-1]))
-            calls = self._groups.calls(
-                kind, charges.get(group_phase_name(kind, "calls"), 0.0), attempt
-            )
-            trace = ranks[0].trace.within(group_phase_name(kind, ""))
-            self._kinds.append(
-                _KindState(kind, number, trace, kind.places(local_ranks), calls, first_ids)
-            )
+            call_s = charges.get(group_phase_name(kind, "calls"), 0.0)
+            calls = self._group_plan.calls(kind, call_s, attempt)
+            phase_prefix = group_phase_name(kind, "")  # such as "groups.tp."
+            trace = ranks[0].trace.within(phase_prefix)  # all ranks share one trace
+            memberships = kind.places(local_ranks)
+            self._kind_states.append(_KindState(kind, number, trace, memberships, calls, first_ids))
 
     def start(self, ids: tuple[UniqueId, ...]) -> None:
         """Take the unique ids of all groups' roots, kind by kind."""
-        self._ids = ids
+        self._unique_ids = ids
 
     async def bring_up(self, rank: Rank, parent: Parent) -> None:
         """Bring up all groups of one rank."""
-        store = (
-            await self._connect_store(rank, parent.job) if self._groups.calls_new_group else None
-        )
-        # A communicator is made either within the call of new_group(), or after all calls.
+        store = None
+        if self._group_plan.calls_new_group:  # PyTorch's new_group() needs the store
+            store = await self._connect_store(rank, parent.job)
+        # A communicator is made either within the call of new_group(), or at its first use, after
+        # all calls.
         is_eager = self._spec.group_init == "new_group"
         if store is not None:  # the rank makes the calls of new_group()
-            for state in self._kinds:
+            for state in self._kind_states:
                 own_group = None
                 if (membership := state.memberships.get(rank.rank)) is not None:
                     initialize = partial(self._initialize, rank, parent, state, store)
-                    own_group = OwnGroup(
-                        membership.group, len(membership.members), initialize if is_eager else None
-                    )
-                with self._counted_for(rank, state, "calls"):
+                    size = len(membership.members)
+                    own_group = OwnGroup(membership.group, size, initialize if is_eager else None)
+                with self._attributed_to_kind(rank, state, stage="calls"):
                     await state.calls.make(rank, store, own_group)
         if not is_eager:
-            for state in self._kinds:
-                with self._counted_for(rank, state, "use"):
+            for state in self._kind_states:
+                with self._attributed_to_kind(rank, state, stage="use"):
                     await self._initialize(rank, parent, state, store)
 
     async def _connect_store(self, rank: Rank, job: Job) -> StoreClient:
         """Return the rank's connection to the store; open one unless PyTorch's start-up has."""
+        # `rank.kept` has the connections that a rank holds open besides the ring's.
         for connection in rank.kept:
             if isinstance(connection, StoreClient):
                 return connection
-        with rank.span("groups._store", peer="store"):  # no kind can have this name
+        # Phases are named "groups.<kind>", and no kind of group can be called "_store".
+        with rank.span("groups._store", peer="store"):
             store = await StoreClient.open(rank, job, pytorch_pauses)
         rank.kept = (*rank.kept, store)
         return store
 
     @contextmanager
-    def _counted_for(self, rank: Rank, state: _KindState, stage: str) -> Iterator[None]:
+    def _attributed_to_kind(self, rank: Rank, state: _KindState, stage: str) -> Iterator[None]:
         """Attribute the rank's spans and traffic within the block to this kind of group, and extend
         the time of its `stage`, "calls" or "use".
         """
+        # A stage lasts from when the first rank enters it until the last one leaves.
         began_s, _ = state.stages_s.setdefault(stage, (self._since_start_s(), 0.0))
         network = Counting(rank.network, state.counters)
         with (
             rank.span(f"groups.{state.kind.name}"),
+            # The rank keeps its number in the job, and only gets this kind's trace and network.
             rank.member(rank.rank, range(self._spec.nranks), state.trace, network),
         ):
             yield
@@ -204,42 +215,50 @@ class Groups:
         """Make the communicator of the rank's group. In the first AllGather of a split, ranks that
         join no group take part too.
         """
-        kind, formation = state.kind, self._groups.formation
-        if (sort := self._loops.get(group_phase_name(kind, "sort"))) is not None:
-            # ncclCommSplit: all ranks of the parent gather their colors and keys, and sort them.
-            colors = Gather(
-                _COLORS, self._plan.gathers[0].schedule, SPLIT_INFO_BYTES, limited=False
-            )
-            in_parent = Membership(0, rank.rank, range(self._spec.nranks))
+        kind, group_plan = state.kind, self._group_plan
+        # Only a split has the work of sorting. In ncclCommSplit all ranks of the parent gather
+        # their colors and keys, and sort them.
+        if (sort := self._local_work.get(group_phase_name(kind, "sort"))) is not None:
+            schedule = self._plan.gathers[0].schedule
+            # Every rank needs all colors, so --steps does not limit this AllGather.
+            colors = Gather(_COLORS_PHASE, schedule, SPLIT_INFO_BYTES, limited=False)
+            in_parent = Membership(group=0, position=rank.rank, members=range(self._spec.nranks))
             await self._gather(rank, parent.ring, state, in_parent, colors)
-            await self._work(rank, sort)
+            await self._run_local_work(rank, sort)
         membership = state.memberships.get(rank.rank)
-        if membership is None or not self._groups.has_communicator(kind, len(membership.members)):
+        if membership is None or not group_plan.has_communicator(kind, len(membership.members)):
             return
         communicator = self._communicator(state, membership, parent.job)
         job = communicator.job
+        # Within this block `rank.rank` is the rank's number in the group.
         with rank.member(membership.position, membership.members, rank.trace, rank.network):
-            if store is not None and job.roots:
-                await self._groups.pytorch.learn_ids(rank, store, job, communicator.id_keys)
-            if formation is not None:
-                ring = await formation.form(rank, job)
-            else:
+            if store is not None and job.roots:  # PyTorch hands out unique ids through the store
+                await group_plan.pytorch.learn_ids(rank, store, job, communicator.id_keys)
+            if group_plan.formation is not None:
+                ring = await group_plan.formation.form(rank, job)
+            else:  # a split finds its neighbours through the parent's connections
                 ring = await form_split(rank, job, membership.members, parent.p2p, parent.addresses)
             with rank.span("listen"):
-                state.kept += (*ring, *(rank.network.listen() for _ in self._plan.listeners))
+                # Like the parent, a group holds its ring and the plan's further listeners open.
+                listeners = (rank.network.listen() for _ in self._plan.listeners)
+                state.open_sockets += (*ring, *listeners)
             for step in communicator.steps:
                 match step:
                     case Gather():
                         await self._gather(rank, ring, state, membership, step)
                     case Local():
-                        await self._work(rank, self._loops[group_phase_name(kind, step.phase)])
-                    case Barrier() if self._has_barrier:
+                        local = self._local_work[group_phase_name(kind, step.phase)]
+                        await self._run_local_work(rank, local)
+                    case Barrier() if self._runs_host_barrier:
                         await self._host_barrier(rank, parent, state, membership, step)
 
     async def _gather(
         self, rank: Rank, ring: Ring, state: _KindState, membership: Membership, gather: Gather
     ) -> None:
-        """Run one AllGather on one rank."""
+        """Run one AllGather of a group on one of its members, vectorized if the simulation offers
+        that.
+        """
+        # `send` suspends above `bound` queued bytes. A whole record is to be queued without that.
         for channel in (ring.next, ring.prev):
             channel.bound = max(channel.bound, gather.record_bytes)
         with rank.span(gather.phase, peer=(rank.rank - 1) % len(membership.members)):
@@ -247,6 +266,7 @@ class Groups:
                 state.is_vectorized = True
                 await finished
                 return
+            # The group's members in this worker share one Collective, which the first one makes.
             key = membership.group, gather.phase
             if key not in state.collectives:
                 state.collectives[key] = (
@@ -263,15 +283,15 @@ class Groups:
         listeners, since the groups' records have no addresses.
         """
         global_rank = membership.members[membership.position]
-        host = self._hosts.host_of(global_rank)
+        host = self._host_map.host_of(global_rank)
         on_host = state.communicators[membership.group].members_by_host[host]
+        tag = _FIRST_BARRIER_TAG + state.number  # keeps the barriers of different kinds apart
         with (
+            # On the parent's connections the rank is known by its number in the whole job.
             rank.member(global_rank, range(self._spec.nranks), rank.trace, rank.network),
             rank.span(step.phase),
         ):
-            await barrier(
-                rank, parent.p2p, on_host, parent.addresses, _FIRST_BARRIER_TAG + state.number
-            )
+            await barrier(rank, parent.p2p, on_host, parent.addresses, tag)
 
     def _communicator(
         self, state: _KindState, membership: Membership, parent: Job
@@ -279,7 +299,9 @@ class Groups:
         """Return what the members of a group share; the first member to ask creates it."""
         group, members = membership.group, membership.members
         if group not in state.communicators:
-            roots = self._ids[state.first_ids[group] : state.first_ids[group + 1]]
+            # The unique ids of this group's roots. A group that forms without a root has none, and
+            # derives its magic number from the parent's.
+            roots = self._unique_ids[state.first_ids[group] : state.first_ids[group + 1]]
             job = replace(
                 parent,
                 nranks=len(members),
@@ -289,22 +311,27 @@ class Groups:
             )
             by_host: dict[int, list[int]] = {}
             for member in members:
-                by_host.setdefault(self._hosts.host_of(member), []).append(member)
-            keys = self._groups.pytorch.id_keys(job.attempt, state.calls.names[group], len(roots))
-            steps = self._groups.group_steps(self._groups.group_extent(members))
-            state.communicators[group] = _Communicator(job, keys, steps, by_host)
+                by_host.setdefault(self._host_map.host_of(member), []).append(member)
+            # The keys under which PyTorch puts the unique ids into the store.
+            group_name = state.calls.names[group]
+            id_keys = self._group_plan.pytorch.id_keys(job.attempt, group_name, len(roots))
+            steps = self._group_plan.group_steps(self._group_plan.group_extent(members))
+            state.communicators[group] = _Communicator(job, id_keys, steps, by_host)
         return state.communicators[group]
 
     def _make_collective(
         self, state: _KindState, membership: Membership, gather: Gather
     ) -> Collective:
-        """Return an AllGather of a split's colors, or of records that are derived from the ranks'
-        numbers in the whole job.
+        """Return the shared state of one AllGather of a group, with the records that it is expected
+        to deliver: a split's colors, or bytes that are derived from the ranks' numbers in the whole
+        job.
         """
         n = len(membership.members)
-        if gather.phase == _COLORS:  # [::-1]: a table has the highest rank's record first
+        # A table has the highest rank's record first, hence the [::-1] in both branches.
+        if gather.phase == _COLORS_PHASE:
             rows = split_colors(state.kind, n)[::-1].tobytes()
         else:
+            # Records are derived from a call number, so that no two AllGathers have the same ones.
             call = _FIRST_CALL_NUMBER + _CALLS_PER_KIND * state.number
             call += self._plan.gathers.index(gather)
             ranks = np.array(membership.members, dtype=np.int64)[::-1]
@@ -314,4 +341,4 @@ class Groups:
 
     def report(self) -> list[GroupResults]:
         """Return the results of each kind, in the spec's order."""
-        return [state.report() for state in self._kinds]
+        return [state.report() for state in self._kind_states]

@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
@@ -40,7 +41,7 @@ class GatherCall:
 
     gather: Gather
     collective: Collective
-    left: int
+    ranks_left: int
     """The number of ranks that have not finished it."""
     began_s: float | None = None
     ended_s: float = 0.0
@@ -79,8 +80,10 @@ class Initialization:
         formed: Callable[[Rank], Awaitable[None]],
         engine: Engine | None = None,
     ) -> None:
-        """`formed` is awaited by each rank that has formed, and returns when all ranks of the run
-        have.
+        """Prepare to run the plan on `ranks`, the ranks of this worker.
+
+        `since_start_s` returns the run's time. `formed` is awaited by each rank that has formed,
+        and returns when all ranks of the run have. `engine` runs AllGathers in compiled code.
 
         Raises UsageError for local work that cannot be compiled.
         """
@@ -91,20 +94,23 @@ class Initialization:
         self._extent = resolved.extent
         self._gathers = self.plan.gathers
         self._largest_record = max((gather.record_bytes for gather in self._gathers), default=0)
-        self._timers = list(under_timers(self.plan.steps))
-        self._bootstrap: list[Step] = []
+        self._steps_by_timer = list(under_timers(self.plan.steps))
+        """The steps in order, as pairs of one of NCCL's timers and the steps that it covers."""
+        self._bootstrap_steps: list[Step] = []
         """The steps after the formation that NCCL counts under its bootstrap timer."""
-        if self._timers and self._timers[0][0] == BOOTSTRAP:
-            self._bootstrap = self._timers.pop(0)[1]
-        self._has_barrier = self.plan.has_addresses(self._extent, setup.spec.steps)
+        if self._steps_by_timer and self._steps_by_timer[0][0] == BOOTSTRAP:
+            _, self._bootstrap_steps = self._steps_by_timer.pop(0)
+        self._runs_host_barrier = self.plan.has_addresses(self._extent, setup.spec.steps)
+        """False if the AllGathers do not bring a rank the addresses of the others on its host."""
         self._tagged_apart = any(
             step.tagged_apart for step in self.plan.steps if isinstance(step, Barrier)
         )
+        """True if a message's sender and tag are sent in a frame each, as up to NCCL 2.22."""
         self._faults, self._engine = faults, engine
         self._since_start_s = since_start_s
-        self._when_formed = formed
-        self._loops = self._compile_local_work()
-        self._calls: dict[str, GatherCall] = {}
+        self._await_all_formed = formed
+        self._compiled_work = self._compile_local_work()
+        self._gather_calls: dict[str, GatherCall] = {}
         self._p2p: dict[tuple[int, str], PointToPoint] = {}
         """The point-to-point connections by the rank's slot and the listener's name. There is one
         object for each, since it keeps the connections that come before they are expected.
@@ -144,12 +150,14 @@ class Initialization:
         """Compile the local work that ranks really run, instead of waiting for a charged time.
         Return it by phase, as functions of the rank's number.
         """
-        extent = self._extent
-        return {
-            local.phase: local.work.on(local.work.data(local.extent or extent), extent)
-            for local in self._resolved.local_work
-            if local.phase not in self._setup.charges
-        }
+        compiled = {}
+        for local in self._resolved.local_work:
+            if local.phase not in self._setup.charges:
+                # An extent has the numbers of ranks, hosts and channels. Only the loops of a
+                # process group have their own.
+                arrays = local.work.data(local.extent or self._extent)
+                compiled[local.phase] = local.work.on(arrays, self._extent)  # compiles it
+        return compiled
 
     def published_addresses(self) -> bytes:
         """Return the addresses of all ranks' listeners, 28 bytes each; zeros for external ranks."""
@@ -169,6 +177,7 @@ class Initialization:
         local_ranks = range(self._setup.first, self._setup.first + self._setup.count)
         for index, gather in enumerate(plan.gathers):
             rounds = gather.rounds(n, spec.steps)
+            # The table holds only the records that can reach this worker's ranks in these rounds.
             reach = gather.schedule.reach(n, rounds)
             table = RecordTable.derived(
                 n, gather.record_bytes, spec.seed, index, local_ranks, reach
@@ -178,24 +187,25 @@ class Initialization:
                 columns = np.frombuffer(addresses, dtype=np.uint8)
                 columns = columns.reshape(n, len(plan.published), ADDRESS_BYTES)
                 table.lay_over(columns[:, plan.published.index(listener)], offset)
+            # Other programs make their own records: the first copy that arrives counts as right.
             table.unknown.update(spec.external_ranks)
             collective = Collective(gather.schedule, n, rounds, table)
-            self._calls[gather.phase] = GatherCall(gather, collective, ranks)
+            self._gather_calls[gather.phase] = GatherCall(gather, collective, ranks_left=ranks)
 
     def gathered_share(self, sent_bytes: float) -> float:
         """Return the share of its AllGathers that a rank has done once it has sent `sent_bytes` in
         them.
         """
-        gathers = ((call.gather.schedule, call.traffic()) for call in self._calls.values())
+        gathers = ((call.gather.schedule, call.traffic()) for call in self._gather_calls.values())
         return gathered_share(sent_bytes, gathers)
 
     def gather_results(self, ranks: int) -> list[AllGatherResults]:
         """Return the results of the AllGathers, in the plan's order."""
-        return [call.report(ranks) for call in self._calls.values()]
+        return [call.report(ranks) for call in self._gather_calls.values()]
 
     def first_wrong(self) -> str | None:
         """Return a description of the first wrong block, or None if there was none."""
-        for call in self._calls.values():
+        for call in self._gather_calls.values():
             for wrong in call.collective.wrong.named:
                 return f"rank {wrong.rank} got block {wrong.block} from {wrong.peer}: {wrong.what}"
         return None
@@ -219,14 +229,15 @@ class Initialization:
             ring = await self.plan.formation.form(rank, self.job)
             await self._finish_formation(rank, ring)
             # This loop is repeated below: a shared coroutine would cost every rank another frame.
-            for step in self._bootstrap:
-                with self._span(rank, step):
+            for step in self._bootstrap_steps:
+                with self._span_of_step(rank, step):
                     await self._start_step(rank, ring, step)
                 self._note_step_done(step)
-        for timer, steps in self._timers:
+        for timer, steps in self._steps_by_timer:
+            # REST stands for the steps that none of NCCL's timers covers.
             with contextlib.nullcontext() if timer == REST else rank.span(timer):
                 for step in steps:
-                    with self._span(rank, step):
+                    with self._span_of_step(rank, step):
                         await self._start_step(rank, ring, step)
                     self._note_step_done(step)
         await self._bring_up_groups(rank, ring)
@@ -241,16 +252,16 @@ class Initialization:
         """Bring up the rank's process groups, if the spec has any."""
         if self._spec.groups:
             with rank.span("groups"):
-                p2p = self.plan.p2p
-                connections = self._point_to_point(rank, p2p)
-                parent = Parent(self.job, ring, connections, lambda peer: self._address(p2p, peer))
+                listener_name = self.plan.p2p  # the listener for point-to-point messages
+                connections = self._point_to_point(rank, listener_name)
+                parent = Parent(self.job, ring, connections, partial(self._address, listener_name))
                 await self._groups.bring_up(rank, parent)
 
     async def _finish_formation(self, rank: Rank, ring: Ring) -> None:
         """Complete a rank's formation: open its remaining listeners, then wait until all ranks have
         formed.
         """
-        if not isinstance(ring, Ring):
+        if not isinstance(ring, Ring):  # the formation may be the user's own code
             name = self._resolved.formation_name
             raise UsageError(f"formation {name} returned {ring!r}: expected a Ring")
         self.rings[rank.slot] = ring
@@ -264,12 +275,15 @@ class Initialization:
             for connection in rank.kept:
                 connection.close()
             rank.kept = ()
-        await self._when_formed(rank)
-        for channel in (ring.next, ring.prev):  # a sender may queue a record without waiting
+        await self._await_all_formed(rank)
+        # `send` suspends above `bound` queued bytes. A whole record is to be queued without that.
+        for channel in (ring.next, ring.prev):
             channel.bound = max(channel.bound, self._largest_record)
 
     def _set_intra_host_delay(self, rank: int, ring: Ring) -> None:
-        """Shorten the delay between neighbours that are on the same emulated host."""
+        """Give the ring's connections to neighbours on the same emulated host their own injected
+        delay, if the spec has one. Only a LateChannel delays its messages.
+        """
         spec = self._spec
         if spec.intra_host_delay_s is None:
             return
@@ -278,10 +292,13 @@ class Initialization:
             if is_same_host and isinstance(channel, LateChannel):
                 channel.delay_s = spec.intra_host_delay_s
 
-    def _span(self, rank: Rank, step: Step) -> AbstractContextManager[None]:
-        """Return the context that times a step."""
-        if isinstance(step, Local) or (isinstance(step, Barrier) and not self._has_barrier):
-            return contextlib.nullcontext()  # local work times itself; this barrier is skipped
+    def _span_of_step(self, rank: Rank, step: Step) -> AbstractContextManager[None]:
+        """Return the context that times a step. In an AllGather the span names the previous rank as
+        the peer that is waited for.
+        """
+        is_skipped_barrier = isinstance(step, Barrier) and not self._runs_host_barrier
+        if isinstance(step, Local) or is_skipped_barrier:
+            return contextlib.nullcontext()  # local work opens its own span
         peer = (rank.rank - 1) % self._spec.nranks if isinstance(step, Gather) else None
         return rank.span(step.phase, peer)
 
@@ -293,36 +310,38 @@ class Initialization:
         """
         match step:
             case Gather():
-                return self._gather(rank, ring, self._calls[step.phase])
+                return self._gather(rank, ring, self._gather_calls[step.phase])
             case Local():
                 return self._run_local_work(rank, step)
             case Barrier():
                 return self._barrier(rank)
 
     def _note_step_done(self, step: Step) -> None:
-        """Record that one rank has finished a step."""
+        """Record that one rank has finished a step. An AllGather ends with its last rank."""
         if isinstance(step, Gather):
-            call = self._calls[step.phase]
-            call.left -= 1
-            if not call.left:
+            call = self._gather_calls[step.phase]
+            call.ranks_left -= 1
+            if not call.ranks_left:
                 call.ended_s = self._since_start_s()
 
     async def _barrier(self, rank: Rank) -> None:
         """Wait for the other ranks of the same host, if the rank has learned their addresses."""
-        if not self._has_barrier:
+        if not self._runs_host_barrier:
             return
-        p2p, members = self.plan.p2p, self._extent.host_map.beside(rank.rank)
-        connections = self._point_to_point(rank, p2p)
-        await barrier(rank, connections, members, lambda peer: self._address(p2p, peer))
+        listener_name = self.plan.p2p  # the listener for point-to-point messages
+        ranks_on_host = self._extent.host_map.beside(rank.rank)
+        connections = self._point_to_point(rank, listener_name)
+        await barrier(rank, connections, ranks_on_host, partial(self._address, listener_name))
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Start an AllGather on one rank, with the faults that are injected into it. Return what is
         to be awaited.
         """
-        if call.began_s is None:
+        if call.began_s is None:  # this is the first rank to come
             call.began_s = self._since_start_s()
         channels = {NEXT: ring.next, PREV: ring.prev}
         peers: RingPeers | None = None
+        # `--inject corrupt` flips bytes only in the plan's last AllGather.
         is_last = call.gather is self._gathers[-1]
         corrupt = self._faults.corrupting_wrapper(rank.rank) if is_last else None
         if call.gather.schedule.peers(self._spec.nranks):  # it sends beyond the ring's neighbours
@@ -331,8 +350,8 @@ class Initialization:
                 self._spec.nranks,
                 self._point_to_point(rank, RING),
                 lambda peer: self._address(RING, peer),
-                self._gathers.index(call.gather),
-                corrupt,
+                call=self._gathers.index(call.gather),
+                outgoing=corrupt,
             )
         elif corrupt is not None:
             channels[NEXT] = corrupt(ring.next)
@@ -345,7 +364,7 @@ class Initialization:
         charged_s = self._setup.charges.get(local.phase)
         if charged_s is None:
             with rank.span(local.phase):
-                self._loops[local.phase](rank.rank)
+                self._compiled_work[local.phase](rank.rank)
             return
         charged_s *= self._slowdown_factor(rank)
         wall = rank.trace.wall[rank.trace.phase(local.phase)]  # each rank's seconds in this phase
@@ -356,8 +375,8 @@ class Initialization:
         # of this phase and of all spans around it.
         late_s = wall[rank.slot] - before - charged_s
         wall[rank.slot] = before + charged_s
-        rank.excused_s += late_s
-        span = rank.youngest
+        rank.excused_s += late_s  # is subtracted from the rank's total time
+        span = rank.youngest  # the innermost span that is still open
         while span is not None:
             span.excuse(late_s)
             span = span.outer
@@ -381,8 +400,9 @@ class Initialization:
         """Return the address of a rank's listener, read from the record that an AllGather has
         delivered.
         """
-        book = self.plan.address_book(listener)  # which AllGather has it, and where in a record
-        assert book is not None, "an AllGather before has brought the addresses"
-        index, offset = book
-        record = self._calls[self.plan.gathers[index].phase].collective.table.record(rank)
+        location = self.plan.address_book(listener)  # which AllGather has it, and where in a record
+        assert location is not None, "an AllGather before has brought the addresses"
+        gather_index, offset = location
+        call = self._gather_calls[self.plan.gathers[gather_index].phase]
+        record = call.collective.table.record(rank)
         return unpack_address(record[offset : offset + ADDRESS_BYTES])

@@ -15,7 +15,7 @@ STARTED_SHARE, CHECKED_IN_SHARE, FORMED_SHARE = 0.4, 0.3, 0.3
 """The shares of a rank's formation that count as done when it is let in, has checked in, and has
 formed. With these the whole grows most evenly, through a store and through a root.
 """
-STAGGER, STAGGERED_WEIGHT = "bootstrap.delay", 0.5
+STAGGER_PHASE, STAGGERED_WEIGHT = "bootstrap.delay", 0.5
 """The phase in which NCCL's ranks sleep before they check in, and how much such a rank counts as
 started. It has opened its listeners but has yet to connect. Ranks reach this phase in a burst, and
 if they counted in full, the first estimates would be too short by a third or more.
@@ -25,11 +25,11 @@ if they counted in full, the first estimates would be too short by a third or mo
 def formed_share(
     nranks: int, phases: Mapping[str, int], checked_in: int, formed: int, together: bool
 ) -> float:
-    """Return which share of a formation's work is done. `phases` has the number of ranks in each
-    phase.
+    """Return which share of the ring formation's work is done. `phases` has the number of ranks in
+    each phase; `checked_in` and `formed` count the ranks that have come so far.
 
     A worker lets its ranks in a few at a time, and a rank does much of its work at once then. So a
-    rank counts in three parts: see STARTED_SHARE.
+    rank counts in three parts: when it has started, has checked in, and has formed.
 
     With `together`, all ranks start at once, as on a cluster, or form at once, as with a root that
     answers nobody until all have checked in. Then a rank counts as one half when it has checked in,
@@ -38,7 +38,8 @@ def formed_share(
     if together:
         return (checked_in + formed) / (2 * nranks)
     started: float = sum(phases.values()) - sum(phases.get(phase, 0) for phase in NOT_STARTED)
-    started -= (1 - STAGGERED_WEIGHT) * phases.get(STAGGER, 0)
+    # A rank that sleeps in NCCL's stagger has yet to connect, and counts as only partly started.
+    started -= (1 - STAGGERED_WEIGHT) * phases.get(STAGGER_PHASE, 0)
     return (
         STARTED_SHARE * started + CHECKED_IN_SHARE * checked_in + FORMED_SHARE * formed
     ) / nranks
@@ -64,7 +65,7 @@ class StageTimeLeft:
         """Return the seconds that `stage` will still take if `share` of it is done, or None while
         too little is done for an estimate.
         """
-        if stage is not self._stage:
+        if stage is not self._stage:  # a new stage is estimated from scratch
             self._stage, self._time_left = stage, TimeLeft(now_s)
         if share >= 1:
             return 0.0

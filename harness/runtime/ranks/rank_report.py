@@ -13,7 +13,7 @@ from emucoll.harness.runtime.ranks.state import EXTERNAL, NEVER_STARTED, START_S
 from emucoll.harness.runtime.rpc.messages import Finished, Spans
 from emucoll.trace import IDLE, Trace
 
-_NO_PHASES = frozenset({IDLE, "loop", NEVER_STARTED, EXTERNAL})
+_UNREPORTED_PHASES = frozenset({IDLE, "loop", NEVER_STARTED, EXTERNAL})
 """The entries of a trace that are no phase of a rank's initialization."""
 
 
@@ -36,11 +36,15 @@ def report_ranks(
     series: dict[str, list[float]] | None = None,
     started_at: float = 0.0,
 ) -> Finished:
-    """Return the results of the `ranks` ranks that ran. `work` comes without retries and requests,
-    which are added from the trace. `skewed` is True if some ranks were started late on purpose.
+    """Return the report that a worker sends when all its ranks have finished.
+
+    `totals` has each rank's total seconds, and `ranks` is the number of ranks that ran. `work`
+    comes without retries and requests, which are added from the trace. `skewed` is True if some
+    ranks were started late on purpose. `began` and `ended` are the times of the bring-up on the
+    trace's clock. The other arguments go into the report as they are.
     """
     groups = initialization.group_results()
-    skip = _NO_PHASES if skewed else _NO_PHASES | {START_SKEW}
+    unreported = _UNREPORTED_PHASES if skewed else _UNREPORTED_PHASES | {START_SKEW}
     spans = trace.spans
     return Finished(
         total_s=ended - began,
@@ -50,7 +54,7 @@ def report_ranks(
         phases={
             name: wall.tobytes()
             for name, wall in zip(trace.names, trace.wall, strict=True)
-            if name not in skip
+            if name not in unreported
         },
         totals=totals.tobytes(),
         cpu_s=dict(cpu_s),
@@ -63,6 +67,7 @@ def report_ranks(
         writes=writes,
         peak_descriptors=peak_descriptors,
         held_descriptors=held_descriptors,
+        # Unexpected clients that were turned away: the first reasons, and the number of all.
         dropped=list(trace.dropped),
         dropped_count=trace.dropped.in_all,
         spans=None if spans is None else Spans(names=trace.names, began=began, **spans.packed()),

@@ -30,7 +30,7 @@ ANSWER_TIMEOUT_S = 60.0
 """The seconds that `request_stacks` waits."""
 SEND_TIMEOUT_S = 2.0
 """The seconds that a run waits for the client to read."""
-_NAME = "emucoll-stacks"
+_SOCKET_NAME = "emucoll-stacks"
 _UCRED = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
 _collectors: list[Collector] = []
@@ -52,16 +52,19 @@ def serve_stack_dumps(show: StacksReceiver) -> Iterator[None]:
     """Answer `emucoll stacks` within the block, and pass the stacks to `show` at each SIGQUIT."""
     with ExitStack() as stack:
 
-        def handle(number: signal.Signals, act: Callable[[], None]) -> None:
+        def install_handler(number: signal.Signals, act: Callable[[], None]) -> None:
+            """Call `act` at each signal `number`, until the block ends."""
             previous = signal.signal(number, lambda *_: act())
             stack.callback(signal.signal, number, previous)
 
-        handle(signal.SIGQUIT, partial(_collect, show))
-        with suppress(OSError):  # the name is taken, from another pid namespace; SIGQUIT remains
+        install_handler(signal.SIGQUIT, partial(_collect, show))
+        # `emucoll stacks` connects to an abstract Unix socket, then sends SIGURG to have it served.
+        # A process of another pid namespace may have taken the name; then only SIGQUIT works.
+        with suppress(OSError):
             listener = stack.enter_context(socket.socket(socket.AF_UNIX))
             listener.setblocking(False)
-            handle(signal.SIGURG, partial(_accept_all, listener))
-            listener.bind(f"\0{_NAME}/{os.getuid()}/{os.getpid()}")
+            install_handler(signal.SIGURG, partial(_answer_waiting_clients, listener))
+            listener.bind(f"\0{_SOCKET_NAME}/{os.getuid()}/{os.getpid()}")
             listener.listen()
         yield
 
@@ -74,12 +77,12 @@ def _collect(answer: StacksReceiver) -> None:
         answer(Stacks())
 
 
-def _accept_all(listener: socket.socket) -> None:
+def _answer_waiting_clients(listener: socket.socket) -> None:
     """Send the stacks to every client of the same user that waits at `listener`."""
     with suppress(OSError):  # the listener does not block: no more clients wait
         while True:
             client, _ = listener.accept()
-            _, uid = _credentials(client)
+            _, uid = _peer_credentials(client)
             if uid == os.getuid():
                 _collect(partial(_send, client))
             else:
@@ -93,7 +96,7 @@ def _send(client: socket.socket, stacks: Stacks) -> None:
         client.sendall(msgspec.json.encode(stacks))
 
 
-def _credentials(connection: socket.socket) -> tuple[int, int]:
+def _peer_credentials(connection: socket.socket) -> tuple[int, int]:
     """Return the process id and user id of the other end, as the kernel knows them."""
     pid, uid, _ = _UCRED.unpack(
         connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
@@ -102,9 +105,10 @@ def _credentials(connection: socket.socket) -> tuple[int, int]:
 
 
 def running_commands() -> list[int]:
-    """Return the process ids of this user's commands that can be asked."""
+    """Return the process ids of this user's emucoll commands that listen for `emucoll stacks`."""
     sockets = Path("/proc/net/unix").read_text(errors="replace")  # abstract names begin with @
-    return sorted(set(map(int, re.findall(rf"@{_NAME}/{os.getuid()}/(\d+)$", sockets, re.M))))
+    pids = re.findall(rf"@{_SOCKET_NAME}/{os.getuid()}/(\d+)$", sockets, re.M)
+    return sorted(set(map(int, pids)))
 
 
 def request_stacks(pid: int) -> Stacks:
@@ -114,8 +118,9 @@ def request_stacks(pid: int) -> Stacks:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(ANSWER_TIMEOUT_S)
         try:
-            connection.connect(f"\0{_NAME}/{os.getuid()}/{pid}")
-            is_that_process = _credentials(connection)[0] == pid
+            connection.connect(f"\0{_SOCKET_NAME}/{os.getuid()}/{pid}")
+            listening_pid, _ = _peer_credentials(connection)
+            is_that_process = listening_pid == pid  # any process could have taken the name
         except OSError:
             is_that_process = False
         if not is_that_process:

@@ -48,32 +48,33 @@ def report_stacks(
     """
     report = RankStacks()
     places: dict[object, Place] = {}
-    running_frames = _callers(running)
+    running_frames = _call_stack(running)
     for rank in ranks:
         if totals[rank.slot]:
             continue
         number, frames = first + rank.slot, waiting_frames(tasks.get(rank.slot))
-        blocks = False
-        if (
-            frames and frames[-1] in running_frames
-        ):  # the rank is running: add the functions it is in
+        blocks_worker = False
+        if frames and frames[-1] in running_frames:
+            # This rank is not suspended but running: add the plain functions that it has called.
             frames += running_frames[running_frames.index(frames[-1]) + 1 :]
-            blocks = any(map(is_users, frames))
-            # Drop the signal's handler. In emucoll's own code a rank is only caught by chance.
-            frames = frames[: index_of_place(frames) + 1] if blocks else []
+            blocks_worker = any(map(is_users, frames))
+            # Cut off what lies below the user's code, such as the signal's handler. If the rank is
+            # in emucoll's own code, the signal has only caught it by chance, so no place is shown.
+            frames = frames[: index_of_place(frames) + 1] if blocks_worker else []
         # Ranks that are at the same instructions share a place.
-        key = (rank.phase, blocks, *((id(frame.f_code), frame.f_lasti) for frame in frames))
+        key = (rank.phase, blocks_worker, *((id(frame.f_code), frame.f_lasti) for frame in frames))
         place = places.get(key)
         if place is None:
-            place = places[key] = _describe_place(frames, rank.trace.names[rank.phase], blocks)
+            phase = rank.trace.names[rank.phase]
+            place = places[key] = _describe_place(frames, phase, blocks_worker)
         place.ranks.append(number)
-        if place.is_users:
-            _note_peer(report, number, rank, frames, job)
+        if place.is_users:  # emucoll's own code names its peers in spans; the user's need not
+            _record_sockets_and_peer(report, number, rank, frames, job)
     report.places.extend(places.values())
     return report
 
 
-def _callers(frame: FrameType | None) -> list[FrameType]:
+def _call_stack(frame: FrameType | None) -> list[FrameType]:
     """Return a running frame and its callers, the outermost first."""
     frames = []
     while frame is not None:
@@ -82,49 +83,51 @@ def _callers(frame: FrameType | None) -> list[FrameType]:
     return frames[::-1]
 
 
-def _describe_place(frames: list[FrameType], phase: str, blocks: bool) -> Place:
-    """Return the source location of a rank with these frames; the caller adds the ranks. `blocks`
-    is True if the rank is running there and so blocks its worker's event loop.
+def _describe_place(frames: list[FrameType], phase: str, blocks_worker: bool) -> Place:
+    """Return the source location of a rank with these frames; the caller adds the ranks.
+    `blocks_worker` is True if the rank is running there, and so blocks its worker's event loop.
     """
     if not frames:
         return Place(phase=phase)
-    index = index_of_place(frames)
-    frame = frames[index]
+    shown_index = index_of_place(frames)
+    frame = frames[shown_index]
     return Place(
         phase=phase,
         file=short_file_name(frame),
         line=frame.f_lineno,
         function=frame.f_code.co_qualname,
         code=linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip() or None,
-        call=call_name(frames[index + 1]) if index + 1 < len(frames) else None,
+        # The function that this line waits in, such as `Channel.recv`.
+        call=call_name(frames[shown_index + 1]) if shown_index + 1 < len(frames) else None,
         callers=tuple(
             f"{short_file_name(caller)}:{caller.f_lineno} in {caller.f_code.co_qualname}"
-            for caller in reversed(frames[:index])
+            for caller in reversed(frames[:shown_index])
             if is_users(caller)
         ),
-        variables=_numbers_in(frame) if is_users(frame) else {},
+        variables=_integer_variables(frame) if is_users(frame) else {},
         is_users=is_users(frame),
-        blocks_worker=blocks,
+        blocks_worker=blocks_worker,
     )
 
 
-def _numbers_in(frame: FrameType) -> dict[str, str]:
+def _integer_variables(frame: FrameType) -> dict[str, str]:
     """Return the local variables that may be ranks: whole numbers, and short lists of them."""
 
-    def is_shown(value: object) -> bool:
+    def may_be_ranks(value: object) -> bool:
         items = value if isinstance(value, list | tuple) else [value]
         return len(items) <= MAX_VARIABLES and all(
             type(item) is int and abs(item) < 2**31 for item in items
         )
 
-    shown = ((name, repr(value)) for name, value in frame.f_locals.items() if is_shown(value))
+    shown = ((name, repr(value)) for name, value in frame.f_locals.items() if may_be_ranks(value))
     return dict(islice(shown, MAX_VARIABLES))
 
 
-def _note_peer(
+def _record_sockets_and_peer(
     report: RankStacks, number: int, rank: Rank, frames: list[FrameType], job: Job
 ) -> None:
     """Add to `report` which sockets rank `number` holds, and whom or what it waits for."""
+    # Its sockets, by which the controller finds the rank at the other end of a connection.
     for frame in filter(is_users, frames):
         for endpoint in _sockets_in(frame.f_locals, MAX_SEARCH_DEPTH):
             with suppress(OSError):  # it is closed
@@ -133,9 +136,12 @@ def _note_peer(
                 is_shared = report.owners.get(name, number) != number
                 report.owners[name] = None if is_shared else number
     place = index_of_place(frames)
+    # Its variables, which are shown if it turns out to be part of a deadlock.
     if job.nranks <= MAX_RANKS_WITH_VARIABLES:
-        report.variables[number] = _numbers_in(frames[place])
-    for frame in frames[place + 1 :]:  # what the user's code has called, from the outside in
+        report.variables[number] = _integer_variables(frames[place])
+    # Its peer: go through what the user's code has called, from the outside in, up to the first
+    # method of a listener, a store client or a channel. `rank.peer` is what its span names, if any.
+    for frame in frames[place + 1 :]:
         waited_on = frame.f_locals.get("self")
         if isinstance(rank.peer, int) and frame.f_code.co_name == "accept":
             report.accepting[number] = rank.peer
@@ -143,7 +149,7 @@ def _note_peer(
         if isinstance(rank.peer, int) and isinstance(waited_on, StoreClient):
             report.peers[number] = rank.peer
             return
-        if isinstance(waited_on, StoreClient):
+        if isinstance(waited_on, StoreClient):  # no span names a peer: guess it from the key
             peer = rank_in_key(frame.f_locals.get("key", b""), job)
             if peer is not None and peer != number:
                 report.peers_by_key[number] = peer
@@ -153,7 +159,7 @@ def _note_peer(
                 report.connected[number] = process
             return
         if isinstance(waited_on, TcpChannel):
-            with suppress(OSError):
+            with suppress(OSError):  # the name that the other end has in `report.owners`
                 report.far_ends[number] = f"{waited_on.peer_address()} {waited_on.own_address()}"
             return
 
@@ -167,7 +173,9 @@ def rank_in_key(key: bytes, job: Job) -> int | None:
 
 
 def _socket_name(endpoint: TcpChannel | TcpListener) -> str:
-    """Return the name of a socket in `RankStacks.owners`. Raises OSError if it is closed."""
+    """Return the name by which workers' reports refer to a socket: a listener's address, or a
+    connection's own address and its peer's. Raises OSError if it is closed.
+    """
     if isinstance(endpoint, TcpListener):
         return str(endpoint.address)
     return f"{endpoint.own_address()} {endpoint.peer_address()}"
@@ -175,11 +183,12 @@ def _socket_name(endpoint: TcpChannel | TcpListener) -> str:
 
 def _sockets_in(value: object, depth: int) -> Iterator[TcpChannel | TcpListener]:
     """Yield the connections and listeners in a value, in its items, and in the attributes of the
-    user's objects.
+    user's objects, down to `depth` levels.
     """
     if isinstance(value, TcpChannel | TcpListener):
         yield value
         return
+    # The objects of emucoll's network are not the user's, and are not searched.
     if not depth or type(value).__module__.startswith("emucoll.net"):
         return
     if not isinstance(value, Mapping | list | tuple | set):

@@ -62,12 +62,14 @@ _FAILURE_KINDS = (
 def count_phases(
     ranks: Sequence[Rank], totals: Sequence[float], names: Sequence[str]
 ) -> Counter[str]:
-    """Return the number of ranks in each phase. `totals` has 0 for ranks that have not finished."""
+    """Return the number of ranks in each phase. `totals` has each rank's total time, which is 0
+    until it has finished. A rank's `phase` is an index into `names`.
+    """
     # Without a loop in Python: a worker counts thousands of ranks up to 20 times a second.
     unfinished = compress(ranks, map(not_, totals))
-    numbers = Counter(map(attrgetter("phase"), unfinished))
-    counts = Counter({names[phase]: count for phase, count in numbers.items()})
-    return counts + Counter({DONE: len(ranks) - counts.total()})
+    counts_by_index = Counter(map(attrgetter("phase"), unfinished))
+    counts = Counter({names[phase]: count for phase, count in counts_by_index.items()})
+    return counts + Counter({DONE: len(ranks) - counts.total()})  # `+` drops a count of 0
 
 
 def count_checked_in(phases: Mapping[str, int], startup: Front | None) -> int:
@@ -85,14 +87,15 @@ def slowest_ranks(ranks: Sequence[Rank], first: int, trace: Trace) -> list[SlowM
     """Return the ranks that have been in their present span for longest, except those that have
     formed and wait for the others. `first` is the number of the first of `ranks`.
     """
-    begun = (
+    # `youngest` is a rank's innermost open span. In "bootstrap.barrier" it waits for the others.
+    open_spans = (
         (rank.youngest.since, rank.slot, trace.names[rank.phase])
         for rank in ranks
         if rank.youngest is not None and trace.names[rank.phase] != "bootstrap.barrier"
     )
     return [
         SlowMember(f"rank {first + slot}", phase, trace.now() - since)
-        for since, slot, phase in heapq.nsmallest(MAX_SLOWEST, begun)
+        for since, slot, phase in heapq.nsmallest(MAX_SLOWEST, open_spans)
     ]
 
 
@@ -105,6 +108,7 @@ def waiting_ranks(ranks: Sequence[Rank], trace: Trace, totals: Sequence[float]) 
     return WaitingRanks(
         first=ranks[0].rank,
         names=[*trace.names, DONE],
+        # Packed, since there is an entry for each rank: 16 bits for a phase, 64 for a peer.
         phases=array("H", phases).tobytes(),
         peers=array("q", (peer_number(rank.peer) for rank in ranks)).tobytes(),
     )
@@ -117,7 +121,7 @@ def rank_failure_report(rank: Rank, error: BaseException) -> RankFailed:
         rank=rank.rank,
         phase=rank.trace.names[rank.phase],
         peer=peer_number(rank.peer),
-        kind=next(kinds, "raised"),
+        kind=next(kinds, "raised"),  # the first that matches; "raised" for any other exception
         what=str(error) if isinstance(error, EmucollError) else _describe_exception(error),
     )
 
@@ -130,6 +134,8 @@ def _describe_exception(error: BaseException) -> str:
     raised_at = (
         f" at {frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""
     )
-    users_line = told(error).partition(": ")[0].removeprefix(" at ")  # "FILE:LINE", or empty
+    # `told` returns " at FILE:LINE: Type: text" for the innermost line of the user's code. Keep
+    # "FILE:LINE", which is empty if there is no such line.
+    users_line = told(error).partition(": ")[0].removeprefix(" at ")
     called_at = f", called at {users_line}" if users_line and users_line not in raised_at else ""
     return f"{type(error).__name__}: {error}{raised_at}{called_at}"

@@ -31,6 +31,7 @@ def report_missing_awaits(report: Callable[[UsageError], None]) -> Iterator[None
         file: TextIO | None = None,
         line: str | None = None,
     ) -> None:
+        """Stand in for `warnings.showwarning`: report a missing await, and show other warnings."""
         if issubclass(category, RuntimeWarning) and _WARNING_TEXT in str(message):
             first_line = str(message).partition("\n")[0]
             report(

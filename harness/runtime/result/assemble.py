@@ -80,9 +80,9 @@ def _times_per_rank(spec: Spec, outcome: Outcome, placement: Placement) -> Times
     workers = [outcome.finished[f"worker {index}"] for index in range(len(placement.shares))]
     times = {}
     for name in dict.fromkeys(name for worker in workers for name in worker.phases):
-        # A worker does not report a phase that none of its ranks has entered.
+        # A worker does not report a phase that none of its ranks has entered: take zeros.
         packed = (worker.phases.get(name, bytes(len(worker.totals))) for worker in workers)
-        times[name] = np.frombuffer(b"".join(packed))
+        times[name] = np.frombuffer(b"".join(packed))  # one float64 for each rank
     times["total"] = np.frombuffer(b"".join(worker.totals for worker in workers))
     return {name: np.delete(column, list(spec.external_ranks)) for name, column in times.items()}
 
@@ -93,22 +93,26 @@ def build_recording(placement: Placement, outcome: Outcome) -> Recording | None:
     """
     workers = outcome.finished.values()
     began = min((worker.spans.began for worker in workers if worker.spans), default=0.0)
-    names: dict[str, int] = {}
+    phase_numbers: dict[str, int] = {}
+    # Each process contributes five columns: owner, phase, peer, begin and end of its spans. A
+    # span's slot is the rank's index within its worker, or the number of a root.
     rank_parts, server_parts = [], []
-    for index, share in enumerate(placement.shares):
+    for index, worker_ranks in enumerate(placement.shares):
         worker = outcome.finished.get(f"worker {index}")
         if worker is None or worker.spans is None:
             return None
-        ranks = np.frombuffer(worker.spans.slots, np.int32) + np.int32(share.start)
-        rank_parts.append((ranks, *_unpack_spans(worker.spans, names, began)))
+        ranks = np.frombuffer(worker.spans.slots, np.int32) + np.int32(worker_ranks.start)
+        rank_parts.append((ranks, *_unpack_spans(worker.spans, phase_numbers, began)))
     for process, server in sorted(outcome.servers.items()):
         if server.spans is not None:
             roots = np.frombuffer(server.spans.slots, np.int32)
             owners = roots if process == "root" else np.full_like(roots, PEER_STORE)
-            server_parts.append((owners, *_unpack_spans(server.spans, names, began)))
+            server_parts.append((owners, *_unpack_spans(server.spans, phase_numbers, began)))
+    # Join the processes' parts, column by column.
     rank, phase, peer, begin, end = map(np.concatenate, zip(*rank_parts, strict=True))
     server_columns = map(np.concatenate, zip(*server_parts, strict=True))
     server_spans = ServerSpans(*server_columns) if server_parts else None
+    # The samples of each process over time. Their times, "t", count from the first worker's start.
     reports: dict[str, Finished | ServerReport] = {**outcome.servers, **outcome.finished}
     started_at = min(worker.started_at for worker in workers)
     series = {}
@@ -116,7 +120,7 @@ def build_recording(placement: Placement, outcome: Outcome) -> Recording | None:
         if report.series:
             series[process] = {name: np.array(samples) for name, samples in report.series.items()}
             series[process]["t"] = series[process]["t"] - started_at
-    return Recording(list(names), rank, phase, peer, begin, end, series, server_spans)
+    return Recording(list(phase_numbers), rank, phase, peer, begin, end, series, server_spans)
 
 
 def _unpack_spans(
@@ -146,12 +150,16 @@ def add_measurements(
     spec = resolved.spec
     finished = list(outcome.finished.values())
     times = _times_per_rank(spec, outcome, placement)
-    gathers = [_allgather(resolved, index, finished) for index in range(len(resolved.plan.gathers))]
+    gathers = [
+        _summarize_allgather(resolved, index, finished)
+        for index in range(len(resolved.plan.gathers))
+    ]
     # Times are those of the last bring-up, but wrong blocks and load count in all of them.
     bring_ups = [*outcome.earlier, BringUp(outcome.formation_s, finished)]
     all_reports = [worker for bring_up in bring_ups for worker in bring_up.finished]
-    disputed = _contradictory_records(resolved.plan, finished)
-    wrong = len(disputed) + _count_wrong(all_reports)
+    contradictory = _contradictory_records(resolved.plan, finished)
+    wrong = len(contradictory) + _count_wrong(all_reports)
+    wrong_blocks = [*_first_wrong_blocks(resolved, all_reports), *contradictory]
     saturated, busy_share = _cpu_load(spec, bring_ups, outcome, measured.environment.cores)
     result = replace(
         result,
@@ -160,12 +168,12 @@ def add_measurements(
         exit_code=OK if wrong == 0 else WRONG,
         total_s=max(worker.total_s for worker in finished),
         mean_total_s=float(times["total"].mean()),
-        formation=_formation(resolved, outcome),
+        formation=_summarize_formation(resolved, outcome),
         allgathers=gathers,
-        wrong=wrong if gathers else None,
-        wrong_blocks=[*_wrong_blocks(resolved, all_reports), *disputed][:MAX_WRONG_BLOCKS_SHOWN],
-        restarts=[_bring_up(bring_up) for bring_up in bring_ups] if outcome.earlier else [],
-        phases=_phases(resolved.plan, times, finished, measured.charges),
+        wrong=wrong if gathers else None,  # None: without an AllGather nothing was verified
+        wrong_blocks=wrong_blocks[:MAX_WRONG_BLOCKS_SHOWN],
+        restarts=list(map(_summarize_bring_up, bring_ups)) if outcome.earlier else [],
+        phases=_summarize_phases(resolved.plan, times, finished, measured.charges),
         charged_s=sum(measured.charges.values()) if measured.charges else None,
         work=_work_by_role(outcome, measured),
         hot_keys=[
@@ -173,8 +181,8 @@ def add_measurements(
             for report in outcome.servers.values()
             for key, requests in report.hot_keys
         ],
-        memory=_memory(spec, outcome, measured),
-        groups=_groups(spec, finished),
+        memory=_summarize_memory(spec, outcome, measured),
+        groups=_summarize_groups(spec, finished),
         descriptors=Descriptors(
             held_per_rank=sum(worker.held_descriptors for worker in finished) / spec.ranks_here,
             peak_per_worker=max(worker.peak_descriptors for worker in finished),
@@ -195,7 +203,7 @@ def _indexed_by_rank(spec: Spec, times: Times) -> Times:
     return padded
 
 
-def _bring_up(bring_up: BringUp) -> schema.BringUp:
+def _summarize_bring_up(bring_up: BringUp) -> schema.BringUp:
     """Return the figures of one of several bring-ups."""
     finished = bring_up.finished
     work = sum_work(worker.work for worker in finished)
@@ -211,6 +219,7 @@ def _bring_up(bring_up: BringUp) -> schema.BringUp:
 
 
 def _count_wrong(finished: list[Finished]) -> int:
+    """Return the number of wrong blocks that these workers received, process groups included."""
     return sum(report.wrong for worker in finished for report in _verified_reports(worker))
 
 
@@ -218,17 +227,19 @@ def _contradictory_records(plan: Plan, finished: list[Finished]) -> list[WrongBl
     """Return a wrong block for each external rank whose record did not reach all workers with the
     same content.
     """
-    disputed = []
+    contradictory = []
     for index, gather in enumerate(plan.gathers):
         first_seen: dict[int, bytes] = {}
         for worker in finished:
+            # An external rank's record is not known beforehand: each worker has learned it from the
+            # first copy that arrived. A block has the number of its rank.
             for block, data in worker.gathers[index].learned.items():
                 if first_seen.setdefault(block, data) != data:
                     what = f"external rank {block}'s record is not the same everywhere"
-                    disputed.append(
+                    contradictory.append(
                         WrongBlock(rank=block, block=block, what=what, phase=gather.phase)
                     )
-    return disputed
+    return contradictory
 
 
 def _verified_reports(worker: Finished) -> list[AllGatherResults | GroupResults]:
@@ -238,31 +249,34 @@ def _verified_reports(worker: Finished) -> list[AllGatherResults | GroupResults]
     return [*worker.gathers, *worker.groups]
 
 
-def _wrong_blocks(resolved: Resolved, finished: list[Finished]) -> list[WrongBlock]:
+def _first_wrong_blocks(resolved: Resolved, finished: list[Finished]) -> list[WrongBlock]:
     """Return the first wrong blocks. Those that were passed on the fewest times come first: they
     are nearest to where the error arose.
     """
     gathers, groups = resolved.plan.gathers, resolved.spec.groups
-    named = [
+    entries = [
         (index, wrong.step, wrong.rank, wrong)
         for worker in finished
-        for index, gathered in enumerate(_verified_reports(worker))
-        for wrong in gathered.wrong_blocks
+        for index, report in enumerate(_verified_reports(worker))
+        for wrong in report.wrong_blocks
     ]
-    named.sort(key=lambda entry: entry[:3])  # by AllGather, step and rank
+    entries.sort(key=lambda entry: entry[:3])  # by AllGather, step and rank
+    # The phase for each index, in the order of `_verified_reports`.
     phases = [*(gather.phase for gather in gathers), *(f"groups.{kind.name}" for kind in groups)]
     return [
         WrongBlock(**wrong._asdict(), phase=phases[index])
-        for index, _, _, wrong in named[:MAX_WRONG_BLOCKS_SHOWN]
+        for index, _, _, wrong in entries[:MAX_WRONG_BLOCKS_SHOWN]
     ]
 
 
-def _groups(spec: Spec, finished: list[Finished]) -> list[schema.Group]:
+def _summarize_groups(spec: Spec, finished: list[Finished]) -> list[schema.Group]:
     """Return the figures of each kind of process group over all workers."""
     groups = []
     for index, kind in enumerate(spec.groups):
         reports = [worker.groups[index] for worker in finished]
-        # The axes are worker, stage (the calls, the first use), and (begin, end).
+        # Groups come up in two stages: the calls of new_group, and the first use. A stage lasts
+        # from the first worker's begin to the last one's end. The axes of the array are worker,
+        # stage, and (begin, end).
         stages = np.array([report.stages_s for report in reports if report.stages_s])
         began, ended = stages[..., 0].min(axis=0), stages[..., 1].max(axis=0)
         wrong = sum(report.wrong for report in reports)
@@ -275,7 +289,7 @@ def _groups(spec: Spec, finished: list[Finished]) -> list[schema.Group]:
                 seconds=float((ended - began).sum()),
                 connections=sum(report.connections for report in reports),
                 requests=sum(report.requests for report in reports),
-                wrong=wrong if wrong or is_verified else None,
+                wrong=wrong if wrong or is_verified else None,  # None stands for "not verified"
                 descriptors=sum(report.descriptors for report in reports),
             )
         )
@@ -295,7 +309,7 @@ def describe_servers(resolved: Resolved, outcome: Outcome) -> dict[str, str]:
     }
 
 
-def _formation(resolved: Resolved, outcome: Outcome) -> Formation:
+def _summarize_formation(resolved: Resolved, outcome: Outcome) -> Formation:
     """Return how long the ranks took to form the ring."""
     seconds = outcome.formation_s
     store = outcome.servers.get("store")
@@ -308,29 +322,31 @@ def _formation(resolved: Resolved, outcome: Outcome) -> Formation:
     )
 
 
-def _allgather(resolved: Resolved, index: int, finished: list[Finished]) -> AllGather:
+def _summarize_allgather(resolved: Resolved, index: int, finished: list[Finished]) -> AllGather:
     """Return the result of the plan's AllGather with this index, from all workers' reports."""
     spec, gather = resolved.spec, resolved.plan.gathers[index]
     n, schedule = spec.nranks, gather.schedule
-    gathered = [worker.gathers[index] for worker in finished]
-    began = [report.began_s for report in gathered if report.began_s is not None]
-    seconds = max(report.ended_s for report in gathered) - min(began, default=0.0)
-    transfers = sum(report.blocks for report in gathered)
-    # Reads and writes are counted for everything after the formation together.
+    reports = [worker.gathers[index] for worker in finished]
+    began = [report.began_s for report in reports if report.began_s is not None]
+    seconds = max(report.ended_s for report in reports) - min(began, default=0.0)
+    transfers = sum(report.blocks for report in reports)
+    # Reads and writes are counted for everything after the formation together, so they are this
+    # AllGather's only if nothing else runs there.
     is_only_step = len(resolved.plan.steps) == 1 and not spec.groups
     reads = sum(worker.reads for worker in finished) if is_only_step else None
     algbw, busbw = bandwidth(spec.ranks_here, gather.record_bytes, transfers, seconds)
-    cut_through = (
+    cut_through_note = (
         "cut-through: it coalesces blocks and does not exercise a cost per step; not what NCCL does"
     )
-    compiled = sum(report.compiled_ranks for report in gathered)  # ranks that never needed Python
-    drivers: dict[int, Literal["compiled", "python", "both"]] = {
+    compiled = sum(report.compiled_ranks for report in reports)  # ranks that never needed Python
+    # If neither none nor all of the ranks ran in compiled code, both drivers were used.
+    driver_by_compiled_ranks: dict[int, Literal["compiled", "python", "both"]] = {
         0: "python",
         spec.ranks_here: "compiled",
     }
     is_real = spec.world != "virtual"
     return AllGather(
-        driver=drivers.get(compiled, "both") if is_real else None,
+        driver=driver_by_compiled_ranks.get(compiled, "both") if is_real else None,
         compiled_ranks=compiled if is_real else None,
         name=schedule.name,
         phase=gather.phase,
@@ -342,17 +358,17 @@ def _allgather(resolved: Resolved, index: int, finished: list[Finished]) -> AllG
         transfers_per_s=transfers / seconds if seconds else None,
         algbw=algbw,
         busbw=busbw,
-        wrong=sum(report.wrong for report in gathered),
+        wrong=sum(report.wrong for report in reports),
         flow=schedule.flow,
         frames=schedule.frames,
         reads=reads,
         writes=sum(worker.writes for worker in finished) if is_only_step else None,
         blocks_per_read=transfers / reads if reads else None,
-        note=cut_through if schedule.flow == "cut-through" else None,
+        note=cut_through_note if schedule.flow == "cut-through" else None,
     )
 
 
-def _phases(
+def _summarize_phases(
     plan: Plan, times: Times, finished: list[Finished], charges: dict[str, float]
 ) -> list[Phase]:
     """Return the statistics of each phase over all ranks. They end with the time outside all phases
@@ -363,7 +379,7 @@ def _phases(
     for worker in finished:
         for name, seconds in worker.cpu_s.items():
             cpu[name] += seconds
-    for name in charges:  # charged time stands for CPU work
+    for name in charges:  # ranks have slept through this work, but it stands for CPU time
         cpu[name] += float(times[name].sum())
     names = [name for name in times if name != "total"]
     phases = [
@@ -372,29 +388,32 @@ def _phases(
         )
         for name in names
     ]
-    rest_s = times["total"] - sum(times[name] for name in names if within[name] is None)
-    rest = _phase_statistics(
-        REST, rest_s, cpu[IDLE] + _nested_cpu_s(REST, cpu, within), None, charges
-    )
+    outermost = [name for name in names if within[name] is None]
+    rest_s = times["total"] - sum(times[name] for name in outermost)
+    # IDLE is the phase of a rank that is in no other.
+    rest_cpu_s = cpu[IDLE] + _nested_cpu_s(REST, cpu, within)
+    rest = _phase_statistics(REST, rest_s, rest_cpu_s, within=None, charged=charges)
     return [*phases, rest, Phase(name="loop", cpu_s=cpu["loop"], within=OUTSIDE)]
 
 
 def _containing_phases(plan: Plan, times: Times) -> dict[str, str | None]:
-    """Return for each phase the phase that contains it, or None for an outermost one. By its
-    name, `a.b` is within `a`. Phases that a formation names otherwise are within the bootstrap.
+    """Return for each phase the phase that contains it, or None for an outermost one.
+
+    By its name, `a.b` is within `a`. Phases before a rank's start are OUTSIDE its total time. Any
+    other phase was named freely by a formation, and so is within the bootstrap.
     """
-    timers = {BOOTSTRAP, "groups", *(step.phase.partition(".")[0] for step in plan.steps)}
-    if plan.front is not None:
-        timers.add(plan.front.name)
+    outermost = {BOOTSTRAP, "groups", *(step.phase.partition(".")[0] for step in plan.steps)}
+    if plan.front is not None:  # the framework's start-up, such as PyTorch's
+        outermost.add(plan.front.name)
     containers: dict[str, str | None] = {}
     for name in times:
         outer = name.rpartition(".")[0]
         if name in PHASES_BEFORE_START:
             containers[name] = OUTSIDE
-        elif name in timers:
+        elif name in outermost:
             containers[name] = None
         else:
-            containers[name] = outer if outer in times or outer in timers else BOOTSTRAP
+            containers[name] = outer if outer in times or outer in outermost else BOOTSTRAP
     return containers
 
 
@@ -442,7 +461,7 @@ def _work_by_role(outcome: Outcome, measured: EngineMeasurements) -> WorkByRole:
     )
 
 
-def _memory(spec: Spec, outcome: Outcome, measured: EngineMeasurements) -> Memory:
+def _summarize_memory(spec: Spec, outcome: Outcome, measured: EngineMeasurements) -> Memory:
     """Return the memory of the workers, the servers, this process and the kernel's sockets."""
     workers = sum_work(worker.work for worker in outcome.finished.values()).peak_rss_bytes or 0
     servers = sum_work(server.work for server in outcome.servers.values()).peak_rss_bytes or 0
@@ -468,15 +487,17 @@ def _cpu_load(
     cpu_s = sum_work(report.work for report in reports).cpu_s or 0.0
     # A worker that waits for a core is held up by CPU too, whichever program uses it.
     wanted_s = cpu_s + sum(worker.core_wait_s for worker in workers)
-    # Only real servers have a version. Servers work while the ring and the groups form.
+    # Only real servers have a version.
     built_in = (
         server for name, server in outcome.servers.items() if name not in outcome.server_versions
     )
     server_cpu_s = max((server.work.cpu_s or 0.0 for server in built_in), default=0.0)
+    # Servers have work only while the ring and the groups form, so only that time counts for them.
     serving_s = 0.0
     for bring_up in bring_ups:
         serving_s += bring_up.formation_s or 0.0
-        serving_s += sum(group.seconds or 0.0 for group in _groups(spec, bring_up.finished))
+        groups = _summarize_groups(spec, bring_up.finished)
+        serving_s += sum(group.seconds or 0.0 for group in groups)
     is_server_saturated = serving_s > 0 and server_cpu_s > SATURATED_SHARE * serving_s
     is_saturated = cpu_s / total_s > SATURATED_SHARE * cores or is_server_saturated
     return is_saturated, min(1.0, wanted_s / (total_s * cores))

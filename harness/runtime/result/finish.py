@@ -31,8 +31,9 @@ def finish_run(
     measured: EngineMeasurements,
     adapt: Callable[[RunResult], None] = lambda _: None,
 ) -> RunResult:
-    """Return the result of a run that has ended, and save it if its spec names a folder. `adapt`
-    changes the fields that differ from those of a measured run.
+    """Return the result of a run that has ended, and write the files that `--leave` and `--out` ask
+    for. A simulation passes `adapt`, which changes the fields that differ from those of a measured
+    run.
     """
     spec = resolved.spec
     result = RunResult(
@@ -41,7 +42,7 @@ def finish_run(
         environment=measured.environment,
         seed=spec.seed,
         ok=False,
-        exit_code=HARNESS,  # both are decided below
+        exit_code=HARNESS,  # `ok` and `exit_code` are decided below
         warnings=[*measured.warnings, *collect_warnings(resolved, placement, outcome)],
         nranks=spec.nranks,
         workers=len(placement.shares),
@@ -54,14 +55,13 @@ def finish_run(
     else:
         result.error, result.exit_code = explain_failure(spec, outcome)
     adapt(result)
-    if outcome.trouble is None and not result.ok:
+    if outcome.trouble is None and not result.ok:  # it was completed, but blocks arrived wrong
         result.error = explain_wrong_data(result, placement)
     # If a file cannot be written, a successful run exits with USAGE; a failed one keeps its code.
     if (folder := spec.leave) is not None and result.exit_code not in (USAGE, INTERRUPTED):
-        job_snapshot, answer = (
-            build_snapshot(resolved, outcome, times),
-            ground_truth(spec, outcome, result),
-        )
+        # --leave: the logs and dumps that a real job would have left, with what they should show.
+        job_snapshot = build_snapshot(resolved, outcome, times)
+        answer = ground_truth(spec, outcome, result)
         if not try_save(result, lambda: write_artifacts(folder, job_snapshot, answer)):
             result.exit_code = result.exit_code or USAGE
     if (out := spec.out) is not None:

@@ -24,21 +24,26 @@ from emucoll.harness.spec.start_times import start_delay_s
 
 
 def build_snapshot(resolved: Resolved, outcome: Outcome, times: Times) -> JobSnapshot:
-    """Return the run's ranks as processes of a real job. `times` is empty if it has failed."""
+    """Describe the run's ranks as the processes of a real job, for the logs and dumps of `--leave`.
+    `times` has each rank's seconds by phase, and is empty if the run has failed.
+    """
     spec, plan = resolved.spec, resolved.plan
     snapshot = JobSnapshot(spec.host_map, repr(spec))
-    # The log lines have the format of NCCL 2.23 and later, so an older version is not claimed.
+    # The plan's description names its NCCL release. The log lines have the format of NCCL 2.23 and
+    # later, so an older version is not claimed.
     if (release := parse_release(plan.text.partition("NCCL ")[2])) >= (2, 23):
         snapshot.version = ".".join(map(str, release))
+    # The phase in which each rank ended. In a failed run, unreported ranks count as bootstrapping.
     phases = [DONE if outcome.trouble is None else "bootstrap"] * spec.nranks
     for dump in outcome.waiting.values():
-        for wait in decode_waits(dump, worker=0):
+        for wait in decode_waits(dump, worker=0):  # the worker's index is not needed here
             phases[wait.rank] = wait.phase
+    # Give each process the state and the error that a real one would have in its phase.
     for process, phase in zip(snapshot.processes, phases, strict=True):
         if phase == NEVER_STARTED:
             process.state = "never-started"
         elif phase == CRASHED:
-            _end_process(snapshot, process.rank, -signal.SIGKILL)
+            _end_process(snapshot, process.rank, exit_code=-signal.SIGKILL)
         elif phase.endswith(("unique_ids", "store_barrier")):  # it waits for PyTorch's store
             process.error = (
                 f"DistStoreError: wait timeout after {spec.deadline_s * 1e3:.0f}ms, keys: /{phase}"
@@ -47,8 +52,9 @@ def build_snapshot(resolved: Resolved, outcome: Outcome, times: Times) -> JobSna
         report = outcome.trouble.report
         snapshot.processes[report.rank].warning = printable(report.what)
         if report.kind == "raised":
-            _end_process(snapshot, report.rank, 1)
+            _end_process(snapshot, report.rank, exit_code=1)  # an uncaught exception
     if outcome.trouble is not None:
+        # The processes of a dead host cannot write an error.
         for fault in spec.faults(HostDead):
             for rank in snapshot.hosts.ranks_of(fault.host):
                 snapshot.processes[rank].state, snapshot.processes[rank].error = "dead", None
@@ -57,7 +63,7 @@ def build_snapshot(resolved: Resolved, outcome: Outcome, times: Times) -> JobSna
 
 
 def _end_process(snapshot: JobSnapshot, rank: int, exit_code: int) -> None:
-    """Let a process be dead, with torchrun's report of that."""
+    """Mark a rank's process as dead, with the error that torchrun prints for a failed child."""
     process, place = snapshot.processes[rank], snapshot.places[rank]
     process.state = "dead"
     process.error = (
@@ -74,7 +80,8 @@ def _add_inits(
     `phases` has the phase in which each rank ended.
     """
     spec = resolved.spec
-    # Ranks go through stages: the communicator of all ranks (""), then each kind of group.
+    # A rank initializes its communicators in stages: that of all ranks (named ""), then its group
+    # of each kind.
     stages: dict[str, list[Group]] = {"": [snapshot.world]}
     for kind in spec.groups:
         stages[kind.name] = [
@@ -82,50 +89,55 @@ def _add_inits(
             for members in map(kind.members, range(kind.count))
             if resolved.groups.has_communicator(kind, len(members))
         ]
-    later_steps = {
+    steps_after_bootstrap = {
         step.phase.rpartition(".")[2]
         for step in resolved.plan.steps
         if not step.phase.startswith("bootstrap")
     }
-    reached = {phase: _progress_in_phase(phase, list(stages), later_steps) for phase in set(phases)}
-    # Nobody knows where a rank has crashed, but it came as far as the first that waits for it.
+    # For each phase: the index of its stage, and how far a rank is within that stage.
+    reached = {
+        phase: _progress_in_phase(phase, list(stages), steps_after_bootstrap)
+        for phase in set(phases)
+    }
+    # It is not known where a rank has crashed. It is put where the least advanced other rank is.
     others = [point for phase, point in reached.items() if phase != CRASHED]
     reached[CRASHED] = min(others, key=lambda point: (point[0], point[1] or 0), default=(0, None))
-    now_s = [start_delay_s(spec.start_skew, rank, spec.seed) for rank in range(spec.nranks)]
-    for number, (name, groups) in enumerate(stages.items()):
-        columns = _nccl_timers(times, name)
+    # Each rank's initializations follow one another, from the time at which it starts.
+    clocks_s = [start_delay_s(spec.start_skew, rank, spec.seed) for rank in range(spec.nranks)]
+    for stage_index, (name, groups) in enumerate(stages.items()):
+        timers = _nccl_timers(times, name)
         for group in groups:
             for position, rank in enumerate(group.members):
-                stage, reach = reached[phases[rank]]
-                if stage > number:
-                    reach = InitStage.DONE
-                if stage >= number and reach is not None:
-                    seconds = {timer: column[rank] for timer, column in columns.items()}
+                rank_stage, progress = reached[phases[rank]]
+                if rank_stage > stage_index:  # the rank has gone on to a later stage
+                    progress = InitStage.DONE
+                if rank_stage >= stage_index and progress is not None:  # it has begun this one
+                    seconds = {timer: column[rank] for timer, column in timers.items()}
                     snapshot.processes[rank].inits.append(
-                        Init(group, position, now_s[rank], reach, seconds)
+                        Init(group, position, clocks_s[rank], progress, seconds)
                     )
-                    now_s[rank] += seconds.get("total", 0.0)
+                    clocks_s[rank] += seconds.get("total", 0.0)
 
 
 def _progress_in_phase(
-    phase: str, stages: list[str], later_steps: set[str]
+    phase: str, stages: list[str], steps_after_bootstrap: set[str]
 ) -> tuple[int, InitStage | None]:
     """Return the index in `stages` of the communicator that a rank in this phase initializes, and
-    how far it is there (None: not begun). `later_steps` names the steps after the bootstrap.
+    how far it is there (None: not begun). `stages` has the communicator of all ranks first, then
+    the names of the kinds of groups. `steps_after_bootstrap` has the last parts of those steps'
+    phases.
     """
     timer, *rest = phase.split(".")  # such as "bootstrap.recv" or "groups.tp.connect"
     if phase == DONE:
         return len(stages), None
     stage, step = 0, rest[-1] if rest else ""
-    if timer == "groups":
+    if timer == "groups":  # if the phase names no kind, the rank is about to begin the first
         stage = stages.index(rest[0]) if rest and rest[0] in stages else 1
-    if (
-        phase in (NEVER_STARTED, START_SKEW)
-        or timer == "pytorch"
-        or step in ("calls", "unique_ids", "store_barrier", "_store")
-    ):
+    pytorch_steps = ("calls", "unique_ids", "store_barrier", "_store")
+    is_in_pytorch = timer == "pytorch" or step in pytorch_steps
+    if phase in (NEVER_STARTED, START_SKEW) or is_in_pytorch:  # NCCL has not been called yet
         return stage, None
-    if timer == "bootstrap" or step not in later_steps:
+    if timer == "bootstrap" or step not in steps_after_bootstrap:
         return stage, InitStage.BEGUN
     return stage, InitStage.CONNECTED if step == "barrier" else InitStage.BOOTSTRAPPED
 
@@ -134,20 +146,23 @@ def _nccl_timers(times: Times, kind: str) -> dict[str, list[float]]:
     """Return each rank's seconds under the timers that NCCL logs for an initialization. `kind` is a
     kind of process group, or "" for the communicator of all ranks.
     """
-    if not times:
+    if not times:  # the run has failed
         return {}
     zero, prefix = 0 * times["total"], f"groups.{kind}." if kind else "bootstrap."
     timers = {name: times.get(prefix + name, zero) for name in BOOTSTRAP_PARTS}
     if kind:
+        # NCCL logs no timers of their own for these two, but they are part of its bootstrap.
         untimed = (times.get(prefix + name, zero) for name in ("connect", "accept"))
         timers["bootstrap"] = sum((*timers.values(), *untimed), zero)
         timers["total"] = times.get(f"groups.{kind}", zero)
     else:
-        # A real rank would spend emucoll's own waits in its first AllGather.
+        # Only emucoll makes a rank wait for admission and for all others to form. A real rank would
+        # spend that time in its first AllGather, which NCCL times as "ring".
         admission = times.get(ADMISSION, zero)
         timers["ring"] = timers["ring"] + times.get("bootstrap.barrier", zero) + admission
         timers["bootstrap"] = times["bootstrap"] + admission
         timers["allgathers"] = times.get("allgathers", zero)
+        # NCCL's total is that of this communicator alone, without groups and PyTorch's start-up.
         timers["total"] = (
             times["total"] + admission - times.get("groups", zero) - times.get("pytorch", zero)
         )
@@ -166,5 +181,6 @@ def ground_truth(spec: Spec, outcome: Outcome, result: RunResult) -> Answer:
         return Answer(
             verdict="hang", what=faults, ranks=affected_ranks(spec, spec.inject), nranks=n
         )
+    # Without an injected fault, the run's own diagnosis is all that is known.
     blamed = error.ranks or ([] if error.rank is None else [error.rank])
     return Answer(verdict="hang", what=error.what, ranks=blamed, nranks=n)

@@ -21,8 +21,9 @@ _Warnings = Iterator[tuple[str, str]]
 
 
 def regime_warnings(resolved: Resolved, saturated: bool, busy: float) -> list[RunWarning]:
-    """Return a warning if something else limited the run than its spec suggests. `busy` is the
-    share of the cores' time that the run used or waited for.
+    """Return a warning if the machine's CPU hid what the run was meant to show: the effect of
+    --hop-delay, or the gain of a bidirectional ring. `saturated` is True if the CPU limited the
+    run, and `busy` is the share of the cores' time that it used or waited for.
     """
     spec = resolved.spec
     if spec.hop_delay_s and busy > MAX_BUSY_SHARE:
@@ -32,8 +33,11 @@ def regime_warnings(resolved: Resolved, saturated: bool, busy: float) -> list[Ru
             "ranks or a longer delay"
         )
         return [RunWarning(code="not-latency-bound", text=text)]
-    # These AllGathers bring a rank records from both sides of the ring.
-    gathers = [gather for gather in resolved.plan.gathers if all(gather.knows(spec.nranks, None))]
+    # `knows` counts the records that a rank gets from the ranks below it and from those above. If
+    # neither is 0, the AllGather goes both ways round the ring.
+    gathers = [
+        gather for gather in resolved.plan.gathers if all(gather.knows(spec.nranks, steps=None))
+    ]
     both_ways = sorted({gather.schedule.name for gather in gathers})
     if both_ways and saturated and not spec.hop_delay_s:
         text = (
@@ -60,8 +64,11 @@ def collect_warnings(
 
 
 def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcome) -> _Warnings:
-    """Warn where the run did something else, or less, than a real job does."""
+    """Yield the code and text of a warning wherever the run did less than a real job does, or did
+    it in another way.
+    """
     spec, gathers = resolved.spec, resolved.plan.gathers
+    # An obstacle is the reason why a worker could not use the compiled engine.
     obstacles = (report.engine_obstacle for report in outcome.finished.values())
     if gathers and (obstacle := next(filter(None, obstacles), None)):
         yield "python-driver", f"the AllGathers ran in the slower Python driver, as {obstacle}"
@@ -83,7 +90,9 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
 
 
 def _unexpected_client_warnings(outcome: Outcome) -> _Warnings:
-    """Warn of clients that are no part of the run, and have connected to one of its processes."""
+    """Yield the code and text of a warning for clients that are no part of the run ("strangers")
+    and have connected to a rank, a server or the controller.
+    """
     reports: list[Finished | ServerReport] = [*outcome.finished.values(), *outcome.servers.values()]
     if count := sum(report.dropped_count for report in reports):
         first = next(reason for report in reports for reason in report.dropped)
@@ -114,16 +123,21 @@ def _process_warnings(resolved: Resolved, outcome: Outcome) -> _Warnings:
         yield "killed", f"{killed} did not stop when told to, and had to be killed"
     if mismatch := _root_mismatch_text(resolved, outcome):
         yield "root-version", mismatch
-    real = ", ".join(outcome.server_versions.values())
-    if resolved.spec.hop_delay_s and real:
-        text = f"what {real} receives is not late: --hop-delay holds for emucoll's own processes"
+    # Only real servers, unlike emucoll's own, report a version.
+    programs = ", ".join(outcome.server_versions.values())
+    if resolved.spec.hop_delay_s and programs:
+        text = (
+            f"what {programs} receives is not late: --hop-delay holds for emucoll's own processes"
+        )
         yield "hop-delay-real-server", text
 
 
 def _step_warnings(resolved: Resolved) -> _Warnings:
-    """Warn if --steps has cut the AllGathers short, or asks for more steps than they have."""
+    """Warn if --steps has cut the AllGathers short or asks for more steps than they have, and if
+    the hosts' barrier was left out because too few steps were run.
+    """
     spec, plan, steps = resolved.spec, resolved.plan, resolved.spec.steps
-    limited = (gather for gather in plan.gathers if gather.limited)
+    limited = (gather for gather in plan.gathers if gather.limited)  # --steps applies to these
     rounds = max((gather.schedule.rounds(spec.nranks) for gather in limited), default=0)
     if steps is not None and steps < rounds:
         scope = " of each AllGather" if len(plan.gathers) > 1 and spec.plan else ""
@@ -150,6 +164,7 @@ def group_warnings(spec: Spec) -> list[RunWarning]:
     consequence = (
         "get no communicator" if spec.group_init in PYTORCH_INITS else "connect to themselves"
     )
+    # A Mesh is a kind that comes from Megatron's parallelism, and not from a list of groups.
     advice = (
         "Megatron makes them all the same, so their calls count"
         if isinstance(kinds[0], Mesh)
@@ -166,15 +181,17 @@ def _root_mismatch_text(resolved: Resolved, outcome: Outcome) -> str | None:
     """Return a warning's text if a real root is of another NCCL release than the plan or the
     formation; None if they fit.
     """
-    if outcome.check_in_bytes is None:
+    if outcome.check_in_bytes is None:  # no root has reported the size of its check-in message
         return None
-    version = outcome.server_versions.get("root", "").removeprefix("NCCL ")
-    release = re.fullmatch(r"nccl-(.*?)(?:\+multiroot)?", resolved.spec.plan or "")
-    if version and release is not None and release[1] != version:
+    root_version = outcome.server_versions.get("root", "").removeprefix("NCCL ")
+    plan_release = re.fullmatch(r"nccl-(.*?)(?:\+multiroot)?", resolved.spec.plan or "")
+    if root_version and plan_release is not None and plan_release[1] != root_version:
         return (
-            f"the root is NCCL {version}, and the plan NCCL {release[1]}'s: the check-in and its "
-            f"answer are those of the root, all else is the plan's"
+            f"the root is NCCL {root_version}, and the plan NCCL {plan_release[1]}'s: the "
+            "check-in and its answer are those of the root, all else is the plan's"
         )
+    # The size of the check-in reveals how the root behaves: whether it collects all check-ins
+    # before it answers. The ranks' formation should be made for the same behaviour.
     plan_layout = resolved.plan.formation.check_in
     root_layout = layout_of_size(outcome.check_in_bytes)
     if root_layout.collects == plan_layout.collects:

@@ -48,7 +48,7 @@ from emucoll.wire.nccl import UniqueId, root_ranks
 
 WORKER = "worker 0"
 """The name under which all ranks are reported, as if one worker had run them."""
-NOISE_SAMPLES = 1 << 20
+NOISE_POOL_SIZE = 1 << 20
 """The number of random delays that are sampled beforehand for the vectorized AllGathers."""
 
 
@@ -56,11 +56,13 @@ class SimulatedCluster:
     """The clock, network, ranks and servers of one simulated run, and its outcome so far."""
 
     def __init__(self, resolved: Resolved, setting: Setting, path: Path | None = None) -> None:
-        """Make the network, still without processes. If `path` is given, it records what every
-        process waits for, so that the critical path can be found.
+        """Build the event loop, the network and the counters. Ranks and servers are created when
+        the run starts. If `path` is given, it records what every process waits for, so that the
+        critical path can be found.
         """
         self.spec = spec = resolved.spec
         self.resolved, self.plan, self.setting = resolved, resolved.plan, setting
+        # Timeouts of `weak_s` or more count as deadlines: if only those remain, the run has hung.
         self.loop = VirtualLoop(weak_s=min(60.0, spec.deadline_s))
         self._id_rng = random.Random(f"virtual {spec.seed}")
         jitter_rng, loss_rng = (
@@ -72,6 +74,7 @@ class SimulatedCluster:
         rules = [rule for fault in spec.inject if (rule := fault.network_rule(nhosts)) is not None]
         links = Links(rules, loss_rng.random) if rules else None
         self.world = VirtualWorld(self.loop, setting.costs, jitter, links, path)
+        # Timing. The trace has no CPU times, since this thread's say nothing about a rank's.
         self.trace = Unmetered(spec.nranks, self.loop.time)
         self._root_spans: SpanLog | None = None
         if spec.is_recorded:
@@ -79,12 +82,15 @@ class SimulatedCluster:
             self._root_spans = SpanLog(spec.nranks, PER_CLIENT)
         if path is not None:
             self.trace.moved = partial(self._note_phase_change, path)
+        # What the ranks' steps cost.
         self.faults = RankFaults(spec, self.plan)
         self.wiring = wires(setting.hosts, setting.costs)
-        self.noise = _noise(spec.seed, setting.jitter) if setting.jitter else None
+        """The latencies between ranks, for the vectorized AllGathers."""
+        self.noise = _make_noise(spec.seed, setting.jitter) if setting.jitter else None
         self.charges = local_work_seconds(resolved, setting)
         self.on_rounds: Callable[[int], object] = lambda rounds: None
         """Called with the number of rounds by which a vectorized AllGather has advanced."""
+        # The processes.
         self.ranks: list[Rank] = []
         self.networks: list[VirtualNetwork] = []
         """The network interface and CPU of each rank."""
@@ -94,6 +100,7 @@ class SimulatedCluster:
         self.store: StoreServer | None = None
         self.store_network: VirtualNetwork | None = None
         self._server_tasks: list[DirectTask] = []
+        # The progress so far.
         self.outcome = Outcome(stage=Stage.FORMING)
         self.totals = array("d", [0.0]) * spec.nranks
         """The total time of each rank in seconds; 0 until it has finished."""
@@ -106,22 +113,23 @@ class SimulatedCluster:
         rng = random.Random(self.spec.seed * 1_000_003)
         host_factors = {fault.host: fault.factor for fault in self.spec.faults(HostSlow)}
         shared_cpus: dict[int, Serial] = {}
-        for ranks in self.setting.sharing:
-            shared_cpus |= dict.fromkeys(ranks, Serial())
+        for ranks_on_one_cpu in self.setting.sharing:
+            shared_cpus |= dict.fromkeys(ranks_on_one_cpu, Serial())  # Serial models one CPU
         for number, host in enumerate(self.setting.hosts.tolist()):
             slowdown = self.faults.slowdown_factor(number) * host_factors.get(host, 1.0)
-            network = self.world.network(host, shared_cpus.get(number) or Serial(slowdown))
+            network = self.world.network(host, cpu=shared_cpus.get(number) or Serial(slow=slowdown))
             self.networks.append(network)
+            # There is only one worker, so a rank's slot in it (the second argument) is its number.
             self.ranks.append(Rank(number, number, network, self.world.clock, self.trace, rng))
 
     def ranks_in_start_order(self) -> list[Rank]:
         """Return the ranks in the order in which a worker starts them: first the leaders of the
         framework's start-up, for which all others wait.
         """
-        if self.plan.front is None:
+        if (startup := self.plan.front) is None:
             return self.ranks
         nroots = max(1, self.resolved.nroots)
-        leaders = set(self.plan.front.leaders(self.spec.nranks, nroots))
+        leaders = set(startup.leaders(self.spec.nranks, nroots))
         return sorted(self.ranks, key=lambda rank: rank.rank not in leaders)
 
     def store_latencies_s(self) -> Times:
@@ -136,17 +144,22 @@ class SimulatedCluster:
         join.
         """
         n, nroots = self.spec.nranks, self.resolved.nroots
-        ids = tuple(
-            self._start_root(n, iroot, nroots, root_ranks(n, nroots, iroot).start, self._root_spans)
-            for iroot in range(nroots)
+        first_ranks = [root_ranks(n, nroots, iroot).start for iroot in range(nroots)]
+        unique_ids = tuple(
+            self._start_root(n, iroot, nroots, owner=first_rank, spans=self._root_spans)
+            for iroot, first_rank in enumerate(first_ranks)
         )
         # The roots of process groups record no spans: their ranks are numbered within the group.
-        self.group_ids = tuple(self._start_root(*root) for root in self.resolved.groups.roots)
+        self.group_ids = tuple(
+            self._start_root(root.nranks, root.iroot, root.nroots, owner=root.owner)
+            for root in self.resolved.groups.roots
+        )
         return self.resolved.job(
-            magic=ids[0].magic if ids else self._id_rng.getrandbits(64),
+            # The magic number marks the job's connections. Without a root's id it is made up.
+            magic=unique_ids[0].magic if unique_ids else self._id_rng.getrandbits(64),
             comm=f"{self._id_rng.getrandbits(32):08x}",
             store=self._start_store() if "store" in self.resolved.servers else None,
-            roots=ids,
+            roots=unique_ids,
             check_in=self.plan.formation.check_in if self.roots else None,
         )
 
@@ -156,15 +169,16 @@ class SimulatedCluster:
         """Start root `iroot` of a communicator of `nranks` ranks, and return its unique id. It runs
         on the host of rank `owner`, which creates that id, with a CPU core of its own.
         """
-        spec, layout = self.spec, self.plan.formation.check_in
+        spec, check_in_layout = self.spec, self.plan.formation.check_in
         network = self.world.network(int(self.setting.hosts[owner]))
-        state, magic = state_of_root(layout, nranks, iroot, nroots), self._id_rng.getrandbits(64)
+        state = state_of_root(check_in_layout, nranks, iroot, nroots)
+        magic = self._id_rng.getrandbits(64)
         root = RootServer(
             network,
             self.world.clock,
             state,
             magic,
-            layout,
+            check_in_layout,
             spec.handshake_s,
             spans=spans,
             number=iroot,
@@ -180,6 +194,7 @@ class SimulatedCluster:
     def _start_store(self) -> Address:
         """Start the store on a host of its own, and return its address."""
         network = self.store_network = self.world.network(STORE_HOST)
+        # A read may cost a store more than a rank, since it includes looking up the keys.
         if network.costs.store_read_s is not None:
             network.costs = replace(network.costs, recv_s=network.costs.store_read_s)
         listener = network.listen()
@@ -202,9 +217,10 @@ class SimulatedCluster:
             self._failed.set_result(None)
 
     def rank_failed(self, rank: Rank, error: Exception) -> None:
-        """End the run with the exception that a rank's code raised."""
+        """End the run with the exception that a rank raised, unless the run has failed already."""
         if self.outcome.trouble is None:
-            if self.spec.leave is not None:  # its files show how far every rank had come
+            # The logs and dumps that --leave writes show how far every rank had come.
+            if self.spec.leave is not None:
                 self.outcome.waiting[WORKER] = waiting_ranks(self.ranks, self.trace, self.totals)
             self._fail(RankFailure(WORKER, rank_failure_report(rank, error), self.loop.time()))
 
@@ -219,7 +235,7 @@ class SimulatedCluster:
         network = self.networks[rank.slot]
         name = self.trace.names[rank.phase]
         now = self.loop.time()
-        path.enter(network.number, name, now, network.cpu.done_s(now))
+        path.enter(process=network.number, phase=name, now=now, busy_s=network.cpu.done_s(now))
 
     def name_of(self, process: int) -> str:
         """Return the name of a process, `rank 7`, `root 0`, `group root 0` or `store`, from its
@@ -229,8 +245,8 @@ class SimulatedCluster:
             return f"rank {process}"
         for number, network in enumerate(self.root_networks):
             if network.number == process:
-                group_root = number - self.resolved.nroots
-                return f"root {number}" if group_root < 0 else f"group root {group_root}"
+                nroots = self.resolved.nroots  # the roots of process groups come after these
+                return f"root {number}" if number < nroots else f"group root {number - nroots}"
         return "store"
 
     def full_queues(self) -> list[FullQueue]:
@@ -245,24 +261,26 @@ class SimulatedCluster:
         )
 
 
-def _noise(seed: int, jitter: Jitter) -> Noise:
-    """Return the source of the random delays in the rounds of vectorized AllGathers."""
+def _make_noise(seed: int, jitter: Jitter) -> Noise:
+    """Return the source of the random delays in the rounds of vectorized AllGathers: a pool of
+    delays that is sampled once, and a function that picks `count` random positions in it.
+    """
     rng = np.random.default_rng(seed)
-    pool = jitter.draw_many(rng, NOISE_SAMPLES)
-    return Noise(pool, lambda below, count: rng.integers(below, size=count))
+    pool = jitter.draw_many(rng, NOISE_POOL_SIZE)
+    return Noise(pool, places=lambda below, count: rng.integers(below, size=count))
 
 
 def local_work_seconds(resolved: Resolved, setting: Setting) -> dict[str, float]:
     """Return the seconds of a rank's local work, and of one call of `new_group`, by phase."""
-    extent = resolved.extent
-    new_group_s = {
-        group_phase_name(kind, "calls"): setting.new_group_s(sum(kind.sizes) / kind.count)
-        for kind in resolved.spec.groups
-        if resolved.groups.calls_new_group
-    }
-    return new_group_s | {
-        local.phase: local.work.iterations(local.extent or extent)
-        * local.work.calls(extent)
-        * setting.loops_s.get(local.work.name, setting.iteration_s)
-        for local in resolved.local_work
-    }
+    seconds: dict[str, float] = {}
+    if resolved.groups.calls_new_group:
+        for kind in resolved.spec.groups:
+            mean_group_size = sum(kind.sizes) / kind.count
+            seconds[group_phase_name(kind, "calls")] = setting.new_group_s(mean_group_size)
+    for local in resolved.local_work:
+        # A loop's length depends on its extent: the numbers of ranks, hosts and channels. Only the
+        # loops of a process group have their own; the others have that of the whole job.
+        iterations_per_call = local.work.iterations(local.extent or resolved.extent)
+        iteration_s = setting.loops_s.get(local.work.name, setting.iteration_s)
+        seconds[local.phase] = iterations_per_call * local.work.calls(resolved.extent) * iteration_s
+    return seconds

@@ -56,10 +56,11 @@ class VectorizedInitialization(Initialization):
         self.vectorized_messages = self.vectorized_bytes = 0
         self._parked: dict[str, _ParkedRanks] = {}
         """The ranks that wait at the start of each phase."""
-        self._stretches: dict[tuple[int, int, int], list[Stretch]] = {}
+        self._stretches_cache: dict[tuple[int, int, int], list[Stretch]] = {}
         """A cache of `stretches_of`, by the schedule's `id` and the numbers of ranks and rounds. A
         user's schedule need not be hashable.
         """
+        # The base class is set up like a single worker that has all ranks, and no start window.
         setup = Setup(
             spec=spec,
             first=0,
@@ -88,29 +89,33 @@ class VectorizedInitialization(Initialization):
         }
         self.start(job, cluster.group_ids)
         self._make_tables()
+        # Groups' AllGathers may be vectorized if no ranks share a CPU and no fault is injected.
         if cluster.resolved.groups.runs_full_init and not (setting.sharing or spec.inject):
             self._groups.vectorize = self._park_in_group
         self._barriers: VectorizedBarriers | None = None
-        if any(self._is_vectorized.values()) and not (world.jitter or world.links or spec.inject):
+        # One host's barrier stands for the others' only if nothing random or faulty happens.
+        are_hosts_alike = not (world.jitter or world.links or spec.inject)
+        if any(self._is_vectorized.values()) and are_hosts_alike:
             self._barriers = VectorizedBarriers(cluster.loop, world.costs, job, self._tagged_apart)
-        self._parks_once = (
+        # Recording the critical path (`world.path`) needs the ranks to resume after each step.
+        self._computes_all_steps = (
             self._barriers is not None and all(self._is_vectorized.values()) and world.path is None
         )
-        """True if all steps after the formation are computed together."""
+        """True if all steps after the formation are computed together, so that ranks park once."""
         self._bootstrap_begins_s: Times = np.zeros(spec.nranks)
         self._startup_ends_s: Times | None = None
         """When each rank has finished the framework's start-up, if that is computed beforehand."""
         self.formed_s: Times | None = None
         """When each rank has formed the ring, if that is computed beforehand."""
         # These computations count no messages, record no spans, and begin at 0 s on every rank.
-        is_plain = setting.times_only and spec.start_skew is None and cluster.trace.spans is None
-        if self._parks_once and is_plain:
+        needs_only_times = setting.times_only and cluster.trace.spans is None
+        if self._computes_all_steps and needs_only_times and spec.start_skew is None:
             self._startup_ends_s = self._compute_startup(job)
             self.formed_s = self._compute_formation(job)
 
     def _make_tables(self) -> None:
-        """Make the tables of records like those of a worker that has all ranks. Addresses are added
-        as ranks form.
+        """Prepare each AllGather with the table of expected records against which it is verified.
+        The ranks' addresses are written into the records later, as ranks form.
         """
         spec, n = self._spec, self._spec.nranks
         for index, gather in enumerate(self.plan.gathers):
@@ -118,16 +123,18 @@ class VectorizedInitialization(Initialization):
             if self._is_vectorized[gather.phase]:
                 table = RecordTable(n, size, bytearray())  # no block is sent, or verified
             else:
-                table = RecordTable.derived(n, size, spec.seed, index, range(n), (n, n))
+                table = RecordTable.derived(n, size, spec.seed, index, range(n), reach=(n, n))
             collective = Collective(gather.schedule, n, rounds, table)
-            self._calls[gather.phase] = GatherCall(gather, collective, n)
+            self._gather_calls[gather.phase] = GatherCall(gather, collective, ranks_left=n)
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
         """Return the coroutine that runs the whole plan on one rank."""
-        return self._run_parking_once(rank) if self._parks_once else super().run(rank)
+        return self._run_parking_once(rank) if self._computes_all_steps else super().run(rank)
 
     async def _run_parking_once(self, rank: Rank) -> None:
-        """Run a rank that parks only once, for all steps after its formation."""
+        """Run a rank's start-up and ring formation, then let it sleep (park) while all further
+        steps are computed for all ranks at once. Afterwards it brings up its process groups.
+        """
         await self._start_framework(rank)
         # The phase is set without a span, because `compute_steps` adds the spans of all ranks.
         outer_phase, rank.phase = rank.phase, rank.trace.phase(BOOTSTRAP)
@@ -146,7 +153,7 @@ class VectorizedInitialization(Initialization):
             await super()._start_framework(rank)
             return
         end_s = float(self._startup_ends_s[rank.slot])
-        self._cluster.networks[rank.slot].cpu.free_at = end_s
+        self._cluster.networks[rank.slot].cpu.free_at = end_s  # its CPU takes no work before then
         await until(self._cluster.loop, end_s)
 
     def _compute_startup(self, job: Job) -> Times | None:
@@ -154,41 +161,47 @@ class VectorizedInitialization(Initialization):
         add their spans to the trace. Return None if they must be simulated event by event.
         """
         cluster, startup = self._cluster, self.plan.front
+        # A store that also serves the ring formation has other requests to handle meanwhile.
         if startup is None or startup.server == self.plan.formation.server:
             return None
         script = startup.requests(job)
-        if script is None:
+        if script is None:  # the start-up is not a fixed sequence of requests
             return None
         requests = script.requests
+        # `answered_s[i]` has the time at which each rank has the answer to request i.
         answered_s = ask_all(
             [
                 Ask(request.request_bytes, request.answer_bytes, request.reads)
                 for request in requests
             ],
-            script.told_bytes,
-            script.awaiting,
-            [rank.slot for rank in cluster.ranks_in_start_order()],
-            cluster.store_latencies_s(),
-            cluster.world.costs,
-            LISTEN_BACKLOG,
+            # Some ranks store bytes first, for which request number `awaiting` has to wait.
+            told=script.told_bytes,
+            awaiting=script.awaiting,
+            order=[rank.slot for rank in cluster.ranks_in_start_order()],
+            latency_s=cluster.store_latencies_s(),
+            costs=cluster.world.costs,
+            backlog=LISTEN_BACKLOG,
         )
         if answered_s is None:
             return None
-        begins_s = zeros = np.zeros(job.nranks)
+        begins_s = ends_s = zeros = np.zeros(job.nranks)
         cluster.trace.phase(startup.name)  # an outer phase is numbered before those within it
         for phase, indexes in groupby(range(len(requests)), lambda index: requests[index].phase):
             ends_s = answered_s[max(indexes)]  # a phase ends with the answer to its last request
             _add_spans(cluster.trace, phase, NO_PEERS, begins_s, ends_s)
             begins_s = ends_s
-        _add_spans(cluster.trace, startup.name, NO_PEERS, zeros, begins_s)
-        return begins_s
+        _add_spans(cluster.trace, startup.name, NO_PEERS, zeros, ends_s)
+        return ends_s
 
     def _compute_formation(self, job: Job) -> Times | None:
         """Return when each rank has formed the ring, and add the formation's spans to the trace.
         Return None if it must be simulated event by event.
         """
+        # Ranks begin when the framework's start-up (`front`) has ended, or without one at 0 s.
         times = np.zeros(job.nranks) if self.plan.front is None else self._startup_ends_s
-        if times is None or self._spec.groups:  # groups need the ring's connections and listeners
+        if times is None:  # the framework's start-up is simulated event by event
+            return None
+        if self._spec.groups:  # they need the ring's connections and listeners
             return None
         phase_ends = compute_formation(self._cluster, job, times)
         if phase_ends is None:
@@ -200,35 +213,39 @@ class VectorizedInitialization(Initialization):
             _add_spans(trace, phase, NO_PEERS, times, ends_s)
             times = ends_s
         if self.plan.listeners:
-            trace.phase("bootstrap.listen")  # no rank waits for a listener to open
+            trace.phase("bootstrap.listen")  # only registered: opening a listener is no wait
         return times
 
     async def _publish_addresses(self, rank: Rank) -> None:
-        """Write the listeners' addresses of a rank that has formed into the expected records."""
+        """Write the listeners' addresses of a rank that has formed into the expected records, and
+        count the rank as formed. Vectorized AllGathers have no records.
+        """
         listeners = self._listeners[rank.slot]
         for gather in self.plan.gathers:
             if not self._is_vectorized[gather.phase]:
-                table = self._calls[gather.phase].collective.table
-                for name, offset in gather.addresses:
-                    listener = listeners[self.plan.published.index(name)]
+                table = self._gather_calls[gather.phase].collective.table
+                for listener_name, offset in gather.addresses:
+                    listener = listeners[self.plan.published.index(listener_name)]
                     table.put(rank.rank, offset, pack_address(listener.address))
         self._cluster.note_formed()  # the rank goes on at once, as in NCCL
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Return an awaitable of one AllGather of one rank."""
         if self._is_vectorized[call.gather.phase]:
-            if call.began_s is None:
+            if call.began_s is None:  # this is the first rank to come
                 call.began_s = self._since_start_s()
             return self._park_at_gather(call.gather.phase, rank.slot, call.gather)
         return super()._gather(rank, ring, call)
 
     async def _barrier(self, rank: Rank) -> None:
-        """Let a rank pass the barrier of its host."""
-        if self._barriers is None or not self._has_barrier:
+        """Let a rank pass the barrier of its host: a vectorized one if possible, else message by
+        message as in a worker.
+        """
+        if self._barriers is None or not self._runs_host_barrier:
             await super()._barrier(rank)
             return
-        members = self._extent.host_map.beside(rank.rank)
-        await self._barriers.reach(rank, self._cluster.networks[rank.slot], members)
+        ranks_on_host = self._extent.host_map.beside(rank.rank)
+        await self._barriers.reach(rank, self._cluster.networks[rank.slot], ranks_on_host)
 
     def _slowdown_factor(self, rank: Rank) -> float:
         """Return the factor by which the rank's CPU is slower than others."""
@@ -241,17 +258,23 @@ class VectorizedInitialization(Initialization):
         small enough to be simulated event by event.
         """
         rounds = gather.rounds(len(members), self._spec.steps)
+        # All groups of a kind run this AllGather, so the blocks of all ranks of the job count.
         if self._spec.nranks * rounds <= self._cluster.setting.vectorize_above:
             return None
-        return self._park_at_gather(f"{rank.phase} {members[0]}", rank.rank, gather, members)
+        key = f"{rank.phase} {members[0]}"  # a group is known by its first member
+        # While a rank acts for a group, `rank.rank` is its position among the members.
+        return self._park_at_gather(key, rank.rank, gather, members)
 
     def _park_at_gather(
         self, key: str, position: int, gather: Gather, members: Sequence[int] = ()
     ) -> Awaitable[None]:
-        """Park the rank at `position` among `members` (default: all ranks) at the AllGather that
-        `key` identifies. When the last one has come, the AllGather is computed.
+        """Return an awaitable on which a rank sleeps until it has finished a vectorized AllGather.
+        When the last rank has come, the AllGather is computed.
+
+        `key` identifies the AllGather, and `position` is the rank's index among `members` (default:
+        all ranks).
         """
-        parked = self._parked_at(key, len(members) or self._spec.nranks)
+        parked = self._parked_at(key, expected=len(members) or self._spec.nranks)
         nap = parked.add(position, self._cluster.loop.time())
         if parked.is_complete():
             del self._parked[key]
@@ -273,19 +296,19 @@ class VectorizedInitialization(Initialization):
         cluster, path = self._cluster, self._cluster.world.path
         networks = [cluster.networks[member] for member in members] or cluster.networks
         ends_s, cpu_s = self._compute_rounds(gather, parked.starts, members)
-        # On the critical path, every rank continues from the one that came last.
-        last, last_piece = networks[int(parked.starts.argmax())], None
+        # If the critical path is recorded, every rank's path continues from that of the last rank.
+        last, last_path = networks[int(parked.starts.argmax())], None
         if path is not None:
             now = cluster.loop.time()
-            last_piece = path.close(last.number, now, last.cpu.done_s(now))
+            last_path = path.close(last.number, now, busy_s=last.cpu.done_s(now))
         for position, nap in parked.waiting.items():
             network, end_s = networks[position], float(ends_s[position])
             network.cpu.free_at = end_s
             network.cpu.busy_s += cpu_s
             if path is not None:
-                piece = path.goes_on(last_piece, last.number, ((end_s, "steps"),))
-                path.woken(network.number, piece, network.cpu.busy_s)
-            cluster.loop.at(end_s, Nap.end, nap)
+                extended = path.goes_on(last_path, last.number, ends=((end_s, "steps"),))
+                path.woken(network.number, cause=extended, busy_s=network.cpu.busy_s)
+            cluster.loop.at(end_s, Nap.end, nap)  # wakes the rank
 
     def _compute_rounds(
         self, gather: Gather, starts: Times, members: Sequence[int] = ()
@@ -296,24 +319,28 @@ class VectorizedInitialization(Initialization):
         cluster, n, costs = self._cluster, len(starts), self._cluster.world.costs
         slowdowns = (cluster.networks[member].cpu.slow for member in members or range(n))
         rounds = gather.rounds(n, self._spec.steps)
+        # Stretches are runs of rounds that have the same shape. They are cached by the schedule's
+        # `id`, since a user's schedule need not be hashable.
         key = id(gather.schedule), n, rounds
-        if key not in self._stretches:
-            self._stretches[key] = stretches_of(gather.schedule, n, rounds)
+        if key not in self._stretches_cache:
+            self._stretches_cache[key] = stretches_of(gather.schedule, n, rounds)
+        wiring = wires(cluster.setting.hosts[list(members)], costs) if members else cluster.wiring
         result = play(
             gather.schedule,
             rounds,
             gather.record_bytes,
             starts,
             costs,
-            wires(cluster.setting.hosts[list(members)], costs) if members else cluster.wiring,
-            cluster.noise,
-            {slot: factor for slot, factor in enumerate(slowdowns) if factor != 1},
-            cluster.on_rounds,
-            self._stretches[key],
+            wiring=wiring,  # the latencies between the ranks
+            noise=cluster.noise,
+            slow={slot: factor for slot, factor in enumerate(slowdowns) if factor != 1},
+            heard=cluster.on_rounds,  # reports the progress
+            stretches=self._stretches_cache[key],
         )
         self.vectorized_messages += result.messages
         self.vectorized_bytes += result.bytes
-        # With few steps a rank may finish before the last one comes: it goes on at that time.
+        # With few rounds a rank may be finished before the last one comes. It cannot be resumed in
+        # the past, so it goes on when the last one has come.
         finish = np.maximum(result.finish, starts.max())
         return finish, result.messages / n * (costs.send_s + costs.recv_s)
 
@@ -328,7 +355,8 @@ class VectorizedInitialization(Initialization):
         nap = parked.add(rank.slot, now)
         if parked.is_complete():
             del self._parked[BOOTSTRAP]
-            # Not now, while the event loop resumes a rank: a barrier's own world does so, too.
+            # Compute them in an event of its own. Right now a rank is being resumed, and the small
+            # world in which a barrier is simulated resumes ranks, too.
             self._cluster.loop.at(now, VectorizedInitialization._resume_after_steps, self, parked)
         return wait_readable(nap)
 
@@ -345,9 +373,11 @@ class VectorizedInitialization(Initialization):
         """
         cluster, trace = self._cluster, self._cluster.trace
         try:
-            times = self._compute_in_order(self._bootstrap, formed_s)
+            times = self._compute_in_order(self._bootstrap_steps, formed_s)
             _add_spans(trace, BOOTSTRAP, NO_PEERS, self._bootstrap_begins_s, times)
-            for timer, steps in self._timers:
+            # The other steps are grouped by NCCL's timers. REST stands for no timer, and gets no
+            # span.
+            for timer, steps in self._steps_by_timer:
                 if timer != REST:
                     trace.phase(timer)  # an outer phase is numbered before those within it
                 begins_s, times = times, self._compute_in_order(steps, times)
@@ -366,12 +396,12 @@ class VectorizedInitialization(Initialization):
             begins_s, peers = times, NO_PEERS
             match step:
                 case Gather():
-                    times = self._compute_gather(self._calls[step.phase], begins_s)
+                    times = self._compute_gather(self._gather_calls[step.phase], begins_s)
                     peers = np.roll(np.arange(len(begins_s), dtype=np.int32), 1)  # rank - 1
                 case Local():
                     times = begins_s + self._setup.charges[step.phase]
                 case Barrier():
-                    if not self._has_barrier:
+                    if not self._runs_host_barrier:  # ranks lack each other's addresses
                         continue
                     times = self._compute_barriers(begins_s)
             _add_spans(self._cluster.trace, step.phase, peers, begins_s, times)
@@ -382,7 +412,8 @@ class VectorizedInitialization(Initialization):
         has when each rank begins.
         """
         finish, cpu_s = self._compute_rounds(call.gather, begins_s)
-        call.began_s, call.ended_s, call.left = float(begins_s.min()), float(finish.max()), 0
+        call.began_s, call.ended_s = float(begins_s.min()), float(finish.max())
+        call.ranks_left = 0
         for network, free_at in zip(self._cluster.networks, finish.tolist(), strict=True):
             network.cpu.free_at = free_at
             network.cpu.busy_s += cpu_s
@@ -396,8 +427,10 @@ class VectorizedInitialization(Initialization):
         networks, starts = self._cluster.networks, begins_s.tolist()
         finish: list[float] = []
         while len(finish) < len(starts):
-            members = self._extent.host_map.beside(len(finish))  # the next host
+            # The ranks of the next host, which begins with rank `len(finish)`.
+            members = self._extent.host_map.beside(len(finish))
             on_host = slice(members.start, members.stop)
+            # Each rank's CPU is free when it reaches the barrier, so both times are its start.
             finish += self._barriers.compute(networks[on_host], starts[on_host], starts[on_host])
         return np.array(finish)
 
@@ -426,19 +459,23 @@ class _ParkedRanks:
 
 
 def _add_spans(trace: Trace, name: str, peers: Peers, begins: Times, ends: Times) -> None:
-    """Add a span of the phase `name` for each rank."""
+    """Record that each rank was in the phase `name` from `begins` to `ends`, waiting for `peers`:
+    one entry for each rank, or a single one for all.
+    """
     phase = trace.phase(name)
-    np.frombuffer(trace.wall[phase])[:] += ends - begins
+    np.frombuffer(trace.wall[phase])[:] += ends - begins  # each rank's total seconds in the phase
     if trace.spans is not None:
         peers = np.ascontiguousarray(np.broadcast_to(peers, begins.shape))
         trace.spans.add_each(phase, peers.data, begins.data, ends.data)
 
 
 def is_vectorized(spec: Spec, setting: Setting, gather: Gather) -> bool:
-    """Return whether this AllGather is computed in rounds and not simulated event by event. Rounds
-    assume that every rank has a CPU of its own.
+    """Return whether this AllGather is large enough to be computed in rounds, instead of being
+    simulated event by event. Rounds assume that every rank has a CPU of its own, and that the
+    schedule has no `peers` beyond a rank's two neighbours in the ring.
     """
     n = spec.nranks
-    if setting.sharing or gather.schedule.peers(n):
+    if setting.sharing or gather.schedule.peers(n):  # `sharing` lists ranks that share a CPU
         return False
-    return n * gather.rounds(n, spec.steps) > setting.vectorize_above
+    delivered_blocks = n * gather.rounds(n, spec.steps)
+    return delivered_blocks > setting.vectorize_above

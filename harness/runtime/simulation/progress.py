@@ -35,27 +35,31 @@ class SimulatedProgress:
     def __init__(
         self, run: VirtualRun, progress: Progress, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        """Prepare for a run that has not begun yet. `clock` returns real time, in seconds."""
+        """Add up the work of the run's AllGathers, and hook into the run, which has not begun yet.
+        `clock` returns real time, in seconds.
+        """
         self._run, self._progress, self._clock = run, progress, clock
         self._time_left = StageTimeLeft()
-        self._last_s, self._last_events = clock(), 0
+        self._last_update_s, self._events_at_last_update = clock(), 0
         self._total_rounds = self._done_rounds = 0
-        self._to_send_bytes = 0
+        self._bytes_to_send = 0
         """The bytes that all ranks together send in the AllGathers that are not vectorized."""
-        self._sent_before: int | None = None
+        self._bytes_sent_before_gathers: int | None = None
         """The bytes that had been sent before the first AllGather; None until it begins."""
         n, steps = run.spec.nranks, run.spec.steps
         for gather in run.plan.gathers:
             rounds = gather.rounds(n, steps)
             if is_vectorized(run.spec, run.setting, gather):
+                # A schedule's lanes go through the rounds independently, so each counts.
                 self._total_rounds += rounds * gather.schedule.lanes
             else:
                 traffic = gather.schedule.traffic(n, rounds, gather.record_bytes)
-                self._to_send_bytes += n * traffic.sent_bytes
-        self._rounds_shown_s = clock()
-        self._board = current_board()
-        if self._board is not None:
-            self._board.begin_run(f"{n:,} ranks, {run.spec.label}", is_simulated=True)
+                self._bytes_to_send += n * traffic.sent_bytes
+        self._last_rounds_update_s = clock()
+        self._live_page = current_board()
+        if self._live_page is not None:
+            self._live_page.begin_run(f"{n:,} ranks, {run.spec.label}", is_simulated=True)
+        # The event loop calls `looks` when it has handled `looks_at` events.
         run.loop.looks_at, run.loop.looks = FIRST_UPDATE_EVENTS, self._on_events
         run.on_rounds = self._on_rounds
 
@@ -64,18 +68,22 @@ class SimulatedProgress:
         again.
         """
         now = self._clock()
-        interval, took_s = events - self._last_events, now - self._last_s
-        self._last_s, self._last_events = now, events
+        events_since_update = events - self._events_at_last_update
+        took_s = now - self._last_update_s
+        self._last_update_s, self._events_at_last_update = now, events
         self._show_progress(now)
+        # Scale the number of events so that the next interval takes about UPDATE_INTERVAL_S.
         growth = min(MAX_INTERVAL_GROWTH, UPDATE_INTERVAL_S / max(took_s, 1e-6))
-        return events + max(1, int(interval * growth))
+        return events + max(1, int(events_since_update * growth))
 
     def _on_rounds(self, rounds: int) -> None:
-        """Record that `rounds` more rounds of a vectorized AllGather have been computed."""
+        """Record that `rounds` more rounds of a vectorized AllGather have been computed, and show
+        the progress unless that was done a moment ago.
+        """
         self._done_rounds += rounds
         now = self._clock()
-        if now - self._rounds_shown_s >= UPDATE_INTERVAL_S / 2:
-            self._rounds_shown_s = now
+        if now - self._last_rounds_update_s >= UPDATE_INTERVAL_S / 2:
+            self._last_rounds_update_s = now
             self._show_progress(now)
 
     def _show_progress(self, now: float) -> None:
@@ -85,21 +93,22 @@ class SimulatedProgress:
         stage = run.outcome.stage
         if stage is Stage.FORMING:
             checked_in = count_checked_in(phases, run.plan.front)
+            # In a simulation all ranks start together: there is no start window.
             share = formed_share(n, phases, checked_in, run.formed, together=True)
         else:
             gathered = self._gathered_share()
-            share = share_with_groups(gathered, run.done, n, bool(run.spec.groups))
+            share = share_with_groups(gathered, run.done, n, has_groups=bool(run.spec.groups))
         left_s = self._time_left.left_s(stage, share, now)
         self._progress.update(phases, n, stage.value, share, left_s)
-        if self._board is not None:
-            self._post_vitals(self._board)
+        if self._live_page is not None:
+            self._post_vitals(self._live_page)
 
     def _post_vitals(self, board: Board) -> None:
         """Send the counters of ranks and servers to the live page, with the virtual time."""
         run, now_s = self._run, self._run.loop.time()
         messages = sum(network.counters.messages for network in run.networks)
         totals: dict[str, float] = {"ranks formed": run.formed, "messages": messages}
-        slowest = slowest_ranks(run.ranks, 0, run.trace)
+        slowest = slowest_ranks(run.ranks, first=0, trace=run.trace)
         board.post_vitals("workers", Vitals(at_s=now_s, totals=totals, slowest=slowest))
         stores = [] if run.store_network is None else [run.store_network]
         for name, networks in (("root", run.root_networks), ("store", stores)):
@@ -111,9 +120,9 @@ class SimulatedProgress:
         """Return which share of the AllGathers is done. If some of them are simulated message by
         message, only the bytes of those count: vectorized rounds take almost no time in comparison.
         """
-        if self._to_send_bytes:
+        if self._bytes_to_send:
             sent = sum(network.counters.bytes_sent for network in self._run.networks)
-            if self._sent_before is None:
-                self._sent_before = sent
-            return min(1.0, (sent - self._sent_before) / self._to_send_bytes)
+            if self._bytes_sent_before_gathers is None:  # the first call: the ring has just formed
+                self._bytes_sent_before_gathers = sent
+            return min(1.0, (sent - self._bytes_sent_before_gathers) / self._bytes_to_send)
         return self._done_rounds / self._total_rounds if self._total_rounds else 1.0

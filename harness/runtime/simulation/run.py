@@ -43,6 +43,7 @@ def check_virtual_options(spec: Spec) -> None:
     # Imported here, since it needs click, which the workers of a projection do without.
     from emucoll.harness.spec.options.run import flags_needing_world
 
+    # The flags that only a run over real TCP ("loopback") supports.
     flags = flags_needing_world(spec, "loopback")
     for fault in spec.inject:
         if "virtual" not in fault.worlds:
@@ -60,7 +61,7 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
-    _check_memory(spec.nranks)
+    _check_memory(spec.nranks)  # before anything is built for so many ranks; again with records
     resolved = resolve(spec)
     validate_run(resolved)
     setting = cluster.setting(sequential_hosts(spec.nranks, spec.ranks_per_host))
@@ -68,7 +69,8 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     by_events = (
         gather for gather in resolved.plan.gathers if not is_vectorized(spec, setting, gather)
     )
-    _check_memory(spec.nranks, max((gather.record_bytes for gather in by_events), default=0))
+    largest_record = max((gather.record_bytes for gather in by_events), default=0)
+    _check_memory(spec.nranks, record_bytes=largest_record)
     return _simulate_without_gc(resolved, setting, progress)
 
 
@@ -132,6 +134,7 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
         peak_rss_bytes=peak_rss_bytes(),
         events=simulator.loop.events,
     )
+    # A simulation has no controller process and no real sockets.
     measured = EngineMeasurements(
         environment=msgspec.structs.replace(read_environment("virtual"), loop="virtual"),
         controller_cpu_s=0.0,
@@ -141,10 +144,10 @@ def _run_and_collect(simulator: VirtualRun) -> RunResult:
     )
     return finish_run(
         resolved,
-        Placement((range(spec.nranks),), None),
+        Placement(shares=(range(spec.nranks),), window=None),  # as if one worker ran all ranks
         outcome,
         measured,
-        lambda result: _mark_as_simulated(result, simulator, simulation),
+        adapt=lambda result: _mark_as_simulated(result, simulator, simulation),
     )
 
 
@@ -156,6 +159,7 @@ def _warn_of_late_faults(spec: Spec, total_s: float | None) -> list[RunWarning]:
         return []
     warnings = []
     for fault in spec.inject:
+        # Not every fault has a time at which it strikes.
         at_s = fault.cut_from_s if isinstance(fault, LinkFault) else getattr(fault, "at_s", None)
         if at_s is not None and at_s >= total_s:
             injected = f"--inject {fault}"
@@ -181,22 +185,22 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     result.phases = [
         msgspec.structs.replace(phase, kind="simulated", cpu_s=None)
         for phase in result.phases
-        if phase.name != "loop"
+        if phase.name != "loop"  # the CPU time of this process's event loop
     ]
+    # Reads and writes count real system calls. `wrong=None` means that nothing was verified.
     result.allgathers = [
         msgspec.structs.replace(gather, wrong=None, note=note, reads=None, writes=None)
         if gather.phase in vectorized_phases
         else msgspec.structs.replace(gather, reads=None, writes=None)
         for gather in result.allgathers
     ]
-    if all(group.wrong is None for group in result.groups) and all(
-        gather.wrong is None for gather in result.allgathers
-    ):
-        result.wrong = None  # nothing was verified
+    are_groups_unverified = all(group.wrong is None for group in result.groups)
+    if are_groups_unverified and all(gather.wrong is None for gather in result.allgathers):
+        result.wrong = None
     about_this_machine = ("saturated-both-ways", "not-latency-bound")
     warnings = [warning for warning in result.warnings if warning.code not in about_this_machine]
     result.warnings = [*warnings, *_warn_of_late_faults(spec, result.total_s)]
     add_full_queues(result, simulator.full_queues())
     blame_full_queue(result)
     work = result.work
-    result.work = WorkByRole(ranks=work.ranks, root=work.root, store=work.store)
+    result.work = WorkByRole(ranks=work.ranks, root=work.root, store=work.store)  # no controller

@@ -76,7 +76,8 @@ class VirtualRun(SimulatedCluster):
             pause_gc(),
             report_missing_awaits(self._fail_forgotten_await),
             interrupt_between_events(self.loop, self._interrupt),
-            offer_stacks(lambda reply: reply(join_stacks(self._stacks()))),
+            # This answers `emucoll stacks` and SIGQUIT.
+            offer_stacks(lambda reply: reply(join_stacks(self._collect_stacks()))),
         ):
             runner = asyncio.Runner(loop_factory=lambda: self.loop)
             try:
@@ -109,7 +110,7 @@ class VirtualRun(SimulatedCluster):
         self._create_ranks()
         self._job = self._start_servers()
         initialization = VectorizedInitialization(self, self._job)
-        if initialization.formed_s is None:
+        if initialization.formed_s is None:  # the ring formation could not be computed beforehand
             all_ranks = self._start_ranks(initialization)
         else:
             all_ranks = asyncio.create_task(
@@ -123,7 +124,9 @@ class VirtualRun(SimulatedCluster):
             self.outcome.finished[WORKER] = self._report_ranks(initialization)
 
     def _start_ranks(self, initialization: VectorizedInitialization) -> asyncio.Future[Any]:
-        """Start a task for each rank, and return a future that is done when all are."""
+        """Start a task for each rank, and return a future that is done when all are. Injected
+        faults keep a rank from starting, or schedule its crash.
+        """
         crashes_s = {fault.rank: fault.at_s for fault in self.spec.faults(RankCrash)}
         for rank in self.ranks_in_start_order():
             if self.faults.never_starts(rank.rank):
@@ -142,7 +145,7 @@ class VirtualRun(SimulatedCluster):
         self.note_formed(self.spec.nranks)
         if (ends_s := initialization.compute_steps(formed_s)) is not None:
             await until(self.loop, float(ends_s.max()))
-            np.frombuffer(self.totals)[:] = ends_s
+            np.frombuffer(self.totals)[:] = ends_s  # all ranks began at 0 s
             self.done, self.last_done = self.spec.nranks, int(ends_s.argmax())
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
@@ -151,6 +154,7 @@ class VirtualRun(SimulatedCluster):
         if late_s:
             with rank.span(START_SKEW):
                 await self.world.clock.sleep(late_s)
+        # The rank's total time counts from here, without the delay of --start-skew.
         rank.phase = self.trace.phase(IDLE)
         began = self.loop.time()
         try:
@@ -180,8 +184,8 @@ class VirtualRun(SimulatedCluster):
                 self.rank_failed(self.ranks[slot], error)
 
     def _interrupt(self) -> None:
-        """End the run between two events. If this process exits after an interrupted run, an
-        exception ends the run at once; otherwise every rank is cancelled.
+        """Handle Ctrl-C or SIGTERM between two events. If this process is going to exit anyway
+        (`may_abandon`), an exception ends the run at once; otherwise every rank is cancelled.
         """
         if may_abandon():
             raise KeyboardInterrupt
@@ -189,12 +193,13 @@ class VirtualRun(SimulatedCluster):
         self._cancel_ranks()
 
     def _cancel_ranks(self) -> None:
-        """Cancel all ranks. Those that have not begun never do."""
+        """Cancel the tasks of all ranks. A task that has not begun yet will never run."""
         for task in self._tasks.values():
             task.cancel()
 
     def _note_interruption(self) -> None:
         """End the run as interrupted, with the progress it had made."""
+        # The error of an interrupted run shows only how many ranks had formed and were done.
         self.outcome.progress[WORKER] = Progress(
             phases={}, checked_in=0, formed=self.formed, gathered=self.done, share=0.0
         )
@@ -203,34 +208,37 @@ class VirtualRun(SimulatedCluster):
     def _miss_deadline(self) -> None:
         """End the run because its deadline has passed."""
         if self.outcome.trouble is None:
-            self._note_waiting()
+            self._record_who_waits()
             self._fail(DeadlineMissed(self.outcome.stage))
 
     def _note_standstill(self, error: Deadlock) -> None:
         """End the run because no event is left that could wake a waiting rank."""
         if self.outcome.trouble is None:
-            self._note_waiting()
+            self._record_who_waits()
             self.outcome.trouble = Standstill(error.at_s)
 
-    def _note_waiting(self) -> None:
+    def _record_who_waits(self) -> None:
         """Record which peer each rank waits for, and the store's keys that clients wait for."""
         self.outcome.waiting[WORKER] = waiting_ranks(self.ranks, self.trace, self.totals)
-        self.outcome.stacks = self._stacks()
+        self.outcome.stacks = self._collect_stacks()
         if self.store is not None:
             self.outcome.stuck_keys = self.store.state.stuck_waits()[:MAX_STUCK_KEYS]
 
-    def _stacks(self) -> dict[str, RankStacks]:
+    def _collect_stacks(self) -> dict[str, RankStacks]:
         """Return where the ranks wait, as the report of a single worker. Nothing is changed, so a
         signal handler may call this in the middle of an event.
         """
-        if self._job is None:
+        if self._job is None:  # no rank has been started yet
             return {}
         running = inspect.currentframe()
-        return {WORKER: report_stacks(self.ranks, 0, self._tasks, self.totals, self._job, running)}
+        first_rank = 0
+        report = report_stacks(self.ranks, first_rank, self._tasks, self.totals, self._job, running)
+        return {WORKER: report}
 
     def _report_ranks(self, initialization: VectorizedInitialization) -> Finished:
         """Return the report of all ranks, in the form of a worker's."""
-        work = _total_work(self.networks)  # of the events; the vectorized AllGathers are added
+        # The networks have not seen the traffic of vectorized AllGathers, so it is added below.
+        work = _total_work(self.networks)
         return report_ranks(
             self.trace,
             initialization,

@@ -28,14 +28,14 @@ count as equal.
 """
 
 
-class _BarrierInput(NamedTuple):
+class _BarrierCase(NamedTuple):
     """Everything that decides how a barrier goes. Times are seconds after the first rank has
     reached it, with one entry per rank.
     """
 
     starts: tuple[float, ...]
     """The time at which the rank reaches the barrier."""
-    free: tuple[float, ...]
+    cpu_free_s: tuple[float, ...]
     """The time at which the rank's CPU is free."""
     hosts: tuple[int, ...]
     """The host of each rank; all 0 if the ranks are on one host."""
@@ -63,31 +63,36 @@ class _WaitingRank(NamedTuple):
     rank: int
     network: VirtualNetwork
     nap: Nap
-    since: float
+    reached_s: float
 
 
 class VectorizedBarriers:
     """The barriers of all hosts of a run."""
 
     def __init__(self, loop: VirtualLoop, costs: Costs, job: Job, tagged_apart: bool) -> None:
-        """Prepare for a run in which no rank has reached a barrier yet."""
+        """Prepare for a run in which no rank has reached a barrier yet. `tagged_apart` is True if a
+        message's sender and tag are sent in a frame each, as by NCCL 2.22 and before.
+        """
         self._loop = loop
         self._costs = costs
         self._job = job
         self._tagged_apart = tagged_apart
         self._waiting: dict[range, list[_WaitingRank]] = {}
-        self._known: dict[_BarrierInput, list[_RankOutcome]] = {}
+        """The ranks that have reached a barrier, by all ranks of their host."""
+        self._known: dict[_BarrierCase, list[_RankOutcome]] = {}
+        """The cases that have been simulated so far."""
 
     def reach(self, rank: Rank, network: VirtualNetwork, members: range) -> Awaitable[None]:
         """Return an awaitable that ends when `rank` has passed the barrier. It is simulated when
         the last of `members` has reached it.
         """
-        nap = Nap()
+        nap = Nap()  # the rank sleeps on it until `Nap.end` is called
         waiting = self._waiting.setdefault(members, [])
         waiting.append(_WaitingRank(rank.rank, network, nap, self._loop.time()))
         if len(waiting) == len(members):
             del self._waiting[members]
-            # Not now, while the event loop resumes a rank: the barrier's own world does so, too.
+            # Simulate it in an event of its own. Right now a rank is being resumed, and the small
+            # world in which the barrier is simulated resumes ranks, too.
             self._loop.at(
                 self._loop.time(), VectorizedBarriers._resume_after_barrier, self, sorted(waiting)
             )
@@ -96,35 +101,37 @@ class VectorizedBarriers:
     def _resume_after_barrier(self, waiting: list[_WaitingRank]) -> None:
         """Simulate the barrier of these ranks, and let each go on when it has passed."""
         networks = [waiter.network for waiter in waiting]
+        # If the critical path is recorded, every rank's path continues from that of the last rank.
         path = networks[0].world.path
-        # On the critical path, every rank continues from the one that came last.
-        last, last_piece = max(waiting, key=lambda waiter: waiter.since).network, None
+        last, last_path = max(waiting, key=lambda waiter: waiter.reached_s).network, None
         now = self._loop.time()
         if path is not None:
-            last_piece = path.close(last.number, now, last.cpu.done_s(now))
-        arrivals = [waiter.since for waiter in waiting]
-        free = [max(waiter.since, waiter.network.cpu.free_at) for waiter in waiting]
-        for waiter, passed_s in zip(waiting, self.compute(networks, arrivals, free), strict=True):
-            finish = max(now, passed_s)
+            last_path = path.close(last.number, now, busy_s=last.cpu.done_s(now))
+        arrivals = [waiter.reached_s for waiter in waiting]
+        cpu_free_s = [max(waiter.reached_s, waiter.network.cpu.free_at) for waiter in waiting]
+        passes_s = self.compute(networks, arrivals, cpu_free_s)
+        for waiter, passed_s in zip(waiting, passes_s, strict=True):
+            finish = max(now, passed_s)  # an event cannot be scheduled in the past
             if path is not None:
-                piece = path.goes_on(last_piece, last.number, ((finish, "barrier"),))
-                path.woken(waiter.network.number, piece, waiter.network.cpu.busy_s)
+                extended = path.goes_on(last_path, last.number, ends=((finish, "barrier"),))
+                path.woken(waiter.network.number, cause=extended, busy_s=waiter.network.cpu.busy_s)
             self._loop.at(finish, Nap.end, waiter.nap)
 
     def compute(
-        self, networks: Sequence[VirtualNetwork], since: Sequence[float], free: Sequence[float]
+        self, networks: Sequence[VirtualNetwork], starts: Sequence[float], free_s: Sequence[float]
     ) -> list[float]:
         """Return when each rank of a host has passed the barrier, in virtual time. The ranks reach
-        it at `since`, and their CPUs are free at `free`. The work that it costs them is added to
-        their counters.
+        it at `starts`, and their CPUs are free at `free_s`. The work that it costs them is added
+        to their counters.
         """
         # With times relative to the first arrival, most hosts are the same case: simulate it once.
-        first = min(since)
+        first = min(starts)
         hosts = tuple(network.host for network in networks)
-        case = _BarrierInput(
-            tuple(round(time - first, _ROUNDING_DIGITS) for time in since),
-            tuple(round(time - first, _ROUNDING_DIGITS) for time in free),
-            hosts if len(set(hosts)) > 1 else (0,) * len(hosts),
+        case = _BarrierCase(
+            starts=tuple(round(time - first, _ROUNDING_DIGITS) for time in starts),
+            cpu_free_s=tuple(round(time - first, _ROUNDING_DIGITS) for time in free_s),
+            # If all ranks are on one host, it does not matter which.
+            hosts=hosts if len(set(hosts)) > 1 else (0,) * len(hosts),
         )
         outcomes = self._known.get(case)
         if outcomes is None:
@@ -139,24 +146,26 @@ class VectorizedBarriers:
             )
         return [first + outcome.finish_s for outcome in outcomes]
 
-    def _run(self, case: _BarrierInput) -> list[_RankOutcome]:
+    def _run(self, case: _BarrierCase) -> list[_RankOutcome]:
         """Simulate one case in a virtual world of its own."""
         loop = VirtualLoop()
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
             return runner.run(self._simulate(case, loop))
 
-    async def _simulate(self, case: _BarrierInput, loop: VirtualLoop) -> list[_RankOutcome]:
-        """Let ranks that have only a listener go through the barrier, and return how it went for
-        each.
+    async def _simulate(self, case: _BarrierCase, loop: VirtualLoop) -> list[_RankOutcome]:
+        """Create fresh ranks, each with a CPU and a listener, run NCCL's barrier on them at the
+        times that `case` gives, and return how it went for each.
         """
         world, count = VirtualWorld(loop, self._costs), len(case.starts)
         trace, rng = Trace(count, loop.time), random.Random(0)
         networks = [world.network(host, Serial()) for host in case.hosts]
         listeners = [network.listen() for network in networks]
-        for network, free_at in zip(networks, case.free, strict=True):
+        for network, free_at in zip(networks, case.cpu_free_s, strict=True):
+            # Opening the listener is no part of the barrier, so its CPU time is discarded.
             network.cpu.free_at, network.cpu.busy_s = free_at, 0.0
 
         async def pass_barrier(number: int) -> _RankOutcome:
+            """Let rank `number` sleep until it is to reach the barrier, then take it through."""
             network = networks[number]
             rank = Rank(number, number, network, world.clock, trace, rng)
             p2p = PointToPoint(rank, self._job, listeners[number], self._tagged_apart)

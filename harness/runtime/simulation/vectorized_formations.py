@@ -40,14 +40,15 @@ def compute_formation(cluster: SimulatedCluster, job: Job, starts: Times) -> Pha
     None if the formation must be simulated event by event.
     """
     costs = cluster.world.costs
-    # What costs nothing is no event, and so happens in another order.
+    # The computation would not be exact if an operation cost nothing (it is then no event, and
+    # happens in another order), or if a message could fill the TCP window.
     is_any_free = 0 in (costs.send_s, costs.recv_s, costs.accept_s, costs.store_read_s)
     if is_any_free or costs.window_bytes < _MIN_WINDOW_BYTES or job.nranks < 2:
         return None
     ends = _find_successors(cluster, job, starts)
     if ends is None:
         return None
-    *_, successor_known = ends.values()
+    *_, successor_known = ends.values()  # the end of the last phase so far
     connected, accepted = _connect_ring(successor_known, cluster.wiring(PREV), costs)
     if accepted.max() >= min(job.handshake_s, job.deadline_s):  # a wait may have timed out
         return None
@@ -59,7 +60,9 @@ def _find_successors(cluster: SimulatedCluster, job: Job, starts: Times) -> Phas
     cannot be computed for this formation.
     """
     formation_type = type(cluster.plan.formation)  # a subclass may do anything
-    if formation_type is TcpStoreRing and job.nranks >= MIN_STORE_RANKS and not starts.any():
+    all_begin_at_zero = not starts.any()
+    # With few ranks, simulating the store's events is faster than compiling the computation.
+    if formation_type is TcpStoreRing and job.nranks >= MIN_STORE_RANKS and all_begin_at_zero:
         return _compute_store_exchange(cluster, job)
     if formation_type in (NcclRoot, NcclMultiRoot, NcclRoot222):
         return _compute_root_check_ins(cluster, job, starts)
@@ -74,12 +77,14 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job) -> PhaseEnds | 
     keys = [address_key(job.comm, rank) for rank in range(job.nranks)]
     next_keys, address = keys[1:] + keys[:1], bytes(ADDRESS_BYTES)
     value_bytes = tcpstore.LENGTH_BYTES + ADDRESS_BYTES
+    # Only the sizes of requests and answers matter here, not their content.
+    greet = Ask(len(tcpstore.validate() + tcpstore.ping(0)), answer_bytes=tcpstore.NONCE_BYTES)
+    wait = Ask([len(tcpstore.wait_request((key,))) for key in next_keys], answer_bytes=1)
+    get_bytes = [len(tcpstore.get_request(key)) for key in next_keys]
+    get = Ask(get_bytes, answer_bytes=value_bytes, reads=2)  # the length, then the value
     answered = ask_all(
-        [
-            Ask(len(tcpstore.validate() + tcpstore.ping(0)), tcpstore.NONCE_BYTES),
-            Ask([len(tcpstore.wait_request((key,))) for key in next_keys], 1),
-            Ask([len(tcpstore.get_request(key)) for key in next_keys], value_bytes, reads=2),
-        ],
+        [greet, wait, get],
+        # Each rank sends its SET before request 1, the WAIT, which the next rank's SET answers.
         told={rank: len(tcpstore.set_request(key, address)) for rank, key in enumerate(keys)},
         awaiting=1,
         order=[rank.slot for rank in cluster.ranks_in_start_order()],
@@ -87,11 +92,12 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job) -> PhaseEnds | 
         costs=costs,
         backlog=LISTEN_BACKLOG,
         awaits_next=True,
-        prepare_s=costs.listen_s,
+        prepare_s=costs.listen_s,  # a rank opens its listener before it sets the address
     )
     if answered is None:
         return None
     greeted, _, successor_known = answered
+    # Opening the listener and setting the key wait for nothing, so these phases take no time.
     return {
         "bootstrap.create_store": greeted,
         "bootstrap.create": greeted,
@@ -103,20 +109,25 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job) -> PhaseEnds | 
 def _compute_root_check_ins(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
     """Compute `NcclRoot.form` until each rank has its root's answer; None if that is impossible."""
     formation, nroots = cluster.plan.formation, len(job.roots)
-    if formation.check_in.collects and nroots > 1:  # such roots reject their ranks
+    # A root that collects all check-ins before it answers (older NCCL) rejects its ranks if it is
+    # one of several roots.
+    if formation.check_in.collects and nroots > 1:
         return None
+    # NCCL staggers the check-ins: a rank sleeps according to its place among its root's ranks.
     staggers_s = [
-        formation.stagger_s(local_id, owned, job.uid_stagger_threshold, job.uid_stagger_rate)
-        for owned in (len(root_ranks(job.nranks, nroots, iroot)) for iroot in range(nroots))
-        for local_id in range(owned)
+        formation.stagger_s(
+            local_id, ranks_of_root, job.uid_stagger_threshold, job.uid_stagger_rate
+        )
+        for ranks_of_root in (len(root_ranks(job.nranks, nroots, iroot)) for iroot in range(nroots))
+        for local_id in range(ranks_of_root)
     ]
     times = check_in_all(
-        list(map(Newcomer, cluster.setting.hosts.tolist(), starts.tolist(), staggers_s)),
-        [rank.slot for rank in cluster.ranks_in_start_order()],
-        [network.host for network in cluster.root_networks],
-        formation.check_in,
-        cluster.world.costs,
-        LISTEN_BACKLOG,
+        ranks=list(map(Newcomer, cluster.setting.hosts.tolist(), starts.tolist(), staggers_s)),
+        order=[rank.slot for rank in cluster.ranks_in_start_order()],
+        root_hosts=[network.host for network in cluster.root_networks],
+        layout=formation.check_in,
+        costs=cluster.world.costs,
+        backlog=LISTEN_BACKLOG,
     )
     if times is None:
         return None
@@ -137,6 +148,7 @@ def _connect_ring(successor_known: Times, latency_s: Times, costs: Costs) -> tup
     connected = successor_known + costs.connect_s + handshake_s + handshake_s  # SYN, then SYN-ACK
     written = connected + costs.send_s
     hello_arrives = written + costs.byte_s * HELLO_BYTES + latency_s
-    # np.roll(times, 1) gives each rank the time of its predecessor.
+    # np.roll(times, 1) gives each rank the time of its predecessor. A rank accepts once it has
+    # written its own hello and the predecessor's ACK, the end of the handshake, has arrived.
     accepted = np.maximum(written, np.roll(connected + handshake_s, 1)) + costs.accept_s
     return connected, np.maximum(accepted, np.roll(hello_arrives, 1)) + costs.recv_s
