@@ -13,12 +13,12 @@ def gallery_page(result: GalleryResult) -> Page:
     """Return a page with a section for each story."""
     sections = []
     for number, story in enumerate(result.stories):
-        chart = Chart(f"chart-{number}", _story_figure(story), 340)
+        chart = Chart(f"chart-{number}", _story_figure(story), height_px=340)
         blocks: list[Block] = [Text(f"{story.mechanism} ({story.source})"), chart]
-        if story.own:
+        if story.own:  # emucoll's own times, which a story has only if it was replayed
             note = f"Own figures are {story.kind}. {story.replay} {MISS_TEXT}"
             blocks += [story_table(story), Text(note, "quiet")]
-        if story.basis is not None:
+        if story.basis is not None:  # older results were stored without it
             blocks += [Text(describe_basis(story)), Text(BASIS_LEGEND, "quiet")]
         sections.append(Section(story.name, story.title, [*blocks, Text(story.command, "code")]))
     return Page("Published stories, replayed", sections)

@@ -41,14 +41,15 @@ def gallery(
         raise unknown_name_error("story", spec.name, (ALL, *STORIES))
     check_sampling(spec.n, spec.draws, spec.seed, min_ranks=2)
     stories = list(STORIES.values()) if name == ALL else [STORIES[name]]
-    # Check all stories before the first is replayed, the one with the strictest sizes first.
+    # Check all stories before the first is replayed. Those that need the largest multiple of ranks
+    # come first, so that an error names the strictest requirement.
     for story in sorted(stories, key=lambda story: -story.size_multiple):
         sizes, multiple = spec.n or story.default_sizes, story.size_multiple
         if any(n % multiple for n in sizes):
             raise UsageError(
                 f"-np: the groups of story {story.info.name} need a multiple of {multiple} ranks"
             )
-        if story.info.kind != "measured":
+        if story.info.kind != "measured":  # it is simulated, so the cluster has to be large enough
             find_cluster(spec.cluster, max(sizes))
             check_simulated_ranks(max(sizes))
         check_memory(story, max(sizes), read_machine())
@@ -66,21 +67,24 @@ def gallery(
 def check_memory(story: Story, n: int, machine: Machine) -> None:
     """Raise PreflightRefused if the machine lacks the memory to replay a story with `n` ranks."""
     limit, used = machine.cgroup_memory_limit_bytes, machine.cgroup_memory_used_bytes or 0
-    bounds = (machine.memory_available_bytes, None if limit is None else max(0, limit - used))
+    free_in_cgroup = None if limit is None else max(0, limit - used)
+    bounds = (machine.memory_available_bytes, free_in_cgroup)
     free = min((bound for bound in bounds if bound is not None), default=None)
     if free is not None and (need := n * story.bytes_per_rank) > free:
         raise PreflightRefused(
             f"story {story.info.name} plays each of {n:,} ranks, which takes about "
-            f"{format_size(need, 1)} of memory, and this machine has {format_size(free, 1)} free: "
+            f"{format_size(need)} of memory, and this machine has {format_size(free)} free: "
             f"give -np with at most {free // story.bytes_per_rank}"
         )
 
 
 def _replay(story: Story, spec: GallerySpec, progress: Callable[[str, float], None]) -> StoryResult:
-    """Replay a story before and after its change, and return it with emucoll's times in `own`."""
+    """Replay a published speed-up (a story) before and after its change, and return its description
+    with emucoll's own times added.
+    """
     spec = replace(spec, n=spec.n or story.default_sizes)
     progress(story.info.name, 0.0)
-    times_before = list(story.before(spec))
+    times_before = list(story.before(spec))  # a generator, which has to finish before 50 % is shown
     progress(story.info.name, 0.5)
     published = {point.n: point for point in story.info.published}
     points = [
@@ -96,7 +100,7 @@ def compare_with_published(
     """Return emucoll's times at `n` ranks before and after a story's change. `misses` lists which
     of these times, and of their ratio, are far from the `published` ones.
     """
-    factors = {}
+    factors = {}  # each of emucoll's figures divided by the published one
     if published is not None:
         factors["before"] = before.seconds / published.before_s
         if published.after_s is not None:

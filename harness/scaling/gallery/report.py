@@ -17,6 +17,7 @@ def render_gallery(result: GalleryResult) -> str:
     if spec is None or spec.name is None:
         rows = [(story.name, story.title, story.source) for story in result.stories]
         hint = "emucoll gallery NAME replays a story; NAME may be all."
+        # All three columns are flush left.
         return "\n".join([*align(rows, left=range(3), prefix=""), "", hint, ""])
     parts: list[Part] = []
     for story in result.stories:
@@ -58,9 +59,10 @@ def story_rows(story: StoryResult) -> list[tuple[str, ...]]:
             published = published_by_size.get(point.n, {}).get(name)
             verdict = "MISS" if name in point.misses else "ok"
             basis = story.basis or NO_VALUE
-            if published is None:
+            if published is None:  # there is nothing to compare with
                 verdict = NO_VALUE
-                if story.basis != "predicted":  # only a published figure can be reconstructed
+                # A figure can still be "predicted", but "reconstructed" means from a published one.
+                if story.basis != "predicted":
                     basis = NO_VALUE
             numbers = map(format_significant, (published, value, *intervals[name]))
             label = name if name == "ratio" else f"{name} (s)"

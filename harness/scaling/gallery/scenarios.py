@@ -45,7 +45,8 @@ def _with_interval(seconds: float, samples: list[float]) -> Timing:
     """Return a time with the interval that the quantiles of `samples` give, if there are any."""
     if not samples:
         return Timing(seconds)
-    return Timing(seconds, *np.quantile(samples, (LOW_QUANTILE, HIGH_QUANTILE)).tolist())
+    low_s, high_s = np.quantile(samples, (LOW_QUANTILE, HIGH_QUANTILE)).tolist()
+    return Timing(seconds, low_s, high_s)
 
 
 def projected(plan: str, phase: str | None = None, **options: Any) -> Replay:
@@ -92,8 +93,9 @@ def in_pairs(callers: str) -> Replay:
 
     def replay(spec: GallerySpec) -> Iterator[Timing]:
         for n in spec.n:  # the groups are listed rank by rank, so each size is projected alone
-            replay_size = projected("pytorch-2.13", "groups", groups=three_pairings(n), **options)
-            yield from replay_size(replace(spec, n=(n,)))
+            groups = three_pairings(n)
+            replay_n = projected("pytorch-2.13", phase="groups", groups=groups, **options)
+            yield from replay_n(replace(spec, n=(n,)))
 
     return replay
 
@@ -125,10 +127,11 @@ class Timed:
     def __call__(self, spec: GallerySpec) -> Iterator[Timing]:
         """Yield the median CPU time of the loop at each size, with an interval from its repeats."""
         for n in spec.n:
-            extent = Extent(n, 1, DEFAULT_CHANNELS)
-            run_rank, times_s = self.work.on(self.work.data(extent), extent), []
+            extent = Extent(nranks=n, ranks_per_host=1, channels=DEFAULT_CHANNELS)
+            run_as_rank = self.work.on(self.work.data(extent), extent)  # compiles the loop
+            times_s = []
             for _ in range(LOOP_REPEATS):
                 began_s = time.thread_time()
-                run_rank(0)
+                run_as_rank(0)
                 times_s.append(time.thread_time() - began_s)
             yield _with_interval(float(np.median(times_s)), times_s)

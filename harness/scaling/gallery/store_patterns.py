@@ -14,8 +14,8 @@ SCAN_S = 0.18e-6
 """The old TCPStore's time for each open connection when it accepts one: PyTorch 2.13 took 2,446 µs
 for a connection while it held 8,000 to 18,500.
 """
-_GLOO_ADDRESS_BYTES, _GLOO_PAIR_BYTES, _GLOO_BATCH = 160, 8, 128
-_ROLE_BYTES = 64
+_GLOO_ADDRESS_BYTES, _GLOO_PAIR_BYTES, _GLOO_KEYS_PER_REQUEST = 160, 8, 128
+_AGENT_INFO_BYTES = 64
 _RANKS_OF_A_NODE = 16
 """As in the report about Open MPI."""
 
@@ -65,9 +65,10 @@ def agents_read_all(n: int, costs: Costs) -> float:
     """
 
     async def request(client: Client) -> None:
-        await client.get(b"0", _ROLE_BYTES)
+        await client.get(b"0", _AGENT_INFO_BYTES)  # agent 0's key stands for any: all cost the same
 
-    return connect_all(n, costs) + 2 * _extrapolate_requests(n, n, costs, request)
+    read_all_s = _extrapolate_requests(count=n, n=n, costs=costs, request=request)
+    return connect_all(n, costs) + 2 * read_all_s
 
 
 def first_agent_assigns(n: int, costs: Costs) -> float:
@@ -76,11 +77,12 @@ def first_agent_assigns(n: int, costs: Costs) -> float:
     """
 
     async def program(client: Client, rank: int) -> None:
-        await client.set(b"%d" % rank, bytes(_ROLE_BYTES))
+        await client.set(b"%d" % rank, bytes(_AGENT_INFO_BYTES))
         if rank == 0:
-            await client.multi_get(tuple(b"%d" % peer for peer in range(n)), _ROLE_BYTES)
-            await client.set(b"assigned", bytes(n * _ROLE_BYTES))
-        await client.get(b"assigned", _ROLE_BYTES)
+            await client.multi_get(tuple(b"%d" % peer for peer in range(n)), _AGENT_INFO_BYTES)
+            await client.set(b"assigned", bytes(n * _AGENT_INFO_BYTES))
+        await client.get(b"assigned", _AGENT_INFO_BYTES)
+        # The barrier: the last agent to arrive sets an empty key, for which all wait.
         if await client.add(b"exit", 1) == n:
             await client.set(b"last", b"")
         await client.get(b"last", 0)
@@ -94,28 +96,33 @@ def mesh_key_by_key(n: int, costs: Costs) -> float:
     """
 
     async def request(client: Client) -> None:
+        # Rank 0's key stands for any peer's: all cost the same.
         await client.wait((b"0",))
         await client.get(b"0", _GLOO_ADDRESS_BYTES + n * _GLOO_PAIR_BYTES)
 
-    return _extrapolate_requests(n, n, costs, request) + _connect_mesh(n, costs)
+    read_all_s = _extrapolate_requests(count=n, n=n, costs=costs, request=request)
+    return read_all_s + _connect_mesh(n, costs)
 
 
 def mesh_in_batches(n: int, costs: Costs) -> float:
     """Return the seconds of gloo's new full mesh: each of `n` ranks reads its peers' bare
     addresses, many in one request.
     """
-    keys = tuple(b"%d" % peer for peer in range(min(n, _GLOO_BATCH)))
+    # The first batch of keys stands for every batch: all cost the same.
+    keys = tuple(b"%d" % peer for peer in range(min(n, _GLOO_KEYS_PER_REQUEST)))
 
     async def request(client: Client) -> None:
         await client.multi_get(keys, _GLOO_ADDRESS_BYTES)
 
-    return _extrapolate_requests(n / len(keys), n, costs, request) + _connect_mesh(n, costs)
+    read_all_s = _extrapolate_requests(count=n / len(keys), n=n, costs=costs, request=request)
+    return read_all_s + _connect_mesh(n, costs)
 
 
 def _connect_mesh(n: int, costs: Costs) -> float:
     """Return the seconds to connect all pairs of `n` ranks. Each rank connects its pairs in rank
     order, one at a time, so the longest chain has 2n - 3 connections.
     """
+    # The latency passes three times: for the SYN, the SYN-ACK and the first message.
     pair_s = costs.connect_s + 3 * costs.latency_s + costs.accept_s + costs.send_s + costs.recv_s
     return (2 * n - 3) * pair_s
 
@@ -126,10 +133,14 @@ def look_up_all(n: int, costs: Costs) -> float:
     """
 
     async def request(client: Client) -> None:
+        # A wait for a key that is already set is one round trip, and so stands for a look-up.
         await client.wait((b"0",))
 
+    # Ranks and server share a node, so the latency is that from host 0 to itself.
     on_node = replace(costs, latency_s=costs.latency_between(0, 0))
-    return _extrapolate_requests(n, min(n, _RANKS_OF_A_NODE), on_node, request)
+    return _extrapolate_requests(
+        count=n, n=min(n, _RANKS_OF_A_NODE), costs=on_node, request=request
+    )
 
 
 def look_up_neighbours(n: int, costs: Costs) -> float:

@@ -11,9 +11,9 @@ from emucoll.harness.scaling.gallery import store_patterns as patterns
 from emucoll.harness.scaling.gallery.scenarios import OnStore, Replay, Timed, in_pairs, projected
 from emucoll.harness.scaling.gallery.schema import Point, StoryResult
 from emucoll.harness.scaling.project.published import (
+    PLAN_BY_SYSTEM,
+    PUBLISHED_SIZES,
     RECONSTRUCTED_FROM,
-    SIZES,
-    SYSTEMS,
     published_values,
 )
 from emucoll.harness.spec.layouts import parse_grouping
@@ -63,11 +63,12 @@ _NCCLX = Story(
         based_on=" ".join(RECONSTRUCTED_FROM.values()),
         command=f"{_PROJECT} nccl-2.22.3,ncclx-2025 -np 8192,32768,98304",
         published=[
-            Point(n, _TOTALS[f"nccl.{n}"].value, _TOTALS[f"ncclx.{n}"].value) for n in SIZES
+            Point(n, _TOTALS[f"nccl.{n}"].value, _TOTALS[f"ncclx.{n}"].value)
+            for n in PUBLISHED_SIZES
         ],
     ),
-    projected(SYSTEMS["nccl"]),
-    projected(SYSTEMS["ncclx"]),
+    projected(PLAN_BY_SYSTEM["nccl"]),
+    projected(PLAN_BY_SYSTEM["ncclx"]),
     _PLAN_BYTES,
 )
 _NEW_GROUP = Story(

@@ -24,9 +24,9 @@ def merge_short_segments(segments: Sequence[PathSegment]) -> list[PathSegment]:
     for segment in segments:
         if segment.until_s - segment.from_s >= _MIN_UNMERGED_SHARE * total_s:
             merged.append(segment)
-        elif not merged or merged[-1].what != "short":
+        elif not merged or merged[-1].what != "short":  # it begins a series of short segments
             merged.append(msgspec.structs.replace(segment, what="short"))
-        else:
+        else:  # it continues the series
             last = merged[-1]
             who = last.who if last.who == segment.who else "several"
             phase = last.phase if last.phase == segment.phase else "several"
@@ -46,24 +46,27 @@ def critical_path_of_run(
     plan = resolved.plan
     barriers = {step.phase for step in plan.steps if isinstance(step, Barrier)}
     gathers = {gather.phase for gather in plan.gathers}
-    # Each kind of groups has the plan's AllGathers again, and a split has one for the colors.
-    names = {"colors", *(phase.rpartition(".")[2] for phase in gathers)}
-    gathers |= {f"groups.{kind.name}.{name}" for kind in spec.groups for name in names}
-    collectives = dict.fromkeys(gathers, "steps") | dict.fromkeys(barriers, "barrier")
+    # Each kind of process group (tp, dp, ...) runs the plan's AllGathers again, in phases named
+    # groups.KIND.NAME. ncclCommSplit adds one in which all ranks exchange their colors.
+    gather_names = {"colors", *(phase.rpartition(".")[2] for phase in gathers)}
+    gathers |= {f"groups.{kind.name}.{name}" for kind in spec.groups for name in gather_names}
+    activity_by_collective = dict.fromkeys(gathers, "steps") | dict.fromkeys(barriers, "barrier")
     memberships = {kind.name: kind.places(range(spec.nranks)) for kind in spec.groups}
 
     def participants(phase: str, rank: int) -> Sequence[int] | None:
         """Return the ranks that take part in the collective `phase` together with `rank`; None for
         all ranks.
         """
-        if phase in barriers:
+        if phase in barriers:  # a plan's barriers are among the ranks of one host
             return host_of(rank, resolved.extent)
         # The phases of process groups are named groups.KIND.NAME.
         prefix, _, rest = phase.partition(".")
         kind, _, name = rest.partition(".")
-        if prefix != "groups" or name in ("", "colors") or rank not in memberships[kind]:
-            return None
-        return memberships[kind][rank].members
+        # The colors of a split are gathered by all ranks, not within a group.
+        is_within_group = prefix == "groups" and name not in ("", "colors")
+        if is_within_group and rank in memberships[kind]:
+            return memberships[kind][rank].members
+        return None
 
-    path = find_critical_path(recording, collectives, participants, full_queues)
+    path = find_critical_path(recording, activity_by_collective, participants, full_queues)
     return merge_short_segments([PathSegment(**segment._asdict()) for segment in path])

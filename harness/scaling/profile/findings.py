@@ -35,8 +35,8 @@ from emucoll.harness.results.analysis.growth import (
 from emucoll.harness.results.schema import HotKey
 from emucoll.harness.scaling.profile.hot_functions import hottest_function
 from emucoll.harness.scaling.profile.known_bottlenecks import (
-    GATHERS,
     MANY_KEYS,
+    MERGED_GATHERS,
     BottleneckQuery,
     bottleneck_of_keys,
     find_bottleneck,
@@ -45,7 +45,7 @@ from emucoll.harness.scaling.profile.known_bottlenecks import (
 from emucoll.harness.scaling.profile.measure import Metric, Resource, Series
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.schema import UNITS, Finding
-from emucoll.harness.scaling.profile.simulate import SERVING, TimeBreakdown
+from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, TimeBreakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.plans.steps import Gather
@@ -61,7 +61,7 @@ MIN_SHARE_TO_ADVISE = 0.1
 """The share of the longest AllGather's time from which on another AllGather of the plan is included
 in the advice.
 """
-MIN_SHARE = 0.01
+MIN_FINDING_SHARE = 0.01
 """The share of the time at the target below which nothing is a finding."""
 MIN_EXCESS = 1.5
 MIN_EXCESS_OF_LOOP = 3.0
@@ -99,7 +99,7 @@ class PhaseTimes:
     """The seconds at the target by activity."""
     phases: dict[str, float] = field(default_factory=dict)
     """The seconds at the target by the plan's phases, where this one stands for several."""
-    skipped_size: int | None = None
+    extrapolated_size: int | None = None
     """The size whose seconds were extrapolated, not simulated, and so must not be used to fit
     growth.
     """
@@ -107,12 +107,12 @@ class PhaseTimes:
     @property
     def simulated_points(self) -> list[tuple[int, float]]:
         """The simulated sizes at which the phase takes any time, in order, with its seconds."""
-        points = sorted(self.seconds.items())
-        return [(n, seconds) for n, seconds in points if seconds > 0 and n != self.skipped_size]
+        sizes = sorted(self.seconds.keys() - {self.extrapolated_size})
+        return [(n, self.seconds[n]) for n in sizes if self.seconds[n] > 0]
 
     @property
     def resource(self) -> Literal["cpu", "wait"]:
-        """What most of the time is: CPU or waiting."""
+        """Whether the phase spends most of its time at the target on the CPU, or waiting."""
         half_s = sum(self.activities.values()) / 2
         return "cpu" if self.activities.get("cpu", 0.0) > half_s else "wait"
 
@@ -176,15 +176,18 @@ class Evidence:
         excess_s = {}
         for metric, measured in self.values_at_target.items():
             on_path_s = self.simulated_s(metric.entity, metric.phase, self.spec.target)
-            # A server's simulated CPU counts also while no rank waits for it.
-            charged_s = max(on_path_s, self.at_target.served_s.get(metric.entity, 0.0))
-            min_s = max(self._min_excess(metric) * charged_s, MIN_SHARE * self.at_target.total_s)
-            if metric.resource == "cpu" and measured.low > min_s:
+            # A server also uses simulated CPU off the critical path, while no rank waits for it.
+            simulated_s = max(on_path_s, self.at_target.served_s.get(metric.entity, 0.0))
+            clearly_more_s = self._min_excess_factor(metric) * simulated_s
+            negligible_s = MIN_FINDING_SHARE * self.at_target.total_s
+            if metric.resource == "cpu" and measured.low > max(clearly_more_s, negligible_s):
                 excess_s[metric] = measured.value - on_path_s
         return excess_s
 
-    def _min_excess(self, metric: Metric) -> float:
-        """Return the factor by which measured CPU has to exceed the simulated time to count."""
+    def _min_excess_factor(self, metric: Metric) -> float:
+        """Return the factor by which measured CPU has to exceed the simulated time to count. It is
+        larger where this machine is expected to be slower than the simulated cluster anyway.
+        """
         if metric.entity == "rank":
             is_loop = any(loop.phase == metric.phase for loop in self.run_at_target.local_work)
             return MIN_EXCESS_OF_LOOP if is_loop else MIN_EXCESS
@@ -207,19 +210,22 @@ def ranked_findings(evidence: Evidence) -> list[Finding]:
     """
     target, whole_s = evidence.spec.target, evidence.whole_s
     weighted: list[tuple[float, Finding]] = []
-    for metric in evidence.excess_s:  # each is a part of the whole, so each is a finding
+    # Measured CPU that exceeds its simulated time. It was added to `whole_s`, so all is reported.
+    for metric in evidence.excess_s:
         weight = evidence.values_at_target[metric].low / whole_s
         weighted.append((weight, _measured_finding(evidence, metric)))
+    # The ranks' memory and connections, if they grow per rank and use a notable share of its limit.
     for metric, amount in evidence.values_at_target.items():
         limit = _LIMITS_PER_RANK.get(metric.resource) if metric.entity == "rank" else None
         if limit is None or not _grows_faster_than_ranks(evidence.growth_by_metric[metric]):
             continue
-        if (weight := amount.low / target / limit) > MIN_SHARE:
+        if (weight := amount.low / target / limit) > MIN_FINDING_SHARE:  # per rank, of the limit
             weighted.append((weight, _measured_finding(evidence, metric)))
+    # The phases on the simulated critical path, unless their measured CPU was reported above.
     measured_phases = {(metric.entity, metric.phase) for metric in evidence.excess_s}
     for times in evidence.phase_times:
         share = times.seconds[target] / whole_s
-        if share >= MIN_SHARE and (times.entity, times.phase) not in measured_phases:
+        if share >= MIN_FINDING_SHARE and (times.entity, times.phase) not in measured_phases:
             weighted.append((share, _simulated_finding(evidence, times, share)))
     return [finding for _, finding in sorted(weighted, key=itemgetter(0), reverse=True)]
 
@@ -239,6 +245,7 @@ def fastest_growing(findings: Sequence[Finding]) -> Finding | None:
         if finding.exponent is not None and finding.exponent > highest - MAX_EXPONENT_DIFFERENCE
     )
     assert fastest.low is not None and worst.high is not None  # the bounds of their exponents
+    # It clearly grows faster only if the ranges of the two exponents do not overlap.
     return fastest if fastest is not worst and fastest.low > worst.high else None
 
 
@@ -270,13 +277,15 @@ def _measured_finding(evidence: Evidence, metric: Metric) -> Finding:
         at_target=at_target.value,
         at_target_low=at_target.low,
         at_target_high=at_target.high,
-        text="",
+        text="",  # `_explain` writes it
     )
     if metric.resource == "cpu":  # memory and connections have no share of the time
+        # At the largest size, the whole is the simulated time plus the CPU measured beyond it.
         excess_s = max(0.0, measured - evidence.simulated_s(metric.entity, metric.phase, largest))
-        rest_s = evidence.whole_s - at_target.value
+        # Each complexity that fits predicts another time at the target, and so another share.
+        other_phases_s = evidence.whole_s - at_target.value
         fitted_s = {fit.law: fit.at(evidence.spec.target) for fit in growth.fits}
-        shares = {name: seconds / (rest_s + seconds) for name, seconds in fitted_s.items()}
+        shares = {law: seconds / (other_phases_s + seconds) for law, seconds in fitted_s.items()}
         finding = msgspec.structs.replace(
             finding,
             share=measured / (evidence.breakdowns[largest].total_s + excess_s),
@@ -291,9 +300,10 @@ def _simulated_finding(evidence: Evidence, times: PhaseTimes, share_at_target: f
     largest, complexity = max(evidence.spec.n), fit_complexity(times)
     # A single rank is named only if it is the straggler at every size.
     key = times.entity, times.phase
-    straggler, *others = {run.stragglers.get(key) for run in evidence.breakdowns.values()}
+    stragglers = {breakdown.stragglers.get(key) for breakdown in evidence.breakdowns.values()}
+    straggler = stragglers.pop() if len(stragglers) == 1 else None
     finding = Finding(
-        entity=times.entity if others or straggler is None else straggler,
+        entity=times.entity if straggler is None else straggler,
         phase=times.phase,
         resource=times.resource,
         kind="simulated",
@@ -303,7 +313,7 @@ def _simulated_finding(evidence: Evidence, times: PhaseTimes, share_at_target: f
         at_target=times.seconds[evidence.spec.target],
         share_at_target=share_at_target,
         share=times.seconds[largest] / evidence.breakdowns[largest].total_s,
-        text="",
+        text="",  # `_explain` writes it
     )
     main_activity = max(times.activities, key=lambda activity: times.activities[activity])
     return _explain(evidence, finding, largest, times.seconds[largest], main_activity)
@@ -318,15 +328,19 @@ def _explain(
     of a simulated phase's time, such as "sleep".
     """
     spec, run, entity, phase = evidence.spec, evidence.run_at_target, finding.entity, finding.phase
-    query = BottleneckQuery(entity, phase, finding.resource, activity, finding.low or 0.0)
+    # Look for a known bottleneck. That of the store's hottest keys is the most specific, and wins.
+    min_exponent = finding.low or 0.0
+    query = BottleneckQuery(entity, phase, finding.resource, activity, min_exponent)
     bottleneck = find_bottleneck(query, run.plan, run.nroots)
-    if bottleneck is None and phase in (GATHERS, *(gather.phase for gather in run.plan.gathers)):
+    is_allgather = phase in (MERGED_GATHERS, *(gather.phase for gather in run.plan.gathers))
+    if bottleneck is None and is_allgather:
         bottleneck = ring_bottleneck(_slowest_gathers(evidence), spec.target)
-    keys = evidence.hot_keys if entity == "store" else ()
-    key_bottleneck = bottleneck_of_keys([key.requests for key in keys], max(spec.n))
+    hot_keys = evidence.hot_keys if entity == "store" else ()
+    key_bottleneck = bottleneck_of_keys([key.requests for key in hot_keys], nranks=max(spec.n))
     bottleneck = key_bottleneck or bottleneck
     location = _find_location(evidence, entity, phase)
 
+    # Write the text: the amounts first, then whichever of the other sentences apply.
     name = phase if bottleneck is None else f"{bottleneck.name} ({phase})"
     resource = _describe_resource(entity, finding.resource, activity)
     sentences = [f"{name}, {resource}: {_describe_amounts(evidence, finding, n, amount)}"]
@@ -336,8 +350,8 @@ def _explain(
         sentences.append(f"It is emucoll's own, in Python: {option} measures the real one")
     if key_bottleneck is not None:
         others = ", as others were" if key_bottleneck is MANY_KEYS else ""
-        times = f"{keys[0].requests} times at {max(spec.n)}"
-        sentences.append(f"{keys[0].key!r} was asked for {times}{others}")
+        how_often = f"{hot_keys[0].requests} times at {max(spec.n)}"
+        sentences.append(f"{hot_keys[0].key!r} was asked for {how_often}{others}")
     if bottleneck is not None:
         sentences.append(f"Avoided by {bottleneck.fix}")
     if location is not None:
@@ -364,14 +378,16 @@ def _describe_amounts(evidence: Evidence, finding: Finding, n: int, amount: floa
     text += f", {_describe_growth(evidence, finding)}"
     text += f", {with_unit(finding.at_target)} at {evidence.spec.target}"
     if finding.kind == "measured" and finding.law == NONE_FITS:
+        # No complexity fits all sizes, so give the growth between the last two instead.
         metric = Metric(finding.entity, finding.phase, cast(Resource, finding.resource))
         if (exponent := _last_exponent(evidence.series[metric])) is not None:
             text += f" (as n^{exponent:.2f} between the two largest sizes)"
     if finding.kind == "simulated" and not evidence.is_simulated:
+        # The smaller sizes were simulated, but the target was extrapolated from them.
         text += " (carried on, not played)"
     if finding.at_target_low is not None and finding.at_target_high is not None:
         text += f" [{with_unit(finding.at_target_low)}, {with_unit(finding.at_target_high)}]"
-    if finding.shares_by_law:
+    if finding.shares_by_law:  # several complexities fit equally well, each with its own share
         shares = (f"{share:.0%} (as {name})" for name, share in finding.shares_by_law.items())
         text += f", {' or '.join(shares)}"
     elif finding.share_at_target is not None:
@@ -396,12 +412,15 @@ def _describe_resource(entity: str, resource: str, activity: str | None) -> str:
     name = "sleep" if activity == "sleep" else names.get(resource, resource)
     if entity == "rank":
         return f"{name} of a rank" if UNITS.get(resource) == "s" else f"{name} of all ranks"
+    # What is neither all ranks nor a server is a single straggler, such as "rank 7".
     return f"{name} of the {entity}" if entity in ("root", "store") else f"{name} of {entity} alone"
 
 
 def _slowest_gathers(evidence: Evidence) -> list[Gather]:
     """Return the plan's AllGathers that take much of the time at the target, the longest first."""
-    phase_s = next((times.phases for times in evidence.phase_times if times.phase == GATHERS), {})
+    # A profile merges several AllGathers into one phase, whose `phases` has the time of each.
+    merged = (times.phases for times in evidence.phase_times if times.phase == MERGED_GATHERS)
+    phase_s = next(merged, {})
     min_s = MIN_SHARE_TO_ADVISE * max(phase_s.values(), default=0.0)
     gathers = evidence.run_at_target.plan.gathers
     slow = [gather for gather in gathers if phase_s.get(gather.phase, 0.0) >= min_s]
@@ -410,17 +429,18 @@ def _slowest_gathers(evidence: Evidence) -> list[Gather]:
 
 def _find_location(evidence: Evidence, entity: str, phase: str) -> str | None:
     """Return the source line where a phase of ranks begins, or a server's hottest function."""
-    if phase == GATHERS:
+    if phase == MERGED_GATHERS:  # all AllGathers together; point to the slowest one
         phase = _slowest_gathers(evidence)[0].phase
     if phase in evidence.locations:
         return evidence.locations[phase]
-    return hottest_function(evidence.sampled, entity) if phase == SERVING else None
+    return hottest_function(evidence.sampled, entity) if phase == SERVER_PHASE else None
 
 
 def _describe_growth(evidence: Evidence, finding: Finding) -> str:
     """Return in words how a finding's amount grows. Several complexities may fit equally well."""
     complexities = finding.laws or [finding.law]
     if NOT_ENOUGH_SIZES in complexities:
+        # Either few sizes were run, or the phase takes no time at most of them.
         if not _is_only_at_large_sizes(evidence, finding.entity, finding.phase):
             return "too few sizes tell how it grows"
         slope = "" if finding.exponent is None else f"; there as n^{finding.exponent:.2f}"
@@ -430,6 +450,7 @@ def _describe_growth(evidence: Evidence, finding: Finding) -> str:
         return f"does not grow, or as {growing}" if growing else "does not grow"
     none_fits = growing in (NONE_FITS, ALL_ZERO)
     text = "grows by none of the laws" if none_fits else f"grows as {growing}"
+    # `low` and `high` are the range of the fitted exponent.
     return text if finding.exponent is None else f"{text} [{finding.low:.2f}, {finding.high:.2f}]"
 
 
@@ -463,11 +484,12 @@ def fit_complexity(times: PhaseTimes) -> str:
     seconds = [times.seconds[n] for n in sizes]
     fit = fit_exact_growth(sizes[-MIN_SIZES:], seconds[-MIN_SIZES:])
     if fit.text == NONE_FITS and len(sizes) > MIN_SIZES:
-        below_target = fit_exact_growth(sizes[-MIN_SIZES - 1 : -1], seconds[-MIN_SIZES - 1 : -1])
+        below_target = fit_exact_growth(sizes[:-1][-MIN_SIZES:], seconds[:-1][-MIN_SIZES:])
+        # Compare the predicted with the simulated growth from the second largest to the largest.
         predicted_factor = below_target.growth_factor(sizes[-2], sizes[-1])
         if MIN_VISIBLE_SHARE * predicted_factor <= seconds[-1] / seconds[-2] <= predicted_factor:
             fit = below_target
-    return CONSTANT if fit.text == "1" else fit.text
+    return CONSTANT if fit.text == "1" else fit.text  # the fit writes O(1) as "1"
 
 
 def estimate_exponent(times: PhaseTimes) -> Exponent | None:
@@ -482,4 +504,4 @@ def estimate_exponent(times: PhaseTimes) -> Exponent | None:
         return None
     *smaller, largest = points
     exponents = [exponent_between(*point, *largest) for point in smaller]
-    return Exponent(exponents[-1], min(exponents), max(exponents))
+    return Exponent(value=exponents[-1], low=min(exponents), high=max(exponents))

@@ -14,13 +14,13 @@ MIN_SHARE = 0.01
 """The share of a role's samples at the largest size below which a function is left out."""
 MIN_SAMPLES = 10
 """The number of samples at the largest size below which a function is left out."""
-KERNEL = "([kernel.kallsyms])"
+KERNEL_FRAME_SUFFIX = "([kernel.kallsyms])"
 """The end of perf's frames that are in the kernel."""
 MAX_FUNCTIONS = 20
 """The most functions of a role that are reported."""
 MIN_KNOWN_SHARE = 0.9
 """The share of a role's CPU whose growth has to be known to extrapolate the whole."""
-_ALLGATHER_CODE = "(emucoll/collectives/"
+_ALLGATHER_SOURCE_FOLDER = "(emucoll/collectives/"
 """A part of each frame that is in an AllGather's code."""
 
 
@@ -40,6 +40,8 @@ def self_times(sampled: Sequence[RoleSamples]) -> dict[tuple[str, str], SelfTime
     times: dict[tuple[str, str], SelfTime] = {}
     for role in dict.fromkeys(samples.role for samples in sampled):
         runs = {samples.n: samples for samples in sampled if samples.role == role}
+        # Seconds come from counts that are scaled up to whole AllGathers. What is hot, and how
+        # certain its time is, depends on the samples that were really taken.
         counts = {n: self_counts(run, run.counts) for n, run in runs.items()}
         scaled = {n: self_counts(run, counts_for_all_steps(run)) for n, run in runs.items()}
         at_largest = counts[max(runs)]
@@ -47,9 +49,9 @@ def self_times(sampled: Sequence[RoleSamples]) -> dict[tuple[str, str], SelfTime
         hot = [function for function, count in at_largest.items() if count >= min_count]
         for function in sorted(hot, key=lambda function: -at_largest[function])[:MAX_FUNCTIONS]:
             times[role, function] = SelfTime(
-                {n: scaled[n][function] * seconds_per_sample(run) for n, run in runs.items()},
+                seconds={n: scaled[n][function] * seconds_per_sample(runs[n]) for n in runs},
                 # A count of k random samples has a standard deviation of about √k.
-                {n: 1 / math.sqrt(max(counts[n][function], 1)) for n in runs},
+                relative_error={n: 1 / math.sqrt(max(counts[n][function], 1)) for n in runs},
             )
     return times
 
@@ -57,6 +59,7 @@ def self_times(sampled: Sequence[RoleSamples]) -> dict[tuple[str, str], SelfTime
 def seconds_per_sample(sampled: RoleSamples) -> float:
     """Return the CPU seconds that one sample stands for, per bring-up and per rank or server."""
     instances = {"rank": sampled.n, "root": sampled.roots}.get(sampled.role, 1)
+    # `every_s` is the CPU per sample of the whole role: all instances, over all bring-ups.
     return sampled.every_s / sampled.bring_ups / instances
 
 
@@ -65,8 +68,10 @@ def counts_for_all_steps(sampled: RoleSamples) -> list[float]:
 
     Only stacks in an AllGather's own code are scaled up, not what the event loop takes to wake it.
     """
+    # `sampled.steps` is a factor: all steps, divided by those that were run.
     return [
-        count * (sampled.steps if any(_ALLGATHER_CODE in frame for frame in stack) else 1.0)
+        count
+        * (sampled.steps if any(_ALLGATHER_SOURCE_FOLDER in frame for frame in stack) else 1.0)
         for stack, count in zip(sampled.stacks, sampled.counts, strict=True)
     ]
 
@@ -86,16 +91,17 @@ def role_cpu_s(figures: Iterable[GrowthFigure], role: str, n: int) -> tuple[floa
     less than MIN_KNOWN_SHARE of the role's CPU.
     """
     phases = [
-        (here_s, figure.at_target)
+        (measured_s, figure.at_target)
         for figure in figures
         if (figure.entity, figure.resource, figure.kind) == (role, "cpu", "measured")
         and figure.function is None
-        and (here_s := figure.at(n)) is not None
+        and (measured_s := figure.at(n)) is not None
     ]
-    total_s = sum(here_s for here_s, _ in phases)
-    at_n = sum(here_s for here_s, target_s in phases if target_s is not None)
+    total_s = sum(measured_s for measured_s, _ in phases)
+    at_n = sum(measured_s for measured_s, target_s in phases if target_s is not None)
     at_target = sum(target_s for _, target_s in phases if target_s is not None)
-    return (at_n, at_target) if at_n >= MIN_KNOWN_SHARE * total_s and at_n and at_target else None
+    covers_most_cpu = at_n >= MIN_KNOWN_SHARE * total_s
+    return (at_n, at_target) if covers_most_cpu and at_n != 0 and at_target != 0 else None
 
 
 def hottest_function(sampled: Iterable[RoleSamples], role: str) -> str | None:
@@ -114,10 +120,10 @@ def hottest_function(sampled: Iterable[RoleSamples], role: str) -> str | None:
         if emulated := [frame for frame in stack if _is_emulated_code(frame)]:
             emulated_counts[emulated[-1]] += count
         else:
-            user_space = [frame for frame in stack if not frame.endswith(KERNEL)]
+            user_space = [frame for frame in stack if not frame.endswith(KERNEL_FRAME_SUFFIX)]
             other_counts[user_space[-1] if user_space else stack[-1]] += count
     counts = emulated_counts or other_counts
-    return counts.most_common(1)[0][0] if counts else None
+    return max(counts, key=lambda function: counts[function], default=None)
 
 
 def _is_emulated_code(function: str) -> bool:

@@ -30,9 +30,10 @@ def critical_path_to_show(
         return result.critical_path or Missing("path", "no target was played", advice)
     if recording is None or result.spec is None:
         return Missing("path", "no span was kept", f"{command} keeps them")
-    if unknown := unknown_names(result.spec):
+    if unknown := unknown_names(result.spec):  # such as a plan that a newer release has added
         why = f"this release of emucoll does not know {' and '.join(unknown)}"
         return Missing("path", why, f"{writer_release(result)}, which wrote it, shows it")
+    # `who` reads "store", "root 0", "rank 7" or "root or store". Only the servers matter here.
     with_full_queue = {word for queue in result.full_queues for word in queue.who.split()}
     try:
         path = critical_path_of_run(result.spec, recording, with_full_queue & {"root", "store"})
@@ -56,8 +57,8 @@ def critical_path_section(result: RunResult | ProfileResult, path: list[PathSegm
     blocks: list[Block] = [
         Text(f"{where}: whom everybody waited for.", "quiet"),
         Legend(legend),
-        Chart("path", _path_figure(_longest(path, _MAX_IN_CHART), colours), 150),
-        _entities_table(path, total_s),
+        Chart("path", _path_figure(_longest_segments(path, _MAX_IN_CHART), colours), height_px=150),
+        _time_by_role_and_phase_table(path, total_s),
         _segments_table(path, total_s),
     ]
     return Section("path", "The critical path", blocks)
@@ -67,13 +68,13 @@ def _duration_s(segment: PathSegment) -> float:
     return segment.until_s - segment.from_s
 
 
-def _longest(path: Sequence[PathSegment], count: int) -> list[PathSegment]:
+def _longest_segments(path: Sequence[PathSegment], count: int) -> list[PathSegment]:
     """Return the `count` longest segments in the order of time."""
     longest = sorted(path, key=_duration_s, reverse=True)[:count]
     return sorted(longest, key=lambda segment: segment.from_s)
 
 
-def _entities_table(path: Sequence[PathSegment], total_s: float) -> Table:
+def _time_by_role_and_phase_table(path: Sequence[PathSegment], total_s: float) -> Table:
     """Return the path's time by entity (rank, root, store) and phase, the largest first."""
     totals = defaultdict[tuple[str, str], float](float)
     for segment in path:
@@ -90,17 +91,17 @@ def _entities_table(path: Sequence[PathSegment], total_s: float) -> Table:
 def _path_figure(path: Sequence[PathSegment], colours: dict[str, str]) -> Json:
     """Return the path as one row of bars. `colours` maps activities to their colours."""
     escape = charts.escape_label
-    fills = [colours.get(step.what, charts.OTHER) for step in path]
+    fills = [colours.get(segment.what, charts.OTHER) for segment in path]
     bars = charts.horizontal_bars(
-        base=[step.from_s for step in path],
-        x=[_duration_s(step) for step in path],
-        y=[""] * len(path),
-        text=[f"{escape(step.phase)}<br>{escape(step.who)}" for step in path],
+        base=[segment.from_s for segment in path],
+        x=[_duration_s(segment) for segment in path],
+        y=[""] * len(path),  # the same category puts all bars in one row
+        text=[f"{escape(segment.phase)}<br>{escape(segment.who)}" for segment in path],
         textposition="inside",
         insidetextanchor="middle",
         textangle=0,
         constraintext="inside",
-        customdata=[f"{escape(step.what)}, {format_seconds(_duration_s(step))}" for step in path],
+        customdata=[f"{escape(bar.what)}, {format_seconds(_duration_s(bar))}" for bar in path],
         marker={"color": fills, "line": {"color": "var(--page)", "width": 1}},
         hovertemplate="%{text}<br>%{customdata}, from %{base:.6g} s<extra></extra>",
     )
@@ -117,7 +118,7 @@ def _path_figure(path: Sequence[PathSegment], colours: dict[str, str]) -> Json:
 def _segments_table(path: Sequence[PathSegment], total_s: float) -> Table:
     """Return a table of the longest segments in the order of time."""
     rows = []
-    for segment in _longest(path, _MAX_IN_TABLE):
+    for segment in _longest_segments(path, _MAX_IN_TABLE):
         times = map(format_seconds, (segment.from_s, segment.until_s, _duration_s(segment)))
         share = f"{_duration_s(segment) / total_s:.1%}" if total_s else None
         rows.append((segment.who, segment.phase, segment.what, *times, share))

@@ -56,9 +56,11 @@ _UNKNOWN_EXPONENT = -0.4
 def flames_section(
     result: RunResult | ProfileResult, samples: Samples | None, command: str
 ) -> Section | Missing:
-    """Return each role's flame graphs, or why there are none. `command` is how to repeat it."""
-    largest = [by_size[-1] for by_size in _samples_by_role(samples).values()]
-    if not largest:
+    """Return each role's flame graphs, at the target size and as sampled, or why there are none.
+    `command` is the command line that repeats the run or profile.
+    """
+    at_largest_size = [by_size[-1] for by_size in _samples_by_role(samples).values()]
+    if not at_largest_size:
         return _explain_no_samples(result, command)
     blocks: list[Block] = []
     if isinstance(result, ProfileResult) and result.spec is not None:
@@ -68,11 +70,11 @@ def flames_section(
             f"all that it calls, grows. {_describe_step_limit(result.spec)}"
         )
         blocks.append(Text(explanation, "quiet"))
-        for sampled in largest:
+        for sampled in at_largest_size:
             blocks += _target_blocks(sampled, result.figures, result.spec.target)
     blocks.append(Text("As sampled, at the largest size:", "quiet"))
     blocks.append(Legend(list(_PACKAGE_COLOURS.items())))
-    return Section("flames", "Where the CPU goes", [*blocks, *map(_sampled_chart, largest)])
+    return Section("flames", "Where the CPU goes", [*blocks, *map(_sampled_chart, at_largest_size)])
 
 
 def _explain_no_samples(result: RunResult | ProfileResult, command: str) -> Missing:
@@ -100,7 +102,7 @@ def export_files(samples: Samples | None) -> dict[str, bytes]:
         ]
         document = to_speedscope(f"emucoll {role}", profiles, f"emucoll {__version__}")
         flame = _call_tree(by_size[-1], _MIN_SHARE_IN_SVG)
-        cpu = format_seconds(flame.total_s[0])
+        cpu = format_seconds(flame.total_s[0])  # node 0 is the tree's root
         svg = flame_svg(flame, f"{role}, {by_size[-1].n:,} ranks: {cpu} of CPU a bring-up")
         files[f"{role}{FLAMES_SUFFIX}"] = svg.encode(errors="backslashreplace")
         files[f"{role}{SPEEDSCOPE_SUFFIX}"] = msgspec.json.encode(document)
@@ -111,7 +113,7 @@ def _samples_by_role(samples: Samples | None) -> dict[str, list[RoleSamples]]:
     """Return each role's samples by ascending size. Roles idle at the largest size are left out."""
     by_size = sorted([] if samples is None else samples.sampled, key=lambda sampled: sampled.n)
     by_role = {role: [sampled for sampled in by_size if sampled.role == role] for role in ROLES}
-    return {role: sizes for role, sizes in by_role.items() if sizes and any(sizes[-1].counts)}
+    return {role: runs for role, runs in by_role.items() if runs and any(runs[-1].counts)}
 
 
 def _describe_step_limit(spec: ProfileSpec) -> str:
@@ -150,6 +152,7 @@ def _package(function: str) -> str:
     """Return the key in `_PACKAGE_COLOURS` of a function that is named as `name (file:line)`."""
     _, _, file = function.rpartition(" (")
     parts = file.replace("\\", "/").split("/")
+    # The innermost folder decides, since `harness` lies within `emucoll`.
     return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), "everything else")
 
 
@@ -163,12 +166,14 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
         return [Text(f"{role}: no law is known of any of its functions.", "quiet")]
     counts = counts_for_all_steps(sampled)
     seconds = [count * seconds_per_sample(sampled) for count in counts]
+    # Functions whose growth is unknown grow as the whole role does, or else not at all.
     default_growth, assumption = UNKNOWN_GROWTH, f"they are as wide as at {sampled.n:,} ranks"
     if (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
         measured_s, at_target_s = role_cpu
-        default_growth = FunctionGrowth(at_target_s / measured_s, None)
+        default_growth = FunctionGrowth(factor=at_target_s / measured_s, exponent=None)
         assumption = f"they are taken to grow as all CPU of {role} does"
         # The role's total is known more exactly than the sum of its functions, so scale to it.
+        # Node 0 of a tree is its root, which has that sum.
         unscaled = build_tree(role, sampled.stacks, seconds, growth, default_growth)
         seconds = [stack_s * (at_target_s / unscaled.total_s[0]) for stack_s in seconds]
     flame = prune_tree(
@@ -196,7 +201,8 @@ def _exponent_colours(flame: CallTree) -> Json:
     a grey strip below it is for functions whose exponent is not known.
     """
     # Positions on a colour scale run from 0 (cmin) to 1 (cmax).
-    zero = -_UNKNOWN_EXPONENT / (_MAX_EXPONENT - _UNKNOWN_EXPONENT)
+    # An unknown exponent is drawn as the negative `_UNKNOWN_EXPONENT`, which is cmin.
+    zero = -_UNKNOWN_EXPONENT / (_MAX_EXPONENT - _UNKNOWN_EXPONENT)  # the position of exponent 0
     unknown_strip = [[0, charts.OTHER], [zero, charts.OTHER]]
     gradient = [[zero, "var(--low)"], [(1 + zero) / 2, "var(--middle)"], [1, "var(--high)"]]
     exponents = [
@@ -233,7 +239,7 @@ def _growth_by_function(
 
 def _flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Chart:
     """Return a call tree as a flame graph with its root on top. `marker` colours its bars."""
-    root_s = flame.total_s[0] or 1.0
+    root_s = flame.total_s[0] or 1.0  # a divisor, so never 0
     hover_texts = [
         f"{format_seconds(total_s)}, {total_s / root_s:.1%}; itself {format_seconds(self_s)}"
         + ("" if exponent is None else f"; exponent {exponent:.2f}")
@@ -242,7 +248,7 @@ def _flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Char
         )
     ]
     trace = {
-        "type": "icicle",
+        "type": "icicle",  # plotly's name for a flame graph that hangs from its root
         "ids": [str(node) for node in range(len(flame.names))],
         "labels": [charts.escape_label(function) for function in flame.names],
         "parents": ["" if parent < 0 else str(parent) for parent in flame.parents],
@@ -259,5 +265,6 @@ def _flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Char
     }
     margin = {"l": 0, "r": 0, "t": 4, "b": 4}
     figure = charts.figure([trace], margin=margin, uniformtext={"mode": "hide", "minsize": 10})
-    height_px = max(180, 30 + _ROW_PX * (1 + max(flame.depths)))
+    rows, padding_px, min_height_px = 1 + max(flame.depths), 30, 180
+    height_px = max(min_height_px, padding_px + rows * _ROW_PX)
     return Chart(name, figure | charts.NO_TOOLBAR, height_px, caption)

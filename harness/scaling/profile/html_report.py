@@ -17,13 +17,13 @@ from emucoll.harness.scaling.profile.report import (
 )
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
 
-_MAX_SERIES, _MAX_VISIBLE = 20, 12
+_MAX_SERIES, _MAX_VISIBLE_SERIES = 20, 12
 """The most series of a chart, and how many of them are visible until the reader clicks on more."""
 _MIN_SHARE_COLOURED = 0.005
 """The least share of the time at the largest size for which a phase gets a colour of its own."""
 _WIDE_RATIO = 1e4
 """The ratio of a chart's largest to its least value above which only powers of ten get ticks."""
-_CHARTS = {
+_CHART_TEXTS_BY_UNIT = {
     "s": ("growth-seconds", "seconds", "Seconds of one rank or server"),
     "B": ("growth-bytes", "bytes", "Bytes of all ranks, or of a server"),
     "": (
@@ -58,11 +58,11 @@ def growth_section(result: ProfileResult, command: str) -> Section | Missing:
     target = result.spec.target
     phases = [figure for figure in result.figures if figure.function is None]
     blocks = [_stacked_phases_chart(phases, target)]
-    for unit in _CHARTS:
+    for unit in _CHART_TEXTS_BY_UNIT:
         if series := [figure for figure in phases if figure.unit == unit and any(figure.values)]:
             blocks.append(_growth_chart(unit, largest_first(series)[:_MAX_SERIES], target))
     blocks.append(_findings_table(result.findings).unless_empty())
-    blocks.append(_figures_table(result.figures, (min(result.spec.n), max(result.spec.n))))
+    blocks.append(_figures_table(result.figures, sizes=(min(result.spec.n), max(result.spec.n))))
     return Section("time", "What grows, and to what", blocks)
 
 
@@ -75,6 +75,7 @@ def _stacked_phases_chart(figures: Sequence[GrowthFigure], target: int) -> Block
         return Text("Virtual time told nothing: there is no time to stack.", "quiet")
     sizes = _sizes_with_target(phases, target)
     seconds = {_series_name(phase): _values_by_size(phase, target) for phase in phases}
+    # The phases that are longest at the largest size get a colour each, and the rest share one.
     at_largest = {name: by_size.get(sizes[-1], 0.0) for name, by_size in seconds.items()}
     names = sorted(at_largest, key=lambda name: -at_largest[name])
     min_s = _MIN_SHARE_COLOURED * sum(at_largest.values())
@@ -84,14 +85,15 @@ def _stacked_phases_chart(figures: Sequence[GrowthFigure], target: int) -> Block
         colours["all else"] = charts.OTHER
     labels = [f"{n:,}" for n in sizes]
     if not any(phase.simulated_at_target for phase in phases):
-        labels[-1] += ", carried on"
+        labels[-1] += ", carried on"  # the target's bar is extrapolated
     bars = [
         {
             "type": "bar",
             "name": name,
             "x": labels,
             "y": [seconds[name].get(n) for n in sizes],
-            "customdata": [format_seconds(seconds[name].get(n)) for n in sizes],  # y may be a share
+            # The hover text cannot use y, which the button "shares" turns into a percentage.
+            "customdata": [format_seconds(seconds[name].get(n)) for n in sizes],
             "marker": {"color": colour},
             "hovertemplate": "%{x} ranks: %{customdata}<extra>%{fullData.name}</extra>",
         }
@@ -112,7 +114,7 @@ def _stacked_phases_chart(figures: Sequence[GrowthFigure], target: int) -> Block
         margin={"t": 50},
     )
     caption = "Init time by phase, in virtual time along the critical path"
-    return Chart("stacked", figure, 430, caption)
+    return Chart("stacked", figure, height_px=430, caption=caption)
 
 
 def _sizes_with_target(figures: Sequence[GrowthFigure], target: int) -> list[int]:
@@ -141,15 +143,17 @@ def _button_row(changes_by_label: Mapping[str, Json]) -> Json:
 
 def _growth_chart(unit: str, series: Sequence[GrowthFigure], target: int) -> Chart:
     """Return a log-log chart of figures that have the same unit, over the number of ranks."""
-    name, y_title, caption = _CHARTS[unit]
+    name, y_title, caption = _CHART_TEXTS_BY_UNIT[unit]
     traces = [
         trace for index, figure in enumerate(series) for trace in _traces(figure, index, target)
     ]
     values = [value for figure in series for value in (*figure.values, figure.at_target or 0)]
-    is_wide = max(values) > _WIDE_RATIO * min(value for value in values if value > 0)
+    spans_many_decades = max(values) > _WIDE_RATIO * min(value for value in values if value > 0)
     # On a log axis, plotly's dtick 1 labels powers of ten, and "D2" also their 2- and 5-fold.
-    dtick = 1 if unit == "s" or is_wide else "D2"
+    dtick = 1 if unit == "s" or spans_many_decades else "D2"
+    # Seconds are labelled as powers of ten, and the rest with SI prefixes ("~s").
     tick_format = {"exponentformat": "power"} if unit == "s" else {"tickformat": "~s"}
+    # Two buttons switch the axes. Each sets these keys of the layout to its values.
     keys = ("xaxis.type", "xaxis.tickmode", "yaxis.type", "yaxis.tickmode", "yaxis.dtick")
     buttons: Json = {
         "log–log": dict(zip(keys, ("log", "array", "log", "linear", dtick), strict=True)),
@@ -167,7 +171,8 @@ def _growth_chart(unit: str, series: Sequence[GrowthFigure], target: int) -> Cha
         shapes=[charts.vertical_line(target)],
     )
     caption += ": points were run here (filled) or played (open), dashed lines are laws"
-    return Chart(name, chart, max(380, 130 + 19 * len(series)), caption)
+    # The chart grows with its legend, which has a line for each series.
+    return Chart(name, chart, height_px=max(380, 130 + 19 * len(series)), caption=caption)
 
 
 def _traces(figure: GrowthFigure, index: int, target: int) -> list[Json]:
@@ -175,11 +180,12 @@ def _traces(figure: GrowthFigure, index: int, target: int) -> list[Json]:
     line along its fitted growth, from the largest size below the target to the target.
     """
     colour = charts.cycle_colour(index)
-    value = charts.hover_template("bytes" if figure.unit == "B" else figure.unit)
+    hover_value = charts.hover_template("bytes" if figure.unit == "B" else figure.unit)
+    # The points and the line have one legend entry, and are shown or hidden together.
     shared = {
-        "hovertemplate": f"%{{x:,.0f}} ranks: {value}<extra>%{{fullData.name}}</extra>",
+        "hovertemplate": f"%{{x:,.0f}} ranks: {hover_value}<extra>%{{fullData.name}}</extra>",
         "legendgroup": str(index),
-        "visible": True if index < _MAX_VISIBLE else "legendonly",
+        "visible": True if index < _MAX_VISIBLE_SERIES else "legendonly",
     }
     points = list(zip(figure.sizes, figure.values, strict=True))
     symbol = "diamond-open" if figure.kind == "simulated" else "circle"
@@ -217,9 +223,9 @@ def _findings_table(findings: Sequence[Finding]) -> Table:
     for finding in findings:
         subject = finding.entity, finding.phase, finding.resource
         advice = " · ".join(filter(None, (finding.location, finding.known_fix))) or None
-        growth = format_growth(finding), finding.kind, advice, format_exponent(finding)
+        details = format_growth(finding), finding.kind, advice, format_exponent(finding)
         amount = format_metric(finding.at_target, UNITS.get(finding.resource, ""))
-        rows.append((*subject, *growth, amount, _format_shares(finding)))
+        rows.append((*subject, *details, amount, _format_shares(finding)))
     return Table(head, rows, words=6, caption="Findings, the worst at the target first")
 
 

@@ -9,14 +9,16 @@ from emucoll.plans.local import RING_CHECK_BITMAP
 from emucoll.plans.steps import Gather, Plan
 from emucoll.servers.store_state import TOLD_KEYS
 
-GATHERS = "AllGathers"
+MERGED_GATHERS = "AllGathers"
 """The name for all AllGathers of a plan together, where it has several."""
 
 
 def gather_phase_names(plan: Plan) -> dict[str, str]:
-    """Return the name in a profile of each AllGather's phase, where that differs from the phase."""
+    """Map the phase of each of the plan's AllGathers to the one name under which a profile reports
+    them together. Empty if there is only one, which keeps its own name.
+    """
     phases = [gather.phase for gather in plan.gathers]
-    return dict.fromkeys(phases, GATHERS) if len(phases) > 1 else {}
+    return dict.fromkeys(phases, MERGED_GATHERS) if len(phases) > 1 else {}
 
 
 class Bottleneck(NamedTuple):
@@ -86,7 +88,7 @@ def ring_bottleneck(gathers: Sequence[Gather], n: int) -> Bottleneck:
     fixes = ["fewer of them"]
     if not all(both_ways(schedule, n, schedule.rounds(n)) for schedule in schedules):
         fixes.insert(0, "both ways round (NCCL 2.28.7 and later)")
-    if any(schedule.frames == "sized" for schedule in schedules):
+    if any(schedule.frames == "sized" for schedule in schedules):  # a size precedes each block
         fixes.append("without the sizes")
     return Bottleneck("the step chain of ring AllGathers", ", ".join(fixes))
 
@@ -99,11 +101,14 @@ def bottleneck_of_keys(requests: Sequence[int], nranks: int) -> Bottleneck | Non
     """Classify a store's load from the number of requests for each of its hottest keys, the hottest
     first. The store reports at most TOLD_KEYS keys. Returns None if no key was read by all ranks.
     """
-    read_by_all = [count for count in requests if count >= nranks - 1 > 0]
+    # The rank that wrote a key need not read it.
+    readers = nranks - 1
+    read_by_all = [count for count in requests if count >= readers] if readers > 0 else []
     if not read_by_all:
         return None
     if read_by_all[0] >= MIN_POLLS_PER_RANK * nranks:
         return POLLED_KEY
+    # If every key that the store can report was read by all, there are probably more of them.
     return MANY_KEYS if len(read_by_all) >= TOLD_KEYS else HOT_KEY
 
 
@@ -124,18 +129,21 @@ def find_bottleneck(query: BottleneckQuery, plan: Plan, nroots: int) -> Bottlene
 
     Remedies that the plan, with its `nroots` roots, already uses are not advised.
     """
-    if query.activity == "syn-retry":
+    if query.activity == "syn-retry":  # a listener's accept queue was full
         return BACKLOG
     if query.entity not in ("rank", "root", "store"):  # it names a straggler, as "rank 7"
         return LATE_RANK
+    # Look up the general bottleneck, then refine it by what the plan already does.
     bottleneck = _BY_RESOURCE.get(query.resource) or _BY_PHASE.get(query.phase)
     bottleneck = bottleneck or _BY_ENTITY.get(query.entity)
     if bottleneck is STAGGER and _staggers_by_rate(plan.formation):
         return STAGGER_BY_RATE
     if bottleneck is ONE_ROOT and nroots > 1:
         return SEVERAL_ROOTS
+    # A root that "collects" answers no rank before all have checked in.
     if bottleneck is ONE_ROOT and plan.formation.check_in.collects:
         return ONE_ROOT._replace(fix=f"eager forwarding (NCCL 2.23 and later), {ONE_ROOT.fix}")
+    # CPU that grows this steeply suggests a loop within a loop.
     is_steep = query.resource == "cpu" and query.min_exponent > STEEP_EXPONENT
     if bottleneck is STORE and is_steep:
         return SCANNED_STORE
@@ -143,7 +151,7 @@ def find_bottleneck(query: BottleneckQuery, plan: Plan, nroots: int) -> Bottlene
         return PAIRWISE_LOOP
     loops = {loop.phase: loop.work for loop in plan.locals}
     if bottleneck is RING_CHECK and loops.get(query.phase) is RING_CHECK_BITMAP:
-        return None
+        return None  # the bitmap is the remedy, and the plan has it
     return bottleneck
 
 

@@ -22,7 +22,7 @@ from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.run import run
 from emucoll.harness.runtime.tcp.local_work import time_one_rank
 from emucoll.harness.scaling.profile.known_bottlenecks import gather_phase_names
-from emucoll.harness.scaling.profile.simulate import SERVING
+from emucoll.harness.scaling.profile.simulate import SERVER_PHASE
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.spec.profiles.clusters import KNOWN_LOOPS, LOOPS_PREFIX
 from emucoll.harness.spec.profiles.loader import Value
@@ -68,7 +68,7 @@ class RunsSummary(NamedTuple):
 
 
 def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummary:
-    """Run all sizes once, then again, `spec.repeat` times.
+    """Run every size on this machine, in `spec.repeat` passes over all sizes.
 
     Each run's values are added to `series` at once, so that they are there even where a later run
     fails. Raises RunFailed.
@@ -77,14 +77,15 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
     saturated: set[int] = set()
     hot_keys: list[HotKey] = []
     left_out: list[RunWarning] = []
-    total, done = spec.repeat * sum(spec.n), 0
+    total_ranks, ranks_done = spec.repeat * sum(spec.n), 0
     for repeat in range(spec.repeat):
         for n in spec.n:
-            progress(f"repeat {repeat + 1} of {spec.repeat}: {n} ranks", done / total)
+            progress(f"repeat {repeat + 1} of {spec.repeat}: {n} ranks", ranks_done / total_ranks)
             run_spec = spec.real_run_spec(n)
             result = run(run_spec, Silent())
             if not result.ok:
                 if result.error is not None and result.exit_code != INTERRUPTED:
+                    # Add to the error which of the sizes failed.
                     text = f"of {n} ranks: {result.error.what}"
                     result.error = msgspec.structs.replace(result.error, what=text)
                 raise RunFailed(result)
@@ -95,8 +96,9 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
                 saturated.add(n)
             if n == max(spec.n):
                 hot_keys = result.hot_keys
+                # A run leaves its barrier out if its AllGathers were cut too short for one.
                 left_out = [warning for warning in result.warnings if warning.code == "no-barrier"]
-            done += n
+            ranks_done += n
     return RunsSummary(totals_s, sorted(saturated), hot_keys, left_out)
 
 
@@ -110,6 +112,7 @@ class _Regime(NamedTuple):
     several reads for that request.
     """
     root_fullness: str
+    """The result of `_root_fullness`."""
 
 
 class TargetRegime:
@@ -128,16 +131,19 @@ class TargetRegime:
         return {n for n in self._spec.n if self._matches_target(metric, self._regimes[n])}
 
     def _matches_target(self, metric: Metric, regime: _Regime) -> bool:
-        """Return whether `regime` is on the target's side of the metric's threshold, if any."""
+        """Return whether a size with this `regime` behaves as the target size does, in the one
+        respect that affects `metric`.
+        """
         target = self._regimes[self._spec.target]
         is_rank = metric.entity == "rank"
-        if is_rank and metric.phase.startswith("bootstrap.delay"):
+        if is_rank and metric.phase.startswith("bootstrap.delay"):  # the wait before the check-in
             return regime.staggers == target.staggers
+        # The store and PyTorch's start-up do other work once there are several unique ids.
         if metric.entity == "store" or (is_rank and metric.phase.startswith("pytorch")):
             return regime.id_exchange == target.id_exchange
-        if metric == Metric("root", SERVING, "cpu"):
+        if metric == Metric("root", SERVER_PHASE, "cpu"):
             return regime.root_fullness == target.root_fullness
-        return True
+        return True  # no known threshold affects the metric
 
     def servers_lacking_sizes(self) -> dict[str, tuple[set[int], int]]:
         """Return the servers whose CPU cannot be extrapolated, because fewer than MIN_SIZES of the
@@ -152,9 +158,9 @@ class TargetRegime:
         plan = resolve(self._spec.real_run_spec(self._spec.target)).plan
         metrics = {}
         if plan.front is not None:  # the framework's start-up uses the store
-            metrics["the store"] = Metric("store", SERVING, "cpu")
+            metrics["the store"] = Metric("store", SERVER_PHASE, "cpu")
         if "root" in plan.servers:
-            metrics["a root"] = Metric("root", SERVING, "cpu")
+            metrics["a root"] = Metric("root", SERVER_PHASE, "cpu")
         return {
             server: (usable, self._first_usable_size(metric))
             for server, metric in metrics.items()
@@ -166,16 +172,17 @@ class TargetRegime:
         the target's side of the metric's threshold.
         """
         first = self._spec.target
-        for exponent in reversed(range(1, first.bit_length())):
-            if not self._matches_target(metric, _find_regime(self._spec, 1 << exponent)):
+        # Go down from the largest power of two within the target, until one behaves differently.
+        for exponent in reversed(range(1, self._spec.target.bit_length())):
+            if not self._matches_target(metric, _find_regime(self._spec, 2**exponent)):
                 break
-            first = 1 << exponent
+            first = 2**exponent
         return first
 
 
 def filter_to_target_regime(spec: ProfileSpec, series: Series) -> Series:
-    """Return the series without the sizes that a threshold separates from the target, such as sizes
-    at which no rank staggers yet.
+    """Return the measurements without the sizes that behave differently from the target size, such
+    as sizes that are too small for ranks to stagger their check-ins.
     """
     regime = TargetRegime(spec)
     filtered: Series = {}
@@ -190,22 +197,26 @@ MIN_FULLNESS = 0.9
 """The share of the most ranks that a root may have from which on it counts as full: its work is
 then nearly that of a full one.
 """
-_STORE_READS_BYTES = 4096
+_STORE_READ_BUFFER_BYTES = 4096
 """The most bytes that PyTorch's own store reads at once; emucoll's reads all that is there."""
 
 
 def _find_regime(spec: ProfileSpec, n: int) -> _Regime:
-    """Return on which side of each known threshold a run of `n` ranks lies."""
+    """Return how a run of `n` ranks behaves in the respects that change at some size: whether ranks
+    stagger their check-ins, how they fetch the unique ids, and how full the roots are.
+    """
     resolved = resolve(spec.real_run_spec(n))
     run_spec, formation, nroots = resolved.spec, resolved.plan.formation, resolved.nroots
     root_ranks = math.ceil(n / max(1, nroots))
+    # If any of a root's ranks staggers, the last one does.
     last_delay_s = formation.stagger_s(
         root_ranks - 1, root_ranks, run_spec.uid_stagger_threshold, run_spec.uid_stagger_rate
     )
     in_pieces = spec.store == "torch" and _is_read_in_pieces(resolved.plan, n, nroots)
-    capacity = 0 if spec.roots else formation.ranks_per_root  # --roots fixes the number of roots
+    # --roots fixes the number of roots, so that there is no limit (0) to the ranks of each.
+    capacity = 0 if spec.roots else formation.ranks_per_root
     fullness = _root_fullness(capacity, nroots, root_ranks)
-    return _Regime(last_delay_s > 0, (nroots > 1, in_pieces), fullness)
+    return _Regime(last_delay_s > 0, id_exchange=(nroots > 1, in_pieces), root_fullness=fullness)
 
 
 def _root_fullness(capacity: int, nroots: int, root_ranks: int) -> str:
@@ -227,11 +238,12 @@ def _is_read_in_pieces(plan: Plan, n: int, nroots: int) -> bool:
     """
     if plan.front is None or nroots < 2:
         return False
-    dummy_ids = (UniqueId(0, Address("127.0.0.1", 1)),) * nroots
+    # Only the sizes of the requests matter here, so the job is made of placeholders.
+    dummy_ids = (UniqueId(magic=0, root=Address("127.0.0.1", 1)),) * nroots
     start_up = plan.front.requests(Job(nranks=n, magic=0, comm="", roots=dummy_ids))
-    if not start_up:  # the requests are unknown
+    if not start_up:  # the framework does not list its requests, so any of them may be large
         return True
-    return any(request.request_bytes > _STORE_READS_BYTES for request in start_up.requests)
+    return any(request.request_bytes > _STORE_READ_BUFFER_BYTES for request in start_up.requests)
 
 
 def record_largest_run(spec: ProfileSpec, directory: str) -> list[RunWarning]:
@@ -264,19 +276,21 @@ def extract_metrics(spec: Spec, result: RunResult) -> dict[Metric, float]:
     ranks = result.work.ranks
     if ranks is not None:
         if ranks.peak_rss_bytes is not None and ranks.idle_rss_bytes is not None:
-            # Idle memory has the compiler in it, which is loaded where ranks run their own loops.
+            # Count only what the ranks add to their workers. An idle worker's memory includes the
+            # compiler if ranks run compiled loops.
             grown = ranks.peak_rss_bytes - ranks.idle_rss_bytes
             values[Metric("rank", ALL_PHASES, "memory")] = float(grown)
-        values |= _counts("rank", ranks)
+        values |= _counter_metrics("rank", ranks)
         skipped_messages, skipped_bytes = _skipped_traffic(spec, resolved.plan)
         values[Metric("rank", ALL_PHASES, "messages")] += skipped_messages
         values[Metric("rank", ALL_PHASES, "bytes")] += skipped_bytes
     for entity, work in (("root", result.work.root), ("store", result.work.store)):
         if work is not None:
-            values |= _counts(entity, work)
-            if work.cpu_s is not None:  # all roots are in one process
+            values |= _counter_metrics(entity, work)
+            if work.cpu_s is not None:
+                # All roots run in one process, and the metric is the CPU of one of them.
                 servers = resolved.nroots if entity == "root" else 1
-                values[Metric(entity, SERVING, "cpu")] = work.cpu_s / servers
+                values[Metric(entity, SERVER_PHASE, "cpu")] = work.cpu_s / servers
             if work.peak_rss_bytes is not None:
                 values[Metric(entity, ALL_PHASES, "memory")] = float(work.peak_rss_bytes)
     return values
@@ -286,12 +300,12 @@ def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric
     """Return the CPU seconds of one rank in each phase, without the phases nested in it. An
     AllGather that was cut short is scaled to all its steps.
     """
-    n, names = spec.nranks, gather_phase_names(plan)
-    scale = {
+    n, merged_names = spec.nranks, gather_phase_names(plan)  # several AllGathers count as one
+    to_all_steps = {
         gather.phase: gather.schedule.rounds(n) / max(1, gather.rounds(n, spec.steps))
         for gather in plan.gathers
     }
-    nested_s: dict[str | None, float] = {}
+    nested_s: dict[str | None, float] = {}  # by phase, the CPU of the phases directly within it
     for phase in result.phases:
         nested_s[phase.within] = nested_s.get(phase.within, 0.0) + (phase.cpu_s or 0.0)
     loop_phases = {loop.phase for loop in plan.locals}
@@ -300,11 +314,13 @@ def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric
         if phase.name in _HARNESS_PHASES:
             continue
         if phase.name in loop_phases and phase.kind == "charged" and phase.mean_s is not None:
-            values[Metric("rank", phase.name, "cpu")] = phase.mean_s  # it was timed on one rank
+            # A charged loop was timed on one rank, and the ranks only waited that long.
+            values[Metric("rank", phase.name, "cpu")] = phase.mean_s
         elif phase.cpu_s is not None:
             self_s = phase.cpu_s - nested_s.get(phase.name, 0.0)
-            metric = Metric("rank", names.get(phase.name, phase.name), "cpu")
-            values[metric] = values.get(metric, 0.0) + self_s / n * scale.get(phase.name, 1.0)
+            per_rank_s = self_s / n * to_all_steps.get(phase.name, 1.0)
+            metric = Metric("rank", merged_names.get(phase.name, phase.name), "cpu")
+            values[metric] = values.get(metric, 0.0) + per_rank_s
     return values
 
 
@@ -321,8 +337,8 @@ def _skipped_traffic(spec: Spec, plan: Plan) -> tuple[int, int]:
     return messages, size_bytes
 
 
-def _counts(entity: str, work: Work) -> dict[Metric, float]:
-    """Return the counts of one role's work that are known."""
+def _counter_metrics(entity: str, work: Work) -> dict[Metric, float]:
+    """Return as metrics of `entity` those counters of its `work` that were reported."""
     counts: dict[Resource, int | None] = {
         "messages": work.messages,
         "bytes": work.bytes,
@@ -346,17 +362,18 @@ def time_user_loops(spec: ProfileSpec) -> dict[str, Value]:
     """
     resolved = resolve(spec.real_run_spec(max(spec.n)))
     extent = resolved.extent
+    # By phase, the name of the loop and the count of its iterations in one rank.
     loops = {
         loop.phase: (loop.work.name, loop.work.iterations(extent) * loop.work.calls(extent))
         for loop in resolved.local_work
         if loop.work.name not in KNOWN_LOOPS
     }
-    if not any(count for _, count in loops.values()):
+    if not any(iterations for _, iterations in loops.values()):
         return {}
     phase_s = time_one_rank(resolved.spec)
     iteration_s = {name: phase_s[phase] / count for phase, (name, count) in loops.items() if count}
     source = "an iteration, timed here on one rank: no cluster's file knows this loop"
     return {
-        f"{LOOPS_PREFIX}{name}": Value(seconds, seconds, seconds, source, source)
+        LOOPS_PREFIX + name: Value(seconds, low=seconds, high=seconds, source=source, why=source)
         for name, seconds in iteration_s.items()
     }

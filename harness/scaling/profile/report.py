@@ -49,12 +49,14 @@ def render_short_profile(result: ProfileResult) -> str:
     """Return the five-line summary of a profile, for a terminal."""
     spec, verdict, fastest = result.spec, result.verdict, result.fastest_growing
     assert spec is not None, "a profile that has begun has a spec"
+    # Each of these is one line: the outcome, the time at the target, and what takes longest.
     worked, time, longest = "", UNKNOWN, UNKNOWN
     if verdict is not None:
         worked = f"the bottleneck: {verdict.entity}, {verdict.phase}, {verdict.resource}"
         longest = verdict.text
     if result.total_at_target_s is not None:
-        # The whole time exceeds the simulated total if measured CPU was added to it.
+        # `whole_at_target_s` is the simulated total plus any measured CPU that the simulation
+        # lacks. With such CPU in it, the time is no longer purely simulated.
         whole_s = result.whole_at_target_s or result.total_at_target_s
         is_simulated = is_target_simulated(result) and whole_s == result.total_at_target_s
         kind = "simulated" if is_simulated else "projected"
@@ -84,11 +86,12 @@ def _header_sentences(result: ProfileResult) -> list[str]:
         f"{printable(spec.label)}: {', '.join(map(str, spec.n))} ranks {verb} here, "
         f"{spec.repeat} times each; {spec.target} in virtual time on {printable(spec.cluster)}"
     )
-    if total_s is None:
+    if total_s is None:  # the profile ended before the simulation
         return [f"{runs}, which it did not come to"]
     method = "simulated"
     if not is_target_simulated(result):
         method = "carried on: see the warning target-not-played"
+    # `whole_s` is the simulated total plus any measured CPU that the simulation lacks.
     whole_s = result.whole_at_target_s or total_s
     time = f"{whole_s:.4g} s ({method})"
     if whole_s > total_s:
@@ -108,9 +111,9 @@ def is_target_simulated(result: ProfileResult) -> bool:
 
 def format_growth(fit: Finding | GrowthFigure) -> str:
     """Return the complexities that fit equally well, such as `n or n log n`."""
-    if len(fit.laws) == len(TERMS):  # all candidates fit
+    if len(fit.laws) == len(TERMS):  # every complexity that was tried fits
         return "cannot tell"
-    return " or ".join(fit.laws) or fit.law
+    return " or ".join(fit.laws) or fit.law  # without `laws`, `law` has the only answer
 
 
 def format_exponent(fit: Finding | GrowthFigure) -> str:
@@ -130,6 +133,7 @@ def _findings_table(findings: Sequence[Finding]) -> Table:
         amount = f"{finding.at_target:.4g} {UNITS.get(finding.resource, '')}".rstrip()
         if finding.at_target_low is not None and finding.at_target_high is not None:
             amount += f" [{finding.at_target_low:.3g}, {finding.at_target_high:.3g}]"
+        # There is a share for each complexity if several fit equally well, and else a single one.
         shares = " or ".join(f"{share:.1%}" for share in finding.shares_by_law.values())
         shares = shares or format_or_dash(finding.share_at_target, ".1%")
         rows.append((*subject, *growth, amount, _restate_amount(finding), shares, finding.kind))
@@ -145,6 +149,7 @@ def _restate_amount(finding: Finding) -> str | None:
     if unit != "s":
         return f"{format_quantity(finding.per_rank_at_target, unit)} a rank"
     hours = finding.in_total_at_target / 3600
+    # Three significant digits would print large numbers with an exponent.
     return f"{hours:,.0f} h of all" if hours >= 100 else f"{hours:.3g} h of all"
 
 
@@ -154,6 +159,7 @@ def critical_path_lines(path: Sequence[PathSegment], where: str) -> list[str]:
 
 
 def _critical_path_table(path: Sequence[PathSegment], where: str) -> Table | None:
+    """Return a row for each segment. `where` completes the caption, as in "at the target"."""
     rows = [
         (step.who, step.phase, step.what, f"{step.from_s:.4g}", f"{step.until_s:.4g}")
         for step in path

@@ -52,7 +52,7 @@ from emucoll.harness.scaling.profile.measure import (
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.sampling import sample
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
-from emucoll.harness.scaling.profile.simulate import SERVING, TimeBreakdown, simulate_sizes
+from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, TimeBreakdown, simulate_sizes
 from emucoll.harness.scaling.profile.source_lines import plan_locations
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress, check_profile
 from emucoll.harness.scaling.project.projection import list_inputs, with_values
@@ -79,7 +79,7 @@ def profile(
     result = ProfileResult(ok=False) if result is None else result
     result.spec, result.seed = spec, spec.seed
     check_profile(spec)
-    for n in spec.n:
+    for n in spec.n:  # reject a size that does not fit this machine before any is run
         lay_out_and_validate(resolve(spec.real_run_spec(n)))
     cluster = find_cluster(spec.cluster, spec.target)
     with lock_directory(spec.out):
@@ -109,7 +109,8 @@ def _profile_and_save(
         raise
     finally:
         if spec.out is not None:
-            with contextlib.suppress(OSError):  # the folder is empty only if no run was recorded
+            # Remove the folder for the recorded run if it is still empty; otherwise rmdir fails.
+            with contextlib.suppress(OSError):
                 os.rmdir(os.path.join(spec.out, RUN_FOLDER))
             path = os.path.join(spec.out, RESULT_FILE)
             try_save(result, lambda: save_file(to_json(result), path))
@@ -122,34 +123,41 @@ def _profile(
     UsageError, HarnessError, RunFailed.
     """
     result.environment = read_environment(LOOP)
+    # The cluster gets the costs of the user's own loops, which no cluster profile has.
     values, user_loops = cluster.profile.values, time_user_loops(spec)
     result.cluster = cluster.profile.text
     result.inputs = [*list_inputs(values), *list_inputs(user_loops, "measured")]
     cluster = with_values(cluster, values | user_loops)
     # What cannot be simulated should fail now, and not after minutes of real runs.
     smallest = msgspec.structs.replace(spec, n=(min(spec.n),), target=min(spec.n))
-    simulate_sizes(smallest, cluster, {}, lambda *_: None)
+    simulate_sizes(smallest, cluster, locations={}, progress=lambda *_: None)
+
+    # Measure. If a run fails, the simulation can still give findings.
     series: Series = {}
     try:
-        runs = _measure(result, spec, series, _stage_progress(progress, 0.0, 0.5))
+        runs = _measure(result, spec, series, _stage_progress(progress, begin=0.0, end=0.5))
     except RunFailed as failure:
         if failure.result.exit_code != INTERRUPTED:
-            rest = _stage_progress(progress, 0.5, 1.0)
-            _add_simulated_findings(result, spec, cluster, series, rest)
+            remaining_progress = _stage_progress(progress, begin=0.5, end=1.0)
+            _add_simulated_findings(result, spec, cluster, series, remaining_progress)
         raise
     result.warnings = [*_run_warnings(runs), *_few_sizes_warnings(spec)]
     if spec.out is not None:
         progress(f"every span: {max(spec.n)} ranks", 0.5)
         result.warnings += record_largest_run(spec, os.path.join(spec.out, RUN_FOLDER))
-    sampled = _sample(result, spec, runs, _stage_progress(progress, 0.5, 0.7))
-    functions = _function_figures(sampled, spec)
-    result.figures += functions  # saved even if the simulation fails
-    simulated = simulated_evidence(spec, cluster, _stage_progress(progress, 0.7, 1.0))
+
+    # Sample the call stacks.
+    sampled = _sample(result, spec, runs, _stage_progress(progress, begin=0.5, end=0.7))
+    function_figures = _function_figures(sampled, spec)
+    result.figures += function_figures  # now, so that they are saved even if the simulation fails
+
+    # Simulate, and derive the findings from all three kinds of evidence.
+    simulated = simulated_evidence(spec, cluster, _stage_progress(progress, begin=0.7, end=1.0))
     usable = filter_to_target_regime(spec, series)
     _add_findings(
         result, replace(simulated, series=usable, sampled=sampled, hot_keys=runs.hot_keys)
     )
-    result.figures += functions  # `_add_findings` has replaced the figures
+    result.figures += function_figures  # again, since `_add_findings` has replaced the figures
     if result.verdict is not None:
         result.ok = True
     else:
@@ -168,7 +176,7 @@ def _measure(
     try:
         return measure(spec, progress, series)
     finally:
-        result.figures = _measured_figures(filter_to_target_regime(spec, series), spec, [])
+        result.figures = _measured_figures(filter_to_target_regime(spec, series), spec, findings=[])
         result.kind = "measured" if series else None
 
 
@@ -198,7 +206,7 @@ def _add_findings(result: ProfileResult, evidence: Evidence) -> None:
     """Fill `result` with the findings, and with the figures behind them."""
     spec, at_target = evidence.spec, evidence.at_target
     result.findings = ranked_findings(evidence)
-    result.verdict = next(iter(result.findings), None)
+    result.verdict = result.findings[0] if result.findings else None  # the worst one
     result.fastest_growing = fastest_growing(result.findings)
     result.warnings = [*_projection_warnings(spec, evidence.is_simulated), *result.warnings]
     result.figures = [
@@ -245,26 +253,29 @@ def simulated_evidence(
     """Return the evidence that the simulation alone gives. Raises UsageError, HarnessError,
     RunFailed.
     """
-    locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)
+    locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)  # any size will do
     breakdowns = simulate_sizes(spec, cluster, locations, progress)
-    return Evidence(spec, {}, _phase_times(spec, breakdowns), breakdowns, locations)
+    times = _phase_times(spec, breakdowns)
+    return Evidence(spec, series={}, phase_times=times, breakdowns=breakdowns, locations=locations)
 
 
 def _phase_times(spec: ProfileSpec, breakdowns: dict[int, TimeBreakdown]) -> list[PhaseTimes]:
     """Return the time of each phase on the critical path by size. All AllGathers count as one
     phase.
     """
-    names = gather_phase_names(resolve(spec.real_run_spec(spec.n[0])).plan)
-    skipped_size = None if breakdowns[spec.target].is_simulated else spec.target
+    # The plan is the same at every size.
+    merged_names = gather_phase_names(resolve(spec.real_run_spec(spec.n[0])).plan)
+    # A target that was too costly to simulate was skipped, and extrapolated instead.
+    skipped = None if breakdowns[spec.target].is_simulated else spec.target
     by_phase: dict[tuple[str, str], PhaseTimes] = {}
     for n, breakdown in breakdowns.items():
         for part, seconds in breakdown.parts.items():
-            phase = names.get(part.phase, part.phase)
-            key = part.entity, phase
+            phase = merged_names.get(part.phase, part.phase)
             zeros = dict.fromkeys(breakdowns, 0.0)
-            times = by_phase.setdefault(key, PhaseTimes(*key, zeros, {}, skipped_size=skipped_size))
+            empty = PhaseTimes(part.entity, phase, zeros, activities={}, extrapolated_size=skipped)
+            times = by_phase.setdefault((part.entity, phase), empty)
             times.seconds[n] += seconds
-            if n == spec.target:
+            if n == spec.target:  # only there is the time divided, by activity and original phase
                 times.activities[part.activity] = times.activities.get(part.activity, 0.0) + seconds
                 times.phases[part.phase] = times.phases.get(part.phase, 0.0) + seconds
     return list(by_phase.values())
@@ -276,6 +287,7 @@ def _phase_times(spec: ProfileSpec, breakdowns: dict[int, TimeBreakdown]) -> lis
 def _simulated_figures(evidence: Evidence) -> list[GrowthFigure]:
     """Return each phase's time on the simulated critical path as a figure."""
     is_simulated = evidence.is_simulated
+    # A target that was only extrapolated is not a data point. It appears in `at_target` alone.
     sizes = sorted(n for n in evidence.breakdowns if is_simulated or n != evidence.spec.target)
     return [
         GrowthFigure(
@@ -299,7 +311,7 @@ def _measured_figures(
     series: Series, spec: ProfileSpec, findings: Sequence[Finding]
 ) -> list[GrowthFigure]:
     """Return each measured metric as a figure: its medians by size, and their growth."""
-    in_findings = {
+    metrics_with_finding = {
         (finding.entity, finding.phase, finding.resource)
         for finding in findings
         if finding.kind == "measured"
@@ -308,9 +320,8 @@ def _measured_figures(
     for metric, by_size in series.items():
         medians = {n: median(by_size[n]) for n in sorted(by_size)}
         growth = fit_measured_growth(by_size)
-        figures.append(
-            _make_figure(metric, medians, growth, spec.target, is_finding=metric in in_findings)
-        )
+        is_finding = metric in metrics_with_finding
+        figures.append(_make_figure(metric, medians, growth, spec.target, is_finding))
     return figures
 
 
@@ -318,13 +329,16 @@ def _function_figures(sampled: Sequence[RoleSamples], spec: ProfileSpec) -> list
     """Return the self time of each hot function as a figure, from the samples."""
     figures, regime = [], TargetRegime(spec)
     for (role, function), self_time in self_times(sampled).items():
-        sizes = sorted(regime.usable_sizes(Metric(role, SERVING, "cpu")) & self_time.seconds.keys())
+        # Use only the sizes at which the role as a whole behaves as it does at the target.
+        usable_sizes = regime.usable_sizes(Metric(role, SERVER_PHASE, "cpu"))
+        sizes = sorted(usable_sizes & self_time.seconds.keys())
         if not sizes:
             continue
         seconds = {n: self_time.seconds[n] for n in sizes}
         errors = [self_time.relative_error[n] for n in sizes]
+        # Each size was sampled once, so its list of repeats has one value.
         growth = fit_growth(sizes, [[seconds[n]] for n in sizes], errors)
-        figure = _make_figure(Metric(role, "", "cpu"), seconds, growth, spec.target)
+        figure = _make_figure(Metric(role, phase="", resource="cpu"), seconds, growth, spec.target)
         figures.append(msgspec.structs.replace(figure, function=function))
     return figures
 
@@ -339,6 +353,7 @@ def _make_figure(
     """
     low = at_target = high = None
     if (extrapolated := growth.at(target)) is not None:
+        # Several complexities may fit equally well. If none fits, the bounds show the spread.
         predictions = [fit.at(target) for fit in growth.fits]
         predictions = predictions or [extrapolated.low, extrapolated.high]
         is_too_wide = max(predictions) > _MAX_SPREAD * min(predictions)
@@ -350,7 +365,7 @@ def _make_figure(
         unit=UNITS.get(metric.resource, ""),
         sizes=list(values),
         values=list(values.values()),
-        law=growth.fits[0].law if growth.fits else growth.answer,
+        law=growth.fits[0].law if growth.fits else growth.answer,  # the best fit, or why none
         laws=[fit.law for fit in growth.fits],
         **exponent_fields(growth.exponent),
         at_target=at_target,
@@ -371,12 +386,12 @@ def _few_sizes_warnings(spec: ProfileSpec) -> list[RunWarning]:
         )
         return [RunWarning(code="too-few-sizes", text=text)]
     warnings = []
-    for server, (usable, first) in TargetRegime(spec).servers_lacking_sizes().items():
+    for server, (usable, first_usable) in TargetRegime(spec).servers_lacking_sizes().items():
         unusable = ", ".join(map(str, sorted(set(spec.n) - usable)))
         text = (
             f"the CPU of {server} is not carried to {spec.target}: at {unusable} ranks it does "
             f"something else than there, and {len(usable)} sizes are too few; name {MIN_SIZES} "
-            f"from {first} on, powers of two for instance"
+            f"from {first_usable} on, powers of two for instance"
         )
         warnings.append(RunWarning(code="below-threshold", text=text))
     return warnings
@@ -394,7 +409,7 @@ def _run_warnings(runs: RunsSummary) -> list[RunWarning]:
             "it; CPU seconds and counts do not suffer"
         )
         warnings.append(RunWarning(code="saturated", text=text))
-    # Only the measured figures lack such a step, since the simulation runs the whole plan.
+    # A step that was left out is missing only from the measurements: the simulation runs them all.
     note = "; so its CPU and connections are in nothing that was measured, but in virtual time"
     warnings += [RunWarning(code=step.code, text=step.text + note) for step in runs.left_out]
     return warnings

@@ -20,11 +20,11 @@ SAMPLE_INTERVAL_S = 0.005
 """The seconds between two samples of a process."""
 STACK_BYTES = 8192
 """The bytes of a stack that perf copies to find the callers."""
-_RATE = str(round(1 / SAMPLE_INTERVAL_S))
-_LINE = re.compile(r"(?P<stack>.*) (?P<count>\d+)")
-_FRAME = re.compile(r"\s*[0-9a-f]+ (?P<name>.*) \((?P<file>.*)\)")
-_THREAD = re.compile(r"\s*(?P<process>\d+)/(?P<thread>\d+)\s*")
-_UNKNOWN = "[unknown]"
+_RATE_HZ = str(round(1 / SAMPLE_INTERVAL_S))
+_STACK_AND_COUNT = re.compile(r"(?P<stack>.*) (?P<count>\d+)")
+_PERF_FRAME = re.compile(r"\s*[0-9a-f]+ (?P<name>.*) \((?P<file>.*)\)")
+_PERF_HEADER = re.compile(r"\s*(?P<process>\d+)/(?P<thread>\d+)\s*")
+_UNKNOWN_SYMBOL = "[unknown]"
 
 
 class Tool(ABC):
@@ -68,9 +68,10 @@ class PySpy(Tool):
 
     def command(self, pid: int, output: Path) -> list[str]:
         """Return the py-spy command that samples `pid` and writes folded stacks to `output`."""
+        # The duration, a day, is never reached: py-spy ends with the process.
         return [
             *(self._program, "record", "--pid", str(pid), "--format", "raw", "--function"),
-            *("--nonblocking", "--rate", _RATE, "--duration", "86400", "--output", str(output)),
+            *("--nonblocking", "--rate", _RATE_HZ, "--duration", "86400", "--output", str(output)),
         ]
 
     def has_begun(self, log: bytes, output: Path) -> bool:
@@ -81,7 +82,7 @@ class PySpy(Tool):
         """Return how often each stack was seen, from py-spy's file of folded stacks."""
         counts: Counter[str] = Counter()
         for line in output.read_text(errors="replace").splitlines():
-            if match := _LINE.fullmatch(line):
+            if match := _STACK_AND_COUNT.fullmatch(line):
                 counts[match["stack"]] += int(match["count"])
         return counts
 
@@ -98,7 +99,7 @@ class Perf(Tool):
         because libraries are built without frame pointers.
         """
         return [
-            *(self._program, "record", "--event", "cpu-clock", "--freq", _RATE),
+            *(self._program, "record", "--event", "cpu-clock", "--freq", _RATE_HZ),
             *("--call-graph", f"dwarf,{STACK_BYTES}", "--pid", str(pid), "--output", str(output)),
         ]
 
@@ -124,24 +125,29 @@ def fold_perf_stacks(script: str) -> Counter[str]:
     """Return how often each stack was seen, from the output of `perf script`.
 
     That has a paragraph for each sample: the process and thread, then the frames, the innermost
-    first. Neighbouring functions without a symbol from the same library become one. The main thread
-    is left out: in the process of a real server it is our Python code, which starts the server; the
-    server has threads of its own.
+    first. Neighbouring frames of the same name, such as those without a symbol in one library,
+    become one. The main thread is left out: in the process of a real server it is our Python code,
+    which starts the server; the server has threads of its own.
     """
     counts: Counter[str] = Counter()
     for has_lines, lines in groupby(script.splitlines(), key=lambda line: bool(line.strip())):
         if not has_lines:
             continue
-        head, *stack = lines
-        thread = _THREAD.fullmatch(head)
-        frames = [match for line in stack if (match := _FRAME.fullmatch(line))]
-        if thread is not None and thread["process"] != thread["thread"] and frames:
+        header, *stack = lines
+        ids = _PERF_HEADER.fullmatch(header)
+        frames = [match for line in stack if (match := _PERF_FRAME.fullmatch(line))]
+        # The main thread is the one that has the id of its process.
+        is_server_thread = ids is not None and ids["thread"] != ids["process"]
+        if is_server_thread and frames:
             names = [_native_name(match["name"], match["file"]) for match in reversed(frames)]
-            counts[";".join(name for name, _ in groupby(names))] += 1
+            counts[";".join(name for name, _ in groupby(names))] += 1  # groupby drops repeats
     return counts
 
 
 def _native_name(symbol: str, file: str) -> str:
     """Return a frame as `symbol (library)`."""
+    # perf puts brackets around what is not a file, as in [kernel.kallsyms].
     library = file if file.startswith("[") else os.path.basename(file)
-    return f"{symbol.replace(';', ',') if symbol != _UNKNOWN else 'without a symbol'} ({library})"
+    # A semicolon separates the frames of a stack, so a name must not have one.
+    name = "without a symbol" if symbol == _UNKNOWN_SYMBOL else symbol.replace(";", ",")
+    return f"{name} ({library})"

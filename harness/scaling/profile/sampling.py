@@ -46,7 +46,7 @@ _IN_EVENT_LOOP = re.compile(r"(^|;)(Runner\.run \(asyncio/|EpollSelector\.select
 """Matches a stack whose innermost function is the event loop: it waits there, and also does work of
 its own there.
 """
-NO_PERF = (
+PERF_IS_MISSING = (
     "perf is missing, which sees what runs without Python: install linux-perf (Debian) or "
     "linux-tools (Ubuntu)"
 )
@@ -60,16 +60,17 @@ class Sampler:
     """Samples all processes of one run."""
 
     def __init__(self, real: Set[str] = frozenset()) -> None:
-        """Find the tools. `real` names the servers that do not run Python. Raises SamplingFailed
-        where py-spy is missing.
+        """Find the sampling tools. `real` names the servers ("root", "store") that run native code,
+        which takes perf to sample. Raises SamplingFailed where py-spy is missing.
         """
         py_spy = PySpy.find()
         if py_spy is None:
             raise SamplingFailed("py-spy is missing: pip install py-spy")
-        self._py_spy, self._perf = py_spy, Perf.find() if real else None
-        self._native = real
+        self._py_spy = py_spy
+        self._perf = Perf.find() if real else None
+        self._native_servers = real
         self._tools: dict[str, Tool] = {}
-        self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._tool_processes: dict[str, subprocess.Popen[bytes]] = {}
         self._folder = tempfile.TemporaryDirectory(prefix="emucoll-")
         self.unsampled: dict[str, str] = {}
         """Real servers that were not sampled, and why."""
@@ -79,7 +80,7 @@ class Sampler:
 
     def __exit__(self, *_: object) -> None:
         """End all tools that still run, and remove their files."""
-        for process in self._running.values():
+        for process in self._tool_processes.values():
             if process.poll() is None:
                 process.kill()
             process.wait()
@@ -90,28 +91,30 @@ class Sampler:
         has begun or given up, or after TOOL_TIMEOUT_S.
         """
         for name, pid in {**pids, "controller": os.getpid()}.items():
-            tool = self._perf if name in self._native else self._py_spy
-            if tool is None:
-                self.unsampled[name] = NO_PERF
+            tool = self._perf if name in self._native_servers else self._py_spy
+            if tool is None:  # perf is not installed
+                self.unsampled[name] = PERF_IS_MISSING
                 continue
             self._tools[name] = tool
             with self._log_file(name).open("wb") as log:
-                self._running[name] = subprocess.Popen(
+                self._tool_processes[name] = subprocess.Popen(
                     tool.command(pid, self._samples_file(name)),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    process_group=0,  # Ctrl-\ asks for stacks, and would end the tool
+                    # In a process group of its own the tool does not get the terminal's Ctrl-\,
+                    # with which the user asks emucoll for stacks, and which would end the tool.
+                    process_group=0,
                 )
         deadline = time.monotonic() + TOOL_TIMEOUT_S
         while time.monotonic() < deadline:
-            if all(self._began_or_ended(name) for name in self._running):
+            if all(self._began_or_ended(name) for name in self._tool_processes):
                 return
             time.sleep(0.005)
 
     def _began_or_ended(self, name: str) -> bool:
         """Return whether the tool that samples `name` has begun or given up."""
-        if self._running[name].poll() is not None:
+        if self._tool_processes[name].poll() is not None:
             return True
         return self._tools[name].has_begun(
             self._log_file(name).read_bytes(), self._samples_file(name)
@@ -121,17 +124,18 @@ class Sampler:
         """Return by role how often each stack was seen. Call it when the run is over. Raises
         SamplingFailed where no process could be sampled.
         """
-        # The other tools end with the processes that they sample; this process goes on.
-        self._running["controller"].send_signal(signal.SIGINT)
+        # Each tool ends with the process that it samples. The controller is this very process,
+        # which goes on, so its tool has to be stopped.
+        self._tool_processes["controller"].send_signal(signal.SIGINT)
         by_role: dict[str, Counter[str]] = {}
-        for name, process in self._running.items():
+        for name, process in self._tool_processes.items():
             try:
                 process.wait(TOOL_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
             output = self._samples_file(name)
             stacks = self._tools[name].stacks(output) if output.exists() else Counter[str]()
-            if name in self._native and not stacks:
+            if name in self._native_servers and not stacks:
                 self.unsampled[name] = f"perf saw nothing: {self._last_log_line(name)}"
             elif relevant := keep_bring_up_stacks(stacks):
                 role = "rank" if name.startswith("worker") else name
@@ -142,7 +146,8 @@ class Sampler:
 
     def _explain_no_samples(self) -> str:
         """Return the reason why py-spy saw nothing, with a remedy where it is known."""
-        if "ermission" in self._log("worker 0"):  # with or without a capital P
+        # Every run has a worker 0, so its log stands for all.
+        if "ermission" in self._log("worker 0"):  # "permission", with or without a capital P
             return (
                 "py-spy may not look into other processes here: run as root, give the container "
                 "CAP_SYS_PTRACE, or set kernel.yama.ptrace_scope to 0"
@@ -191,15 +196,16 @@ def drop_idle_samples(stacks: Counter[str], cpu_s: float | None) -> Counter[str]
         return stacks
     in_loop = {stack: count for stack, count in stacks.items() if _IN_EVENT_LOOP.search(stack)}
     loop_samples = sum(in_loop.values())
-    # The samples that the CPU time accounts for, less those outside the loop.
-    busy_in_loop = max(0.0, cpu_s / SAMPLE_INTERVAL_S - stacks.total() + loop_samples)
+    busy_samples = cpu_s / SAMPLE_INTERVAL_S
+    # All samples outside the loop count as busy. What they leave over was used in the loop.
+    busy_in_loop = max(0.0, busy_samples - stacks.total() + loop_samples)
     kept_share = min(1.0, busy_in_loop / max(1, loop_samples))
     kept = {stack: round(count * kept_share) for stack, count in in_loop.items()}
     remaining = +Counter({**stacks, **kept})  # unary plus drops the counts of 0
-    return remaining or stacks  # callers divide by the number of samples
+    return remaining or stacks  # never drop all: callers divide by the number of samples
 
 
-def _cpu_s(result: RunResult, role: str, bring_ups: int) -> float | None:
+def _sampled_cpu_s(result: RunResult, role: str, bring_ups: int) -> float | None:
     """Return the CPU seconds of a role while it was sampled, or None. Ranks report only their last
     bring-up, which is multiplied by `bring_ups`.
     """
@@ -222,6 +228,7 @@ def sample(
     warnings: list[RunWarning] = []
     for index, n in enumerate(spec.n):
         progress(f"samples: {n} ranks", index / len(spec.n))
+        # A short run initializes its ranks several times, so that there are enough samples.
         bring_ups = min(MAX_BRING_UPS, math.ceil(MIN_SAMPLED_S / max(totals_s[n], 1e-3)))
         run_spec = msgspec.structs.replace(spec.real_run_spec(n), restarts=bring_ups - 1)
         try:
@@ -229,14 +236,15 @@ def sample(
                 sampled += _sample_run(run_spec, sampler)
                 unsampled |= sampler.unsampled
         except SamplingFailed as error:
-            sizes = ", ".join(map(str, spec.n[index:]))
-            text = f"functions were not seen at {sizes} ranks: {error}"
+            remaining_sizes = ", ".join(map(str, spec.n[index:]))
+            text = f"functions were not seen at {remaining_sizes} ranks: {error}"
             warnings.append(RunWarning(code="not-sampled", text=text))
             break
+    # A server may do too little at small sizes to be seen, so warn only if no size has samples.
     warnings += [
         RunWarning(code="not-sampled", text=f"no function of the real {role} was seen: {reason}")
         for role, reason in unsampled.items()
-        if role not in {samples.role for samples in sampled}  # it may do too little for few ranks
+        if role not in {samples.role for samples in sampled}
     ]
     return sampled, warnings
 
@@ -257,15 +265,15 @@ def _sample_run(spec: Spec, sampler: Sampler) -> Iterator[RoleSamples]:
     steps_run = sum(gather.rounds(n, spec.steps) for gather in resolved.plan.gathers)
     all_steps = sum(gather.schedule.rounds(n) for gather in resolved.plan.gathers)
     for role, stacks in sampler.collect().items():
-        cpu_s = _cpu_s(result, role, bring_ups)
+        cpu_s = _sampled_cpu_s(result, role, bring_ups)
         counts = drop_idle_samples(stacks, cpu_s)
         yield RoleSamples(
             role=role,
             n=n,
             roots=max(1, resolved.nroots) if role == "root" else 1,
             bring_ups=bring_ups,
-            steps=all_steps / steps_run if steps_run else 1.0,
-            every_s=cpu_s / counts.total() if cpu_s else SAMPLE_INTERVAL_S,
+            steps=all_steps / steps_run if steps_run else 1.0,  # scales up AllGathers cut short
+            every_s=cpu_s / counts.total() if cpu_s else SAMPLE_INTERVAL_S,  # CPU per sample
             stacks=[stack.split(";") for stack, _ in counts.most_common()],
             counts=[count for _, count in counts.most_common()],
         )

@@ -34,19 +34,19 @@ _MIN_STRAGGLER_SHARE, _MIN_STRAGGLER_FACTOR = 0.9, 3.0
 """A single rank is named as the cause of a part of the path if it has this share of the part's
 time, and took this many times as long over the phase as the median rank.
 """
-SERVING = "serve"
+SERVER_PHASE = "serve"
 """The name of a server's only phase."""
 MAX_EVENTS = 8_000_000
 """The number of events after which the simulation of one size is given up. They take a few minutes;
 NCCL's plans have 37 events per rank.
 """
-_REPORT_EVERY = 100_000
+_EVENTS_PER_REPORT = 100_000
 """The number of events between two reports of progress."""
-MIN_CPU_S = 3.0
+MIN_CPU_TO_PREDICT_S = 3.0
 """The CPU seconds that a simulation has to take before its growth is used to predict the next
 one's.
 """
-MIN_GROWTH_BYTES = 256e6
+MIN_BYTES_TO_PREDICT = 256e6
 """The bytes by which the process has to grow before its growth is used to predict more."""
 MAX_MEMORY_SHARE = 0.5
 """The most of the free memory that a simulation may be expected to need, as a share."""
@@ -106,23 +106,25 @@ def simulate_breakdown(
     path = Path()
     setting = make_setting(cluster, sequential_hosts(n, cluster.gpus_per_host))
     run = VirtualRun(resolve(spec.virtual_run_spec(n)), setting, path)
-    # The event loop calls `looks` after `looks_at` events, and the trace calls `moved` whenever a
-    # rank changes its phase.
-    run.loop.looks_at, run.loop.looks = _REPORT_EVERY, partial(_report_events, on_events)
+    # The event loop calls `looks` after `looks_at` events.
+    run.loop.looks_at, run.loop.looks = _EVENTS_PER_REPORT, partial(_report_events, on_events)
     if locations is not None:
+        # The trace calls `moved` whenever a rank changes its phase.
         run.trace.moved = partial(_record_location, locations, run.trace.moved)
     outcome = run.run()
-    if outcome.trouble is not None:
+    if outcome.trouble is not None:  # the run failed; add its size to the error
         error, exit_code = explain_failure(run.spec, outcome)
         where = f"{n} ranks in virtual time"
         text = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
         named_error = msgspec.structs.replace(error, what=text)
         raise RunFailed(RunResult(ok=False, spec=run.spec, error=named_error, exit_code=exit_code))
     assert run.last_done is not None
-    served_s = {  # all roots share one process
+    # The CPU of one server of each role. All roots share a process, which reports their sum.
+    served_s = {
         role: (server.work.cpu_s or 0.0) / (run.resolved.nroots if role == "root" else 1)
         for role, server in outcome.servers.items()
     }
+    # The critical path is the one that leads to the rank that finished last.
     return _break_down(run, path.to(run.last_done), served_s)
 
 
@@ -137,10 +139,12 @@ def _break_down(
     by_process: dict[tuple[str, str], dict[int, float]] = {}
     elapsed_s = 0.0
     for piece in pieces:
-        entity, phase = run.name_of(piece.process).partition(" ")[0], piece.phase or SERVING
+        entity = run.name_of(piece.process).partition(" ")[0]  # `rank` of `rank 7`
+        phase = piece.phase or SERVER_PHASE  # the pieces of servers have no phase
         part = Part(entity, phase, _activity(piece, loop_phases))
-        piece_s = piece.until - elapsed_s
+        piece_s = piece.until - elapsed_s  # a piece begins where the previous one ends
         parts[part] = parts.get(part, 0.0) + piece_s
+        # Sum by process as well, to see below whether a single rank causes a phase's time.
         process_s = by_process.setdefault((entity, phase), {})
         process_s[piece.process] = process_s.get(piece.process, 0.0) + piece_s
         elapsed_s = piece.until
@@ -160,7 +164,7 @@ def _report_events(on_events: Callable[[int], object], events: int) -> int:
     if events >= MAX_EVENTS:
         raise TooManyEvents(f"given up after {events} events")
     on_events(events)
-    return min(MAX_EVENTS, events + _REPORT_EVERY)
+    return min(MAX_EVENTS, events + _EVENTS_PER_REPORT)
 
 
 def _find_straggler(run: VirtualRun, phase: str, rank_s: dict[int, float]) -> str | None:
@@ -169,9 +173,10 @@ def _find_straggler(run: VirtualRun, phase: str, rank_s: dict[int, float]) -> st
     """
     slowest = max(rank_s, key=lambda rank: rank_s[rank])
     has_nearly_all = rank_s[slowest] >= _MIN_STRAGGLER_SHARE * sum(rank_s.values())
+    # For a phase that the trace does not know, there are no times of other ranks to compare with.
     if not has_nearly_all or phase not in run.trace.names:
         return None
-    wall_s = np.frombuffer(run.trace.wall[run.trace.phase(phase)])
+    wall_s = np.frombuffer(run.trace.wall[run.trace.phase(phase)])  # in this phase, by rank
     is_much_slower = wall_s[slowest] > _MIN_STRAGGLER_FACTOR * float(np.median(wall_s))
     return f"rank {slowest}" if is_much_slower else None
 
@@ -183,6 +188,7 @@ def _record_location(
     which the new phase begins, then call the hook that this one has replaced.
     """
     phase = rank.trace.names[rank.phase]
+    # The rank's `with` statement that begins the phase is further up on the current call stack.
     if phase not in locations and (location := span_location(sys._getframe(1))) is not None:
         locations[phase] = location
     if previous_hook is not None:
@@ -204,7 +210,7 @@ def _merge_pieces(
             activity_s[activity] = activity_s.get(activity, 0.0) + piece.until - elapsed_s
             elapsed_s = piece.until
         longest = max(activity_s, key=lambda activity: activity_s[activity])
-        who, phase = run.name_of(process), phase or SERVING
+        who, phase = run.name_of(process), phase or SERVER_PHASE  # a server's pieces have no phase
         segments.append(
             PathSegment(who=who, phase=phase, what=longest, from_s=from_s, until_s=elapsed_s)
         )
@@ -227,27 +233,29 @@ def simulate_sizes(
     memory. `locations` is filled with the line of code where each phase begins.
     """
     breakdowns: dict[int, TimeBreakdown] = {}
+    # What each simulation has cost, as (size, cost), from which the next one's cost is predicted.
     cpu_s: list[tuple[int, float]] = []
     rss_growth: list[tuple[int, float]] = []
     max_bytes = psutil.virtual_memory().available * MAX_MEMORY_SHARE
     initial_rss = peak_rss_bytes()
     for n in spec.simulated_sizes:
-        is_required = n <= max(spec.n)
-        is_too_long = _predict_simulation_cost(cpu_s, n, MIN_CPU_S) > MAX_SIMULATION_S
-        is_too_large = _predict_simulation_cost(rss_growth, n, MIN_GROWTH_BYTES) > max_bytes
+        is_required = n <= max(spec.n)  # the measured sizes are compared with their simulations
+        is_too_long = _predict_simulation_cost(cpu_s, n, MIN_CPU_TO_PREDICT_S) > MAX_SIMULATION_S
+        is_too_large = _predict_simulation_cost(rss_growth, n, MIN_BYTES_TO_PREDICT) > max_bytes
         if not is_required and (is_too_long or is_too_large):
             break
-        stage, share = f"virtual time: {n} ranks", sum(breakdowns) / sum(spec.simulated_sizes)
+        ranks_done = sum(breakdowns.keys())
+        stage, share = f"virtual time: {n} ranks", ranks_done / sum(spec.simulated_sizes)
         progress(stage, share)
 
+        # The defaults bind this iteration's values.
         def on_events(events: int, stage: str = stage, share: float = share) -> None:
             progress(f"{stage}, {events:,} events", share)
 
         start_s = process_time()
-        try:  # the locations are recorded at the first size only
-            breakdowns[n] = simulate_breakdown(
-                spec, n, cluster, None if breakdowns else locations, on_events
-            )
+        locations_to_fill = None if breakdowns else locations  # only at the first size
+        try:
+            breakdowns[n] = simulate_breakdown(spec, n, cluster, locations_to_fill, on_events)
         except TooManyEvents as error:
             if not is_required:
                 break
@@ -280,9 +288,10 @@ def _predict_simulation_cost(costs: Sequence[tuple[int, float]], n: int, min_cos
 def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeBreakdown:
     """Return where the time would go at `n` ranks if each phase went on growing as before.
 
-    Within a phase, the time is divided among activities as at the largest size, because that
-    depends at each size on which rank happens to come last.
+    Whole phases are extrapolated, and keep the largest size's division into activities. Single
+    activities have no steady growth: their shares depend on which rank happens to come last.
     """
+    # Collect the seconds of each phase and the CPU of each server, by size.
     phases: dict[tuple[str, str], dict[int, float]] = {}
     servers: dict[str, dict[int, float]] = {}
     for size, breakdown in breakdowns.items():
@@ -291,6 +300,7 @@ def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeB
             seconds[size] += part_s
         for role, served_s in breakdown.served_s.items():
             servers.setdefault(role, {})[size] = served_s
+    # Scale the largest size's times by how much each of them grows from there to `n`.
     largest = breakdowns[max(breakdowns)]
     factors = {key: predict_growth_factor(seconds, n) for key, seconds in phases.items()}
     parts = {
@@ -300,4 +310,5 @@ def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeB
         role: cpu_s * predict_growth_factor(servers[role], n)
         for role, cpu_s in largest.served_s.items()
     }
-    return TimeBreakdown(sum(parts.values()), parts, [], largest.stragglers, served)
+    total_s = sum(parts.values())
+    return TimeBreakdown(total_s, parts, path=[], stragglers=largest.stragglers, served_s=served)

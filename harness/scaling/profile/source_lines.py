@@ -27,7 +27,8 @@ def code_location(code: Callable[..., Any]) -> str | None:
     """Return where `code` is defined, as `file:line in name`; None where it has no source."""
     try:
         code = inspect.unwrap(code)
-        file, line = inspect.getsourcefile(code), inspect.getsourcelines(code)[1]
+        file = inspect.getsourcefile(code)
+        _, line = inspect.getsourcelines(code)
     except (OSError, TypeError):
         return None
     return None if file is None else _format_location(file, line, code.__qualname__)
@@ -52,9 +53,9 @@ def _format_location(file: str, line: int, name: str) -> str:
 
 
 def _short_path(file: str) -> str:
-    """Return the path relative to the innermost folder of sys.path, or the current one, that has
-    it.
+    """Return the path of `file` relative to the deepest folder that contains it, among sys.path and
+    the current folder. If none does, return it unchanged.
     """
     folders = [os.path.abspath(folder) for folder in (*sys.path, os.getcwd())]
-    inside = [folder for folder in folders if file.startswith(folder + os.sep)]
-    return os.path.relpath(file, max(inside, key=len)) if inside else file
+    containing = [folder for folder in folders if file.startswith(folder + os.sep)]
+    return os.path.relpath(file, max(containing, key=len)) if containing else file

@@ -73,16 +73,16 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def label(self) -> str:
-        """A short name for what is run, as `Spec.label`."""
-        return self.plan or Spec(nranks=self.target, **self._run_fields()).label
+        """A short name for what is run: the plan's or, without one, that of such a run."""
+        return self.plan or Spec(nranks=self.target, **self._algorithm_fields()).label
 
     @property
     def simulated_sizes(self) -> list[int]:
         """The sizes that are simulated: those that are run here, some on the way to the target, and
         the target.
 
-        The sizes on the way are a quarter of the next one each, so that together they take a third
-        of the target's time.
+        The sizes on the way are a quarter (1 / _SIZE_RATIO) of the next one each, so that together
+        they take only a third of the target's time.
         """
         to_target = [self.target]
         while to_target[0] // _SIZE_RATIO > max(self.n):
@@ -96,7 +96,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         cluster = find_cluster(self.cluster, self.target)
         spec = Spec(
             nranks=n,
-            **self._run_fields(),
+            **self._algorithm_fields(),
             channels=self.channels,
             roots=self.roots,
             root=self.root,
@@ -115,24 +115,29 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         for all sizes; None if they are short enough to run whole.
         """
         resolved = resolve(spec)
-        plan, sizes = resolved.plan, (min(self.n), max(self.n))
+        plan, extreme_sizes = resolved.plan, (min(self.n), max(self.n))
+        # `limited` marks the AllGathers to which --steps applies.
         slow = [gather for gather in plan.gathers if gather.limited and not self._is_quick(gather)]
-        at_smallest, at_largest = (
-            max((gather.schedule.rounds(n) for gather in slow), default=0) for n in sizes
+        steps_at_smallest, steps_at_largest = (
+            max((gather.schedule.rounds(n) for gather in slow), default=0) for n in extreme_sizes
         )
-        if at_largest <= self.steps:
+        if steps_at_largest <= self.steps:
             return None
         if resolved.has_host_barrier:
             # A barrier needs the peers' addresses, which an AllGather that is cut short may not
             # deliver. For the sizes to be comparable, it must be left out of all or of none.
-            extents = [job_extent(msgspec.structs.replace(spec, nranks=n)) for n in sizes]
-            if len({plan.has_addresses(extent, self.steps) for extent in extents}) > 1:
-                return max(1, min(self.steps, at_smallest - 1))
+            smallest_has_barrier, largest_has_barrier = (
+                plan.has_addresses(job_extent(msgspec.structs.replace(spec, nranks=n)), self.steps)
+                for n in extreme_sizes
+            )
+            if smallest_has_barrier != largest_has_barrier:
+                # Cut the smallest size short as well, so that it loses its barrier too.
+                return max(1, min(self.steps, steps_at_smallest - 1))
         return self.steps
 
     def _is_quick(self, gather: Gather) -> bool:
         """Return whether running all steps of the AllGather is about as fast as running only
-        some.
+        some. That holds for a small cut-through one, whose blocks reach a rank in a few reads.
         """
         is_small = max(self.n) * gather.record_bytes <= _MAX_QUICK_BYTES
         return gather.schedule.flow == "cut-through" and is_small
@@ -152,7 +157,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             driver="compiled",
         )
 
-    def _run_fields(self) -> dict[str, Any]:
+    def _algorithm_fields(self) -> dict[str, Any]:
         """Return the fields of a Spec that select what is run: a plan, or its parts."""
         parts = {
             name: value
@@ -162,6 +167,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         if self.plan is None:
             return parts
         formation = find_plan(self.plan).formation.name
+        # A plan has AllGathers of its own, so None overrides the defaults of a Spec.
         return {"plan": self.plan, "formation": formation, "allgather": None, "record_bytes": None}
 
 
@@ -186,7 +192,7 @@ def check_profile(spec: ProfileSpec) -> None:
     check_range("--steps", spec.steps, 1, INT_MAX)
     check_range("--seed", spec.seed, 0, 2**63 - 1)
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
-        if is_endpoint(server):
+        if is_endpoint(server):  # the HOST:PORT of somebody else's process
             raise UsageError(
                 f"{flag} {server}: it runs already, and what it takes cannot be seen; name "
                 "one that is started here"
@@ -199,6 +205,7 @@ def check_profile(spec: ProfileSpec) -> None:
         check_known_name("formation", spec.formation)
     if spec.allgather is not None and spec.allgather != NO_ALLGATHER:
         check_known_name("AllGather", spec.allgather)
+    # Fail now if the cluster is unknown or too small, or if any of the runs would be rejected.
     find_cluster(spec.cluster, spec.target, "--target")
     for n in spec.n:
         run = spec.real_run_spec(n)

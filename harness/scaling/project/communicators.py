@@ -49,7 +49,7 @@ class Communicators:
         hosts = {self._hosts[member] for member in members}
         per_rack = self._setting.costs.hosts_per_rack
         is_in_one_rack = min(hosts) // per_rack == max(hosts) // per_rack
-        shape = extent, len(hosts), is_in_one_rack
+        shape = extent, len(hosts), is_in_one_rack  # groups that agree in these count as alike
         if shape not in self._by_shape:
             self._by_shape[shape] = self._simulate(extent, self._setting.hosts[list(members)])
         return self._by_shape[shape]
@@ -58,10 +58,12 @@ class Communicators:
         """Return the time of the AllGather of colors and keys over all ranks, with which
         ncclCommSplit begins.
         """
-        n, schedule = self._resolved.spec.nranks, self._resolved.plan.gathers[0].schedule
+        n = self._resolved.spec.nranks
+        schedule = self._resolved.plan.gathers[0].schedule  # that of the bootstrap's AllGather
         costs = self._setting.costs
-        wiring = wires(self._setting.hosts, costs)
-        simulated = play(schedule, schedule.rounds(n), SPLIT_INFO_BYTES, np.zeros(n), costs, wiring)
+        latencies = wires(self._setting.hosts, costs)
+        starts_s = np.zeros(n)  # all ranks begin at once
+        simulated = play(schedule, schedule.rounds(n), SPLIT_INFO_BYTES, starts_s, costs, latencies)
         return float(simulated.finish.max())
 
     def _simulate(self, extent: Extent, hosts: Hosts) -> Communicator:
@@ -69,7 +71,8 @@ class Communicators:
         own. Raises HarnessError if that fails.
         """
         groups, n = self._resolved.groups, extent.nranks
-        # A group without NCCL roots is simulated with them, but only the time of its steps is used.
+        # A group whose ring forms by a split or through a store is simulated with NCCL's roots all
+        # the same. Only the time of its later steps is used; that of its formation is calculated.
         formation = groups.formation if isinstance(groups.formation, NcclRoot) else NcclMultiRoot()
         plan = replace(
             groups.plan, front=None, formation=formation, steps=groups.group_steps(extent)
@@ -77,7 +80,7 @@ class Communicators:
         spec = msgspec.structs.replace(
             groups.spec, nranks=n, ranks_per_host=extent.ranks_per_host, groups=(), group_init=None
         )
-        nroots = count_roots(formation, n, None)
+        nroots = count_roots(formation, n, asked=None)
         job = Resolved(spec, plan, formation.name, extent, nroots)
         outcome = VirtualRun(job, replace(self._setting, hosts=hosts)).run()
         if isinstance(outcome.trouble, Interruption):
@@ -87,12 +90,17 @@ class Communicators:
         (finished,) = outcome.finished.values()
         # In a barrier, each of a host's ranks connects once in each of its ceil(log2(size)) rounds.
         per_barrier = sum(size * (size - 1).bit_length() for size in extent.host_map.sizes)
-        connections = 2 * n + per_barrier * sum(isinstance(step, Barrier) for step in plan.steps)
-        if formation is groups.formation:
+        barriers = sum(isinstance(step, Barrier) for step in plan.steps)
+        # Each rank also opens two connections to form the ring: to learn its neighbour, and to it.
+        connections = 2 * n + per_barrier * barriers
+        if formation is groups.formation:  # the group's own formation was simulated
             formation_s = outcome.formation_s
-            connections += nroots if nroots > 1 else 0  # owners check in with two roots
-        else:  # the ring's connection, and in a split one before it for the address
-            formation_s = (1 if groups.formation else 2) * self._connection_s(hosts)
+            # With several roots, the first rank of each also checks in with the previous root.
+            connections += nroots if nroots > 1 else 0
+        elif groups.formation is None:  # a split connects once for the address, then for the ring
+            formation_s = 2 * self._connection_s(hosts)
+        else:  # the address comes from the store, so only the ring's connection remains
+            formation_s = self._connection_s(hosts)
         steps_s = finished.total_s - outcome.formation_s
         return Communicator(formation_s, steps_s, connections, n * plan.held_descriptors)
 

@@ -21,9 +21,9 @@ from emucoll.sim.store_queue import Client, Meeting, StoreQueue
 from emucoll.wire.address import ADDRESS_BYTES
 from emucoll.wire.nccl import UNIQUE_ID_BYTES, root_of, root_ranks
 
-PARTS = ("calls", "colors", "store", "formation", "steps", "store_barrier")
+GROUP_PHASES = ("calls", "colors", "store", "formation", "steps", "store_barrier")
 """The phases of each kind. `store` has the requests for unique ids or addresses."""
-SIMULATED_CALLS = 4096
+MAX_SIMULATED_CALLS = 4096
 """About how many calls with a barrier of all ranks are simulated for a kind, of all ranks together.
 """
 
@@ -35,7 +35,7 @@ class KindFigures(NamedTuple):
     groups: int
     size: int
     parts_s: dict[str, float]
-    """The mean time of a rank in each of PARTS."""
+    """The mean time of a rank in each of GROUP_PHASES."""
     connections: int
     requests: int
     descriptors: int
@@ -73,7 +73,8 @@ def _representative_groups(kind: GroupKind, max_count: int) -> list[int]:
     cut into equal sections, and the middle one of each section is taken.
     """
     count = min(kind.count, max_count)
-    by_size = sorted(range(kind.count), key=kind.sizes.__getitem__)
+    by_size = sorted(range(kind.count), key=lambda index: kind.sizes[index])
+    # The middle of a section is at (section + 1/2) * kind.count / count, here in whole numbers.
     return [by_size[(2 * section + 1) * kind.count // (2 * count)] for section in range(count)]
 
 
@@ -81,9 +82,11 @@ class GroupProjection:
     """The projection of one spec's groups."""
 
     def __init__(self, resolved: Resolved, setting: Setting) -> None:
-        """Simulate the communicators. Raises HarnessError if that fails."""
+        """Simulate the communicator of each process group by itself, for `run` to combine with the
+        requests to the store. Raises HarnessError if that fails.
+        """
         self._spec, self._groups, self._costs = resolved.spec, resolved.groups, setting.costs
-        self._charges = local_work_seconds(resolved, setting)
+        self._local_work_s = local_work_seconds(resolved, setting)
         cache, has_communicator = Communicators(resolved, setting), self._groups.has_communicator
         self._communicators = {
             kind.name: [
@@ -92,9 +95,11 @@ class GroupProjection:
             ]
             for kind in self._spec.groups
         }
-        self._colors_s = cache.colors_s() if self._groups.formation is None else 0.0
+        is_split = self._groups.formation is None  # by ncclCommSplit, which first gathers colors
+        self._colors_s = cache.colors_s() if is_split else 0.0
         self._inits_in_new_group = self._spec.group_init == "new_group"
-        self._queues: list[tuple[StoreQueue, float]] = []
+        """Whether the call of `new_group` initializes the communicator, and not its first use."""
+        self._weighted_queues: list[tuple[StoreQueue, float]] = []
         """Each queue that has run, and how many times it counts."""
 
     def run(self) -> tuple[float, list[KindFigures]]:
@@ -110,29 +115,36 @@ class GroupProjection:
         one_by_one = spec.group_callers == "all" and spec.group_barrier != "off"
         if one_by_one:
             for kind in spec.groups:
-                chosen = _representative_groups(kind, max(1, SIMULATED_CALLS // spec.nranks))
-                weight = kind.count / len(chosen)
-                total_s += self._simulate([self._prepare_kind(kind, chosen)], [], weight)
+                chosen = _representative_groups(kind, max(1, MAX_SIMULATED_CALLS // spec.nranks))
+                called = [self._prepare_kind(kind, chosen)]
+                total_s += self._simulate(called, lazy=[], weight=kind.count / len(chosen))
+        # Simulate all groups together for what the above has not covered: the calls of new_group,
+        # the communicators that are initialized after these calls, or both.
         if not (one_by_one and self._inits_in_new_group):
             kinds = [self._prepare_kind(kind, range(kind.count)) for kind in spec.groups]
             called = kinds if self._groups.calls_new_group and not one_by_one else []
-            total_s += self._simulate(called, [] if self._inits_in_new_group else kinds, 1.0)
+            lazy = [] if self._inits_in_new_group else kinds
+            total_s += self._simulate(called, lazy, weight=1.0)
         return total_s, [self._sum_figures(kind) for kind in spec.groups]
 
     def _prepare_kind(self, kind: GroupKind, indices: Sequence[int]) -> _SimulatedKind:
         """Return the state in which the groups of `kind` with these `indices` are simulated."""
-        calls = self._groups.calls(kind, self._charges.get(group_phase_name(kind, "calls"), 0.0))
+        call_s = self._local_work_s.get(group_phase_name(kind, "calls"), 0.0)
+        calls = self._groups.calls(kind, call_s)
         memberships = {}
         for number, index in enumerate(indices):
-            size = len(members := kind.members(index))
+            members = kind.members(index)
+            size = len(members)
+            # Only `new_group` passes unique ids through the store, under one key for each root.
             nroots = self._groups.nroots(kind, size) if self._groups.calls_new_group else 0
-            keys = self._groups.pytorch.id_keys(0, calls.names[index], nroots)
+            keys = self._groups.pytorch.id_keys(attempt=0, group=calls.names[index], nroots=nroots)
             group = _Group(number, size, self._communicators[kind.name][index], keys, Meeting(size))
             for position, rank in enumerate(members):
                 memberships[rank] = group, position
-        sort_s = self._charges.get(group_phase_name(kind, "sort"))
+        # Only a split sorts the ranks, after an AllGather of their colors.
+        sort_s = self._local_work_s.get(group_phase_name(kind, "sort"))
         split_s = None if sort_s is None else self._colors_s + sort_s
-        calls = calls._replace(names=calls.names[: len(indices)])
+        calls = calls._replace(names=calls.names[: len(indices)])  # one call per simulated group
         return _SimulatedKind(kind.name, calls, memberships, Meeting(self._spec.nranks), split_s)
 
     def _simulate(
@@ -144,6 +156,7 @@ class GroupProjection:
         """
 
         async def run_rank(client: Client, rank: int) -> None:
+            """Make one rank's calls of `new_group`, then initialize its lazy communicators."""
             for kind in called:
                 client.account = kind.name  # time and requests are booked on this name
                 own_group = None
@@ -152,29 +165,32 @@ class GroupProjection:
                     initialize = partial(self._initialize, client, rank, kind)
                     eager = initialize if self._inits_in_new_group else None
                     own_group = OwnGroup(group.number, group.size, eager)
+                # The simulated client is both the caller, whose time passes, and its store.
                 await kind.calls.make(client, client, own_group)
             for kind in lazy:
                 client.account = kind.name
                 await self._initialize(client, rank, kind)
 
         queue = StoreQueue(self._costs)
-        self._queues.append((queue, weight))
+        self._weighted_queues.append((queue, weight))
         clients = [Client(queue) for _ in range(self._spec.nranks)]
         programs = ((client, run_rank(client, rank)) for rank, client in enumerate(clients))
         return weight * queue.run(programs)
 
     async def _initialize(self, client: Client, rank: int, kind: _SimulatedKind) -> None:
         """Simulate one rank's part in initializing the communicator of its group of this `kind`."""
-        if kind.split_s is not None:
+        if kind.split_s is not None:  # all ranks take part in a split, members or not
             with client.span("colors"):
                 await kind.all_ranks.join(client, kind.split_s)
         group, position = kind.memberships.get(rank, (None, 0))
+        # The rank may be in no group, and PyTorch initializes neither unused nor one-rank groups.
         if group is None or group.communicator is None:
             return
         with client.span("store"):
             if keys := group.id_keys:  # the first rank of each root publishes its unique id
-                iroot = root_of(position, group.size, len(keys))
-                if is_owner := position == root_ranks(group.size, len(keys), iroot).start:
+                iroot = root_of(position, group.size, len(keys))  # there is one key per root
+                is_owner = position == root_ranks(group.size, len(keys), iroot).start
+                if is_owner:
                     await client.set(keys[iroot], bytes(UNIQUE_ID_BYTES))
                 await self._groups.pytorch.fetch_ids(client, keys, is_owner)
             elif type(self._groups.formation) is TcpStoreRing:  # neighbours exchange addresses
@@ -182,6 +198,7 @@ class GroupProjection:
                 await client.open()
                 await client.set(address_key(name, position), bytes(ADDRESS_BYTES))
                 await client.get(address_key(name, (position + 1) % group.size), ADDRESS_BYTES)
+        # The rest was simulated beforehand. Its time passes once all members have arrived.
         with client.span("formation"):
             await group.meeting.join(client, group.communicator.formation_s)
         with client.span("steps"):
@@ -191,15 +208,16 @@ class GroupProjection:
         """Return the time, connections, requests and descriptors of one kind of groups, from the
         weighted simulations.
         """
-        name, n, queues = kind.name, self._spec.nranks, self._queues
+        name, n, queues = kind.name, self._spec.nranks, self._weighted_queues
         communicators = [comm for comm in self._communicators[name] if comm is not None]
         return KindFigures(
             kind=name,
             groups=kind.count,
             size=kind.size,
             parts_s={
+                # A queue sums the seconds of all ranks, and this is the mean of one.
                 part: sum(weight * queue.seconds[name, part] for queue, weight in queues) / n
-                for part in PARTS
+                for part in GROUP_PHASES
             },
             connections=sum(comm.connections for comm in communicators),
             requests=round(sum(weight * queue.requests[name] for queue, weight in queues)),

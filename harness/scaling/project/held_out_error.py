@@ -71,16 +71,17 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
     parts = list(dict.fromkeys(part for plan in spec.plan for part in plan_parts(plan)))
     given = {name: _read_validation(name) for name in spec.validation}
     results = [*_bundled_validations(), *given.values()]
-    decided = [result for result in results if _describe_doubt(result) is None]
-    decided_parts = [part for part in parts if _evidence_points(part, decided)]
+    trusted = [result for result in results if _describe_doubt(result) is None]
+    trusted_parts = [part for part in parts if _evidence_points(part, trusted)]
     warnings = [
         warning
         for name, result in given.items()
-        if (warning := _validation_warning(name, result, parts, decided_parts)) is not None
+        if (warning := _validation_warning(name, result, parts, trusted_parts)) is not None
     ]
     evidence = []
     for part in parts:
-        points = _evidence_points(part, decided) or _evidence_points(part, results)
+        # A doubtful validation counts only for a part that no trusted one has checked.
+        points = _evidence_points(part, trusted) or _evidence_points(part, results)
         if not points:
             plans = [plan for plan in spec.plan if part in plan_parts(plan)]
             raise Undecided(
@@ -102,7 +103,9 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
 
 
 def _evidence_points(part: str, results: Sequence[ValidateResult]) -> list[ValidatedPoint]:
-    """Return the latency-bound measurements in `results` of `part`, a formation or an AllGather."""
+    """Return the measurements in `results` of `part`, a formation or an AllGather. Only
+    latency-bound runs count, since only they resemble a cluster.
+    """
     return [
         point
         for result in results
@@ -115,8 +118,9 @@ def _evidence_points(part: str, results: Sequence[ValidateResult]) -> list[Valid
 
 def _describe_doubt(result: ValidateResult) -> str | None:
     """Return how a validation ended if its measurements cannot be trusted, and otherwise None."""
-    # A decided validation is not `ok` if it could not be saved, which does not affect its figures.
-    if result.decided or (result.ok and result.decided is None):
+    # `decided` is False if the machine was too busy to judge the model. It takes precedence over
+    # `ok`, which is also False if the result merely could not be saved.
+    if result.decided or (result.decided is None and result.ok):
         return None
     error = result.error
     if result.decided is False:
@@ -125,16 +129,17 @@ def _describe_doubt(result: ValidateResult) -> str | None:
 
 
 def _validation_warning(
-    name: str, result: ValidateResult, parts: Sequence[str], decided_parts: Sequence[str]
+    name: str, result: ValidateResult, parts: Sequence[str], trusted_parts: Sequence[str]
 ) -> RunWarning | None:
-    """Warn if the user's validation `name` is doubtful, or checks none of `parts`. `decided_parts`
+    """Warn if the user's validation `name` is doubtful, or checks none of `parts`. `trusted_parts`
     are those for which a trustworthy validation exists.
     """
     doubt = _describe_doubt(result)
     checked = [part for part in parts if _evidence_points(part, [result])]
     if doubt is None and checked:
         return None
-    if unsupported := [part for part in checked if part not in decided_parts]:
+    # A doubtful validation is used for the parts that no trusted one checks, and else ignored.
+    if unsupported := [part for part in checked if part not in trusted_parts]:
         text = (
             f"--validation {name} {doubt}, and no decided validation checks "
             f"{', '.join(unsupported)}: do not rely on the held-out error before emucoll validate "
@@ -151,6 +156,7 @@ def _validate_option_for(part: str, plan: str) -> str:
     """Return the option with which `emucoll validate` checks a part of `plan`."""
     if formation_part(find_plan(plan).formation) == part:
         return f"--formation {part}"
+    # The import path of a user's own AllGather is not known here, so it gets a placeholder.
     return f"--allgather {part if part in ALLGATHERS else 'MODULE:NAME'}"
 
 

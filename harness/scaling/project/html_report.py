@@ -25,7 +25,7 @@ def _plan_charts(result: ProjectResult) -> list[Block]:
     projected = {(plan.name, plan.n) for plan in result.plans}
     published = [point for point in result.published if (point.plan, point.n) in projected]
     heights_s = [plan.total_s if plan.high_s is None else plan.high_s for plan in result.plans]
-    top_s = 1.05 * max(heights_s + [point.seconds for point in published])
+    top_s = 1.05 * max(heights_s + [point.seconds for point in published])  # with some headroom
     colours = _phase_colours(result.plans)
     legend = [*colours.items(), ("total, with its 90 % interval", charts.TEXT)]
     if published:
@@ -43,8 +43,9 @@ def _plan_charts(result: ProjectResult) -> list[Block]:
         figure = charts.figure(
             traces, "ranks", "seconds", barmode="stack", showlegend=False, **axes
         )
-        is_half = len(names) > 1
-        blocks.append(Chart(f"plan-{number}", charts.NO_TOOLBAR | figure, 340, name, is_half))
+        figure = charts.NO_TOOLBAR | figure
+        is_half = len(names) > 1  # several charts stand side by side, at half the width
+        blocks.append(Chart(f"plan-{number}", figure, height_px=340, caption=name, is_half=is_half))
     return blocks
 
 
@@ -98,7 +99,7 @@ def _self_seconds(plan: ProjectedPlan) -> dict[str, float]:
     """Return each phase's seconds without those of the phases within it."""
     seconds = {phase.name: phase.seconds for phase in plan.phases}
     for phase in plan.phases:
-        if phase.within in seconds:
+        if phase.within in seconds:  # `within` names the outer phase, and is None at the top level
             seconds[phase.within] -= phase.seconds
     return seconds
 
@@ -109,6 +110,7 @@ def _phase_colours(plans: Sequence[ProjectedPlan]) -> dict[str, str]:
     for plan in plans:
         for name, seconds in _self_seconds(plan).items():
             shares[name] = max(shares.get(name, 0.0), seconds / (plan.total_s or 1.0))
+    # There are only so many colours. The largest phases get them, but keep their original order.
     largest = sorted(shares, key=lambda name: -shares[name])[: len(charts.PALETTE)]
     shown = [name for name in shares if name in largest and shares[name] >= _MIN_SHARE_COLOURED]
     return charts.assign_colours(shown) | {_ALL_ELSE: charts.OTHER}

@@ -59,7 +59,7 @@ GROWTH_SIZES = (512, 1024, 2048, 4096, 8192)
 """The sizes that are simulated in addition, to fit complexities, if they are below the largest
 requested one.
 """
-MIN_SIZES = 5
+MIN_SIZES_TO_FIT = 5
 """The number of sizes that are simulated at least, to fit complexities."""
 LOW_QUANTILE, HIGH_QUANTILE = 0.05, 0.95
 """The quantiles of the samples that limit the interval."""
@@ -84,14 +84,15 @@ def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spe
     """Return the spec of a simulated run of `plan` with `n` ranks on `cluster`, with the options of
     `spec`. Raises UsageError if the groups do not fit.
     """
-    # Sizes that were added to fit growth keep the groups only if these scale with the ranks.
-    grouping = spec.groups if n in spec.n else scalable_layout(spec.groups) or ()
+    # Besides the requested sizes (`spec.n`), others are simulated to fit growth. These get the
+    # process groups only if their layout can be scaled to another number of ranks.
+    grouping = spec.groups if n in spec.n else (scalable_layout(spec.groups) or ())
     per_host = cluster.gpus_per_host if spec.ranks_per_host is None else spec.ranks_per_host
     return Spec(
         nranks=n,
         plan=plan,
         formation=find_plan(plan).formation.name,
-        allgather=None,
+        allgather=None,  # a plan has AllGathers of its own
         record_bytes=None,
         channels=spec.channels,
         ranks_per_host=per_host,
@@ -123,7 +124,7 @@ def project_init_s(plan: str, cluster: str, n: int, validation: tuple[str, ...])
     """
     spec = ProjectSpec(plan=(plan,), n=(n,), cluster=cluster, draws=0, validation=validation)
     check(spec)
-    find_evidence(spec)
+    find_evidence(spec)  # only to raise Undecided if a part of the plan was never validated
     model = find_cluster(cluster, n)
     model.check_room(n, model.gpus_per_host)
     return simulate(make_task(plan, n, spec, model)).total_s
@@ -162,6 +163,8 @@ def project(
     sizes = _sizes_for_growth(spec) if detailed else sorted(spec.n)
     with Simulators() as simulators:
         simulations = _Simulations(spec, cluster, simulators, progress)
+        # Simulate with the cluster's most likely values, and then, for the intervals, with
+        # `spec.draws` random samples of its uncertain ones.
         nominal = simulations.simulate_sizes(sizes)
         sampled = simulations.simulate_samples() if spec.draws else {}
         sensitivities = simulations.sensitivities(nominal) if spec.draws and detailed else []
@@ -182,6 +185,7 @@ def project(
         cluster=cluster.profile.text,
         inputs=list_inputs(cluster.profile.values),
         plans=plans,
+        # The phases of NCCL's initialization that any of the plans lacks, in NCCL's order.
         left_out=[
             name for name in NCCL_INIT_PHASES if any(name in plan.left_out for plan in plans)
         ],
@@ -199,6 +203,7 @@ def _check_runs(spec: ProjectSpec, cluster: Cluster) -> None:
             check_run(run := make_run_spec(plan, n, spec, cluster))
             cluster.check_room(n, run.ranks_per_host)
             check_group_options(resolve(run))
+    # Placing the ranks raises if the rank order is invalid; the result is not needed.
     assign_hosts(spec.rank_order, max(spec.n), cluster, spec.seed, spec.ranks_per_host)
 
 
@@ -211,6 +216,7 @@ def _sampling_size(n: int, groups: Grouping) -> int:
     layout = scalable_layout(groups)
     if layout is None:  # groups from a file exist at one size only
         return n
+    # A layout fits only multiples of `unit` ranks. Take as many as the limit allows, at least two.
     replicas = max(2, MAX_SAMPLED_RANKS // layout.unit)
     return min(n, replicas * layout.unit)
 
@@ -219,7 +225,8 @@ def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
     """Return the requested sizes, and as many smaller ones as are needed to fit a complexity."""
     largest = max(spec.n)
     if (layout := scalable_layout(spec.groups)) is not None:
-        replicas = (largest // layout.unit >> halvings for halvings in range(MIN_SIZES))
+        # A layout fits only multiples of `unit` ranks, so halve the number of such replicas.
+        replicas = (largest // layout.unit // 2**halvings for halvings in range(MIN_SIZES_TO_FIT))
         return sorted({*spec.n, *(count * layout.unit for count in replicas if count > 1)})
     if spec.groups:  # groups from a file exist at one size only
         return sorted(spec.n)
@@ -227,9 +234,11 @@ def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
     # pattern of unequal hosts, the added sizes are multiples of its period.
     period = sum(spec.ranks_per_host) if isinstance(spec.ranks_per_host, tuple) else 1
     sizes = {*spec.n, *(n - n % period for n in GROWTH_SIZES if period <= n < largest)}
+    # If these are too few, add halves of the largest size.
     smaller = largest // 2
-    while len(sizes) < MIN_SIZES and smaller > 1:
-        sizes.add(smaller - smaller % period or smaller)
+    while len(sizes) < MIN_SIZES_TO_FIT and smaller > 1:
+        rounded_down = smaller - smaller % period
+        sizes.add(rounded_down or smaller)  # a size below one period stays as it is
         smaller //= 2
     return sorted(sizes)
 
@@ -245,7 +254,7 @@ class _Simulations:
 
     def simulate_sizes(self, sizes: Sequence[int]) -> dict[PlanAndSize, Times]:
         """Simulate every plan at every size with the cluster's nominal values."""
-        results = self._simulate("sizes", sizes, [self.cluster])
+        results = self._simulate(stage="sizes", sizes=sizes, clusters=[self.cluster])
         return {key: times for key, (times,) in results.items()}
 
     def simulate_samples(self) -> dict[PlanAndSize, PhaseFactors]:
@@ -253,7 +262,7 @@ class _Simulations:
         and requested size how each sample changes the phases.
         """
         clusters = sample_clusters(self.cluster, self.spec.draws, self.spec.seed)
-        return self._simulate_variants("draws", self.spec.n, clusters)
+        return self._simulate_variants(stage="draws", sizes=self.spec.n, variants=clusters)
 
     def sensitivities(self, nominal: dict[PlanAndSize, Times]) -> list[Sensitivity]:
         """Return the influence of each uncertain value on each plan's total at the largest size, by
@@ -271,6 +280,7 @@ class _Simulations:
         for (plan, n), factors in changes.items():
             times = nominal[plan, n]
             for key, total_s in zip(raised, total_time_per_sample(times, factors), strict=True):
+                # The elasticity is the total's change in percent if the value changes by 1 %.
                 elasticity = math.log(float(total_s) / times.total_s) / math.log(1 + _VALUE_CHANGE)
                 if abs(elasticity) >= _MIN_ELASTICITY_SHOWN:
                     influential.append(
@@ -282,7 +292,8 @@ class _Simulations:
         self, stage: str, sizes: Sequence[int], variants: Sequence[Cluster]
     ) -> dict[PlanAndSize, PhaseFactors]:
         """Return by plan and size how each of the cluster's `variants` changes the phases. Large
-        sizes take the factors of a smaller one, which is cheaper to simulate.
+        sizes take the factors of a smaller one, which is cheaper to simulate. `stage` is the name
+        that the progress display shows.
         """
         stand_ins = {n: _sampling_size(n, self.spec.groups) for n in sizes}
         results = self._simulate(stage, set(stand_ins.values()), [self.cluster, *variants])
@@ -301,16 +312,19 @@ class _Simulations:
         runs = [(plan, n) for n in sorted(sizes, reverse=True) for plan in self.spec.plan]
         tasks = [make_task(plan, n, self.spec, cluster) for plan, n in runs for cluster in clusters]
         ranks_done = np.cumsum([task.spec.nranks for task in tasks])
-        times = self.simulators.simulate_all(
-            tasks, lambda count: self.progress(stage, float(ranks_done[count - 1] / ranks_done[-1]))
-        )
-        in_order = iter(times)
-        return {run: [next(in_order) for _ in clusters] for run in runs}
+
+        def report_progress(tasks_done: int) -> None:
+            self.progress(stage, float(ranks_done[tasks_done - 1] / ranks_done[-1]))
+
+        # The times come in the order of the tasks: for each run, one per cluster.
+        times = iter(self.simulators.simulate_all(tasks, report_progress))
+        return {run: [next(times) for _ in clusters] for run in runs}
 
 
 def _is_uncertain(key: str, value: Value) -> bool:
     """Return whether a value of a cluster profile has a range and influences a simulation."""
-    return value.low < value.high and key.partition(".")[0] in _SIMULATED_SECTIONS
+    section = key.partition(".")[0]  # `cpu` of `cpu.connect`
+    return value.low < value.high and section in _SIMULATED_SECTIONS
 
 
 def sample_clusters(cluster: Cluster, count: int, seed: int) -> list[Cluster]:
@@ -367,6 +381,7 @@ def phase_factors(nominal: Times, variants: Sequence[Times]) -> PhaseFactors:
     factors = {}
     for phase, nominal_s in exclusive_times(nominal).items():
         varied_s = np.array([phase_s.get(phase, 0.0) for phase_s in variants_s])
+        # The ratio of a phase that takes almost no time would be meaningless, so it counts as 1.
         factors[phase] = varied_s / nominal_s if nominal_s > min_s else np.ones(len(variants))
     return factors
 
@@ -397,8 +412,8 @@ def _project_plan(
     """
     times = by_size[n]
     phases = []
-    low = high = None
     for name, outer in times.within.items():
+        low = high = None
         if factors is not None:
             low, high = quantile_interval(_phase_time_per_sample(times, factors, name))
         complexity = fit_exact_growth(
@@ -414,10 +429,13 @@ def _project_plan(
                 within=outer,
             )
         )
+    total_low_s = total_high_s = None
     if factors is not None:
-        low, high = quantile_interval(total_time_per_sample(times, factors))
+        total_low_s, total_high_s = quantile_interval(total_time_per_sample(times, factors))
+    # The model's errors in the runs that validated this plan's formation and AllGathers.
     errors = [checked.error for checked in evidence if checked.part in plan_parts(plan)]
     groups = [_project_groups(figures, by_size) for figures in times.groups]
+    # `within` maps each phase to the one that contains it, so a leaf is not among its values.
     leaf_phases = [name for name in times.phases if name not in times.within.values()]
     return ProjectedPlan(
         groups=groups,
@@ -426,8 +444,8 @@ def _project_plan(
         name=plan,
         n=n,
         total_s=times.total_s,
-        low_s=low,
-        high_s=high,
+        low_s=total_low_s,
+        high_s=total_high_s,
         held_out_error=max(errors, default=None),
         largest_phase=max(leaf_phases, key=lambda name: times.phases[name]),
         phases=phases,
@@ -439,12 +457,17 @@ def _project_groups(figures: KindFigures, by_size: dict[int, Times]) -> Projecte
     """Return the `figures` of one kind of process groups, with the complexity of each over the
     simulated sizes.
     """
-    of_kind = {
-        n: other
+    figures_by_size = {
+        n: at_size
         for n, times in by_size.items()
-        for other in times.groups
-        if other.kind == figures.kind
+        for at_size in times.groups
+        if at_size.kind == figures.kind
     }
+
+    def complexity_of(field: str) -> str:
+        values = [getattr(at_size, field) for at_size in figures_by_size.values()]
+        return fit_exact_growth(list(figures_by_size), values).text
+
     return ProjectedGroups(
         kind=figures.kind,
         count=figures.groups,
@@ -454,16 +477,15 @@ def _project_groups(figures: KindFigures, by_size: dict[int, Times]) -> Projecte
         requests=figures.requests,
         descriptors=figures.descriptors,
         laws={
-            name: fit_exact_growth(
-                list(of_kind), [getattr(other, name) for other in of_kind.values()]
-            ).text
-            for name in ("seconds", "connections", "requests", "descriptors")
+            field: complexity_of(field)
+            for field in ("seconds", "connections", "requests", "descriptors")
         },
     )
 
 
 def _phase_time_per_sample(times: Times, factors: PhaseFactors, phase: str) -> Array:
     """Return the time of `phase`, including the phases within it, in each sample of the cluster."""
+    # `factors` come from a smaller size, which may lack some of the phases.
     scaled = (
         seconds * factors[name]
         for name, seconds in exclusive_times(times).items()
@@ -477,6 +499,7 @@ def total_time_per_sample(times: Times, factors: PhaseFactors) -> Array:
     sample's factor.
     """
     phase_s = exclusive_times(times)
+    # `factors` come from a smaller size, which may lack some of the phases.
     scaled = (seconds * factors[name] for name, seconds in phase_s.items() if name in factors)
     scaled_mean_s: Array = sum(scaled, start=np.zeros(1))
     # The phases add up to the mean over the ranks, but the total is the time of the last rank.
@@ -530,7 +553,7 @@ def list_inputs(values: Mapping[str, Value], origin: Origin = "profile") -> list
             because=value.why if value.source is not None else f"assumed: {value.why}",
         )
         for key, value in values.items()
-        if key != "nvlink_multicast"  # text, not a number
+        if key != "nvlink_multicast"  # it is "yes" or "no", and an input has to be a number
     ]
 
 
@@ -542,12 +565,12 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -
     warnings += validations.warnings
     if spec.groups:
         warnings += group_warnings(make_run_spec(spec.plan[0], max(spec.n), spec, cluster))
-    largest = max((part.largest_n for part in validations.evidence), default=0)
-    if max(spec.n) > largest:
+    largest_validated = max((part.largest_n for part in validations.evidence), default=0)
+    if max(spec.n) > largest_validated:
         text = (
-            f"the model was checked against runs of at most {largest} ranks whose messages were "
-            f"milliseconds late; {max(spec.n)} ranks, latencies of microseconds, barriers, loops "
-            "and what a framework does in front lie outside of that"
+            f"the model was checked against runs of at most {largest_validated} ranks whose "
+            f"messages were milliseconds late; {max(spec.n)} ranks, latencies of microseconds, "
+            "barriers, loops and what a framework does in front lie outside of that"
         )
         warnings.append(RunWarning(code="extrapolated", text=text))
     if 0 < spec.draws < _MIN_SAMPLES:

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from emucoll.harness.scaling.project.schema import PublishedPoint
 from emucoll.harness.spec.profiles.loader import Kind, Value, read
 
-SYSTEMS = {"nccl": "nccl-2.22.3", "ncclx": "ncclx-2025"}
+PLAN_BY_SYSTEM = {"nccl": "nccl-2.22.3", "ncclx": "ncclx-2025"}
 """The published systems, each with the plan that resembles it."""
 TOLERANCE = 1.5
 """The factor by which a figure may differ from the published one without being a miss."""
-SIZES = (8192, 32768, 98304)
+PUBLISHED_SIZES = (8192, 32768, 98304)
 """The numbers of ranks for which total times are published."""
 BASIS_LEGEND = (
     "A published figure is reconstructed if it went into the model or was known when an input was "
@@ -38,7 +38,7 @@ TIMING_LINE_PREDICTED_FROM = (
 )
 _LAYOUT: dict[str, Kind] = dict.fromkeys(
     (
-        *(f"{system}.{n}" for system in SYSTEMS for n in SIZES),
+        *(f"{system}.{n}" for system in PLAN_BY_SYSTEM for n in PUBLISHED_SIZES),
         *(f"timing_line.{phase}" for phase in ("total", *TIMING_LINE_PHASES)),
     ),
     "time",
@@ -50,11 +50,11 @@ def published_values() -> dict[str, Value]:
     """Return all published times in seconds: the totals as SYSTEM.N, and the parts of the timing
     line as timing_line.PHASE.
     """
-    return read("published", "init-times", _LAYOUT, set()).values
+    return read(folder="published", name="init-times", layout=_LAYOUT, optional=set()).values
 
 
 def is_miss(factor: float) -> bool:
-    """Return whether a figure that is `factor` times the published one misses it."""
+    """Return whether a figure that is `factor` times the published one is too far from it."""
     return not 1 / TOLERANCE <= factor <= TOLERANCE
 
 
@@ -69,9 +69,9 @@ def published_points(plans: Sequence[str]) -> list[PublishedPoint]:
             seconds=values[f"{system}.{n}"].value,
             source=values[f"{system}.{n}"].why,
         )
-        for system, plan in SYSTEMS.items()
+        for system, plan in PLAN_BY_SYSTEM.items()
         if plan in plans
-        for n in SIZES
+        for n in PUBLISHED_SIZES
     ]
 
 

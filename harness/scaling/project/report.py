@@ -15,7 +15,7 @@ from emucoll.hosts import host_sizes
 
 _MIN_SHARE_SHOWN = 0.001
 """The smallest share of the total with which a phase is shown. The JSON has all phases."""
-_SMALL_JOBS = (
+_NOTE_ON_SMALL_JOBS = (
     "In real logs of small jobs (up to 32 ranks), loading kernels, allocating memory, finding the "
     "topology, searching graphs and connecting to peers take most of the time: 84 % in the median."
 )
@@ -68,6 +68,7 @@ def _spec_lines(result: ProjectResult) -> list[str]:
         lines.append(f"ranks per host: {','.join(map(str, host_sizes(spec.ranks_per_host)))}")
     if spec.nvls is not None:
         lines.append("nvls" if spec.nvls else "no-nvls")
+    # These two options matter only where the groups are made by calls of `new_group`.
     if any(plan.group_init in CALLED_INITS for plan in result.plans):
         lines.append(f"group-callers {spec.group_callers} group-barrier {spec.group_barrier}")
     return lines
@@ -86,6 +87,7 @@ def _plans_table(plans: Sequence[ProjectedPlan]) -> Table:
 
 def describe_left_out_phases(result: ProjectResult) -> list[str]:
     """Return sentences about the phases of a real initialization that the plans leave out."""
+    # Plans that lack the same phases share a sentence.
     names_by_phases: dict[tuple[str, ...], list[str]] = {}
     # A plan occurs once for each size, and is named only once.
     for name, phases in dict.fromkeys((plan.name, tuple(plan.left_out)) for plan in result.plans):
@@ -99,7 +101,7 @@ def describe_left_out_phases(result: ProjectResult) -> list[str]:
     ]
     if any(plan.groups for plan in result.plans):
         sentences.append("The communicators of the process groups lack these phases, too.")
-    return [*sentences, _SMALL_JOBS]
+    return [*sentences, _NOTE_ON_SMALL_JOBS]
 
 
 def _phases_table(plan: ProjectedPlan) -> Part:
@@ -127,14 +129,15 @@ def _groups_table(plan: ProjectedPlan) -> Table | None:
     for group in plan.groups:
         phases = [phase for phase in plan.phases if phase.within == f"groups.{group.kind}"]
         longest = max(phases, key=lambda phase: phase.seconds)
-        mostly = longest.name.rpartition(".")[2] if group.seconds else None
+        longest_step = longest.name.rpartition(".")[2] if group.seconds else None
+        # `group.laws` has the complexities of these four figures, in this order and by their names.
         figures = (f"{group.seconds:.4g}", group.connections, group.requests, group.descriptors)
         with_growth = (
             f"{figure}" if growth in (ALL_ZERO, NOT_ENOUGH_SIZES) else f"{figure} ({growth})"
             for figure, growth in zip(figures, group.laws.values(), strict=True)
         )
-        rows.append((group.kind, mostly, group.count, group.size, *with_growth))
-    head = ("kind", "mostly", "count", "size", *plan.groups[0].laws)
+        rows.append((group.kind, longest_step, group.count, group.size, *with_growth))
+    head = ("kind", "mostly", "count", "size", *plan.groups[0].laws.keys())
     return Table(head, rows, words=2, caption=_describe_groups(plan))
 
 

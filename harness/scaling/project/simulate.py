@@ -51,12 +51,14 @@ class Simulators(ProcessPool):
         Raises HarnessError if a run fails, and UsageError if one is invalid.
         """
         is_small = sum(task.spec.nranks for task in tasks) <= MAX_RANKS_IN_PROCESS
+        # Small tasks would be over before a helper process has started, unless some run already.
         if self.max_processes == 1 or len(tasks) < 2 or (is_small and not self._helpers):
             times = []
             for task in tasks:
                 times.append(simulate(task))
                 done(len(times))
             return times
+        # Tasks go to the helpers as JSON, and `sharing` (which ranks share a CPU) holds ranges.
         assert not any(task.setting.sharing for task in tasks), "ranges cannot be sent as JSON"
         requests = [Task(spec, replace(setting, times_only=True)) for spec, setting in tasks]
         return self.map(simulate, requests, lambda count, _times: done(count))
@@ -71,6 +73,7 @@ def simulate(task: Task) -> Times:
         return times
     with pause_gc():
         groups_s, kinds = GroupProjection(resolve(task.spec), task.setting).run()
+    # Add the phases "groups", "groups.KIND" and "groups.KIND.PART", for kinds such as tp and dp.
     phases = {"groups": 0.0}
     for kind in kinds:
         name = f"groups.{kind.kind}"
@@ -93,9 +96,10 @@ def _simulate_all_ranks(task: Task) -> Times:
         raise HarnessError(
             f"{task.spec.plan} of {task.spec.nranks} ranks in virtual time failed: {reason}"
         )
+    # Leave out what is not a part of the ranks' own time, such as the wait before they start.
     phases = [phase for phase in result.phases if phase.within != OUTSIDE]
     return Times(
-        result.total_s,
-        {phase.name: phase.mean_s or 0.0 for phase in phases},
-        {phase.name: phase.within for phase in phases},
+        total_s=result.total_s,
+        phases={phase.name: phase.mean_s or 0.0 for phase in phases},
+        within={phase.name: phase.within for phase in phases},
     )

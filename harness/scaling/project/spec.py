@@ -18,7 +18,7 @@ from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS
 from emucoll.hosts import RanksPerHost
 from emucoll.loading import find_plan
 
-ORDERS = ("host", "rack", "random")
+NAMED_ORDERS = ("host", "rack", "random")
 """The rank orders that have a name. `assign_hosts` explains them."""
 MAX_SIZES, MAX_DRAWS = 32, 10_000
 """The largest accepted numbers of sizes and of samples (--draws)."""
@@ -68,7 +68,7 @@ def check(spec: ProjectSpec) -> None:
     check_range("--channels", spec.channels, 1, MAX_CHANNELS)
     for plan in spec.plan:
         check_known_name("plan", plan)
-        find_plan(plan)
+        find_plan(plan)  # raises if a user's own plan cannot be loaded
     for name, given in (("--plan", spec.plan), ("-np", spec.n)):
         if len(set(given)) < len(given):
             raise UsageError(f"{name} names one twice: expected each once")
@@ -105,6 +105,7 @@ def assign_hosts(
     sequential = sequential_hosts(nranks, ranks_per_host or per_host)
     if order == "host":
         return sequential
+    # `rack` and files assume the cluster's own number of ranks per host; `random` only shuffles.
     if ranks_per_host not in (None, per_host) and order != "random":
         raise UsageError(
             f"--rank-order {order} fills hosts its own way: leave --ranks-per-host out"
@@ -113,14 +114,19 @@ def assign_hosts(
         return _round_robin_hosts(nranks, per_host, cluster.hosts_per_rack)
     if order == "random":
         return np.random.default_rng(seed).permutation(sequential)
-    if "/" not in order and not Path(order).suffix and not os.path.isfile(order):
-        raise UsageError(f"--rank-order {order}: expected {', '.join(ORDERS)} or a file")
+    looks_like_file = "/" in order or Path(order).suffix or os.path.isfile(order)
+    if not looks_like_file:
+        raise UsageError(f"--rank-order {order}: expected {', '.join(NAMED_ORDERS)} or a file")
     return read_rank_order(order, nranks, cluster)
 
 
 def rank_order_warnings(spec: ProjectSpec) -> list[RunWarning]:
-    """Warn if a rank order's file does not match the largest size. Raises UsageError."""
-    text = None if spec.rank_order in ORDERS else describe_surplus(spec.rank_order, max(spec.n))
+    """Warn if the rank order is a file that lists more ranks than the largest size has. Raises
+    UsageError.
+    """
+    text = (
+        None if spec.rank_order in NAMED_ORDERS else describe_surplus(spec.rank_order, max(spec.n))
+    )
     return [] if text is None else [RunWarning(code="rank-order", text=text)]
 
 
@@ -131,8 +137,10 @@ def _round_robin_hosts(nranks: int, per_host: int, hosts_per_rack: int) -> Hosts
     if hosts_per_rack == 1:
         raise UsageError("--rank-order rack: the cluster has no racks: it has no hosts_per_rack")
     hosts = []
-    for first in range(0, nranks, per_host * hosts_per_rack):
-        rack_ranks = min(nranks - first, per_host * hosts_per_rack)
+    ranks_per_rack = per_host * hosts_per_rack
+    for first_rank in range(0, nranks, ranks_per_rack):
+        rack_ranks = min(nranks - first_rank, ranks_per_rack)  # the last rack may not be full
         rack_hosts = math.ceil(rack_ranks / per_host)
-        hosts.append(first // per_host + np.arange(rack_ranks, dtype=np.int64) % rack_hosts)
+        first_host = first_rank // per_host
+        hosts.append(first_host + np.arange(rack_ranks, dtype=np.int64) % rack_hosts)
     return np.concatenate(hosts)

@@ -48,24 +48,27 @@ def predict_latency_bound(
     message_s = costs["cpu.message"] / 2  # half for the sender, half for the receiver
     peers = resolved.plan.gathers[-1].schedule.peers(spec.nranks)
     connect_s = costs["cpu.connect"]
-    if checks_allgather and peers:  # each connection is opened and closed for one message
+    if checks_allgather and peers:
+        # Such an AllGather opens and closes a connection for each message, which "cpu.peer"
+        # measures as a whole. Subtract what the simulation charges separately.
         connect_s = costs["cpu.peer"] - costs["cpu.accept"] - 2 * costs["cpu.message"]
     setting = Setting(
         hosts=sequential_hosts(spec.nranks, spec.ranks_per_host),
         costs=Costs(
             latency_s=spec.hop_delay_s,
-            handshake_latency_s=0.0,
+            handshake_latency_s=0.0,  # a real run delays messages, but not TCP's handshake
             send_s=message_s,
             recv_s=message_s,
             byte_s=costs["cpu.byte"],
             connect_s=max(0.0, connect_s),
-            contention_s=costs["cpu.contention"] / 2,
+            contention_s=costs["cpu.contention"] / 2,  # again half for each side
             accept_s=costs["cpu.accept"],
-            listen_s=costs["cpu.rank"],
+            listen_s=costs["cpu.rank"],  # a rank's fixed cost, charged when it opens its listener
         ),
         iteration_s=0.0,
-        sharing=place_ranks(lay_out(resolved)).shares,
+        sharing=place_ranks(lay_out(resolved)).shares,  # the ranks of a worker share one CPU
     )
+    # In the simulation, the delay of messages is the network's latency, which is set above.
     virtual = msgspec.structs.replace(spec, world="virtual", hop_delay_s=0.0)
     result = run_on_cluster(resolve(virtual), setting)
     if not result.ok:
@@ -119,6 +122,8 @@ def count_operations(spec: Spec) -> Counts:
     """Count the operations in the formation of `spec`. Raises HarnessError if the simulation fails,
     and KeyboardInterrupt if the user interrupts it.
     """
+    # Simulate with all costs at 0, so that only the formation's timers take time. The traffic of
+    # the AllGather's single step is subtracted below.
     virtual = msgspec.structs.replace(spec, world="virtual", steps=1)
     setting = Setting(
         hosts=sequential_hosts(spec.nranks, spec.ranks_per_host), costs=Costs(), iteration_s=0.0
@@ -161,7 +166,8 @@ def predict_formation(
     cpu_s += counts.messages * costs["cpu.message"]
     cpu_s += counts.requests * costs["store.request"]
     cpu_s += counts.check_ins * costs["root.check_in"]
-    busy_s = cpu_s / (cores * costs["cores.used_forming"])
+    busy_s = cpu_s / (cores * costs["cores.used_forming"])  # the cores' measured utilization
+    # However fast the cores are, a formation lasts as long as its timers, such as the stagger.
     return {CPU: cpu_s, WALL: max(busy_s, counts.timers_s)}
 
 
@@ -176,13 +182,17 @@ def predict_allgather(spec: Spec, costs: Mapping[str, float], cores: int) -> dic
         cpu_s = sent.messages * costs["cpu.peer"]
         cpu_s += sent.sent_bytes * costs["cpu.cut_through_byte"]
     elif gather.schedule.flow == "cut-through":
+        # Most blocks reach a rank together, in one read. Only those that come from another worker
+        # arrive one by one: one per worker and round.
         blocks_into_workers = lay_out(resolved).workers * rounds
         cpu_s = spec.nranks * costs["cpu.cut_through"]
         cpu_s += blocks_into_workers * costs["cpu.cut_through_block"]
         cpu_s += sent.sent_bytes * costs["cpu.cut_through_byte"]
-    else:
+    else:  # a ring in lockstep
         message_s = costs["cpu.message"]
         if both_ways(gather.schedule, spec.nranks, rounds):
+            # The two directions share each socket's lock.
             message_s += costs["cpu.contention"]
         cpu_s = sent.messages * message_s + sent.sent_bytes * costs["cpu.byte"]
+    # "cores.used_gathering" is the measured utilization of the cores, from 0 to 1.
     return {CPU: cpu_s, WALL: cpu_s / (cores * costs["cores.used_gathering"])}

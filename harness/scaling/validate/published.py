@@ -28,9 +28,9 @@ from emucoll.harness.scaling.project.projection import (
     sample_clusters,
 )
 from emucoll.harness.scaling.project.published import (
+    PLAN_BY_SYSTEM,
+    PUBLISHED_SIZES,
     RECONSTRUCTED_FROM,
-    SIZES,
-    SYSTEMS,
     TIMING_LINE_PHASES,
     TIMING_LINE_PLAN,
     TIMING_LINE_PREDICTED_FROM,
@@ -78,18 +78,22 @@ class Comparison(NamedTuple):
 
 
 def compare_published(progress: Callable[[str, float], None]) -> Comparison:
-    """Compare every system's totals, the ratio between the two systems and the timing line with the
-    model. `progress` receives what is being done and the finished share of the whole, from 0 to 1.
+    """Compare the model with what others have published: the total times of NCCL and NCCLX, the
+    ratio between the two, and the phases in one real job's "Init timings" log line.
+
+    `progress` receives what is being done and the finished share of the whole, from 0 to 1.
     """
     values, fitted = published_values(), {}
     with Simulators() as simulators:
-        for index, system in enumerate(SYSTEMS):
+        for index, system in enumerate(PLAN_BY_SYSTEM):
 
-            def system_progress(stage: str, share: float, done: int = index) -> None:
-                progress(stage, (done + share) / len(SYSTEMS))
+            def system_progress(stage: str, share: float, systems_done: int = index) -> None:
+                progress(stage, (systems_done + share) / len(PLAN_BY_SYSTEM))
 
             nominal, sampled = _simulate_totals(system, simulators, system_progress)
-            fitted[system] = fit_constant(nominal, sampled, values[f"{system}.{SIZES[0]}"].value)
+            # The model has no GPU work. A constant for it is fitted at the smallest size.
+            smallest_s = values[f"{system}.{PUBLISHED_SIZES[0]}"].value
+            fitted[system] = fit_constant(nominal, sampled, smallest_s)
     rows = [
         row for system, totals in fitted.items() for row in compare_totals(system, values, totals)
     ]
@@ -106,7 +110,7 @@ def fit_constant(nominal: Totals, sampled: Sequence[Totals], smallest_s: float) 
     """
 
     def constant_s(totals: Totals) -> float:
-        return max(0.0, smallest_s - totals[SIZES[0]])
+        return max(0.0, smallest_s - totals[PUBLISHED_SIZES[0]])
 
     def with_constant(totals: Totals) -> Totals:
         return {n: total_s + constant_s(totals) for n, total_s in totals.items()}
@@ -122,16 +126,16 @@ def compare_totals(
     """Return a system's published totals, each beside the model's."""
     based_on = (
         f"A constant of {fitted.constant_s:.2g} s for GPU work is fitted to the total at "
-        f"{SIZES[0]:,} ranks. {RECONSTRUCTED_FROM[system]}"
+        f"{PUBLISHED_SIZES[0]:,} ranks. {RECONSTRUCTED_FROM[system]}"
     )
     rows = []
-    for n in SIZES:
+    for n in PUBLISHED_SIZES:
         published_s, projected_s = values[f"{system}.{n}"].value, fitted.nominal[n]
         low_s, high_s = quantile_interval([totals[n] for totals in fitted.sampled])
         rows.append(
             PublishedRow(
                 system=system,
-                plan=SYSTEMS[system],
+                plan=PLAN_BY_SYSTEM[system],
                 n=n,
                 published_s=published_s,
                 projected_s=projected_s,
@@ -141,7 +145,7 @@ def compare_totals(
                 inside=low_s <= published_s <= high_s,
                 knob=FITTED_CONSTANT_NAME,
                 knob_value_s=fitted.constant_s,
-                fitted=n == SIZES[0],
+                fitted=n == PUBLISHED_SIZES[0],
                 basis="reconstructed",
                 based_on=based_on,
             )
@@ -155,9 +159,9 @@ def compare_ratios(
     """Return the time of the first system divided by that of the second, at each size but the
     fitted one. Both used the same samples, so the ratio is more certain than either time.
     """
-    base, system = SYSTEMS
+    base, system = PLAN_BY_SYSTEM  # NCCL and NCCLX
     ratios = []
-    for n in SIZES[1:]:
+    for n in PUBLISHED_SIZES[1:]:  # at the smallest size the model was fitted to both totals
         sampled = zip(fitted[base].sampled, fitted[system].sampled, strict=True)
         low, high = quantile_interval([slower[n] / faster[n] for slower, faster in sampled])
         ratios.append(
@@ -177,10 +181,13 @@ def compare_ratios(
 
 
 def compare_phases(times: Times, values: Mapping[str, Value]) -> list[PublishedPhase]:
-    """Return the total and the phases of the published timing line, each beside that in `times`."""
+    """Return the total and the phases of NCCL's published "Init timings" line, each beside the
+    simulated one in `times`.
+    """
     total = values["timing_line.total"]
     published = {phase: values[f"timing_line.{phase}"].value for phase in TIMING_LINE_PHASES}
     projected = {phase: times.phases[phase] for phase in TIMING_LINE_PHASES}
+    # Add two rows on both sides: what the named phases leave of the total, and the total.
     for seconds, total_s in ((published, total.value), (projected, times.total_s)):
         seconds[OTHER_PHASES] = total_s - sum(seconds.values())
         seconds["total"] = total_s
@@ -221,22 +228,25 @@ def _simulate_totals(
     sample. Samples are simulated with MAX_SAMPLED_RANKS ranks and scaled to the other sizes, as in
     `emucoll project`.
     """
-    plan = SYSTEMS[system]
-    spec = ProjectSpec(plan=(plan,), n=SIZES, cluster=CLUSTER)
-    cluster = find_cluster(CLUSTER, max(SIZES))
-    largest_first = sorted(SIZES, reverse=True)
+    plan = PLAN_BY_SYSTEM[system]
+    spec = ProjectSpec(plan=(plan,), n=PUBLISHED_SIZES, cluster=CLUSTER)
+    cluster = find_cluster(CLUSTER, max(PUBLISHED_SIZES))
+    # The published sizes with the nominal values are the first half of the progress.
+    largest_first = sorted(PUBLISHED_SIZES, reverse=True)
     times = simulators.simulate_all(
         [make_task(plan, n, spec, cluster) for n in largest_first],
-        lambda count: progress(f"{plan}, its sizes", count / len(SIZES) / 2),
+        lambda count: progress(f"{plan}, its sizes", count / len(PUBLISHED_SIZES) / 2),
     )
     at_size = dict(zip(largest_first, times, strict=True))
+    # The second half is a small size, with the nominal values first and then with each sample.
     clusters = [cluster, *sample_clusters(cluster, SAMPLES, spec.seed)]
-    times = simulators.simulate_all(
+    small_runs = simulators.simulate_all(
         [make_task(plan, MAX_SAMPLED_RANKS, spec, variant) for variant in clusters],
         lambda count: progress(f"{plan}, its draws", 0.5 + count / len(clusters) / 2),
     )
     nominal, *sampled = (
-        {n: scaled_total_s(at_size[n], times[0], varied) for n in SIZES} for varied in times
+        {n: scaled_total_s(at_size[n], base=small_runs[0], changed=run) for n in PUBLISHED_SIZES}
+        for run in small_runs
     )
     return nominal, sampled
 

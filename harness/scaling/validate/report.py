@@ -20,7 +20,7 @@ from emucoll.harness.scaling.validate_schema import (
     ValidateResult,
 )
 
-_TITLES: dict[Regime, str] = {
+_TITLE_BY_REGIME: dict[Regime, str] = {
     EMULATION: "regime emulation: ranks share these cores, which are busy all the time",
     LATENCY_BOUND: "regime latency-bound: messages arrive late, and cores wait, as on a cluster",
 }
@@ -32,7 +32,7 @@ def render_validate(result: ValidateResult) -> str:
     out = None if result.spec is None else result.spec.out
     return render_text(
         _header(result),
-        *(_points_table(regime, result.points) for regime in _TITLES),
+        *(_points_table(regime, result.points) for regime in _TITLE_BY_REGIME),
         _ratios_table(result.ratios),
         _published_table(result.published),
         [_describe_published_ratio(ratio) for ratio in result.published_ratios],
@@ -65,7 +65,7 @@ def _points_table(regime: Regime, points: Sequence[ValidatedPoint]) -> Part:
             busy = format_or_dash(point.cores_busy, ".0%")
             rows.append((*subject, *times, f"{point.error:+.1%}", f"{point.spread:.1%}", busy))
             errors_by_phase.setdefault(point.phase, []).append(abs(point.error))
-    table = Table(head, rows, caption=_TITLES[regime], also_words=("of",), is_data=True)
+    table = Table(head, rows, caption=_TITLE_BY_REGIME[regime], also_words=("of",), is_data=True)
     summaries = [
         f"{phase}: median error {median(errors):.1%}, worst {max(errors):.1%}, "
         f"of {len(errors)} points"
@@ -94,8 +94,9 @@ def _published_table(totals: Sequence[PublishedRow]) -> Part:
         agreement = f"{total.residual:+.1%}", "fitted" if total.fitted else verdict, total.basis
         seconds = (f"{time:.4g}" for time in times)
         rows.append((total.system, total.plan, total.n, *seconds, *agreement))
-        if total.basis is not None:
+        if total.basis is not None:  # older results were stored without it
             bases.append(f"{total.system} is {total.basis}: {total.based_on}")
+    # All sizes of a system have the same basis, which is shown once.
     return [Table(head, rows, words=0, is_data=True).unless_empty(), *dict.fromkeys(bases)]
 
 
@@ -119,6 +120,6 @@ def _published_phases_table(phases: Sequence[PublishedPhase]) -> Part:
     for phase in phases:
         numbers = f"{phase.published_s:.4g}", f"{phase.projected_s:.4g}", f"{phase.ratio:.2f}"
         rows.append((phase.phase, *numbers, "MISS" if is_miss(phase.ratio) else "ok", phase.basis))
-    first = phases[0]
+    first = phases[0]  # all phases are of the same job, and have the same source and basis
     caption = f"a real timing line of {first.n} ranks ({first.source}), as {first.plan}"
     return [Table(head, rows, caption=caption), f"{first.basis}: {first.based_on}"]

@@ -43,7 +43,7 @@ bound by CPU.
 """
 MAX_LOAD_OF_OTHERS = 0.1
 """The largest share of the cores' time that other processes may use."""
-RATIO_BASE = "ring"
+PLAIN_RING = "ring"
 """The AllGather with whose steps others are compared."""
 
 
@@ -57,7 +57,7 @@ class _Case:
     spec: Spec
     measured: list[dict[str, float]] = field(default_factory=list)
     """The measured quantities of each repeat, in seconds."""
-    busy: list[float] = field(default_factory=list)
+    busy_shares: list[float] = field(default_factory=list)
     """The share of the cores' time that each repeat used."""
 
 
@@ -70,7 +70,7 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
     environment = read_environment(LOOP)
     if spec.published:
         totals, ratios, phases = compare_published(
-            lambda stage, share: progress.step(stage, share, "", None)
+            lambda stage, share: progress.step(stage, share, detail="", time_left_s=None)
         )
         return ValidateResult(
             kind="projected",
@@ -82,18 +82,20 @@ def validate(spec: ValidateSpec, progress: Progress, sizes: Sizes | None = None)
             published_ratios=ratios,
             published_phases=phases,
         )
-    host = None if spec.calibration is None else find_host(spec.calibration)
+    # The costs come from a stored calibration, or else from new ones between the runs.
+    stored = None if spec.calibration is None else find_host(spec.calibration)
     cases = [_Case(*held_out) for held_out in held_out_runs(spec)]
-    calibrator = Calibrator(sizes or Sizes()) if host is None else None
+    calibrator = Calibrator(sizes or Sizes()) if stored is None else None
     background = BackgroundLoad()
     calibrations = _run_cases(cases, spec.repeat, calibrator, progress)
-    if host is not None:
-        calibrations = [{name: cost.value for name, cost in host.measured.items()}]
+    if stored is not None:
+        calibrations = [{name: cost.value for name, cost in stored.measured.items()}]
     cores = environment.cores
     points = [point for case in cases for point in _compare_with_model(case, calibrations, cores)]
     warnings = _warnings(points, background.share())
-    if host is not None and (difference := host.describe_difference(environment)) is not None:
+    if stored is not None and (difference := stored.describe_difference(environment)) is not None:
         warnings.append(RunWarning(code="other-machine", text=difference))
+    # Runs on a machine that was too busy can neither confirm nor refute the model.
     doubts = [warning.text for warning in warnings if warning.code in ("busy", "not-latency-bound")]
     error = None
     if doubts:
@@ -129,17 +131,20 @@ def _run_cases(
         for index, case in enumerate(cases):
             done = (repeat + index / len(cases)) / repeats
             if calibrator is not None and previous != (case.regime, case.spec.nranks):
-                progress.step("validating", done, f"{label}: calibration", None)
-                calibrations += map(derive_costs, calibrator.measure_repeats(1, Silent()))
+                progress.step("validating", done, f"{label}: calibration", time_left_s=None)
+                measurements = calibrator.measure_repeats(count=1, progress=Silent())
+                calibrations += map(derive_costs, measurements)
             previous = case.regime, case.spec.nranks
-            progress.step("validating", done, f"{label}: {_describe_run(case.spec)}", None)
+            detail = f"{label}: {_describe_run(case.spec)}"
+            progress.step("validating", done, detail, time_left_s=None)
             _measure(case)
     return calibrations
 
 
 def _out_of_range_warnings(rows: Sequence[PublishedRow]) -> list[RunWarning]:
     """Warn of published totals that lie outside of the model's interval."""
-    outside = [row for row in rows if not (row.inside or row.fitted)]
+    # The size at which the model was fitted to the published total is no test of it.
+    outside = [row for row in rows if not row.inside and not row.fitted]
     if not outside:
         return []
     places = ", ".join(f"{row.system} at {row.n}" for row in outside)
@@ -156,12 +161,15 @@ def _out_of_range_warnings(rows: Sequence[PublishedRow]) -> list[RunWarning]:
 
 
 def _cancellation_warnings(phases: Sequence[PublishedPhase]) -> list[RunWarning]:
-    """Warn if the timing line's total agrees although its phases miss in opposite directions."""
-    ratios = {row.phase: row.ratio for row in phases}
+    """Warn if the model agrees with the total of NCCL's published "Init timings" line only because
+    it is far too low in one phase and far too high in another.
+    """
+    ratios = {row.phase: row.ratio for row in phases}  # projected divided by published
     lowest = min(TIMING_LINE_PHASES, key=ratios.__getitem__)
     highest = max(TIMING_LINE_PHASES, key=ratios.__getitem__)
     both_miss = is_miss(ratios[lowest]) and is_miss(ratios[highest])
-    if is_miss(ratios["total"]) or not (both_miss and ratios[lowest] < 1 < ratios[highest]):
+    miss_in_opposite_directions = both_miss and ratios[lowest] < 1 < ratios[highest]
+    if is_miss(ratios["total"]) or not miss_in_opposite_directions:
         return []
     text = (
         "the timing line's total agrees only because two phases err in opposite directions: the "
@@ -183,10 +191,10 @@ def _measure(case: _Case) -> None:
     if not result.ok:
         raise RunFailed(result)
     assert result.environment is not None
-    cores_s = (result.total_s or 0.0) * result.environment.cores
+    available_cpu_s = (result.total_s or 0.0) * result.environment.cores
     work = result.work
     cpu_s = sum(role.cpu_s or 0.0 for role in (work.ranks, work.root, work.store) if role)
-    case.busy.append(cpu_s / cores_s if cores_s else 0.0)
+    case.busy_shares.append(cpu_s / available_cpu_s if available_cpu_s else 0.0)
     if case.regime == LATENCY_BOUND:
         case.measured.append(predict.latency_bound_times(result, case.checks_allgather))
     else:
@@ -202,6 +210,8 @@ def _emulation_times(result: RunResult, checks_allgather: bool) -> dict[str, flo
         gather = result.allgathers[-1]
         return {CPU: phase_cpu_s[gather.phase or RING], WALL: gather.seconds or 0.0}
     assert result.formation is not None
+    # The phase "bootstrap" also contains the barrier and the AllGathers that follow the formation.
+    # "loop" is the CPU of the event loop, which belongs to no phase.
     gathering_s = sum(phase_cpu_s.get(name, 0.0) for name in predict.NON_FORMATION_PHASES)
     ranks_s = phase_cpu_s["bootstrap"] + phase_cpu_s.get("loop", 0.0) - gathering_s
     servers = (result.work.root, result.work.store)
@@ -240,8 +250,10 @@ def _compare_with_model(
     points = []
     for phase in case.measured[0]:
         measured = [repeat[phase] for repeat in case.measured if phase in repeat]
+        # Very short phases are not reported, so one near that limit may be missing from the
+        # prediction or from some of the repeats.
         if phase not in predicted or len(measured) < len(case.measured):
-            continue  # so short that only some runs report it
+            continue
         median_s = median(measured)
         points.append(
             ValidatedPoint(
@@ -257,20 +269,20 @@ def _compare_with_model(
                 spread=(max(measured) - min(measured)) / median_s if median_s else 0.0,
                 error=(predicted[phase] - median_s) / median_s if median_s else 0.0,
                 repeats=len(measured),
-                cores_busy=median(case.busy),
+                cores_busy=median(case.busy_shares),
             )
         )
     return points
 
 
 def _ratios(points: Sequence[ValidatedPoint]) -> list[RatioPoint]:
-    """Compare the steps of the bidirectional rings, which follow NCCL's, with those of the plain
-    ring.
+    """Return the time of a step of each bidirectional ring divided by that of the plain ring at the
+    same size, both as predicted and as measured.
     """
     steps = {(point.allgather, point.n): point for point in points if point.phase == STEP}
     ratios = []
     for (allgather, n), point in steps.items():
-        base = steps.get((RATIO_BASE, n))
+        base = steps.get((PLAIN_RING, n))
         if base is None or allgather is None or not allgather.startswith("ring-bidir"):
             continue
         predicted = point.predicted_s / base.predicted_s
@@ -279,7 +291,7 @@ def _ratios(points: Sequence[ValidatedPoint]) -> list[RatioPoint]:
             RatioPoint(
                 n=n,
                 allgather=allgather,
-                base=RATIO_BASE,
+                base=PLAIN_RING,
                 predicted=predicted,
                 measured=measured,
                 error=(predicted - measured) / measured,
@@ -299,15 +311,15 @@ def _warnings(points: Sequence[ValidatedPoint], background_load: float) -> list[
             "measured includes their effect; run it again when nothing else runs"
         )
         warnings.append(RunWarning(code="busy", text=text))
-    busy = [
+    # A run that is meant to wait for its messages must leave the cores mostly idle.
+    cpu_bound = [
         f"{point.formation or point.allgather} at {point.n}"
         for point in points
         if point.regime == LATENCY_BOUND and (point.cores_busy or 0.0) > MAX_LATENCY_BOUND_LOAD
     ]
-    if busy:
-        text = (
-            f"the cores were busy for more than half of the time: {', '.join(dict.fromkeys(busy))}"
-        )
+    if cpu_bound:
+        runs = ", ".join(dict.fromkeys(cpu_bound))
+        text = f"the cores were busy for more than half of the time: {runs}"
         warnings.append(RunWarning(code="not-latency-bound", text=text))
     if any(point.regime == EMULATION and point.phase in (CPU, WALL) for point in points):
         text = (

@@ -23,7 +23,7 @@ CONNECTING_HOP_DELAY_S = 0.040
 """The delay, in seconds, in runs that open connections. These need more CPU time per message, and
 with a shorter delay the cores would not wait.
 """
-STEPS = 512
+EMULATION_STEPS = 512
 """The number of steps of an AllGather in the regime `emulation`. Latency-bound ones are
 complete.
 """
@@ -40,6 +40,7 @@ def check(spec: ValidateSpec) -> None:
             raise unknown_name_error("regime", regime, REGIMES)
     if not 1 <= spec.repeat <= MAX_REPEAT:
         raise UsageError(f"--repeat is {spec.repeat}: expected 1 to {MAX_REPEAT}")
+    # Loading a formation or an AllGather raises if it is the user's own and cannot be imported.
     for name in spec.formation:
         check_known_name("formation", name)
         find_formation(name)
@@ -63,9 +64,10 @@ def held_out_runs(spec: ValidateSpec) -> Iterator[tuple[Regime, bool, Spec]]:
                 delay_s = CONNECTING_HOP_DELAY_S if is_delayed else 0.0
                 yield regime, False, _make_run_spec(n, delay_s, formation=formation, steps=1)
             for allgather in spec.allgathers:
-                steps = None if is_delayed else STEPS
-                connects = bool(find_schedule(allgather).peers(n))
-                delay_s = CONNECTING_HOP_DELAY_S if connects else HOP_DELAY_S
+                steps = None if is_delayed else EMULATION_STEPS
+                # Opening connections takes more CPU, so only a longer delay keeps the cores idle.
+                opens_connections = bool(find_schedule(allgather).peers(n))
+                delay_s = CONNECTING_HOP_DELAY_S if opens_connections else HOP_DELAY_S
                 delay_s = delay_s if is_delayed else 0.0
                 yield regime, True, _make_run_spec(n, delay_s, allgather=allgather, steps=steps)
 
@@ -85,7 +87,7 @@ def _make_run_spec(
         record_bytes=28,
         steps=steps,
         hop_delay_s=delay_s,
-        driver="python",  # whose costs a calibration measures
+        driver="python",  # a calibration measures the costs of Python, not of the compiled engine
         deadline_s=_DEADLINE_S,
         handshake_s=_DEADLINE_S,
     )

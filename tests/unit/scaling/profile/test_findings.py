@@ -16,7 +16,7 @@ from emucoll.harness.scaling.profile.findings import (
     ranked_findings,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import (
-    GATHERS,
+    MERGED_GATHERS,
     BottleneckQuery,
     find_bottleneck,
     ring_bottleneck,
@@ -74,7 +74,7 @@ def test_a_phase_partly_hidden_at_the_target_keeps_its_complexity(seen: float, l
 
 def test_an_extrapolated_size_is_not_fitted() -> None:
     seconds = {n: 1e-4 * n for n in (*SIZES, 1024)} | {TARGET: 2e-4 * TARGET}
-    timed = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}, skipped_size=TARGET)
+    timed = PhaseTimes("store", "serve", seconds, {"bytes": 1.0}, extrapolated_size=TARGET)
     assert fit_complexity(timed) == "n"
     assert estimate_exponent(timed) == pytest.approx((1.0, 1.0, 1.0))
 
@@ -128,7 +128,7 @@ def test_the_slowest_allgather_gives_location_and_advice() -> None:
     found = Evidence(
         ProfileSpec(n=SIZES, target=TARGET, formation="tcpstore", allgather="bruck"),
         {},
-        [PhaseTimes("rank", GATHERS, seconds, {"steps": 1.0}, gathers)],
+        [PhaseTimes("rank", MERGED_GATHERS, seconds, {"steps": 1.0}, gathers)],
         {n: TimeBreakdown(s, {}, []) for n, s in seconds.items()},
         {"bootstrap.addresses": "rings.py:7 in Ring", "bootstrap.allgather": "bruck.py:7 in Bruck"},
     )
