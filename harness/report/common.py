@@ -58,7 +58,7 @@ def environment_section(
     (`caveat`), the machine and command line, the `inputs` of a calculation with their sources, and
     all options (the spec).
     """
-    warnings = Table(("warning", ""), warning_notes(result).entries, words=2)
+    warnings = Table(("warning", ""), warning_notes(result).entries, text_columns=2)
     blocks: list[Block] = [warnings.unless_empty()]
     if caveat is not None:
         blocks.append(Text(f"What this cannot tell: {caveat}"))
@@ -70,7 +70,7 @@ def environment_section(
         (entry.name, entry.origin, entry.because, f"{entry.value:g} {entry.unit or ''}".rstrip())
         for entry in inputs
     ]
-    blocks.append(Table(("input", "from", "because", "value"), rows, words=3).unless_empty())
+    blocks.append(Table(("input", "from", "because", "value"), rows, text_columns=3).unless_empty())
     if result.spec is not None:
         spec = msgspec.json.format(msgspec.json.encode(result.spec)).decode()
         blocks.append(Folded("What was asked for, defaults filled in", spec))

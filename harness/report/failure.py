@@ -109,10 +109,12 @@ def failure_blocks(result: Document) -> list[Block]:
     wrong_caption = "Wrong blocks, the least travelled first"
     return [
         Text(f"FAILED: {error.what}", look="bad"),
-        Table(("", ""), rows, words=2).unless_empty(),
+        Table(("", ""), rows, text_columns=2).unless_empty(),
         None if error.stacks is None else Text(render_stacks(error.stacks), look="lines"),
         _waiting_table(error.waiting).unless_empty(),
-        Table(("rank", "block", "what"), wrong_rows, words=3, caption=wrong_caption).unless_empty(),
+        Table(
+            ("rank", "block", "what"), wrong_rows, text_columns=3, caption=wrong_caption
+        ).unless_empty(),
     ]
 
 
@@ -124,4 +126,4 @@ def _waiting_table(waiting_ranks: list[Waiting]) -> Table:
     ]
     unlisted = len(waiting_ranks) - len(rows)
     caption = "Who waited for whom" + (f" (and {unlisted} more)" if unlisted else "")
-    return Table(("rank", "in phase", "for"), rows, words=3, caption=caption)
+    return Table(("rank", "in phase", "for"), rows, text_columns=3, caption=caption)

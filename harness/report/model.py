@@ -25,10 +25,10 @@ class Table(Struct, frozen=True):
     a second line.
     """
     rows: Sequence[Row]
-    words: int = 1
+    text_columns: int = 1
     """The number of leading columns that hold words."""
     caption: str = ""
-    also_words: Collection[str] = ()
+    extra_text_columns: Collection[str] = ()
     """In text output, the headings of further columns that hold words."""
     is_data: bool = False
     """In text output, whether the rows are meant for programs too, and so have no leading `#`."""

@@ -79,7 +79,7 @@ class Progress:
         says what is being done. With `time_left_s` None nothing is said about the time left.
         """
         if (board := current_board()) is not None:
-            board.whole = Bar(detail, fraction, time_left_s)
+            board.overall_progress = Bar(detail, fraction, time_left_s)
         if self._is_due():
             time_left = "" if time_left_s is None else _time_left_text(time_left_s)
             self._show(stage, fraction, time_left, detail)

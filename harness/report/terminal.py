@@ -48,12 +48,12 @@ def _table_lines(table: Table) -> list[str]:
         *(heading.partition("\n") for heading in table.head), strict=True
     )
     head = [titles, units] if any(line_breaks) else [titles]
-    word_columns = [
+    flush_left = [
         column
         for column, title in enumerate(titles)
-        if column < table.words or title in table.also_words
+        if column < table.text_columns or title in table.extra_text_columns
     ]
-    lines = align([*head, *table.cells], left=word_columns)
+    lines = align([*head, *table.cells], left=flush_left)
     # Every line now begins with `#`. As in nccl-tests, rows that programs read must not.
     if table.is_data:
         lines[len(head) :] = [line.replace("#", " ", 1) for line in lines[len(head) :]]

@@ -154,7 +154,7 @@ def _phases_table(result: RunResult) -> Table:
     if result.mean_total_s is not None:
         caption += f", {format_seconds(result.mean_total_s)} in the mean"
     head = ("phase", "within", "kind", "mean", "p50", "p99", "max", "CPU, all ranks")
-    return Table(head, rows, words=3, caption=caption)
+    return Table(head, rows, text_columns=3, caption=caption)
 
 
 def counts_section(result: RunResult | None, command: str) -> Section | Missing:
@@ -207,7 +207,7 @@ def _allgathers_table(gathers: list[AllGather]) -> Table:
         traffic = steps, format_count(gather.transfers), format_or_dash(gather.busbw, ".3g")
         rows.append((*setup, format_seconds(gather.seconds), *traffic, format_count(gather.wrong)))
     head = ("AllGather", "phase", "how", "record bytes", "time", "steps", "blocks", "busbw, GB/s")
-    return Table((*head, "wrong"), rows, words=3)
+    return Table((*head, "wrong"), rows, text_columns=3)
 
 
 def _groups_table(groups: list[Group]) -> Table:

@@ -93,7 +93,7 @@ def _activity_table(spans: ServerSpans, phase_names: Sequence[str]) -> Table:
     if len(servers) > _MAX_SERVERS:
         caption += f", the {_MAX_SERVERS} busiest of {len(servers)}"
     head = ("server", "what", "longest for", "times", "together", "mean", "longest")
-    return Table(head, rows, words=3, caption=caption)
+    return Table(head, rows, text_columns=3, caption=caption)
 
 
 def _sum_counters(counters: Sequence[Counter]) -> Counter:

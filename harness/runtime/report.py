@@ -23,7 +23,7 @@ from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import AllGather, BringUp, Group, Phase, RunResult
 from emucoll.harness.results.storage import RANKS_FILE, RESULT_FILE
-from emucoll.harness.spec.groups import CALLED_INITS, format_groups
+from emucoll.harness.spec.groups import NEW_GROUP_INITS, format_groups
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import format_skew
 from emucoll.hosts import host_sizes
@@ -108,7 +108,7 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     if spec.groups:
         groups = spec.group_layout or format_groups(spec.groups)
         lines.append(f"groups {printable(groups)} by {spec.group_init}")
-    if spec.group_init in CALLED_INITS:  # the ranks call PyTorch's `new_group`
+    if spec.group_init in NEW_GROUP_INITS:  # the ranks call PyTorch's `new_group`
         lines.append(f"group-callers {spec.group_callers} group-barrier {spec.group_barrier}")
     if external := spec.external_ranks[:_MAX_EXTERNAL_RANKS_SHOWN]:
         lines.append(f"external ranks {' '.join(map(str, external))}")
@@ -145,7 +145,7 @@ def _hosts_table(result: RunResult) -> Part:
         clock = f"+-{host.clock_uncertainty_s * 1e3:.2g} ms"
         servers = "servers" if host.has_servers else ""
         rows.append((host.name, " ".join(host.addresses), host.ranks, host.workers, clock, servers))
-    table = Table(("host", "address", "ranks", "workers", "clock", ""), rows, words=2)
+    table = Table(("host", "address", "ranks", "workers", "clock", ""), rows, text_columns=2)
     if result.resolution_s is None:  # the step to which times are rounded, since clocks differ
         return table
     return [table, f"wall times are rounded to {result.resolution_s * 1e3:g} ms"]
@@ -218,7 +218,9 @@ def _nccl_tests_table(result: RunResult) -> Part:
     verdict = "N/A, nothing was verified"
     if result.wrong is not None:
         verdict = f"{result.wrong} {'FAILED' if result.wrong else 'OK'}"
-    table = Table(head, rows, words=0, also_words=("allgather", "steps"), is_data=True)
+    table = Table(
+        head, rows, text_columns=0, extra_text_columns=("allgather", "steps"), is_data=True
+    )
     return [table, f"Out of bounds values : {verdict}"]
 
 
@@ -303,7 +305,7 @@ def _phases_table(result: RunResult) -> Table | None:
     parents = {None, *(phase.name for phase in result.phases)}
     rows += [row("outside it: ", phase) for phase in result.phases if phase.within not in parents]
     head = ("phase", "mean\n(s)", "p50\n(s)", "p99\n(s)", "max\n(s)", "cpu\n(s, all)", "kind")
-    return Table(head, rows, also_words=("kind",))
+    return Table(head, rows, extra_text_columns=("kind",))
 
 
 def _walk_phases(

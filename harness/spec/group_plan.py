@@ -12,7 +12,7 @@ from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation, count_roots
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
-from emucoll.harness.spec.groups import CALLED_INITS, PYTORCH_INITS, GroupInit, GroupKind
+from emucoll.harness.spec.groups import NEW_GROUP_INITS, PYTORCH_INITS, GroupInit, GroupKind
 from emucoll.harness.spec.run import Spec
 from emucoll.hosts import shortest_form
 from emucoll.loading import find_plan
@@ -51,7 +51,7 @@ class GroupPlan:
     @property
     def calls_new_group(self) -> bool:
         """Whether ranks call `new_group`, for which each keeps a connection to the store."""
-        return self.spec.group_init in CALLED_INITS
+        return self.spec.group_init in NEW_GROUP_INITS
 
     @cached_property
     def formation(self) -> Formation | None:

@@ -23,9 +23,9 @@ Callers: TypeAlias = Literal["all", "members"]
 StoreBarrier: TypeAlias = Literal["off", "on", "polling"]
 """See `emucoll.plans.new_group`, which the servers that decode specs must not import."""
 GroupInit: TypeAlias = Literal["new", "split", "ncclx", "new_group", "first_use", "split_group"]
-CALLED_INITS: tuple[GroupInit, ...] = ("new_group", "first_use")
+NEW_GROUP_INITS: tuple[GroupInit, ...] = ("new_group", "first_use")
 """The ways in which ranks call `new_group`."""
-PYTORCH_INITS: tuple[GroupInit, ...] = (*CALLED_INITS, "split_group")
+PYTORCH_INITS: tuple[GroupInit, ...] = (*NEW_GROUP_INITS, "split_group")
 GROUP_INITS: tuple[GroupInit, ...] = (*PYTORCH_INITS, "new", "split", "ncclx")
 
 

@@ -58,7 +58,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
         return math.prod(self.sizes.get(name, 1) for name in names)
 
     @property
-    def unit(self) -> int:
+    def min_nranks(self) -> int:
         """The fewest ranks that have this layout. All other numbers are its multiples."""
         return math.lcm(self.ranks_per_replica, self.ranks_per_expert_replica)
 
@@ -143,7 +143,7 @@ def make_group_kinds(grouping: Grouping, nranks: int) -> tuple[GroupKind, ...]:
 
 def _check_fit(layout: Layout, nranks: int) -> None:
     """Raise UsageError unless the layout has exactly so many ranks."""
-    unit = layout.unit  # the fewest ranks that hold whole replicas of dense and expert layers
+    unit = layout.min_nranks  # the fewest ranks that hold whole replicas of dense and expert layers
     per_replica, per_expert_replica = layout.ranks_per_replica, layout.ranks_per_expert_replica
     given_dp = layout.sizes[layout.growing]
     if nranks % unit or nranks < unit:

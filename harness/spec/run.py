@@ -21,7 +21,7 @@ from emucoll.harness.spec.faults import (
     as_kind,
 )
 from emucoll.harness.spec.groups import (
-    CALLED_INITS,
+    NEW_GROUP_INITS,
     Callers,
     GroupInit,
     GroupKind,
@@ -287,8 +287,8 @@ def _check_group_calls(spec: Spec) -> None:
     """
     # Each option comes with the values of --group-init with which it has an effect.
     for flag, is_given, inits in (
-        ("--group-callers", spec.group_callers != "all", CALLED_INITS),
-        ("--group-barrier", spec.group_barrier != "off", CALLED_INITS),
+        ("--group-callers", spec.group_callers != "all", NEW_GROUP_INITS),
+        ("--group-barrier", spec.group_barrier != "off", NEW_GROUP_INITS),
         ("--used-groups", spec.used_groups is not None, ("first_use",)),
     ):
         if is_given and spec.group_init not in inits:

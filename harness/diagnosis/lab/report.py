@@ -21,7 +21,7 @@ def render_lab(result: LabResult) -> str:
         for score in result.scores
     ]
     # The first two columns hold words, the others numbers.
-    scores = Table(head, rows, words=2, is_data=True)
+    scores = Table(head, rows, text_columns=2, is_data=True)
     return render_text(scores, _kinds_table(result.trials), _first_mistakes(result.trials), _LEGEND)
 
 

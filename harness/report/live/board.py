@@ -55,7 +55,7 @@ class Board:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._command_began = time.monotonic()
-        self.whole: Bar | None = None
+        self.overall_progress: Bar | None = None
         """The progress of a command that makes several runs."""
         self.begin_run(title="", is_simulated=False)  # sets the attributes of a single run
 
@@ -108,7 +108,9 @@ class Board:
                 elapsed_s=time.monotonic() - self._command_began,
                 run=self._title,
                 is_simulated=self._is_simulated,
-                bars=[bar for bar in (self.whole, self._stage_progress) if bar is not None],
+                bars=[
+                    bar for bar in (self.overall_progress, self._stage_progress) if bar is not None
+                ],
                 moments=list(self._phase_history),
                 ranks=Figures(rates, levels),
                 servers=servers,

@@ -9,7 +9,13 @@ from collections.abc import Mapping
 
 from emucoll.errors import UsageError
 from emucoll.harness.resilience.ett.spec import MAX_RATE
-from emucoll.harness.spec.profiles.loader import Kind, Profile, Value, bundled_names, read
+from emucoll.harness.spec.profiles.loader import (
+    Kind,
+    Profile,
+    Value,
+    bundled_names,
+    read_named_profile,
+)
 from emucoll.harness.spec.suggestions import unknown_name_error
 
 FOLDER = "training"
@@ -65,7 +71,7 @@ def load_profile(name: str) -> Profile:
     is_file = name.endswith(".toml") or "/" in name
     if not is_file and name not in bundled_names(FOLDER):
         raise unknown_name_error("training profile", name, bundled_names(FOLDER))
-    profile = read(FOLDER, name, LAYOUT, optional=set(LAYOUT))
+    profile = read_named_profile(FOLDER, name, LAYOUT, optional=set(LAYOUT))
     _check_values(profile.values, name)
     return profile
 

@@ -55,7 +55,7 @@ def _inputs_table(inputs: Sequence[Input]) -> Part:
             sources.append((entry.name, entry.because))
     head = ("input", "value", "low", "high", "unit", "from")
     # `also_words` names the columns that are aligned as text rather than as numbers.
-    return [Table(head, rows, also_words=("unit", "from")), Notes(sources)]
+    return [Table(head, rows, extra_text_columns=("unit", "from")), Notes(sources)]
 
 
 def _points_table(points: Sequence[EttPoint]) -> Table:
@@ -75,7 +75,7 @@ def _points_table(points: Sequence[EttPoint]) -> Table:
         variant_shares = [None if variant is None else f"{variant.ett:.4f}" for variant in variants]
         rows.append((*job, mtbf_hours, interval, *shares, *variant_shares))
     # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
-    return Table(head, rows, words=0, is_data=True)
+    return Table(head, rows, text_columns=0, is_data=True)
 
 
 def _breakdown_table(points: Sequence[EttPoint]) -> Table:

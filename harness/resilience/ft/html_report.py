@@ -362,7 +362,7 @@ def _views_section(views: Sequence[ViewMembers]) -> Section | None:
         caption += f", of which the first {len(rows)} are here and all in result.json"
     head = ("members", "came", "left", "epoch", "from")
     # The first three columns are aligned as text.
-    blocks: list[Block] = [Table(head, rows, words=3, caption=caption, is_folded=is_folded)]
+    blocks: list[Block] = [Table(head, rows, text_columns=3, caption=caption, is_folded=is_folded)]
     # Explain names such as `4.1` if a restarted replica appears: its incarnation is above 0.
     if any(any(view.incarnations) for view in views[:_MAX_ROWS]):
         blocks.append(Text(f"{INCARNATION_LEGEND}.", look="quiet"))

@@ -113,7 +113,9 @@ def _failures_table(failures: list[ReplicaFailure]) -> Table:
         times = (failure.at_s, failure.back_s, failure.stall_s, *astuple(failure.parts))
         rows.append((failure.replica, *(format_or_dash(time, ".3f") for time in times)))
     # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
-    return Table(("replica", *(f"{title}\n(s)" for title in titles)), rows, words=0, is_data=True)
+    return Table(
+        ("replica", *(f"{title}\n(s)" for title in titles)), rows, text_columns=0, is_data=True
+    )
 
 
 def _breakdown_table(result: FtResult) -> Table:
@@ -140,7 +142,9 @@ def _views_table(views: list[ViewMembers]) -> Part:
     ]
     return [
         # Only the members are aligned as text; the other columns are numbers.
-        Table(("epoch", "from (s)", "members"), rows, words=0, also_words=("members",)),
+        Table(
+            ("epoch", "from (s)", "members"), rows, text_columns=0, extra_text_columns=("members",)
+        ),
         f"and {len(omitted)} more" if omitted else None,
         # Explain names such as `2.1` if a restarted replica appears: its incarnation is above 0.
         INCARNATION_LEGEND if any(any(view.incarnations) for view in shown) else None,
@@ -215,4 +219,4 @@ def _choices_table(choices: list[GridRow]) -> Table:
         cost = format_or_dash(choice.ett, ".4f"), format_or_dash(choice.gpu_hours, ",.0f")
         rows.append((choice.replicas, choice.spares, *seconds, *stall, states, *cost))
     # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
-    return Table(head, rows, words=0, is_data=True)
+    return Table(head, rows, text_columns=0, is_data=True)

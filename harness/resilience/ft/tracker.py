@@ -149,7 +149,7 @@ class LivePagePublisher:
         self._post_rank_counts()
         steps = newest.step + 1 if newest.committed else newest.step
         # `whole` is the progress bar of the whole command.
-        self._board.whole = Bar(f"{steps:,} steps done", share=steps / self._spec.steps)
+        self._board.overall_progress = Bar(f"{steps:,} steps done", share=steps / self._spec.steps)
         # The page's list of the slowest gets every replica, with the time since its last report.
         slowest = [
             SlowMember(f"replica {replica}", self._activities[replica], now_s - reported_s)

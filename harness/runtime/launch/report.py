@@ -21,4 +21,4 @@ def distribution_lines(distribution: Distribution) -> list[str]:
         servers = "servers" if host is distribution.servers_on else ""
         rows.append((host.name, address, *hardware, *capacity, *assigned, servers))
     # The last column has no heading. The first two hold words, and are flush left.
-    return text_lines(Table((*head, ""), rows, words=2))
+    return text_lines(Table((*head, ""), rows, text_columns=2))

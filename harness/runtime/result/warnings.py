@@ -99,13 +99,16 @@ def _unexpected_client_warnings(outcome: Outcome) -> _Warnings:
         subject = "1 stranger was" if count == 1 else f"{count} strangers were"
         yield "strangers-dropped", f"{subject} turned away by ranks or servers: {first}"
     store = outcome.servers.get("store")
-    if store is not None and (count := store.stranger_count):
+    if store is not None and (count := store.unexpected_client_count):
         clients = "1 client that is no rank" if count == 1 else f"{count} clients that are no ranks"
         requests = (
-            "1 request" if store.stranger_requests == 1 else f"{store.stranger_requests} requests"
+            "1 request"
+            if store.unexpected_client_requests == 1
+            else f"{store.unexpected_client_requests} requests"
         )
         text = (
-            f"the store has served {clients} of this run, the first at {store.strangers[0]}: "
+            f"the store has served {clients} of this run, the first at "
+            f"{store.unexpected_clients[0]}: "
             f"{requests}, which its work and times include; ranks may have read what was written so"
         )
         yield "strangers-served", text

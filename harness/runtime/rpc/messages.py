@@ -129,12 +129,12 @@ class ServerReport(Message, frozen=True, kw_only=True, tag="server-report"):
     """The most used keys of emucoll's own store (`StoreState.hottest`)."""
     spans: "Spans | None" = None
     """What the roots or the store served since the last start of the ranks."""
-    strangers: list[str] = []
+    unexpected_clients: list[str] = []
     """The addresses of clients that a store has served though they don't belong to the run: the
-    first few of `stranger_count`.
+    first few of `unexpected_client_count`.
     """
-    stranger_count: int = 0
-    stranger_requests: int = 0
+    unexpected_client_count: int = 0
+    unexpected_client_requests: int = 0
     compiled_requests: int = 0
     """How many requests the store's compiled loop has handled."""
 

@@ -319,9 +319,9 @@ class Server:
         return msgspec.structs.replace(
             report,
             compiled_requests=0 if self._compiled_store is None else self._compiled_store.requests,
-            strangers=list(unexpected),
-            stranger_count=unexpected.in_all,
-            stranger_requests=0 if self._store is None else self._store.stranger_requests,
+            unexpected_clients=list(unexpected),
+            unexpected_client_count=unexpected.in_all,
+            unexpected_client_requests=0 if self._store is None else self._store.stranger_requests,
         )
 
     def close(self) -> None:

@@ -41,7 +41,7 @@ def _costs_table(costs: list[CalibratedValue]) -> Table:
     head = ("name", "value", "low", "high", "unit", "how")
     # Unit and method are aligned to the left. The rows have no leading `#`, so scripts can read
     # them.
-    return Table(head, rows, also_words=("unit", "how"), is_data=True)
+    return Table(head, rows, extra_text_columns=("unit", "how"), is_data=True)
 
 
 def _choose_unit(cost: CalibratedValue) -> tuple[str, float]:

@@ -53,7 +53,7 @@ def _gate_details(result: CheckResult, show_passed: bool = False) -> list[Table 
         rows.append((gate.metric, gate.of, gate.nranks, *values, ratio, gate.verdict))
     notes = Notes([(gate.name, gate.note) for gate in gates if gate.note])
     # The first two columns hold words, and are aligned to the left.
-    return [Table(head, rows, words=2).unless_empty(), notes, warning_notes(result)]
+    return [Table(head, rows, text_columns=2).unless_empty(), notes, warning_notes(result)]
 
 
 def _format_value(gate: GateResult, value: float | str | None) -> str:

@@ -62,7 +62,9 @@ def _differences_section(a: RunResult, b: RunResult) -> Section:
         # Two runs always differ in their output folder.
         if option != "out" and spec_a.get(option) != spec_b.get(option)
     ]
-    table = Table(("option", "A", "B"), rows, words=3)  # all three columns are aligned as words
+    table = Table(
+        ("option", "A", "B"), rows, text_columns=3
+    )  # all three columns are aligned as words
     blocks = [table.unless_empty() or Text("No option.")]
     if a.kind != b.kind:  # one is measured, and the other simulated
         blocks.append(Text(f"A is {a.kind} and B {b.kind}: only counts compare.", look="bad"))

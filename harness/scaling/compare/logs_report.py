@@ -175,7 +175,7 @@ def _run_table(phases: Sequence[Row]) -> Part:
         # Phases that the run lacks share one footnote below, instead of a note each.
         note = phase.note if phase.note and phase.base is not None else ""
         rows.append((name, *emulated, *real, ratio, phase.verdict, note))
-    table = Table((*head, "note"), rows, also_words=("note",)).unless_empty()
+    table = Table((*head, "note"), rows, extra_text_columns=("note",)).unless_empty()
     if any(phase.base is None for phase in phases):
         return [table, "emulated -: the run has no such phase"]
     return table

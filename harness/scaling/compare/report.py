@@ -30,7 +30,7 @@ def render_differences(result: CompareResult) -> str:
     return render_text(
         [f"{side.role} {printable(side.names[0])}: {side.text}" for side in result.operands],
         # The mark, the metric and what was run are words, and are aligned to the left.
-        Table(("", *_HEADINGS), rows, words=3).unless_empty(),
+        Table(("", *_HEADINGS), rows, text_columns=3).unless_empty(),
         f"{_count_verdicts(result.rows)} (--json lists all)" if result.rows else None,
         warning_notes(result),
         failure_lines(result),

@@ -42,7 +42,7 @@ def describe_basis(story: StoryResult) -> str:
 def story_table(story: StoryResult) -> Table:
     """Return the table of a story's figures, for text and page."""
     head, *rows = story_rows(story)
-    return Table(head, rows, words=2, is_data=True)
+    return Table(head, rows, text_columns=2, is_data=True)
 
 
 def story_rows(story: StoryResult) -> list[tuple[str, ...]]:

@@ -56,4 +56,6 @@ def _series_table(series: Series, metric: str, unit: str) -> Table:
             previous_value = point.value
     # The bar and the subject have no heading, and are aligned to the left like words.
     head = ("commit", "runs", metric, "spread", "change", "", "")
-    return Table(head, rows, caption=describe_series(series), also_words=("",), is_data=True)
+    return Table(
+        head, rows, caption=describe_series(series), extra_text_columns=("",), is_data=True
+    )

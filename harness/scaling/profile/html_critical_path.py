@@ -85,7 +85,7 @@ def _time_by_role_and_phase_table(path: Sequence[PathSegment], total_s: float) -
         for (entity, phase), seconds in sorted(totals.items(), key=lambda item: -item[1])
     ]
     caption = f"Whose time it was, together {format_seconds(total_s)}"
-    return Table(("entity", "phase", "time", "of the whole"), rows, words=2, caption=caption)
+    return Table(("entity", "phase", "time", "of the whole"), rows, text_columns=2, caption=caption)
 
 
 def _path_figure(path: Sequence[PathSegment], colours: dict[str, str]) -> Json:
@@ -124,4 +124,4 @@ def _segments_table(path: Sequence[PathSegment], total_s: float) -> Table:
         rows.append((segment.who, segment.phase, segment.what, *times, share))
     caption = f"The {len(rows):,} longest of {len(path):,}" if len(rows) < len(path) else ""
     head = ("who", "phase", "what", "from", "until", "took", "of the whole")
-    return Table(head, rows, words=3, caption=caption)
+    return Table(head, rows, text_columns=3, caption=caption)

@@ -226,7 +226,7 @@ def _findings_table(findings: Sequence[Finding]) -> Table:
         details = format_growth(finding), finding.kind, advice, format_exponent(finding)
         amount = format_metric(finding.at_target, UNITS.get(finding.resource, ""))
         rows.append((*subject, *details, amount, _format_shares(finding)))
-    return Table(head, rows, words=6, caption="Findings, the worst at the target first")
+    return Table(head, rows, text_columns=6, caption="Findings, the worst at the target first")
 
 
 def _format_shares(finding: Finding) -> str | None:
@@ -248,4 +248,4 @@ def _figures_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Tab
             values = (*map(figure.at, sizes), figure.at_target)
             amounts = (format_metric(value, UNITS.get(figure.resource, "")) for value in values)
             rows.append((*subject, *growth, *amounts))
-    return Table(head, rows, words=5, caption="All figures", is_folded=True)
+    return Table(head, rows, text_columns=5, caption="All figures", is_folded=True)

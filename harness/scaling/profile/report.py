@@ -138,7 +138,7 @@ def _findings_table(findings: Sequence[Finding]) -> Table:
         shares = shares or format_or_dash(finding.share_at_target, ".1%")
         rows.append((*subject, *growth, amount, _restate_amount(finding), shares, finding.kind))
     head = ("entity", "phase", "of", *_GROWTH_HEADINGS, "at target", "that is", "share", "kind")
-    return Table(head, rows, words=5, is_data=True)
+    return Table(head, rows, text_columns=5, is_data=True)
 
 
 def _restate_amount(finding: Finding) -> str | None:
@@ -166,7 +166,7 @@ def _critical_path_table(path: Sequence[PathSegment], where: str) -> Table | Non
     ]
     head = ("who", "phase", "what", "from", "until")
     caption = f"critical path {where}: whom everybody waited for, in seconds"
-    return Table(head, rows, words=3, caption=caption).unless_empty()
+    return Table(head, rows, text_columns=3, caption=caption).unless_empty()
 
 
 def _growth_cells(figure: GrowthFigure, sizes: Sequence[int]) -> tuple[str, ...]:
@@ -185,7 +185,7 @@ def _phases_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Tabl
             rows.append((*subject, *_growth_cells(figure, sizes), at_target, figure.kind))
     size_headings = (f"at {n}" for n in sizes)
     head = ("entity", "phase", "of", *size_headings, *_GROWTH_HEADINGS, "at target", "kind")
-    return Table(head, rows, words=3, also_words=_GROWTH_HEADINGS)
+    return Table(head, rows, text_columns=3, extra_text_columns=_GROWTH_HEADINGS)
 
 
 def _functions_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Table | None:
@@ -197,7 +197,9 @@ def _functions_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> T
         rows.append((figure.entity, figure.function, *_growth_cells(figure, sizes), at_target))
     head = ("role", "function", *(f"at {n}" for n in sizes), *_GROWTH_HEADINGS, "at target")
     caption = "own CPU of functions, by samples"
-    return Table(head, rows, words=2, caption=caption, also_words=_GROWTH_HEADINGS).unless_empty()
+    return Table(
+        head, rows, text_columns=2, caption=caption, extra_text_columns=_GROWTH_HEADINGS
+    ).unless_empty()
 
 
 def largest_first(figures: Sequence[GrowthFigure]) -> list[GrowthFigure]:

@@ -217,8 +217,8 @@ def _sampling_size(n: int, groups: Grouping) -> int:
     if layout is None:  # groups from a file exist at one size only
         return n
     # A layout fits only multiples of `unit` ranks. Take as many as the limit allows, at least two.
-    replicas = max(2, MAX_SAMPLED_RANKS // layout.unit)
-    return min(n, replicas * layout.unit)
+    replicas = max(2, MAX_SAMPLED_RANKS // layout.min_nranks)
+    return min(n, replicas * layout.min_nranks)
 
 
 def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
@@ -226,8 +226,10 @@ def _sizes_for_growth(spec: ProjectSpec) -> list[int]:
     largest = max(spec.n)
     if (layout := scalable_layout(spec.groups)) is not None:
         # A layout fits only multiples of `unit` ranks, so halve the number of such replicas.
-        replicas = (largest // layout.unit // 2**halvings for halvings in range(MIN_SIZES_TO_FIT))
-        return sorted({*spec.n, *(count * layout.unit for count in replicas if count > 1)})
+        replicas = (
+            largest // layout.min_nranks // 2**halvings for halvings in range(MIN_SIZES_TO_FIT)
+        )
+        return sorted({*spec.n, *(count * layout.min_nranks for count in replicas if count > 1)})
     if spec.groups:  # groups from a file exist at one size only
         return sorted(spec.n)
     # A rank alone on the last host slows a whole ring, so where --ranks-per-host is a

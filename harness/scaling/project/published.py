@@ -5,7 +5,7 @@ which of the model's inputs were derived from them.
 from collections.abc import Sequence
 
 from emucoll.harness.scaling.project.schema import PublishedPoint
-from emucoll.harness.spec.profiles.loader import Kind, Value, read
+from emucoll.harness.spec.profiles.loader import Kind, Value, read_named_profile
 
 PLAN_BY_SYSTEM = {"nccl": "nccl-2.22.3", "ncclx": "ncclx-2025"}
 """The published systems, each with the plan that resembles it."""
@@ -50,7 +50,9 @@ def published_values() -> dict[str, Value]:
     """Return all published times in seconds: the totals as SYSTEM.N, and the parts of the timing
     line as timing_line.PHASE.
     """
-    return read(folder="published", name="init-times", layout=_LAYOUT, optional=set()).values
+    return read_named_profile(
+        folder="published", name="init-times", layout=_LAYOUT, optional=set()
+    ).values
 
 
 def is_miss(factor: float) -> bool:

@@ -9,7 +9,7 @@ from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, NOT_ENOUGH_SIZES
 from emucoll.harness.results.storage import PROJECTION_FILE
 from emucoll.harness.scaling.project.schema import ProjectedPlan, ProjectResult, SpeedUp
-from emucoll.harness.spec.groups import CALLED_INITS
+from emucoll.harness.spec.groups import NEW_GROUP_INITS
 from emucoll.harness.spec.layouts import Layout
 from emucoll.hosts import host_sizes
 
@@ -69,7 +69,7 @@ def _spec_lines(result: ProjectResult) -> list[str]:
     if spec.nvls is not None:
         lines.append("nvls" if spec.nvls else "no-nvls")
     # These two options matter only where the groups are made by calls of `new_group`.
-    if any(plan.group_init in CALLED_INITS for plan in result.plans):
+    if any(plan.group_init in NEW_GROUP_INITS for plan in result.plans):
         lines.append(f"group-callers {spec.group_callers} group-barrier {spec.group_barrier}")
     return lines
 
@@ -82,7 +82,7 @@ def _plans_table(plans: Sequence[ProjectedPlan]) -> Table:
         times = _format_times(plan.total_s, plan.low_s, plan.high_s)
         error = format_or_dash(plan.held_out_error, ".1%")
         rows.append((plan.name, plan.n, *times, error, plan.largest_phase))
-    return Table((*head, "largest phase"), rows, words=0, is_data=True)
+    return Table((*head, "largest phase"), rows, text_columns=0, is_data=True)
 
 
 def describe_left_out_phases(result: ProjectResult) -> list[str]:
@@ -117,7 +117,9 @@ def _phases_table(plan: ProjectedPlan) -> Part:
             times = _format_times(phase.seconds, phase.low_s, phase.high_s)
             share = phase.seconds / plan.total_s if plan.total_s else 0.0
             rows.append((name, *times, f"{share:.1%}", phase.law))
-    table = Table(("phase", "seconds", "low", "high", "share", "law"), rows, also_words=("law",))
+    table = Table(
+        ("phase", "seconds", "low", "high", "share", "law"), rows, extra_text_columns=("law",)
+    )
     return [Line(f"{plan.name}, {plan.n} ranks, by phase"), table]
 
 
@@ -138,7 +140,7 @@ def _groups_table(plan: ProjectedPlan) -> Table | None:
         )
         rows.append((group.kind, longest_step, group.count, group.size, *with_growth))
     head = ("kind", "mostly", "count", "size", *plan.groups[0].laws.keys())
-    return Table(head, rows, words=2, caption=_describe_groups(plan))
+    return Table(head, rows, text_columns=2, caption=_describe_groups(plan))
 
 
 def _describe_groups(plan: ProjectedPlan) -> str:
@@ -188,7 +190,7 @@ def _sensitivity_table(result: ProjectResult) -> Table | None:
         result.sensitivities, key=lambda effect: (effect.plan, -abs(effect.elasticity))
     )
     rows = [(effect.value, effect.plan, f"{effect.elasticity:+.2f} %") for effect in effects]
-    return Table(("1 % more of", "makes", f"at {result.sensitivities[0].n}"), rows, words=2)
+    return Table(("1 % more of", "makes", f"at {result.sensitivities[0].n}"), rows, text_columns=2)
 
 
 def _format_times(*seconds: float | None) -> list[str]:

@@ -96,7 +96,7 @@ def _growth_table(fits: Sequence[Law]) -> Part:
         ends = (format_quantity(value, fit.unit) for value in (fit.values[0], fit.values[-1]))
         rows.append((fit.of, fit.metric, _format_growth(fit), exponent, *ends))
     # The first three columns hold words, and are aligned to the left.
-    return Table(("of", "metric", "law", "exponent", "smallest", "largest"), rows, words=3)
+    return Table(("of", "metric", "law", "exponent", "smallest", "largest"), rows, text_columns=3)
 
 
 def _format_growth(fit: Law) -> str:

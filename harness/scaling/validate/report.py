@@ -65,7 +65,9 @@ def _points_table(regime: Regime, points: Sequence[ValidatedPoint]) -> Part:
             busy = format_or_dash(point.cores_busy, ".0%")
             rows.append((*subject, *times, f"{point.error:+.1%}", f"{point.spread:.1%}", busy))
             errors_by_phase.setdefault(point.phase, []).append(abs(point.error))
-    table = Table(head, rows, caption=_TITLE_BY_REGIME[regime], also_words=("of",), is_data=True)
+    table = Table(
+        head, rows, caption=_TITLE_BY_REGIME[regime], extra_text_columns=("of",), is_data=True
+    )
     summaries = [
         f"{phase}: median error {median(errors):.1%}, worst {max(errors):.1%}, "
         f"of {len(errors)} points"
@@ -97,7 +99,7 @@ def _published_table(totals: Sequence[PublishedRow]) -> Part:
         if total.basis is not None:  # older results were stored without it
             bases.append(f"{total.system} is {total.basis}: {total.based_on}")
     # All sizes of a system have the same basis, which is shown once.
-    return [Table(head, rows, words=0, is_data=True).unless_empty(), *dict.fromkeys(bases)]
+    return [Table(head, rows, text_columns=0, is_data=True).unless_empty(), *dict.fromkeys(bases)]
 
 
 def _describe_published_ratio(ratio: PublishedRatio) -> str:

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.profiles.jitter import SHAPES, Jitter
-from emucoll.harness.spec.profiles.loader import Kind, Profile, read
+from emucoll.harness.spec.profiles.loader import Kind, Profile, read_named_profile
 from emucoll.hosts import HostMap, RanksPerHost, host_sizes
 from emucoll.sim.cost import (
     OLD_SYN_GIVE_UP_S,
@@ -234,7 +234,7 @@ def find_cluster(name: str, nranks: int, flag: str = "-np") -> Cluster:
     """Return the cluster called `name`, or the one in the file of that path. Raises UsageError,
     also if it has no room for `nranks` ranks; `flag` is the option that asks for them.
     """
-    cluster = Cluster(read(FOLDER, name, _KIND_BY_KEY, _OPTIONAL_KEYS))
+    cluster = Cluster(read_named_profile(FOLDER, name, _KIND_BY_KEY, _OPTIONAL_KEYS))
     slots = cluster.hosts * cluster.gpus_per_host
     if nranks > slots:
         raise UsageError(

@@ -96,7 +96,9 @@ def list_profile_names(folder: Traversable) -> list[str]:
     return sorted(name.removesuffix(".toml") for name in file_names if name.endswith(".toml"))
 
 
-def read(folder: str, name: str, layout: Mapping[str, Kind], optional: set[str]) -> Profile:
+def read_named_profile(
+    folder: str, name: str, layout: Mapping[str, Kind], optional: set[str]
+) -> Profile:
     """Read the profile called `name` in `profiles/FOLDER`, or the user's file of that path.
     `layout` has all possible keys; only those in `optional` may be missing. Raises UsageError.
     """

@@ -6,7 +6,7 @@ from emucoll.harness.report.terminal import render_text
 
 def test_a_data_table_has_units_and_rows_without_a_comment_sign() -> None:
     rows = [("ring", 12, "ok"), ("a\x1b", None, "slow")]
-    table = Table(("name", "time\n(s)", "note"), rows, also_words=("note",), is_data=True)
+    table = Table(("name", "time\n(s)", "note"), rows, extra_text_columns=("note",), is_data=True)
     assert render_text(table).splitlines() == [
         "# name   time  note",
         "#         (s)",

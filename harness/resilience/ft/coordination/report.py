@@ -58,7 +58,7 @@ def _points_table(points: Sequence[Point]) -> Table:
         seconds = (format_or_dash(time, ".4f") for time in times)
         rows.append((*size, *seconds, format_bytes(point.view_bytes)))
     # No column is aligned as text, and the rows are data for scripts, without a leading `#`.
-    return Table(head, rows, words=0, is_data=True)
+    return Table(head, rows, text_columns=0, is_data=True)
 
 
 def _describe_growth(growth: MetricGrowth) -> str:
