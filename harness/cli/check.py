@@ -93,7 +93,8 @@ def check(
     baseline_file = baseline_path(file)
     if update:
         if base is not None or force:
-            raise UsageError("--update makes a baseline of what is here: leave --base out")
+            flag = "--force" if base is None else "--base"
+            raise UsageError(f"--update makes a baseline of what is here: leave {flag} out")
         # The baseline's path follows from FILE, so that is what an error advises to change.
         check_file_writable(str(baseline_file), "another FILE")
         save_file(to_diffable_json(make_baseline(spec, show_progress)), str(baseline_file))

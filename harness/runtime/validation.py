@@ -159,7 +159,7 @@ def check_group_options(resolved: Resolved) -> None:
     spec, plan = resolved.spec, resolved.plan
     if not spec.groups:
         return
-    # A schedule with peers sends to ranks other than its two ring neighbours.
+    # `peers` lists whom a rank must connect to beyond its two ring neighbours: none for a ring.
     non_rings = [gather for gather in plan.gathers if gather.schedule.peers(spec.nranks)]
     if non_rings or not plan.gathers:
         name = non_rings[0].schedule.name if non_rings else "nothing"
@@ -169,7 +169,8 @@ def check_group_options(resolved: Resolved) -> None:
         )
     # A split has no bootstrap of its own. Its ranks connect to the point-to-point listeners whose
     # addresses one of the parent's AllGathers has gathered, so that one must run to its end.
-    if resolved.groups.formation is None:  # the groups are split from the parent
+    are_split = resolved.groups.formation is None
+    if are_split:
         address_source = plan.address_book(listener=plan.p2p)
         if address_source is None:
             raise UsageError(

@@ -136,7 +136,8 @@ def _do_stacks_explain_better(hang: Hang, stacks: Stacks, error: RunError) -> bo
 
 def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
     """Return the error of a run in which at least one rank is stuck in the user's code."""
-    # The places are sorted with the most suspicious first.
+    # The places are sorted with the most suspicious first. Each case below narrows `places` to
+    # those that the error lists, and sets `ranks` to the ranks that it blames.
     places, evidence = [place for place in stacks.places if place.is_users], []
     if places[0].blocks_worker:
         places, ranks = places[:1], places[0].ranks
@@ -158,11 +159,12 @@ def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
     for place in places[:MAX_PLACES_NAMED]:
         source_lines.append(f"{place.file}:{place.line}")
         evidence.append(f"{name_numbers('rank', place.ranks)} at {source_lines[-1]}: {place.code}")
+    # This text is written to continue a sentence; here it gets a line of its own.
     evidence.append(hang.stuck_keys_text().removeprefix("; "))
-    all_ranks = name_numbers("rank", (rank for place in places for rank in place.ranks))
+    listed_ranks = name_numbers("rank", (rank for place in places for rank in place.ranks))
     hint = "" if stacks.cycle else hang.deadline_hint  # more time does not end a deadlock
     return RunError(
-        what=f"{hang.headline}: {finding} {all_ranks}",
+        what=f"{hang.headline}: {finding} {listed_ranks}",
         evidence="\n".join(evidence).strip(),
         cause=cause,
         next=f"look at {' and '.join(dict.fromkeys(source_lines))}{hint}",

@@ -109,8 +109,8 @@ class Checkout:
         return sorted(files, key=lambda file: ("build" in file.parts, len(file.parts), file))
 
     def unvendored_projects(self) -> set[PurePosixPath]:
-        """Return the folders of the projects that are not vendored. A vendored project in which
-        commands start counts as the user's.
+        """Return the folders of the projects that are not vendored. A vendored project counts as
+        the user's own if it contains `self.folder`, the working directory of the checked runs.
         """
         return {
             project
