@@ -98,7 +98,7 @@ BROAD = (
     "scale/test_scale.py::test_the_first_steps_of_a_plan[[]ncclx]",
     "scale/test_scale.py::test_three_restarts_in_a_row[[]tcpstore]",
     "unit/scaling/compare/test_significance.py::test_how_often_chance_is_taken_for_a_difference",
-    "unit/results/analysis/test_growth.py::test_what_is_said_of_a_larger_size_has_a_range_that_holds[[]3*",
+    "unit/results/analysis/test_growth.py::test_the_predicted_range_covers_the_truth[[]3*",
     "unit/scaling/check/test_trees.py::test_each_run_sees_its_own_cores_alone",
     "unit/runtime/preflight/test_properties.py::test_every_rank_has_a_place_within_the_limits",
     "unit/sim/test_path.py::test_a_plan_is_blamed_alike_in_rounds_and_event_by_event[[]False-nccl*",
