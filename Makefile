@@ -7,7 +7,7 @@
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P (SCALE=ci: likewise)
 #   make test-cluster  several hosts as network namespaces, under Slurm and Ray; needs root (SCALE=ci: likewise)
 #   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index (SCALE=ci: likewise)
-#   make test-all      all of the above: every test, for about three hours on two cores
+#   make test-all      all of the above: every test, for hours
 #   make lint          ruff (checks and format), mypy --strict, import-linter
 #   make bench         emucoll beside C programs and beside its first release, as ratios (about 15 minutes)
 #   make clean         removes .venv and everything that was built or measured here

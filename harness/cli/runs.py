@@ -75,7 +75,7 @@ def show(_: Invocation, run: str, directory: str | None) -> Output:
     result = library.load(run_id)
     # As in `emucoll run`, only a terminal gets the ranks' stacks of a failed run.
     stacks = result.error.stacks if result.error is not None and sys.stdout.isatty() else None
-    # A run without --out does not name its folder itself, so the text is told where it is kept.
+    # The result of a run without --out has no folder in its spec, so pass the stored one.
     folder = library.folder(run_id) if result.spec and result.spec.out is None else None
     return Output(result, render_run(result, kept_in=folder) + render_stacks(stacks, indent="# "))
 
