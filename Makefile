@@ -2,6 +2,9 @@
 #
 #   make demo          98,304 ranks: TCPStore formation, pipelined ring AllGather; result in out/demo,
 #                      with a picture to open
+#   make demo-nccl     the real NCCL as one rank among 98,304, without a GPU; result and page in out/demo-nccl
+#   make nccl          fetches Debian's build of NCCL for --library, and prints its path (DEBIAN_SUITE=sid: a newer one;
+#                      DEBIAN_MIRROR=URL on other systems than Debian)
 #   make test          unit, conformance, agreement and command-line tests
 #   make test-scale    thousands of ranks, and more cases of what `make test` checks (SCALE=ci: a bounded part)
 #   make test-interop  against the real NCCL, PyTorch, torchft and Extra-P (SCALE=ci: likewise)
@@ -25,6 +28,7 @@ BUILD := build/bench
 PIP = $(VENV)/bin/python -m pip --disable-pip-version-check --cache-dir "$(EMUCOLL_CACHE)/pip"
 INSTALL = $(PIP) install -qq -c constraints.txt
 PYTEST = $(VENV)/bin/python -m pytest
+FETCH_NCCL = $(VENV)/bin/python -m emucoll.harness.runtime.library.debian
 IF_ANY = test $$? -eq 5  # pytest's exit code where the arguments leave it no test
 SMALL_TESTS := tests --ignore tests/scale --ignore tests/interop --ignore tests/cluster --ignore tests/install
 CC ?= cc
@@ -35,7 +39,7 @@ WARNINGS := -std=gnu11 -Wall -Wextra
 test test-scale test-interop test-cluster test-install bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-all test-scale test-interop test-cluster test-install lint bench clean
+.PHONY: help demo demo-nccl nccl test test-all test-scale test-interop test-cluster test-install lint bench clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -43,6 +47,13 @@ help:
 demo: $(VENV)/.installed
 	$(VENV)/bin/emucoll run -np 98304 --formation tcpstore --allgather ring-pipelined --record-bytes 28 --out out/demo
 	$(VENV)/bin/emucoll report out/demo
+
+nccl: $(VENV)/.installed
+	@$(FETCH_NCCL)
+
+demo-nccl: $(VENV)/.installed
+	library=$$($(FETCH_NCCL)) && $(VENV)/bin/emucoll run -np 98304 --library "$$library" --real one --out out/demo-nccl
+	$(VENV)/bin/emucoll report out/demo-nccl
 
 # In the order of their files: those of the command take longest, and no process may have them left at the end.
 test: $(VENV)/.compiled

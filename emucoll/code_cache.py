@@ -99,6 +99,23 @@ def can_write(folders: Sequence[Folder]) -> bool:
     return False
 
 
+def trusted_user_folder(name: str) -> Path:
+    """Return a trusted folder in the user's cache, for programs and libraries that are loaded by
+    their path. It is made if it is missing. Raises Untrusted, or another OSError.
+    """
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    path = Path(cache).absolute() / "emucoll" / name
+    with _new_file(_user_folder(path)):
+        return path
+
+
+def is_trusted(path: Path) -> bool:
+    """Return whether a file in a `trusted_user_folder` exists and may be loaded."""
+    with suppress(OSError), _open_file(_user_folder(path.parent), path.name):
+        return True
+    return False
+
+
 def describe_ignored_files() -> str | None:
     """Return a warning about the files in emucoll's caches that are not trusted; None if all are.
 

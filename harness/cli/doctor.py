@@ -4,9 +4,10 @@ cost.
 
 from typing import Any
 
+from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import OK, USAGE
-from emucoll.harness.report.terminal import join_blocks, wrap_comment
+from emucoll.harness.report.terminal import join_blocks, render_text, wrap_comment
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit, RunWarning
 from emucoll.harness.runtime.doctor_report import render_doctor
@@ -24,6 +25,8 @@ def doctor(invocation: Invocation, **options: Any) -> Output:
     """Check this machine's limits for a run, without running it. Takes the options of `run`."""
     spec = make_spec(options)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
+    if spec.library is not None:
+        return _examine_library(spec, spec.library)
     resolved = resolve(spec)
     validate_run(resolved)
     return _examine_this_machine(resolved) if spec.launch is None else _examine_hosts(resolved)
@@ -74,6 +77,25 @@ def _examine_hosts(resolved: Resolved) -> Output:
     )
     verdict = ["# It fits, and all hosts reach each other."]
     return Output(result, join_blocks([distribution_lines(distribution), *warning_blocks, verdict]))
+
+
+def _examine_library(spec: Spec, path: str) -> Output:
+    """Compare real ranks with this machine's limits, and see that the library can be linked. Raises
+    UsageError if either fails.
+    """
+    from emucoll.harness.runtime.library.build import prepare
+    from emucoll.harness.runtime.library.limits import check_limits, require_room
+    from emucoll.harness.runtime.preflight.machine import read_machine
+
+    if spec.launch is not None:
+        raise UsageError("doctor --library examines this machine alone; `run` checks the hosts")
+    machine = read_machine()
+    require_room(spec, machine, spec.nranks, "this machine")
+    prepare(path)
+    limits = check_limits(spec, machine, spec.nranks, spec.nranks)
+    needs = ", ".join(limit.because for limit in limits)
+    text = render_text(f"The library can be linked, and the run fits. It needs {needs}.")
+    return Output(_make_result(spec, fits=True, limits=limits, warnings=[]), text)
 
 
 def _make_result(

@@ -33,7 +33,8 @@ def run(invocation: Invocation, repeat: int, warmup: int, **options: Any) -> Out
     Exit codes: 0 ok, 1 wrong data or a rank raised, 2 usage or refused, 3 it hung or the harness
     failed, 130 interrupted.
     """
-    if options["world"] == "loopback":  # virtual time needs no worker processes
+    # Virtual time and a real library need no worker processes.
+    if options["world"] == "loopback" and options["library"] is None:
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.runtime.artifacts.folder import make_empty_folder

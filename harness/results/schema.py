@@ -258,6 +258,46 @@ class Simulation(msgspec.Struct, frozen=True, kw_only=True):
     events: int
 
 
+class LibraryAllGather(msgspec.Struct, frozen=True, kw_only=True):
+    """An AllGather that a real library was seen to run over its bootstrap ring."""
+
+    record_bytes: int
+    two_way: bool
+
+
+class Library(msgspec.Struct, frozen=True, kw_only=True):
+    """What a real NCCL did to initialize the communicator of all ranks, with `--library`."""
+
+    version: str
+    digest: str
+    """The SHA-256 of the user's file."""
+    real_ranks: int
+    channels: int | None
+    timers: dict[str, float]
+    """The seconds of NCCL's line `Init timings` under its own names, as the real ranks' mean."""
+    clock: Literal["cpu", "wall"]
+    """What the timers measure: with one real rank, the CPU time of its initializing thread."""
+    timings_line: str | None
+    """That line, as the first real rank has logged it."""
+    cpu_s: float
+    """The CPU time of all threads of a real rank, in the mean."""
+    peak_rss_bytes: int
+    """The most resident memory of any real rank."""
+    device_bytes: int
+    """The GPU memory that the first real rank has asked for."""
+    allgathers: list[LibraryAllGather]
+    largest_direct_bytes: int
+    """The largest message that the first real rank has sent outside the ring. In NCCL's releases
+    this is the record of the AllGather of topologies within a host.
+    """
+    gpu_calls: dict[str, int]
+    """The first real rank's calls of CUDA and NVML by function, the most frequent first."""
+    variables: dict[str, str]
+    """The user's NCCL_* variables and LD_PRELOAD."""
+    left_out: list[str]
+    """What the run cannot see: `network`, `root`, `GPU`."""
+
+
 class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     """The result of a run that ended or failed. `exit_code` is the exit code of the command."""
 
@@ -305,6 +345,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     """Every run in order, with `--repeat`, and without those of `--warmup`. All other fields
     describe the last run.
     """
+    library: Library | None = None
+    """With `--library`, unless the run has failed."""
 
 
 class RunFailed(Exception):

@@ -37,6 +37,8 @@ RECORDING_FILE = "recording.npz"
 SAMPLES_FILE = "samples.json"
 PIDS_FILE = "pids.json"
 RENDEZVOUS_FILE = "rendezvous.json"
+LOGS_FOLDER = "nccl-logs"
+"""With a real library, the log of each process: `rank-7.log`, `root.log`."""
 ETT_CHART_FILE = "ett.html"
 PROJECTION_FILE = "projection.html"
 GALLERY_FILE = "gallery.html"
@@ -70,6 +72,8 @@ class Pids(msgspec.Struct, frozen=True, kw_only=True):
     root: int | None = None
     store: int | None = None
     workers: list[int] = []
+    ranks: dict[int, int] = {}
+    """With a real library, the process of each rank that is one."""
 
 
 class Rendezvous(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,6 +115,11 @@ def prepare_directory(directory: str | os.PathLike[str]) -> None:
     check_writable(directory)
     for name in (*_DATA_FILES, *_REPORT_FILES):
         _remove_quietly(Path(directory) / name)
+    logs = Path(directory, LOGS_FOLDER)
+    for log in (*logs.glob("rank-[0-9]*.log"), logs / "root.log"):
+        _remove_quietly(log)
+    with contextlib.suppress(OSError):  # there is none, or it has files of the user's
+        logs.rmdir()
 
 
 def save(
@@ -177,6 +186,17 @@ def save_lines(lines: Iterable[str], file: str) -> None:
         is_special = path.exists() and not path.is_file()
         with path.open("wb") if is_special else _open_atomically(path) as opened:
             opened.writelines(line.encode() for line in lines)
+
+
+def save_logs(logs: Mapping[str, str], directory: str | os.PathLike[str]) -> None:
+    """Write the logs of a real library's processes, which are named `root` or like `rank 7`. Raises
+    UsageError.
+    """
+    folder = Path(directory, LOGS_FOLDER)
+    with _as_usage_error(f"cannot write logs to {_quoted(folder)}"):
+        folder.mkdir(exist_ok=True)
+        for name, text in logs.items():
+            (folder / f"{name.replace(' ', '-')}.log").write_text(text, encoding="utf-8")
 
 
 def save_pids(pids: Pids, directory: str | os.PathLike[str]) -> None:

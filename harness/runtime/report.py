@@ -23,6 +23,7 @@ from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import AllGather, BringUp, Group, Phase, RunResult
 from emucoll.harness.results.storage import RANKS_FILE, RESULT_FILE
+from emucoll.harness.runtime.library import report as library_report
 from emucoll.harness.spec.groups import NEW_GROUP_INITS, format_groups
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import format_skew
@@ -36,14 +37,15 @@ def render_run(result: RunResult, kept_in: str | None = None) -> str:
     folder in which the history of runs has saved it, if any.
     """
     caveat = describe_caveat(result)
+    is_library = result.spec is not None and result.spec.library is not None
     return render_text(
         _header(result),
         _hosts_table(result),
-        _formation_line(result),
+        library_report.library_parts(result) if is_library else _formation_line(result),
         _repeat_lines(result),
         _restarts_table(result.restarts),
-        _nccl_tests_table(result),
-        _deliveries_table(result.allgathers) if result.nranks else None,
+        None if is_library else _nccl_tests_table(result),
+        _deliveries_table(result.allgathers) if result.nranks and not is_library else None,
         _phases_table(result),
         _work_table(result),
         [_describe_memory(result), _describe_descriptors(result)],
@@ -52,7 +54,10 @@ def render_run(result: RunResult, kept_in: str | None = None) -> str:
         warning_notes(result),
         failure_lines(result),
         None if caveat is None else f"What this cannot tell: {caveat}",
-        _result_files_line(result) if kept_in is None else saved_line(result, kept_in),
+        [
+            _result_files_line(result) if kept_in is None else saved_line(result, kept_in),
+            library_report.logs_line(result),
+        ],
     )
 
 
@@ -92,6 +97,8 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
         f"world {'hosts' if spec.launch else spec.world} IPv{spec.ip} seed {spec.seed} "
         f"deadline {spec.deadline_s:g} s",
     ]
+    if spec.library is not None:
+        lines = library_report.spec_lines(spec)
     # The driver is the loop that ran an AllGather's steps: "compiled", "python" or "both".
     if drivers := {gather.driver for gather in result.allgathers if gather.driver}:
         driver = "compiled and python" if len(drivers) > 1 or "both" in drivers else drivers.pop()
@@ -347,6 +354,8 @@ def _describe_hot_keys(result: RunResult) -> str | None:
 def _describe_memory(result: RunResult) -> str | None:
     """Return a line about the memory that the run used; None if nothing of it was measured."""
     memory, parts = result.memory, []
+    if result.library is not None:  # its own lines have the memory
+        return None
     if memory.rss_bytes_per_rank is not None:
         parts.append(f"{memory.rss_bytes_per_rank / 2**10:.2f} KiB of worker per rank")
     if memory.peak_rss_bytes is not None:
@@ -392,6 +401,8 @@ def describe_caveat(result: RunResult) -> str | None:
     """Explain which numbers of a measured run apply to a real cluster; None for other runs."""
     if result.total_s is None or result.kind != "measured":
         return None
+    if result.library is not None:
+        return library_report.describe_caveat(result.library)
     cores = "these" if result.environment is None else str(result.environment.cores)
     text = (
         f"wall time on {cores} cores is the sum of all ranks' work, not a cluster's time. Counts, "

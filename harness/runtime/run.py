@@ -1,5 +1,5 @@
-"""Chooses the engine for a spec: real sockets on this machine or on several hosts, or virtual
-time.
+"""Chooses the engine for a spec: real sockets on this machine or on several hosts, with emulated
+ranks or a real library, or virtual time.
 """
 
 from emucoll.harness.report.progress import Progress
@@ -12,6 +12,14 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     is impossible there; every other failure is described in the result.
     """
     # Only the engine that is needed is imported: that of virtual time takes half a second.
+    if spec.library is not None and spec.launch is not None:
+        from emucoll.harness.runtime.launch.library_run import run as run_library_on_hosts
+
+        return run_library_on_hosts(spec, progress)
+    if spec.library is not None:
+        from emucoll.harness.runtime.library.run import run as run_library
+
+        return run_library(spec, progress)
     if spec.world == "virtual":
         from emucoll.harness.runtime.simulation.run import run as run_simulated
 

@@ -9,12 +9,19 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from emucoll.harness.formatting import pluralize, printable, short_seconds
+from emucoll.harness.formatting import (
+    format_bytes,
+    format_or_dash,
+    pluralize,
+    printable,
+    short_seconds,
+)
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.report.terminal import wrap
 from emucoll.harness.results.phases import largest_phase
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, RunResult, RunWarning
+from emucoll.harness.runtime.library.report import describe_caveat, describe_ranks
 from emucoll.harness.runtime.report import describe_spread
 from emucoll.plans.steps import REST
 
@@ -81,10 +88,18 @@ def render_short_run(result: RunResult, kept_as: str | None) -> str:
     # `wrong` is None for an AllGather whose data was not verified.
     blocks = sum(gather.transfers or 0 for gather in result.allgathers if gather.wrong is not None)
     verified = f"{pluralize(blocks, 'block')} arrived, every byte right"
+    worked = f"all ranks are up; {verified if blocks else 'no block was verified'}"
+    ran = f"{pluralize(spec.nranks, 'rank')}, {spec.label}, {where}"
+    if spec.library is not None:
+        ran = f"{describe_ranks(spec)}, {spec.label}, {where}"
+    if (library := result.library) is not None:
+        channels = format_or_dash(library.channels)
+        worked = f"NCCL {library.version} has initialized with {channels} channels"
+        worked += "; it passed on every byte right" if blocks else ""
     return render_short(
         result,
-        worked=f"all ranks are up; {verified if blocks else 'no block was verified'}",
-        ran=f"{pluralize(spec.nranks, 'rank')}, {spec.label}, {where}",
+        worked=worked,
+        ran=ran,
         time=_describe_time(result),
         longest=_describe_longest(result),
         kept_as=kept_as,
@@ -101,7 +116,10 @@ def _describe_time(result: RunResult) -> str:
     if len(totals := [repeat.total_s for repeat in result.repeats]) > 1:
         return f"{short_seconds(median(totals))} ({result.kind}), {describe_spread(totals)}"
     text = f"{short_seconds(result.total_s)} ({result.kind})"
-    if result.formation is not None and result.formation.seconds is not None:
+    if (library := result.library) is not None:
+        memory = format_bytes(library.peak_rss_bytes)
+        text += f"; a real rank took {short_seconds(library.cpu_s)} of CPU and {memory}"
+    elif result.formation is not None and result.formation.seconds is not None:
         text += f"; the ring had formed after {short_seconds(result.formation.seconds)}"
     return text
 
@@ -112,7 +130,9 @@ def _describe_longest(result: RunResult) -> str:
     if phase is None or phase.mean_s is None or not result.mean_total_s:
         return UNKNOWN
     share = phase.mean_s / result.mean_total_s
-    name = "the time in no phase (rest)" if phase.name == REST else phase.name
+    # With a real library, `rest` is the name of one of NCCL's own timers.
+    is_remainder = phase.name == REST and result.library is None
+    name = "the time in no phase (rest)" if is_remainder else phase.name
     return f"{name}: {short_seconds(phase.mean_s)} in the mean, {share:.0%} of a rank's time"
 
 
@@ -121,6 +141,8 @@ def _caveats(result: RunResult) -> list[RunWarning]:
     report has them beside its tables, which the short summary leaves out.
     """
     texts = {}  # by the warning's code
+    if result.library is not None:
+        texts["left-out"] = f"this cannot see {describe_caveat(result.library)}"
     if result.saturated:
         texts["saturated"] = (
             "emucoll's own CPU was the limit; counts carry over to a cluster, seconds do not"

@@ -8,6 +8,7 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 
+from emucoll.errors import UsageError
 from emucoll.formation.base import count_roots
 from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
@@ -121,6 +122,8 @@ def resolve(spec: Spec) -> Resolved:
     """Look up the plan, or the formation and AllGather, that `spec` names. Raises the errors of
     `emucoll.loading`.
     """
+    if spec.library is not None:
+        raise UsageError("--library is for run, doctor, sweep, profile and check")
     plan = _find_or_build_plan(spec)
     return Resolved(
         spec=spec,

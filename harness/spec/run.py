@@ -157,6 +157,12 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """The layout from which `groups` follow for this number of ranks, if there is one."""
     leave: str | None = None
     """The folder for the logs and dumps that a real job would leave behind."""
+    library: str | None = None
+    """The path of a real NCCL that the ranks run. Then `formation` is "library", and `plan`,
+    `allgather` and `record_bytes` are None.
+    """
+    real: Literal["all", "one"] | None = None
+    """With a library, whether all ranks run it, or one among impersonated ranks."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its
@@ -175,6 +181,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """Return what runs, in a word or two, such as `nccl-2.27.7` or `tcpstore ring`."""
+        if self.library is not None:
+            return self.library
         if self.allgather == NO_ALLGATHER:
             return f"{self.formation} alone"
         return self.plan or f"{self.formation} {self.allgather}"
@@ -244,6 +252,7 @@ def _check_paths(spec: Spec) -> None:
         "--root": spec.root,  # may be libnccl:PATH
         "--out": spec.out,
         "--leave": spec.leave,
+        "--library": spec.library,
         "--unique-id": spec.unique_id,
     }
     for flag, path in paths.items():

@@ -36,6 +36,7 @@ from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
 from emucoll.harness.runtime.html_ranks import ranks_section
 from emucoll.harness.runtime.html_report import counts_section, phases_section, verdict_section
 from emucoll.harness.runtime.html_servers import servers_section
+from emucoll.harness.runtime.library.report import describe_ranks, library_section
 from emucoll.harness.runtime.report import describe_caveat
 from emucoll.harness.scaling.compare.html_report import Side, two_runs_page
 from emucoll.harness.scaling.gallery.html_report import gallery_page
@@ -54,7 +55,7 @@ from emucoll.harness.scaling.project.html_report import projection_page
 from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.sweep.html_report import sweep_page
 from emucoll.harness.scaling.sweep.schema import SweepResult
-from emucoll.harness.spec.run import INT_MAX
+from emucoll.harness.spec.run import INT_MAX, Spec
 
 MultiSizeResult: TypeAlias = ProjectResult | SweepResult | EttResult | GalleryResult
 """Results over many sizes, whose page begins with a chart over the number of ranks."""
@@ -172,6 +173,8 @@ def _run_or_profile_page(
     sections about ranks, servers and counts describe its largest run, and get a note that says so.
     """
     command = saved.command  # a section that lacks data advises to run this again
+    if isinstance(result, RunResult) and result.spec is not None and result.spec.library:
+        return _library_run_page(result, result.spec, command)
     ranks = ranks_section(saved.run, saved.recording, command)
     servers, counts = servers_section(saved.recording), counts_section(saved.run, command)
     if isinstance(result, RunResult):
@@ -189,6 +192,19 @@ def _run_or_profile_page(
     critical_path = path if isinstance(path, Missing) else critical_path_section(result, path)
     sections = [verdict, timing, flames, ranks, critical_path, servers, counts, environment]
     return Page("emucoll" if result.spec is None else f"{result.spec.label}: {size}", sections)
+
+
+def _library_run_page(result: RunResult, spec: Spec, command: str) -> Page:
+    """Return the page of a run with a real library, which records no spans of its ranks."""
+    sections = [
+        verdict_section(result),
+        library_section(result),
+        phases_section(result, command),
+        counts_section(result, command),
+        environment_section(result, describe_caveat(result)),
+    ]
+    title = f"{spec.label}: {describe_ranks(spec)}"
+    return Page(title, [section for section in sections if section is not None])
 
 
 def _with_run_note(section: Section | Missing, run: RunResult | None) -> Section | Missing:

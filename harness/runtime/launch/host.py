@@ -15,14 +15,15 @@ import sys
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
 from emucoll.code_cache import describe_ignored_files
-from emucoll.errors import HarnessError
+from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.exit_codes import HARNESS, OK, USAGE
 from emucoll.harness.runtime.launch import probe
+from emucoll.harness.runtime.library.events import Event, decode_request
 from emucoll.harness.runtime.preflight.machine import listen_overflows, read_machine
 from emucoll.harness.runtime.processes.children import Launcher, Process
 from emucoll.harness.runtime.processes.event_loop import LOOP, raise_descriptor_limit
@@ -32,6 +33,9 @@ from emucoll.harness.runtime.rpc import host_messages, messages
 from emucoll.harness.runtime.rpc.client import RpcClient
 from emucoll.harness.runtime.rpc.join_token import HEARTBEAT_S, HOST_PREFIX, LEASE_S, JoinToken
 from emucoll.loading import look_in
+
+if TYPE_CHECKING:  # workers are forked from this process, and need none of it
+    from emucoll.harness.runtime.library.processes import RankProcesses
 
 PROBE_TIMEOUT_S = 4.0
 """The seconds in which another host must accept a connection. The kernel tries three times."""
@@ -47,6 +51,8 @@ class Host:
         self._rpc = RpcClient(token.controller, name, LOOP, token.credentials, token.connect_s)
         self._launcher = Launcher()
         self._processes: dict[str, Process] = {}
+        self._real_ranks: RankProcesses | None = None
+        """The processes of a real library, if the run has one."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._probe_listeners: list[asyncio.Server] = []
         self._source_address = ""
@@ -72,6 +78,8 @@ class Host:
         for task in self._tasks:
             task.cancel()
         self._launcher.close()
+        if self._real_ranks is not None:
+            self._real_ranks.close()
         for server in self._probe_listeners:
             server.close()
         if reason is not None:
@@ -131,6 +139,10 @@ class Host:
                 self._start_task(self._spawn(message.names))
             case host_messages.SendSignal():
                 self._processes[message.name].signal(signal.Signals[message.signal])
+            case host_messages.PrepareLibrary():
+                self._start_task(self._prepare_library(message))
+            case host_messages.ForRealRank() if self._real_ranks is not None:
+                self._real_ranks.request(message.name, decode_request(message.json))
             case messages.Records():
                 # Keep one copy of all ranks' addresses, and answer with its path in /proc. The
                 # controller passes that on to this host's workers.
@@ -185,6 +197,26 @@ class Host:
 
         await asyncio.gather(*(connect(address, port) for address, port in targets))
         self._rpc.send(host_messages.ConnectionFailures(failures=failures))
+
+    async def _prepare_library(self, request: host_messages.PrepareLibrary) -> None:
+        """Link a real library, and from then on pass its processes' events to the controller."""
+        from emucoll.harness.runtime.external.libnccl import find_interface
+        from emucoll.harness.runtime.library.build import prepare
+        from emucoll.harness.runtime.library.processes import RankProcesses
+
+        def forward(name: str, event: Event) -> None:
+            self._rpc.send(host_messages.FromRealRank(name=name, json=msgspec.json.encode(event)))
+
+        try:
+            build = await asyncio.to_thread(prepare, request.path)
+        except UsageError as error:
+            self._rpc.send(host_messages.LibraryPrepared(error=str(error)))
+            return
+        interface = find_interface(request.address)
+        self._real_ranks = RankProcesses(
+            build, request.topology_xml, request.variables, interface, forward
+        )
+        self._rpc.send(host_messages.LibraryPrepared(digest=build.digest))
 
     async def _spawn(self, names: list[str]) -> None:
         """Start workers and servers, which connect to the controller themselves."""

@@ -7,7 +7,7 @@ import io
 import re
 import signal
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -38,7 +38,11 @@ END_TIMEOUT_S, SHORT_END_TIMEOUT_S = 4.0, 1.0
 """The seconds that launchers have to end by themselves: usually, and if a host is missing."""
 HEARTBEAT_TIMEOUT_S = MAX_MISSED_HEARTBEATS * HEARTBEAT_S
 _Answer = TypeVar(
-    "_Answer", host_messages.HostFacts, host_messages.ConnectionFailures, host_messages.Pong
+    "_Answer",
+    host_messages.HostFacts,
+    host_messages.ConnectionFailures,
+    host_messages.Pong,
+    host_messages.LibraryPrepared,
 )
 
 
@@ -90,6 +94,8 @@ class RemoteSite:
         """The host and the address of each process, once the ranks are distributed."""
         self.loss: HostLoss | None = None
         """The first loss of a host."""
+        self.on_real_rank: Callable[[str, bytes], None] = lambda _name, _json: None
+        """Receives the events of a real library's processes."""
         self._hosts: dict[str, _Host] = {}
         self._process_messages: asyncio.Queue[tuple[str, messages.AnyMessage]] = asyncio.Queue()
         self._started_processes: asyncio.Queue[Process | None] = asyncio.Queue()
@@ -283,12 +289,15 @@ class RemoteSite:
                 # The host has stored all ranks' addresses in a file. Tell its workers the path.
                 workers = [process for process in host.processes if process.startswith("worker")]
                 self.rpc.send_to_all(workers, message)
+            case host_messages.FromRealRank():
+                self.on_real_rank(message.name, message.json)
             case messages.Broken():
                 self._mark_lost(name, message.what)
             case (
                 host_messages.HostFacts()
                 | host_messages.ConnectionFailures()
                 | host_messages.Pong()
+                | host_messages.LibraryPrepared()
             ):
                 host.answers.put_nowait(message)
 

@@ -96,6 +96,11 @@ class Distribution:
         return servers | {f"worker {index}": place for index, place in enumerate(workers)}
 
     @property
+    def facts(self) -> dict[str, HostFacts]:
+        """What each host has reported about itself."""
+        return {host.name: host.facts for host in self.hosts}
+
+    @property
     def cores(self) -> int:
         """The cores of all hosts, those of one machine counted once."""
         # Hosts with the same kernel are containers, which cannot have more than their machine has.

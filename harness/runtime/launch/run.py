@@ -52,7 +52,7 @@ def run(spec: Spec, progress: Progress) -> RunResult:
         tcp_run = TcpRun(resolved, progress)
         tcp_run.time_local_work_if_costly()
         multi_host = _MultiHostRun(resolved, tcp_run, progress)
-        _with_hosts(spec, multi_host.run)
+        with_hosts(spec, multi_host.run)
         return tcp_run.finish(multi_host.add_hosts_to_result)
 
 
@@ -61,10 +61,10 @@ def preflight(resolved: Resolved) -> Distribution:
     UsageError and HarnessError.
     """
     spec = resolved.spec
-    return _with_hosts(spec, lambda site: _probe_and_distribute(site, resolved, progress=None))
+    return with_hosts(spec, lambda site: _probe_and_distribute(site, resolved, progress=None))
 
 
-def _with_hosts(spec: Spec, work: Callable[[RemoteSite], Awaitable[_T]]) -> _T:
+def with_hosts(spec: Spec, work: Callable[[RemoteSite], Awaitable[_T]]) -> _T:
     """Run `work` in a new event loop with a site for the spec's hosts, and stop the hosts
     afterwards. Raises KeyboardInterrupt for a signal that no controller has handled.
     """
@@ -112,7 +112,7 @@ async def _probe_and_distribute(
 
     distribution, give_up_at = None, time.monotonic() + MAX_PORT_WAIT_S
     while distribution is None:
-        hosts = await _probe_hosts(site, names, spec, launch.network)
+        hosts = await probe_hosts(site, names, spec, launch.network)
         try:
             distribution = await distribute_over(hosts)
         except PreflightRefused:
@@ -127,12 +127,12 @@ async def _probe_and_distribute(
             await asyncio.sleep(PROBE_PAUSE_S)
     # Only now is the number of workers known. --inject may name one that does not exist.
     check_killed_workers(spec, len(distribution.placement.shares))
-    if (unreachable := await _find_unreachable_host(site, distribution)) is not None:
+    if (unreachable := await find_unreachable_host(site, distribution.facts)) is not None:
         raise UsageError(f"{unreachable.what}: {unreachable.next}\n{unreachable.evidence}")
     return distribution
 
 
-async def _probe_hosts(
+async def probe_hosts(
     site: RemoteSite, names: list[str], spec: Spec, network: str | None
 ) -> dict[str, host_messages.HostFacts]:
     """Return each host's software, resources and addresses. Raises UsageError if they cannot
@@ -159,11 +159,12 @@ async def _probe_hosts(
     return hosts
 
 
-async def _find_unreachable_host(site: RemoteSite, distribution: Distribution) -> RunError | None:
+async def find_unreachable_host(
+    site: RemoteSite, hosts: Mapping[str, host_messages.HostFacts]
+) -> RunError | None:
     """Have every host connect to every other, as ranks would. Return an error that describes the
     failures; None if there are none.
     """
-    hosts = {host.name: host.facts for host in distribution.hosts}
     owners = {address: name for name, facts in hosts.items() for address in facts.addresses}
     targets: list[tuple[str, int]] = []
     for facts in hosts.values():
@@ -257,7 +258,7 @@ class _MultiHostRun:
             )
             # A hang or a failed rank may be due to a network that has broken during the run.
             if isinstance(outcome.trouble, DeadlineMissed | RankFailure):
-                self._unreachable = await _find_unreachable_host(site, distribution)
+                self._unreachable = await find_unreachable_host(site, distribution.facts)
         # Ranks often fail on a lost host before its heartbeats are missed. The host is the cause.
         if site.loss is not None:
             outcome.trouble, self._unreachable = site.loss, None

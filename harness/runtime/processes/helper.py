@@ -23,6 +23,8 @@ _LOG_TAIL_BYTES = 4096
 """How much of the end of a log is read for its last lines."""
 EXIT_TIMEOUT_S = 5.0
 """The seconds that a helper may take to end by itself."""
+CLEAN_UP_TIMEOUT_S = 30.0
+"""The same for one that cleans up."""
 
 
 def init_helper() -> None:
@@ -43,11 +45,12 @@ def send_to_parent(value: object) -> None:
 class Helper:
     """A process `python -m MODULE ARGUMENTS`, with pipes to its stdin and stdout."""
 
-    def __init__(self, module: str, *arguments: object) -> None:
+    def __init__(self, module: str, *arguments: object, cleans_up: bool = False) -> None:
         """Start `python -m module arguments`, with pipes to its stdin and stdout, and its stderr in
-        a temporary file. Raises HarnessError.
+        a temporary file. `cleans_up` says that it has something to do when its stdin is closed,
+        also after an exception. Raises HarnessError.
         """
-        self._module = module
+        self._module, self._cleans_up = module, cleans_up
         self._buffer = b""
         with contextlib.ExitStack() as stack:
             self._log = stack.enter_context(tempfile.TemporaryFile())
@@ -73,11 +76,16 @@ class Helper:
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         """End the process by closing its stdin, or with SIGKILL if it does not end within
-        EXIT_TIMEOUT_S seconds. After an exception it is killed at once.
+        EXIT_TIMEOUT_S seconds. After an exception it is killed at once, unless it cleans up.
         """
         try:
             self.close_stdin()
-            if error_type is None:
+            if self._cleans_up:
+                # A second Ctrl-C must not cut that short, nor a full pipe block it.
+                with defer_signals(), contextlib.suppress(subprocess.TimeoutExpired):
+                    self._stdout.close()
+                    self._process.wait(CLEAN_UP_TIMEOUT_S)
+            elif error_type is None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     self._process.wait(EXIT_TIMEOUT_S)
         finally:
@@ -140,7 +148,7 @@ class Helper:
         while b"\n" not in self._buffer:
             if not self.has_output_within(max(0.0, deadline - time.monotonic())):
                 raise HarnessError(f"{self._module} said nothing for {timeout_s:g} s")
-            chunk = os.read(self._stdout.fileno(), 1 << 16)
+            chunk = os.read(self._stdout.fileno(), 1 << 20)
             if not chunk:
                 raise self._exit_error()
             self._buffer += chunk

@@ -107,8 +107,42 @@ class Exited(msgspec.Struct, frozen=True, kw_only=True, tag="exited"):
     last_output: str
 
 
+class PrepareLibrary(msgspec.Struct, frozen=True, kw_only=True, tag="library"):
+    """A request to link a real library, and to get ready to start its ranks at `address`."""
+
+    path: str
+    topology_xml: str
+    variables: dict[str, str]
+    address: str
+
+
+class LibraryPrepared(msgspec.Struct, frozen=True, kw_only=True, tag="linked"):
+    """The digest of the host's copy of the library, or why it cannot be used there."""
+
+    digest: str | None = None
+    error: str | None = None
+
+
+class ForRealRank(msgspec.Struct, frozen=True, kw_only=True, tag="to-rank"):
+    """A request of `runtime.library.events`, for the process `name`."""
+
+    name: str
+    json: bytes
+
+
+class FromRealRank(msgspec.Struct, frozen=True, kw_only=True, tag="from-rank"):
+    """An event of `runtime.library.events`, of the process `name`."""
+
+    name: str
+    json: bytes
+
+
 HostMessage: TypeAlias = (
-    ProbeHost
+    PrepareLibrary
+    | LibraryPrepared
+    | ForRealRank
+    | FromRealRank
+    | ProbeHost
     | HostFacts
     | ProbeConnections
     | ConnectionFailures

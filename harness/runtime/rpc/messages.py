@@ -20,7 +20,7 @@ from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
 from emucoll.wrong import Wrong
 
-PROTOCOL = 9
+PROTOCOL = 10
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """

@@ -12,8 +12,16 @@ from emucoll.errors import UsageError
 from emucoll.harness.spec.faults import HELP_FORMS, parse_injection
 from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.groups import GROUP_INITS
+from emucoll.harness.spec.launch import OPTIONS as LAUNCH_OPTIONS
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.layouts import Layout, make_group_kinds, parse_grouping
+from emucoll.harness.spec.library import (
+    INSTEAD,
+    MAX_ALL_REAL_BY_DEFAULT,
+    SUPPORTED_FIELDS,
+    check_library,
+    fill_in_library,
+)
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.numbers import parse_count, parse_names, remark_on_numbers, split_list
 from emucoll.harness.spec.options.option import (
@@ -46,6 +54,7 @@ HANDSHAKE_S_PER_RANK = 0.001
 between a rank's connect and its hello.
 """
 PROCESS_GROUPS, SEVERAL_HOSTS, OUTPUT = "Process groups", "Several hosts", "Output"
+REAL_LIBRARY = "Real library"
 """The headings that the help of other commands has, too."""
 
 
@@ -170,6 +179,21 @@ RUN_OPTIONS: OptionGroups = {
                 "help": "Seed of the records that ranks contribute, and of the order of the runs "
                 "[1]."
             },
+        ),
+    ],
+    REAL_LIBRARY: [
+        Option(
+            "--library PATH",
+            "Run this NCCL itself, on a stand-in for CUDA, instead of a plan: libnccl_static.a, or "
+            "a shared library that links the CUDA runtime dynamically.",
+            only_in="loopback",
+            list_type=NAMES,
+        ),
+        Option(
+            "--real",
+            "With --library, whether all ranks are real, or one is and the others are "
+            f"impersonated [all up to {MAX_ALL_REAL_BY_DEFAULT} ranks, else one].",
+            click.Choice(["all", "one"], case_sensitive=False),
         ),
     ],
     PROCESS_GROUPS: [
@@ -359,7 +383,13 @@ def make_spec(options: dict[str, Any]) -> Spec:
     # --hop-delay is parsed into two values: between hosts, and within one.
     fields["hop_delay_s"], fields["intra_host_delay_s"] = options["hop_delay_s"]
     look_in_working_folder()  # lets the user's own module:name be imported from there
-    _fill_in_algorithm(fields)
+    if fields["library"] is not None:
+        _reject_options_beside_library(options)
+        fill_in_library(fields)
+    elif fields["real"] is not None:
+        raise UsageError("--real says which ranks run a real NCCL: give --library, too")
+    else:
+        _fill_in_algorithm(fields)
     _fill_in_hosts(fields)
     # A layout such as `megatron:tp=8` is kept as text, and expanded into this run's groups.
     if isinstance(fields["groups"], Layout):
@@ -373,8 +403,20 @@ def make_spec(options: dict[str, Any]) -> Spec:
     if spec.world != "virtual" and (flags := flags_needing_world(spec, "virtual")):
         raise UsageError(f"{flags[0]}: it needs --world virtual, too")
     check(spec)
-    resolve(spec)  # raises if a plan, formation or AllGather cannot be loaded
+    if spec.library is not None:
+        check_library(spec)
+    else:
+        resolve(spec)  # raises if a plan, formation or AllGather cannot be loaded
     return spec
+
+
+def _reject_options_beside_library(options: dict[str, Any]) -> None:
+    """Raise UsageError for an option that configures emucoll's own ranks or servers."""
+    for option in RUN_OPTIONS_BY_KEY.values():
+        is_given = options.get(option.name) not in (None, option.default_for(Spec))
+        if is_given and option.name not in (*SUPPORTED_FIELDS, *LAUNCH_OPTIONS):
+            instead = INSTEAD.get(option.name, "it is for emulated ranks; leave one of the two out")
+            raise UsageError(f"--library and {option.flag}: {instead}")
 
 
 def _fill_in_hosts(fields: dict[str, Any]) -> None:
@@ -389,7 +431,8 @@ def _fill_in_hosts(fields: dict[str, Any]) -> None:
     fields |= {name: value for name, value in defaults.items() if fields[name] is None}
     # Lack of NVLink multicast (NVLS) is stored only if it changes the plan, so that specs which run
     # the same steps are equal.
-    fields["nvls"] = has_nvls(fields["plan"], hosts_have_it=fields["nvls"])
+    if fields["library"] is None:
+        fields["nvls"] = has_nvls(fields["plan"], hosts_have_it=fields["nvls"])
 
 
 def _fill_in_algorithm(fields: dict[str, Any]) -> None:

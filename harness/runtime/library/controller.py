@@ -1,0 +1,217 @@
+"""Directs the processes of a run with a real library: loads it, makes the communicators, and
+collects what the processes have used and logged. It does not know on which machine they are.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar
+
+from emucoll.harness.runtime.library import events
+from emucoll.harness.runtime.library.events import ROOT, Call, rank_name
+from emucoll.harness.runtime.library.layout import lay_out
+from emucoll.harness.runtime.library.observation import Observation, Stage, Trouble
+from emucoll.harness.spec.groups import GroupKind
+from emucoll.harness.spec.library import kinds_to_make
+from emucoll.harness.spec.run import Spec
+
+if TYPE_CHECKING:
+    from emucoll.harness.runtime.library.impersonator import Impersonator
+
+_GRACE_S = 0.3
+"""How long further failures are awaited: a killed rank's peers may report before it does."""
+_STATE_TIMEOUT_S, _LOG_TIMEOUT_S, _VERIFY_TIMEOUT_S = 2.0, 20.0, 20.0
+_BLAME_ORDER = ("host-lost", "not-loaded", "not-impersonated", "wrong-data", "exit", "error")
+"""Of troubles that come together, the earlier kind is more likely the cause."""
+_NO_COLOR = -1
+"""NCCL_SPLIT_NOCOLOR, for a rank that is in no group."""
+_Answer = TypeVar("_Answer", bound=events.Event)
+
+
+class _Stopped(Exception):
+    """Some trouble has been reported."""
+
+
+class LibraryController:
+    """One run. Events are passed to `on_event`, and other trouble to `on_trouble`."""
+
+    def __init__(self, spec: Spec, request: Callable[[str, events.Request], None]) -> None:
+        """`request` passes a request to the process of that name."""
+        self._spec, self._request, self.layout = spec, request, lay_out(spec)
+        self._ranks = [rank_name(rank) for rank in self.layout.started]
+        self._processes = self._ranks if spec.real == "one" else [ROOT, *self._ranks]
+        self._seen = Observation()
+        self._troubles: list[Trouble] = []
+        self._has_news = asyncio.Event()
+        self._answers: dict[str, events.Event] = {}
+        self._awaited: set[str] = set()
+        self._awaited_type: type = events.Loaded
+        self.impersonator: Impersonator | None = None
+
+    @property
+    def status(self) -> tuple[str, float, str]:
+        """What the processes do, the share of them that is done, and a detail."""
+        done = len(self._answers) / max(1, len(self._answers) + len(self._awaited))
+        if self.impersonator is not None and (begun := len(self.impersonator.allgathers)):
+            is_between = self.impersonator.is_verified.is_set()
+            return self._seen.doing, done, f"{'after ' if is_between else ''}AllGather {begun}"
+        return self._seen.doing, done, f"waiting for {len(self._awaited)}"
+
+    def on_event(self, name: str, event: events.Event) -> None:
+        """Take note of what a process reports."""
+        match event:
+            case events.Started():
+                self._seen.pids[name] = event.pid
+            case events.Timers():
+                self._seen.timers.setdefault(name, event)
+            case events.LoadFailed():
+                self.on_trouble(Trouble(kind="not-loaded", process=name, detail=event.reason))
+            case events.Returned() if event.result:
+                self.on_trouble(Trouble(kind="error", process=name, code=event.result))
+            case events.Exited():
+                self.on_trouble(Trouble(kind="exit", process=name, code=event.code))
+            case events.DialedImpersonated():
+                detail = "it connects to ranks on other hosts, which are only there in the ring"
+                self.on_trouble(Trouble(kind="not-impersonated", process=name, detail=detail))
+            case _ if name in self._awaited and isinstance(event, self._awaited_type):
+                self._awaited.remove(name)
+                self._answers[name] = event
+                self._has_news.set()
+
+    def on_trouble(self, trouble: Trouble) -> None:
+        """End the run because of `trouble`."""
+        self._troubles.append(trouble)
+        self._has_news.set()
+
+    async def run(self, on_loaded: Callable[[dict[str, int]], Awaitable[None]]) -> Observation:
+        """Run to the end or to the first trouble. `on_loaded` gets the process ids once the library
+        is loaded, and no rank calls it before that has returned.
+        """
+        seen = self._seen
+        try:
+            async with asyncio.timeout(self._spec.deadline_s):
+                await self._load()
+                await on_loaded(seen.pids)
+                await self._initialize()
+                for kind in kinds_to_make(self._spec):
+                    await self._make_groups(kind)
+        except TimeoutError:
+            seen.trouble, seen.unfinished = Trouble(kind="deadline"), self._unfinished()
+            asking = dict.fromkeys(seen.unfinished, events.AskState())
+            seen.states = await self._ask_those_left(asking, events.State, _STATE_TIMEOUT_S)
+        except _Stopped:
+            await asyncio.sleep(_GRACE_S)
+            seen.trouble = min(self._troubles, key=lambda trouble: _BLAME_ORDER.index(trouble.kind))
+            seen.unfinished = self._unfinished()
+        reading = dict.fromkeys(self._processes, events.ReadLog())
+        if seen.trouble is None or seen.trouble.kind != "host-lost":
+            logs = await self._ask_those_left(reading, events.Log, _LOG_TIMEOUT_S)
+            seen.logs = {name: log.text for name, log in logs.items()}
+        return seen
+
+    def _unfinished(self) -> list[str]:
+        return [name for name in self._processes if name in self._awaited]
+
+    async def _load(self) -> None:
+        hosts = self._spec.host_map
+        starts = {ROOT: events.Start(host=ROOT, device=0)}
+        for rank in self.layout.started:
+            host, device = f"host{hosts.host_of(rank)}", rank - hosts.beside(rank).start
+            starts[rank_name(rank)] = events.Start(host=host, device=device)
+        loaded = await self._ask({name: starts[name] for name in self._processes}, events.Loaded)
+        self._seen.version = loaded[self._processes[0]].version
+        self._seen.idle_usage = await self._ask_usage()
+
+    async def _initialize(self) -> None:
+        if self.impersonator is None:
+            unique_id = await self._new_unique_id()
+        else:
+            unique_id = self.impersonator.start([self._seen.pids[name] for name in self._ranks])
+        sizes = dict.fromkeys(self.layout.started, self.layout.sample_ranks)
+        sizes |= dict.fromkeys(self.layout.measured, self._spec.nranks)
+        calls = [(rank, f"init {size} {rank} {unique_id}") for rank, size in sizes.items()]
+        await self._run_stage("ncclCommInitRank", calls)
+        if self.impersonator is not None:
+            self._seen.streamed = list(self.impersonator.allgathers)
+
+    async def _make_groups(self, kind: GroupKind) -> None:
+        places = kind.places(range(self.layout.sample_ranks))
+        if self._spec.group_init == "split":
+            # A group's first rank is its color. That grows evenly from host to host, as the fields
+            # of impersonated records must.
+            colors = {rank: f"{at.members[0]} {at.position}" for rank, at in places.items()}
+            calls = [
+                (rank, f"split {colors.get(rank, f'{_NO_COLOR} 0')}")
+                for rank in self.layout.started
+            ]
+            await self._run_stage(f"ncclCommSplit for {kind.name}", calls)
+            return
+        unique_ids = [await self._new_unique_id() for _ in range(kind.count)]
+        calls = [
+            (rank, f"init {len(place.members)} {place.position} {unique_ids[place.group]}")
+            for rank, place in places.items()
+        ]
+        await self._run_stage(f"ncclCommInitRank for {kind.name}", calls)
+
+    async def _new_unique_id(self) -> str:
+        self._seen.doing = "ncclGetUniqueId"
+        return (await self._ask({ROOT: Call(line="id")}, events.Returned))[ROOT].unique_id
+
+    async def _run_stage(self, doing: str, calls: Iterable[tuple[int, str]]) -> None:
+        """Have ranks make their calls at the same time, and record the stage."""
+        self._seen.doing = doing
+        requests = {rank_name(rank): Call(line=line) for rank, line in calls}
+        began = time.monotonic()
+        returned = await self._ask(requests, events.Returned)
+        seconds = time.monotonic() - began
+        await self._wait_for_verification()
+        # Usage is read only now, because a rank's proxy thread works for its peers until then.
+        rank_seconds = {name: answer.seconds for name, answer in returned.items()}
+        stage = Stage(seconds=seconds, rank_seconds=rank_seconds, usage=await self._ask_usage())
+        self._seen.stages.append(stage)
+
+    async def _wait_for_verification(self) -> None:
+        """Wait until the impersonator has compared all that the measured rank has passed on."""
+        if self.impersonator is None:
+            return
+        give_up_at = time.monotonic() + _VERIFY_TIMEOUT_S
+        while not (self._troubles or self.impersonator.is_verified.is_set()):
+            if time.monotonic() > give_up_at:
+                name = rank_name(self.layout.measured[0])
+                detail = "it returned without passing on all records of its last AllGather"
+                self.on_trouble(Trouble(kind="wrong-data", process=name, detail=detail))
+            await asyncio.sleep(0.01)
+
+    async def _ask_usage(self) -> dict[str, events.Usage]:
+        return await self._ask(dict.fromkeys(self._processes, Call(line="usage")), events.Usage)
+
+    async def _ask(
+        self,
+        requests: Mapping[str, events.Request],
+        answer_type: type[_Answer],
+        despite_trouble: bool = False,
+    ) -> dict[str, _Answer]:
+        """Send the requests, and return each process's answer. Raises _Stopped."""
+        self._answers, self._awaited, self._awaited_type = {}, set(requests), answer_type
+        for name, request in requests.items():
+            self._request(name, request)
+        while self._awaited and (despite_trouble or not self._troubles):
+            self._has_news.clear()
+            await self._has_news.wait()
+        if self._troubles and not despite_trouble:
+            raise _Stopped
+        return self._answers_of(answer_type)
+
+    async def _ask_those_left(
+        self, requests: Mapping[str, events.Request], answer_type: type[_Answer], timeout_s: float
+    ) -> dict[str, _Answer]:
+        """Send the requests, and return the answers that come in time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._ask(requests, answer_type, despite_trouble=True)
+        return self._answers_of(answer_type)
+
+    def _answers_of(self, answer_type: type[_Answer]) -> dict[str, _Answer]:
+        answers = self._answers.items()
+        return {name: answer for name, answer in answers if isinstance(answer, answer_type)}

@@ -1,0 +1,248 @@
+"""Impersonates all other ranks of a job, for `--real one`.
+
+A rank meets the rest of its job only at the root and through its two ring neighbours. For each real
+rank the impersonator is all three. In an AllGather it takes the real ranks' own records, makes up
+the others (`records`), and streams them to each rank in the order of the ring. It compares what a
+rank passes on with what it should.
+
+Streams are blocking threads, and not in lockstep: the kernel then merges the rank's small messages,
+and 98,304 ranks cost the impersonator a few seconds.
+"""
+
+import os
+import re
+import select
+import socket
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+
+from emucoll.harness.results.schema import LibraryAllGather
+from emucoll.harness.runtime.library.events import rank_name
+from emucoll.harness.runtime.library.layout import Layout
+from emucoll.harness.runtime.library.observation import Trouble
+from emucoll.harness.runtime.library.records import NotExtrapolable, Ranks, Records
+from emucoll.wire.address import Address
+from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES, SocketType, UniqueId, frame, pack_hello
+
+_LOOPBACK = "127.0.0.1"
+_ADDRESS = re.compile(rb"\x02\x00(?P<port>..)\x7f\x00\x00\x01", re.DOTALL)
+"""A `sockaddr_in` of 127.0.0.1."""
+_PIECE_BYTES = 1 << 20
+"""About how much of a stream is made, sent or compared at once."""
+_MAX_MESSAGE_BYTES = 1 << 26
+_SAMPLE_WAIT_S = 60.0
+"""How long the measured rank waits for the other real ranks, which have far less to do."""
+
+
+class _Ended(Exception):
+    """A rank has closed its connection. The controller learns why from its process."""
+
+
+class _WrongData(Exception):
+    """A rank has passed on something else than it had received."""
+
+
+class Impersonator:
+    """Serves the real ranks of one run. Its threads and sockets end with the process."""
+
+    def __init__(
+        self, nranks: int, gpus: int, layout: Layout, on_trouble: Callable[[Trouble], None]
+    ) -> None:
+        """`on_trouble` is called in one of the impersonator's threads."""
+        self._nranks, self._gpus, self._on_trouble = nranks, gpus, on_trouble
+        [self._measured], self._sample_ranks = layout.measured, layout.sample_ranks
+        self._magic = int.from_bytes(os.urandom(8))
+        self._root = socket.create_server((_LOOPBACK, 0), backlog=self._sample_ranks)
+        self._pids: list[int] = []
+        self._own_records = [b""] * self._sample_ranks
+        self._records: Records
+        self._all_have_sent = threading.Barrier(self._sample_ranks, action=self._extrapolate)
+        self.allgathers: list[LibraryAllGather] = []
+        """Those that the measured rank has begun."""
+        self.is_verified = threading.Event()
+        """Set while all that the measured rank has to pass on has come, and was right."""
+        self.is_verified.set()
+
+    def start(self, pids: list[int]) -> str:
+        """Begin to serve the real ranks, whose process ids are `pids`, and return the unique id
+        that leads them here, in hexadecimal.
+        """
+        self._pids = pids
+        self._in_thread(self._accept_check_ins)
+        return UniqueId(self._magic, Address(*self._root.getsockname())).pack().hex()
+
+    def _in_thread(self, work: Callable[[], None]) -> threading.Thread:
+        def report_trouble() -> None:
+            name = rank_name(self._measured)
+            try:
+                with suppress(_Ended, ConnectionError, threading.BrokenBarrierError):
+                    work()
+            except NotExtrapolable as reason:
+                self._on_trouble(Trouble(kind="not-impersonated", process=name, detail=str(reason)))
+            except _WrongData as wrong:
+                rank, detail = wrong.args
+                self._on_trouble(Trouble(kind="wrong-data", process=rank_name(rank), detail=detail))
+
+        thread = threading.Thread(target=report_trouble, daemon=True)
+        thread.start()
+        return thread
+
+    def _accept_check_ins(self) -> None:
+        for _ in range(self._sample_ranks):
+            with self._root.accept()[0] as peer:
+                _receive(peer, HELLO_BYTES)
+                check_in = _receive(peer, _receive_length(peer))
+            self._in_thread(partial(self._serve_rank, check_in))
+
+    def _serve_rank(self, check_in: bytes) -> None:
+        """Close the ring around a rank, and then take part in its AllGathers."""
+        # In every release a check-in begins with the rank, and has two addresses: where the root
+        # answers, and the rank's ring listener. The answer is as long as the check-in's rest.
+        addresses = list(_ADDRESS.finditer(check_in))
+        rank = int.from_bytes(check_in[:4], "little")
+        if len(addresses) != 2 or rank >= self._sample_ranks:
+            raise NotExtrapolable(
+                f"its check-in at the root, of {len(check_in)} bytes, does not have a rank and "
+                "two addresses"
+            )
+        reply, ring = addresses
+        with socket.create_server((_LOOPBACK, 0)) as listener:
+            port = struct.pack(">H", listener.getsockname()[1])
+            answer = (ring[0][:2] + port + ring[0][4:]).ljust(len(check_in) - ring.start(), b"\0")
+            with self._connect(reply["port"]) as answering:
+                answering.sendall(frame(answer))
+            following = listener.accept()[0]
+        following.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with following, self._connect(ring["port"]) as preceding:
+            _receive(following, HELLO_BYTES)
+            while True:
+                self._allgather(rank, preceding, following)
+
+    def _connect(self, port: bytes) -> socket.socket:
+        peer = socket.create_connection((_LOOPBACK, int.from_bytes(port)))
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        peer.sendall(pack_hello(self._magic, SocketType.BOOTSTRAP))
+        return peer
+
+    def _allgather(self, rank: int, preceding: socket.socket, following: socket.socket) -> None:
+        """Take part in a rank's next AllGather, as both of its neighbours."""
+        # NCCL exchanges lengths before it sends a record. If a length comes backwards next, and
+        # not the record forwards, the ring runs both ways.
+        record_bytes = _receive_length(following)
+        length = record_bytes.to_bytes(LENGTH_BYTES, "little")
+        preceding.sendall(length)
+        two_way = preceding in select.select([preceding, following], [], [])[0]
+        if two_way:
+            _receive(preceding, LENGTH_BYTES)
+            following.sendall(length)
+        self._own_records[rank] = _receive(following, record_bytes)
+        is_measured = rank == self._measured
+        self._wait_for_all_records(is_measured)
+
+        nranks, records = self._sample_ranks, self._records.for_sample
+        if is_measured:
+            nranks, records = self._nranks, self._records.for_measured
+            self.is_verified.clear()
+            self.allgathers.append(LibraryAllGather(record_bytes=record_bytes, two_way=two_way))
+        # The rank gets records from ever farther away, and passes on all but the last.
+        from_behind, from_ahead = (nranks // 2, (nranks - 1) // 2) if two_way else (nranks - 1, 0)
+        behind = (rank - np.arange(from_behind + 1)) % nranks
+        ahead = (rank + np.arange(from_ahead + 1)) % nranks
+        stream = partial(_Stream, records, record_bytes)
+        transfers = [
+            partial(stream(behind[1:], skip=LENGTH_BYTES).send, preceding),
+            partial(stream(ahead[1:], skip=LENGTH_BYTES).send, following),
+            partial(stream(behind[1:-1], skip=0).expect, following, rank),
+            partial(stream(ahead[:-1], skip=LENGTH_BYTES).expect, preceding, rank),
+        ]
+        completed: list[None] = []
+        threads = [self._in_thread(partial(_run_into, completed, work)) for work in transfers]
+        for thread in threads:
+            thread.join()
+        if len(completed) < len(transfers):
+            raise _Ended
+        if is_measured:
+            self.is_verified.set()
+
+    def _wait_for_all_records(self, is_measured: bool) -> None:
+        """Wait until every real rank has sent its own record. The others may wait long for the
+        measured one, which works on all ranks' data between two AllGathers.
+        """
+        try:
+            self._all_have_sent.wait(_SAMPLE_WAIT_S if is_measured else None)
+        except threading.BrokenBarrierError:
+            if is_measured:
+                raise NotExtrapolable(
+                    f"AllGather {len(self.allgathers) + 1} of the real rank is one that ranks in a "
+                    f"job of {self._sample_ranks} do not take part in"
+                ) from None
+            raise
+
+    def _extrapolate(self) -> None:
+        try:
+            self._records = Records(self._own_records, self._gpus, self._measured, self._pids)
+        except NotExtrapolable as reason:
+            # Reported here, before the broken barrier makes the other threads report less.
+            detail = f"in AllGather {len(self.allgathers) + 1}, {reason}"
+            self._on_trouble(Trouble(kind="not-impersonated", detail=detail))
+            raise _Ended from None
+
+
+class _Stream:
+    """The messages with the records of some ranks, on one connection in one direction."""
+
+    def __init__(
+        self, records: Callable[[Ranks], bytes], record_bytes: int, ranks: Ranks, skip: int
+    ) -> None:
+        """The first `skip` bytes have been exchanged already."""
+        self._records, self._ranks, self._skip = records, ranks, skip
+        self._message_bytes = LENGTH_BYTES + record_bytes
+
+    def _pieces(self) -> Iterator[bytes]:
+        count = max(1, _PIECE_BYTES // self._message_bytes)
+        for first in range(0, len(self._ranks), count):
+            yield self._records(self._ranks[first : first + count])[0 if first else self._skip :]
+
+    def send(self, peer: socket.socket) -> None:
+        for piece in self._pieces():
+            peer.sendall(piece)
+
+    def expect(self, peer: socket.socket, rank: int) -> None:
+        position = self._skip
+        for piece in self._pieces():
+            if (came := _receive(peer, len(piece))) != piece:
+                differs = np.frombuffer(came, np.uint8) != np.frombuffer(piece, np.uint8)
+                message, offset = divmod(position + int(differs.argmax()), self._message_bytes)
+                where = "its length" if offset < LENGTH_BYTES else f"byte {offset - LENGTH_BYTES}"
+                raise _WrongData(
+                    rank,
+                    f"the record of rank {self._ranks[message]}, of "
+                    f"{self._message_bytes - LENGTH_BYTES} bytes, differs in {where}",
+                )
+            position += len(piece)
+
+
+def _run_into(completed: list[None], work: Callable[[], None]) -> None:
+    work()
+    completed.append(None)
+
+
+def _receive(peer: socket.socket, size: int) -> bytes:
+    data = b""
+    while len(data) < size:  # a signal may cut even MSG_WAITALL short
+        if not (more := peer.recv(size - len(data), socket.MSG_WAITALL)):
+            raise _Ended
+        data += more
+    return data
+
+
+def _receive_length(peer: socket.socket) -> int:
+    length = int.from_bytes(_receive(peer, LENGTH_BYTES), "little")
+    if length > _MAX_MESSAGE_BYTES:
+        raise NotExtrapolable(f"a message begins with the length {length}, which is no record's")
+    return length

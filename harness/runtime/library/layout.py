@@ -1,0 +1,39 @@
+"""Which ranks are processes, and what each is told about the job."""
+
+from typing import NamedTuple
+
+from emucoll.harness.spec.faults import RankNeverStart
+from emucoll.harness.spec.run import Spec
+
+SAMPLE_HOSTS = 3
+"""With `--real one`, the hosts whose ranks are processes. Records are extrapolated from the first
+two, and the third shows whether that is right.
+"""
+
+
+class Layout(NamedTuple):
+    """The real processes of a run.
+
+    With `--real one`, only the measured rank is told the job's size. The other ranks of the sample
+    hosts take the job for those hosts alone, so they cost little. They supply real records, and do
+    with the measured rank what the ranks of one host do among themselves.
+    """
+
+    started: list[int]
+    """The ranks that are processes."""
+    measured: list[int]
+    """Those that are told the job's size, and that the result describes."""
+    sample_ranks: int
+    """The size of the job that all other processes are told."""
+
+
+def lay_out(spec: Spec) -> Layout:
+    """Return the processes of a run."""
+    if spec.real == "all":
+        absent = {fault.rank for fault in spec.faults(RankNeverStart)}
+        started = [rank for rank in range(spec.nranks) if rank not in absent]
+        return Layout(started, started, spec.nranks)
+    gpus = spec.host_map.most
+    sample_ranks = min(spec.nranks, SAMPLE_HOSTS * gpus)
+    # Rank 0 does extra work, such as logging the rings, so its neighbour is more typical.
+    return Layout(list(range(sample_ranks)), [min(1, gpus - 1)], sample_ranks)

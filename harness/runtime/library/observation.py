@@ -1,0 +1,57 @@
+"""Everything that the controller has seen of a run with a real library."""
+
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from emucoll.harness.results.schema import LibraryAllGather
+from emucoll.harness.runtime.library import events
+
+TroubleKind: TypeAlias = Literal[
+    "not-loaded", "error", "exit", "deadline", "not-impersonated", "wrong-data", "host-lost"
+]
+
+
+class Trouble(msgspec.Struct, frozen=True, kw_only=True):
+    """What has ended a run early."""
+
+    kind: TroubleKind
+    process: str | None = None
+    detail: str = ""
+    code: int = 0
+    """The ncclResult_t of an `error`, or the code of an `exit`."""
+
+
+class Stage(msgspec.Struct, frozen=True, kw_only=True):
+    """The creation of the first communicator, or of one kind of groups."""
+
+    seconds: float
+    """From the first request to the last answer."""
+    rank_seconds: dict[str, float]
+    usage: dict[str, events.Usage]
+    """What each process has used by the end of the stage."""
+
+
+class Observation(msgspec.Struct, kw_only=True):
+    """All dictionaries are by the name of a process."""
+
+    version: int | None = None
+    pids: dict[str, int] = {}
+    idle_usage: dict[str, events.Usage] = {}
+    """What each process has used with the library loaded, before any call."""
+    stages: list[Stage] = []
+    timers: dict[str, events.Timers] = {}
+    """The timers of the first communicator."""
+    logs: dict[str, str] = {}
+    streamed: list[LibraryAllGather] = []
+    """With `--real one`, the AllGathers of the first communicator as the impersonator saw them."""
+    isolation_failure: str | None = None
+    """Why the processes had no network of their own."""
+
+    trouble: Trouble | None = None
+    doing: str = "loading the library"
+    """What the processes were last asked to do."""
+    unfinished: list[str] = []
+    """Those that had not done it when the run ended."""
+    states: dict[str, events.State] = {}
+    """At the deadline, the answers of the unfinished."""

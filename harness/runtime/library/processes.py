@@ -1,0 +1,149 @@
+"""The processes of real ranks on one machine.
+
+Logs and the topology are files in memory without a name, so that nothing can be left behind.
+"""
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from emucoll.harness.runtime.library import events
+from emucoll.harness.runtime.library.build import PROGRAM, Build
+from emucoll.harness.runtime.library.environment import machine_variables
+from emucoll.harness.runtime.library.stacks import name_frames
+
+MAX_LOG_BYTES = 8 << 20
+"""Of a longer log, the beginning and the end are kept."""
+
+
+@dataclass
+class _Process:
+    popen: subprocess.Popen[bytes]
+    channel: socket.socket
+    log: int
+    partial_line: bytes = b""
+
+
+class RankProcesses:
+    """Carries out the controller's requests, and passes each event to `on_event` with the name of
+    its process. It must be used within a running event loop, and be closed.
+    """
+
+    def __init__(
+        self,
+        build: Build,
+        topology_xml: str,
+        variables: dict[str, str],
+        interface: str,
+        on_event: Callable[[str, events.Event], None],
+    ) -> None:
+        """`variables` are those of `rank_variables`; ranks use the network `interface`."""
+        self._build, self._on_event = build, on_event
+        self._loop = asyncio.get_running_loop()
+        self._processes: dict[str, _Process] = {}
+        self._shared_memory: list[str] = []
+        self._topology = os.memfd_create("topology")
+        os.write(self._topology, topology_xml.encode())
+        # NCCL is configured by the controller's variables alone, also on other machines.
+        own = {name: value for name, value in os.environ.items() if not name.startswith("NCCL_")}
+        search_path = filter(None, (build.folder, os.environ.get("LD_LIBRARY_PATH")))
+        self._environment = {
+            **own,
+            **variables,
+            **machine_variables(interface, build.cuda_version),
+            "LD_LIBRARY_PATH": os.pathsep.join(search_path),
+            "NCCL_TOPO_FILE": f"/proc/self/fd/{self._topology}",
+        }
+
+    def request(self, name: str, request: events.Request) -> None:
+        """Act on a request for the process `name`. Its answer comes as an event."""
+        process = self._processes.get(name)
+        match request:
+            case events.Start():
+                self._start(name, request)
+            case events.Call() if process is not None:
+                with suppress(OSError):  # it has ended, which is an event of its own
+                    process.channel.sendall(f"{request.line}\n".encode())
+            case events.AskState() if process is not None:
+                process.popen.send_signal(signal.SIGUSR1)
+            case events.ReadLog():
+                text = "" if process is None else name_frames(_read_log(process.log))
+                self._on_event(name, events.Log(text=text))
+
+    def close(self) -> None:
+        """Kill all processes, and remove the shared memory that they have left."""
+        self._on_event = lambda _name, _event: None
+        for process in self._processes.values():
+            process.popen.kill()
+        for name, process in self._processes.items():
+            process.popen.wait()
+            while self._receive(name):  # its last events may name more shared memory
+                pass
+            self._loop.remove_reader(process.channel)
+            process.channel.close()
+            os.close(process.log)
+        for path in self._shared_memory:
+            Path(path).unlink(missing_ok=True)
+        os.close(self._topology)
+
+    def _start(self, name: str, start: events.Start) -> None:
+        channel, childs_end = socket.socketpair()
+        log = os.memfd_create("log")
+        try:
+            with childs_end:
+                popen = subprocess.Popen(
+                    [f"{self._build.folder}/{PROGRAM}", self._build.library, str(start.device)],
+                    stdin=childs_end.fileno(),
+                    stdout=log,
+                    stderr=log,
+                    pass_fds=[self._topology],
+                    env={**self._environment, "NCCL_HOSTID": start.host},
+                )
+        except OSError as error:
+            channel.close()
+            os.close(log)
+            self._on_event(name, events.LoadFailed(reason=f"{error.filename}: {error.strerror}"))
+            return
+        channel.setblocking(False)
+        self._processes[name] = _Process(popen, channel, log)
+        self._loop.add_reader(channel, self._receive, name)
+        self._on_event(name, events.Started(pid=popen.pid))
+
+    def _receive(self, name: str) -> bool:
+        """Pass on the events that a process has sent, and return whether more may have come."""
+        process = self._processes[name]
+        try:
+            data = process.channel.recv(1 << 16)
+        except BlockingIOError:
+            return False
+        except ConnectionResetError:  # it has ended without reading a request
+            data = b""
+        if not data:
+            self._loop.remove_reader(process.channel)
+            process.popen.kill()  # no effect on the exit code of a process that is ending already
+            self._on_event(name, events.Exited(code=process.popen.wait()))
+            return False
+        *lines, process.partial_line = (process.partial_line + data).split(b"\n")
+        for event in map(events.decode_event, lines):
+            if isinstance(event, events.SharedMemory):
+                self._shared_memory.append(event.path)
+            else:
+                self._on_event(name, event)
+        return True
+
+
+def _read_log(log: int) -> str:
+    # The process shares the file's offset, so reading must not move it.
+    size, half = os.fstat(log).st_size, MAX_LOG_BYTES // 2
+    if size <= MAX_LOG_BYTES:
+        return os.pread(log, size, 0).decode(errors="replace")
+    gap = f"\nemucoll: {size - MAX_LOG_BYTES} bytes are left out here\n".encode()
+    return (os.pread(log, half, 0) + gap + os.pread(log, half, size - half)).decode(
+        errors="replace"
+    )

@@ -1,0 +1,247 @@
+"""Turns what the controller has seen into the result of a run, and saves it with the logs."""
+
+from collections import Counter
+from collections.abc import Mapping
+from statistics import fmean
+
+import numpy as np
+import numpy.typing as npt
+
+from emucoll.harness.exit_codes import OK, USAGE
+from emucoll.harness.formatting import pluralize, printable
+from emucoll.harness.results import schema
+from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.saving import try_save
+from emucoll.harness.results.schema import LibraryAllGather, RunResult, RunWarning
+from emucoll.harness.results.storage import save, save_logs
+from emucoll.harness.results.work import Work, sum_work
+from emucoll.harness.runtime.library import logs
+from emucoll.harness.runtime.library.environment import users_variables
+from emucoll.harness.runtime.library.events import ROOT, Usage, rank_name
+from emucoll.harness.runtime.library.failure import explain
+from emucoll.harness.runtime.library.layout import lay_out
+from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.spec.library import ONLY_WITHIN_HOSTS, kinds_to_make
+from emucoll.harness.spec.run import Spec
+from emucoll.wire.nccl import version_text
+
+RankTimes = dict[str, npt.NDArray[np.float64]]
+_MAX_WARNINGS = 5
+
+
+def build_result(
+    spec: Spec, digest: str, seen: Observation, warnings: list[RunWarning]
+) -> tuple[RunResult, RankTimes]:
+    """Return the result, and each real rank's seconds by timer. A failed run has no figures."""
+    result = RunResult(
+        kind="measured",
+        spec=spec,
+        environment=read_environment("asyncio"),
+        seed=spec.seed,
+        ok=False,
+        exit_code=OK,
+        nranks=spec.nranks,
+        warnings=[*warnings, *_isolation_warnings(seen)],
+    )
+    measured = lay_out(spec).measured
+    if (trouble := seen.trouble or _check_host_count(spec, seen, measured)) is not None:
+        result.error, result.exit_code = explain(spec, seen, trouble)
+        return result, {}
+    names = [rank_name(rank) for rank in measured]
+    timers = [logs.read_timers(_timings_text(seen, name)) for name in names]
+    times = _rank_times(spec.nranks, measured, timers)
+    result.ok = True
+    result.library = library = _describe_library(spec, digest, seen, names, times)
+    result.warnings += _library_warnings(library, seen, spec)
+    _add_times(result, library, seen, times)
+    _add_counts(result, spec, library, seen, names)
+    return result, times
+
+
+def save_result(result: RunResult, times: RankTimes, seen: Observation, folder: str) -> None:
+    """Save the result and the logs. If that fails, the result says so."""
+
+    def write() -> None:
+        save_logs(seen.logs, folder)
+        save(result, times, folder)
+
+    if not try_save(result, write):
+        result.exit_code = result.exit_code or USAGE
+
+
+def _check_host_count(spec: Spec, seen: Observation, measured: list[int]) -> Trouble | None:
+    """Return trouble if NCCL has not taken the impersonated ranks for the job that was meant."""
+    name = rank_name(measured[0])
+    found = logs.read_host_count(seen.logs.get(name, ""))
+    if spec.real == "one" and found not in (None, spec.host_map.count):
+        detail = f"NCCL finds {found} hosts in their records, and not {spec.host_map.count}"
+        return Trouble(kind="not-impersonated", process=name, detail=detail)
+    return None
+
+
+def _timings_text(seen: Observation, name: str) -> str:
+    """Return a text with the rank's timers: in full if the stand-in has seen them, else its log."""
+    return seen.timers[name].line if name in seen.timers else seen.logs.get(name, "")
+
+
+def _rank_times(nranks: int, measured: list[int], timers: list[dict[str, float]]) -> RankTimes:
+    """Return an array by rank for each timer that all real ranks have. The others' entries are
+    NaN.
+    """
+    times = {}
+    for timer in timers[0]:
+        if all(timer in own for own in timers):
+            times[timer] = np.full(nranks, np.nan)
+            times[timer][measured] = [own[timer] for own in timers]
+    return times
+
+
+def _describe_library(
+    spec: Spec, digest: str, seen: Observation, names: list[str], times: RankTimes
+) -> schema.Library:
+    assert seen.version is not None
+    usage, first = seen.stages[0].usage, names[0]
+    log = seen.logs.get(first, "")
+    calls = Counter(usage[first].calls) - Counter(seen.idle_usage[first].calls)
+    is_cpu = seen.timers[first].is_cpu if first in seen.timers else spec.real == "one"
+    return schema.Library(
+        version=version_text(seen.version),
+        digest=digest,
+        real_ranks=len(names),
+        channels=logs.read_channels(log),
+        timers={timer: float(np.nanmean(seconds)) for timer, seconds in times.items()},
+        clock="cpu" if is_cpu else "wall",
+        timings_line=logs.timings_line(log),
+        cpu_s=fmean(usage[name].cpu_s - seen.idle_usage[name].cpu_s for name in names),
+        peak_rss_bytes=max(usage[name].peak_rss_bytes for name in names),
+        device_bytes=usage[first].device_bytes,
+        allgathers=seen.streamed or ring_allgathers(usage[first], spec.nranks),
+        largest_direct_bytes=usage[first].largest_direct_bytes,
+        gpu_calls=dict(calls.most_common()),
+        variables=users_variables(),
+        left_out=["network", "root", "GPU"] if spec.real == "one" else _left_out_by_all(spec),
+    )
+
+
+def _left_out_by_all(spec: Spec) -> list[str]:
+    return ["GPU"] if spec.launch is not None else ["network", "GPU"]
+
+
+def ring_allgathers(usage: Usage, nranks: int) -> list[LibraryAllGather]:
+    """Return the AllGathers that explain a rank's messages to its ring neighbours; none if they do
+    not add up to whole AllGathers. In each, a rank sends n - 1 records: all of them forwards, or
+    half of them in each direction.
+    """
+    backwards = list(usage.to_previous)
+    allgathers = []
+    for record_bytes, messages in usage.to_next:
+        two_way = bool(backwards) and backwards[0][0] == record_bytes
+        if two_way:
+            messages += backwards.pop(0)[1]
+        count, rest = divmod(messages, max(1, nranks - 1))
+        if rest:
+            return []
+        allgathers += [LibraryAllGather(record_bytes=record_bytes, two_way=two_way)] * count
+    return [] if backwards else allgathers
+
+
+def _add_times(
+    result: RunResult, library: schema.Library, seen: Observation, times: RankTimes
+) -> None:
+    result.total_s = sum(stage.seconds for stage in seen.stages)
+    result.mean_total_s = library.timers.get("total")
+    result.formation = schema.Formation(name="library", seconds=library.timers.get("bootstrap"))
+    for timer, seconds in times.items():
+        if timer != "total":
+            p50_s, p99_s, max_s = map(float, np.nanpercentile(seconds, (50, 99, 100)))
+            mean_s = library.timers[timer]
+            cpu_s = mean_s if library.clock == "cpu" else None
+            phase = schema.Phase(
+                name=timer, mean_s=mean_s, p50_s=p50_s, p99_s=p99_s, max_s=max_s, cpu_s=cpu_s
+            )
+            result.phases.append(phase)
+
+
+def _add_counts(
+    result: RunResult, spec: Spec, library: schema.Library, seen: Observation, names: list[str]
+) -> None:
+    last = seen.stages[-1].usage
+    ranks = sum_work(_work(last[name], seen.idle_usage[name]) for name in names)
+    root = _work(last[ROOT], seen.idle_usage[ROOT]) if ROOT in last else None
+    result.work = schema.WorkByRole(ranks=ranks, root=root)
+    assert ranks.peak_rss_bytes is not None
+    result.memory = schema.Memory(
+        rss_bytes_per_rank=ranks.peak_rss_bytes / len(names), peak_rss_bytes=ranks.peak_rss_bytes
+    )
+    # Only the impersonator knows what each record should be.
+    result.wrong = 0 if spec.real == "one" else None
+    for allgather in library.allgathers:
+        steps = spec.nranks // 2 if allgather.two_way else spec.nranks - 1
+        described = schema.AllGather(
+            name="ring-bidir" if allgather.two_way else "ring",
+            record_bytes=allgather.record_bytes,
+            steps=steps,
+            of_steps=steps,
+            transfers=(spec.nranks - 1) * len(names),
+            wrong=result.wrong,
+        )
+        result.allgathers.append(described)
+    kinds = kinds_to_make(spec)
+    for kind, before, stage in zip(kinds, seen.stages[:-1], seen.stages[1:], strict=True):
+        connections = _connections(stage.usage, names) - _connections(before.usage, names)
+        group = schema.Group(
+            kind=kind.name,
+            count=kind.count,
+            size=kind.size,
+            seconds=stage.seconds,
+            connections=connections,
+        )
+        result.groups.append(group)
+
+
+def _connections(usage: Mapping[str, Usage], names: list[str]) -> int:
+    return sum(usage[name].connections for name in names)
+
+
+def _work(usage: Usage, idle: Usage) -> Work:
+    return Work(
+        messages=usage.messages,
+        bytes=usage.bytes,
+        connections=usage.connections,
+        cpu_s=usage.cpu_s - idle.cpu_s,
+        peak_rss_bytes=usage.peak_rss_bytes,
+        idle_rss_bytes=idle.peak_rss_bytes,
+    )
+
+
+def _isolation_warnings(seen: Observation) -> list[RunWarning]:
+    if seen.isolation_failure is None:
+        return []
+    text = (
+        f"the ranks share this machine's loopback interface and /dev/shm, because this user cannot "
+        f"make namespaces ({seen.isolation_failure}). Their files there are removed afterwards"
+    )
+    return [RunWarning(code="not-isolated", text=text)]
+
+
+def _library_warnings(library: schema.Library, seen: Observation, spec: Spec) -> list[RunWarning]:
+    """Return NCCL's own warnings, which it may log and still succeed, and what is missing."""
+    senders: dict[str, list[str]] = {}
+    for name, log in seen.logs.items():
+        for text in dict.fromkeys(logs.read_warnings(log)):
+            senders.setdefault(text, []).append(name)
+    warnings = []
+    for text, names in list(senders.items())[:_MAX_WARNINGS]:
+        who = names[0] if len(names) == 1 else pluralize(len(names), "process")
+        warnings.append(RunWarning(code="nccl-warning", text=f"{who}: {printable(text)}"))
+    if not library.timers:
+        text = "the library logs no `Init timings`, which NCCL has since 2.22"
+        warnings.append(RunWarning(code="no-timers", text=text))
+    made = {kind.name for kind in kinds_to_make(spec)}
+    if left_out := [kind.name for kind in spec.groups if kind.name not in made]:
+        text = f"the groups {', '.join(left_out)} were not made: {ONLY_WITHIN_HOSTS}"
+        warnings.append(RunWarning(code="groups-left-out", text=text))
+    if not library.allgathers and spec.nranks > 1:
+        text = "the messages on the ring are no whole ring AllGathers, so none are listed"
+        warnings.append(RunWarning(code="other-allgathers", text=text))
+    return warnings

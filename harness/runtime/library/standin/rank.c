@@ -1,0 +1,155 @@
+/* One real rank, or the root: `emucoll-rank LIBRARY DEVICE`.
+ *
+ * It loads NCCL and calls its public API, as emucoll asks on the socket that is its stdin:
+ *
+ *   id                        ncclGetUniqueId, which starts a root thread
+ *   init NRANKS RANK HEX_ID   ncclCommInitRank
+ *   split COLOR KEY           ncclCommSplit of the first communicator
+ *   usage                     report CPU, memory, traffic and calls so far
+ *
+ * Each request is answered by an event. stdout and stderr are the rank's log. The process ends
+ * with the socket, and not earlier, because its peers may still need its proxy thread. */
+#include "standin.h"
+
+#include <execinfo.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/resource.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { UNIQUE_ID_BYTES = 128, MAX_FRAMES = 32 };
+
+struct unique_id {
+  unsigned char bytes[UNIQUE_ID_BYTES];
+};
+
+int cudaSetDevice(int device);
+
+static void *world; /* the first communicator */
+
+static void fail_to_load(const char *reason) {
+  char text[1024];
+  snprintf(text, sizeof text, "%s", reason);
+  standin_send("{\"event\":\"load-failed\",\"reason\":\"%s\"}", standin_plain_text(text));
+  _exit(1);
+}
+
+/* A preloaded object's function comes first, as it would in a program that links NCCL. */
+static void *nccl_function(const char *name) {
+  void *function = dlsym(RTLD_DEFAULT, name);
+  if (!function) fail_to_load(dlerror());
+  return function;
+}
+
+/* CLOCK_MONOTONIC may be this thread's CPU time; see clock.c. */
+static double now_s(void) {
+  struct timespec time;
+  clock_gettime(CLOCK_MONOTONIC_RAW, &time);
+  return time.tv_sec + time.tv_nsec * 1e-9;
+}
+
+static void send_unique_id(void) {
+  int (*get_unique_id)(struct unique_id *) = nccl_function("ncclGetUniqueId");
+  struct unique_id id = {0};
+  int result = get_unique_id(&id);
+  char hex[2 * UNIQUE_ID_BYTES + 1];
+  for (int index = 0; index < UNIQUE_ID_BYTES; index++)
+    sprintf(hex + 2 * index, "%02x", id.bytes[index]);
+  standin_send("{\"event\":\"returned\",\"result\":%d,\"unique_id\":\"%s\"}", result, hex);
+}
+
+static int init(int nranks, int rank, const char *hex) {
+  int (*init_rank)(void **, int, struct unique_id, int) = nccl_function("ncclCommInitRank");
+  struct unique_id id;
+  for (int index = 0; index < UNIQUE_ID_BYTES; index++)
+    sscanf(hex + 2 * index, "%2hhx", &id.bytes[index]);
+  void *communicator = NULL;
+  int result = init_rank(&communicator, nranks, id, rank);
+  if (!world) world = communicator;
+  return result;
+}
+
+static int split(int color, int key) {
+  int (*split_communicator)(void *, int, int, void **, void *) = nccl_function("ncclCommSplit");
+  void *communicator;
+  return split_communicator(world, color, key, &communicator, NULL);
+}
+
+static void create_communicator(const char *request) {
+  double began_s = now_s();
+  int first, second, result;
+  char hex[2 * UNIQUE_ID_BYTES + 1];
+  if (sscanf(request, "init %d %d %256s", &first, &second, hex) == 3)
+    result = init(first, second, hex);
+  else if (sscanf(request, "split %d %d", &first, &second) == 2)
+    result = split(first, second);
+  else
+    abort();
+  standin_send("{\"event\":\"returned\",\"result\":%d,\"seconds\":%.6f}", result,
+               now_s() - began_s);
+}
+
+/* Writes the calling thread's stack to the log. stacks.py turns its offsets into names. */
+static void log_stack(void) {
+  static const char heading[] = "emucoll: stack, innermost call first:\n";
+  void *frames[MAX_FRAMES];
+  int depth = backtrace(frames, MAX_FRAMES);
+  if (write(STDERR_FILENO, heading, sizeof heading - 1) > 0)
+    backtrace_symbols_fd(frames, depth, STDERR_FILENO);
+}
+
+/* emucoll sends SIGUSR1 to a rank that seems to hang. */
+static void report_state(UNUSED int number) {
+  log_stack();
+  standin_send("{\"event\":\"state\",\"waits_for_socket\":%s}",
+               standin_waits_for_socket() ? "true" : "false");
+}
+
+static void report_crash(int number) {
+  log_stack();
+  raise(number); /* SA_RESETHAND has restored the default, which ends the process */
+}
+
+static void set_up_signals(void) {
+  /* The first backtrace loads libgcc, which a signal handler must not do. */
+  void *frame;
+  backtrace(&frame, 1);
+  sigaction(SIGUSR1, &(struct sigaction){.sa_handler = report_state, .sa_flags = SA_RESTART}, NULL);
+  struct sigaction on_crash = {.sa_handler = report_crash, .sa_flags = SA_RESETHAND | SA_NODEFER};
+  const int crashes[] = {SIGSEGV, SIGBUS, SIGABRT, SIGFPE, SIGILL};
+  for (size_t index = 0; index < sizeof crashes / sizeof *crashes; index++)
+    sigaction(crashes[index], &on_crash, NULL);
+  /* A crash leaves no core file, and no rank outlives emucoll. */
+  setrlimit(RLIMIT_CORE, &(struct rlimit){0, 0});
+  prctl(PR_SET_PDEATHSIG, SIGKILL);
+}
+
+int main(int argc, char **argv) {
+  if (argc != 3) {
+    fprintf(stderr, "usage: emucoll-rank LIBRARY DEVICE\n");
+    return 2;
+  }
+  FILE *requests = fdopen(standin_open_channel(), "r");
+  setvbuf(stdout, NULL, _IOLBF, 0); /* the log must be complete when the process is killed */
+  set_up_signals();
+  cudaSetDevice(atoi(argv[2]));
+
+  if (!dlopen(argv[1], RTLD_NOW | RTLD_GLOBAL)) fail_to_load(dlerror());
+  int version = 0, (*get_version)(int *) = nccl_function("ncclGetVersion");
+  get_version(&version);
+  standin_send("{\"event\":\"loaded\",\"version\":%d}", version);
+
+  char request[512];
+  while (fgets(request, sizeof request, requests)) {
+    if (strcmp(request, "id\n") == 0)
+      send_unique_id();
+    else if (strcmp(request, "usage\n") == 0)
+      standin_send_usage();
+    else
+      create_communicator(request);
+  }
+  _exit(0); /* NCCL's threads still run, so no destructor may */
+}

@@ -1,0 +1,125 @@
+"""The process in which a run with a real library takes place on this machine.
+
+It is a process of its own because it enters other namespaces, and because it can still clean up
+when the command is killed. It reads a `Job` from stdin, and writes `Status`, `AllLoaded` and at
+last `Finished` to stdout. After `AllLoaded` it waits for one more line. When stdin is closed, it
+kills the ranks and ends.
+"""
+
+import asyncio
+import os
+import signal
+import sys
+from contextlib import closing, suppress
+
+import msgspec
+
+from emucoll.harness.runtime.library.build import Build
+from emucoll.harness.runtime.library.controller import LibraryController
+from emucoll.harness.runtime.library.isolation import SHARED_MEMORY, isolate
+from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.processes import RankProcesses
+from emucoll.harness.runtime.processes.event_loop import raise_descriptor_limit
+from emucoll.harness.runtime.processes.helper import init_helper, send_to_parent
+from emucoll.harness.spec.run import Spec
+
+STATUS_INTERVAL_S = 0.25
+
+
+class Job(msgspec.Struct, frozen=True, kw_only=True):
+    """What the supervisor runs."""
+
+    spec: Spec
+    build: Build
+    topology_xml: str
+    variables: dict[str, str]
+
+
+class Status(msgspec.Struct, frozen=True, tag=True):
+    """The progress: what the ranks do, the share of them that is done, and a detail."""
+
+    doing: str
+    share_done: float
+    detail: str
+
+
+class AllLoaded(msgspec.Struct, frozen=True, tag=True):
+    """All processes have loaded the library. These are their ids by name."""
+
+    pids: dict[str, int]
+
+
+class Finished(msgspec.Struct, frozen=True, tag=True):
+    """The run is over, and its processes have ended."""
+
+    observation: Observation
+
+
+Message = Status | AllLoaded | Finished
+
+
+def _send(message: Message) -> None:
+    with suppress(BrokenPipeError):  # the command has gone, which the end of stdin shows, too
+        send_to_parent(msgspec.to_builtins(message))
+
+
+async def _supervise(job: Job) -> Observation:
+    loop, this_task = asyncio.get_running_loop(), asyncio.current_task()
+    assert this_task is not None
+    may_begin = asyncio.Event()
+
+    def read_stdin() -> None:
+        if os.read(0, 4096):
+            may_begin.set()
+        else:
+            loop.remove_reader(0)
+            this_task.cancel()
+
+    async def on_loaded(pids: dict[str, int]) -> None:
+        _send(AllLoaded(pids))
+        await may_begin.wait()
+
+    def send_status() -> None:
+        _send(Status(*controller.status))
+        loop.call_later(STATUS_INTERVAL_S, send_status)
+
+    def on_trouble_in_thread(trouble: Trouble) -> None:
+        with suppress(RuntimeError):  # the run is over, and the loop closed
+            loop.call_soon_threadsafe(controller.on_trouble, trouble)
+
+    controller = LibraryController(job.spec, lambda name, request: processes.request(name, request))
+    processes: RankProcesses = RankProcesses(
+        job.build, job.topology_xml, job.variables, "lo", controller.on_event
+    )
+    if job.spec.real == "one":
+        # Imported only now: numpy starts threads, after which no namespace can be entered.
+        from emucoll.harness.runtime.library.impersonator import Impersonator
+
+        controller.impersonator = Impersonator(
+            job.spec.nranks, job.spec.host_map.most, controller.layout, on_trouble_in_thread
+        )
+    loop.add_reader(0, read_stdin)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(number, this_task.cancel)
+    with closing(processes):
+        loop.call_soon(send_status)
+        return await controller.run(on_loaded)
+
+
+def main() -> None:
+    """Run the job that stdin has."""
+    init_helper()
+    job = msgspec.json.decode(sys.stdin.readline(), type=Job)
+    raise_descriptor_limit()
+    # A /dev/shm of its own would hide files of the user's that lie there.
+    needed = (job.build.folder, job.build.library, job.variables.get("LD_PRELOAD", ""), __file__)
+    failure = isolate(not any(SHARED_MEMORY in os.path.realpath(path) for path in needed if path))
+    with suppress(asyncio.CancelledError):
+        observation = asyncio.run(_supervise(job))
+        observation.isolation_failure = failure
+        _send(Finished(observation))
+    os._exit(0)  # the impersonator's threads may still be blocked in their sockets
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,101 @@
+"""Finds out from its symbols whether a file is a NCCL that can run on the stand-in."""
+
+import re
+import subprocess
+from pathlib import Path
+
+from emucoll.errors import UsageError
+from emucoll.harness.formatting import printable
+from emucoll.harness.spec.text_files import is_file, is_folder
+
+USE_INSTEAD = (
+    "Use build/lib/libnccl_static.a of a NCCL build, or that of the package libnccl-dev, which "
+    "`make nccl` fetches"
+)
+_ARCHIVE_MAGICS, _ELF_MAGIC = (b"!<arch>\n", b"!<thin>\n"), b"\x7fELF"
+_GPU_FUNCTION = re.compile(r"__cuda\w+|cuda[A-Z]\w+|cu[A-Z]\w+|nvml[A-Z]\w+")
+_MAX_NAMES_SHOWN = 20
+
+
+def is_archive(path: str) -> bool:
+    """Return True for a static archive, and False for an ELF file. Raises UsageError for anything
+    else.
+    """
+    if not is_file(path):
+        reason = "it is a folder" if is_folder(path) else "there is no such file"
+        raise rejection(path, f"{reason}. {USE_INSTEAD}")
+    try:
+        with open(path, "rb") as file:
+            start = file.read(64)
+    except OSError as error:
+        raise rejection(path, f"it cannot be read: {error.strerror}") from None
+    if start[8:].startswith(b"debian-binary"):
+        raise rejection(path, "it is a Debian package: unpack it with `dpkg -x`, and name its .a")
+    if not start.startswith((*_ARCHIVE_MAGICS, _ELF_MAGIC)):
+        raise rejection(path, f"it is neither a static archive nor a shared library. {USE_INSTEAD}")
+    return start.startswith(_ARCHIVE_MAGICS)
+
+
+def rejection(path: str, reason: str) -> UsageError:
+    """Return the error for a library that cannot be used."""
+    return UsageError(f"--library {printable(path)}: {reason}")
+
+
+def read_symbols(file: Path | str, *, dynamic: bool) -> tuple[set[str], set[str]]:
+    """Return the names that a file defines, and those that it needs from elsewhere.
+    Raises UsageError.
+    """
+    command = ["nm", "--portability", "--dynamic" if dynamic else "--extern-only", "--", str(file)]
+    try:
+        listing = subprocess.run(command, capture_output=True, errors="replace", check=False)
+    except OSError:
+        raise UsageError("--library needs `nm`: install the package binutils") from None
+    if listing.returncode:
+        reason = printable(listing.stderr.strip().rpartition(": ")[2])
+        raise rejection(str(file), f"its symbols cannot be read ({reason}). Is the file complete?")
+    defined, needed = set(), set()
+    for line in listing.stdout.splitlines():
+        name, _, rest = line.partition(" ")
+        name = name.partition("@")[0]  # without the symbol's version
+        if rest.startswith("U"):
+            needed.add(name)
+        elif rest.startswith(("T", "W", "D", "B", "R")):
+            defined.add(name)
+    return defined, needed - defined
+
+
+def check_is_nccl(path: str, defined: set[str], needed: set[str]) -> None:
+    """Raise UsageError unless these are the symbols of a NCCL that imports the CUDA runtime."""
+    if any(name.startswith("hip") for name in needed):
+        raise rejection(path, "it is RCCL, and the stand-in answers CUDA's calls, not HIP's")
+    if "ncclCommInitRank" not in defined:
+        raise rejection(path, f"it is no NCCL: it has no ncclCommInitRank. {USE_INSTEAD}")
+    # A library that only wraps ncclCommInitRank imports no CUDA; the NCCL that it loads does.
+    is_whole_nccl = "ncclGetUniqueId" in defined
+    if is_whole_nccl and "cudaGetDevice" not in needed:
+        raise rejection(
+            path,
+            "NVIDIA's closed CUDA runtime is linked into it, as in the builds on PyPI and "
+            "conda-forge, and that needs a real GPU driver. The stand-in can only replace a "
+            f"runtime that is imported. {USE_INSTEAD}. (--root libnccl still takes this file.)",
+        )
+
+
+def check_imports(path: str, needed: set[str], standin: set[str]) -> None:
+    """Raise UsageError if the library imports GPU functions that the stand-in lacks."""
+    missing = sorted(name for name in needed - standin if _GPU_FUNCTION.fullmatch(name))
+    if missing:
+        more = len(missing) - _MAX_NAMES_SHOWN
+        names = ", ".join(missing[:_MAX_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+        raise rejection(
+            path,
+            f"it imports what the stand-in for CUDA lacks: {names}. Add each to the C files in "
+            "harness/runtime/library/standin; for a call that has nothing to do without a GPU, "
+            "one line such as SUCCEEDS(name) is enough",
+        )
+
+
+def cuda_version(needed: set[str]) -> int:
+    """Return the version of CUDA that the stand-in reports to a library with these imports."""
+    # Only the headers of CUDA 12 give this function the suffix _v2.
+    return 13_000 if "cudaGetDeviceProperties" in needed else 12_080
