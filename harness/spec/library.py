@@ -4,6 +4,7 @@ from collections import defaultdict
 from typing import Any
 
 from emucoll.errors import UsageError
+from emucoll.harness.formatting import pluralize
 from emucoll.harness.spec.faults import RankNeverStart
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.run import Spec
@@ -75,7 +76,7 @@ def _check_hosts(spec: Spec) -> None:
     gpus = MAX_GPUS if topology is None else len(topology.gpu_bus_ids)
     if max(sizes) > gpus:
         source = "NCCL allows" if topology is None else f"the host in {VARIABLE} has"
-        raise UsageError(f"--ranks-per-host is {max(sizes)}, and {source} {gpus} GPUs")
+        raise UsageError(f"--ranks-per-host is {max(sizes)}, and {source} {pluralize(gpus, 'GPU')}")
     # One host that is partly used is an ordinary job. Otherwise this is more likely a mistake.
     if len(sizes) == 1 and spec.nranks > sizes[0] and (rest := spec.nranks % sizes[0]):
         below = spec.nranks - rest

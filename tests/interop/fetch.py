@@ -9,6 +9,9 @@ import tempfile
 import zipfile
 from pathlib import Path
 
+from emucoll.errors import UsageError
+from emucoll.harness.runtime.library import debian
+
 _INSTALL = ("-m", "pip", "install", "--quiet", "--no-compile")
 """Python compiles what is imported, a small part."""
 
@@ -169,6 +172,8 @@ def _extract(wheel: Path, member: str, target: Path) -> None:
 
 
 if __name__ == "__main__":  # ahead of the tests; what cannot be had they skip by name
+    with contextlib.suppress(UsageError):
+        debian.fetch()
     for version in NCCL:
         with contextlib.suppress(FetchError):
             fetch_nccl(version)

@@ -59,11 +59,11 @@ def prepare(path: str, note: Callable[[str], None] = lambda _: None) -> Build:
     """
     is_archive = symbols.is_archive(path)
     library, digest = Path(path).absolute(), file_digest(path)
-    if not is_archive:
-        symbols.check_is_nccl(path, *symbols.read_symbols(path, dynamic=True))
     folder = _compile_standin(note)
     if is_archive:
         library = _link(path, folder / f"libnccl-{digest[:16]}.so", note)
+    else:
+        symbols.check_is_nccl(path, *symbols.read_symbols(path, dynamic=True))
     _, needed = symbols.read_symbols(library, dynamic=True)
     symbols.check_imports(path, needed, symbols.read_symbols(folder / STANDIN, dynamic=True)[0])
     version = symbols.cuda_version(needed)

@@ -34,6 +34,7 @@ _ADDRESS = re.compile(rb"\x02\x00(?P<port>..)\x7f\x00\x00\x01", re.DOTALL)
 """A `sockaddr_in` of 127.0.0.1."""
 _PIECE_BYTES = 1 << 20
 """About how much of a stream is made, sent or compared at once."""
+_BATCH_BYTES = 1 << 16
 _MAX_MESSAGE_BYTES = 1 << 26
 _SAMPLE_WAIT_S = 60.0
 """How long the measured rank waits for the other real ranks, which have far less to do."""
@@ -136,7 +137,7 @@ class Impersonator:
         record_bytes = _receive_length(following)
         length = record_bytes.to_bytes(LENGTH_BYTES, "little")
         preceding.sendall(length)
-        two_way = preceding in select.select([preceding, following], [], [])[0]
+        two_way = preceding.fileno() in _wait_for_data(preceding, following)
         if two_way:
             _receive(preceding, LENGTH_BYTES)
             following.sendall(length)
@@ -215,7 +216,7 @@ class _Stream:
     def expect(self, peer: socket.socket, rank: int) -> None:
         position = self._skip
         for piece in self._pieces():
-            if (came := _receive(peer, len(piece))) != piece:
+            if (came := _receive_in_batches(peer, len(piece))) != piece:
                 differs = np.frombuffer(came, np.uint8) != np.frombuffer(piece, np.uint8)
                 message, offset = divmod(position + int(differs.argmax()), self._message_bytes)
                 where = "its length" if offset < LENGTH_BYTES else f"byte {offset - LENGTH_BYTES}"
@@ -239,6 +240,28 @@ def _receive(peer: socket.socket, size: int) -> bytes:
             raise _Ended
         data += more
     return data
+
+
+def _receive_in_batches(peer: socket.socket, size: int) -> bytes:
+    """Receive many small messages without waking up for each. Over loopback the sender pays for a
+    wake-up, which would add to the measured rank's CPU time, and by varying amounts.
+    """
+    batches = []
+    for start in range(0, size, _BATCH_BYTES):
+        batch_bytes = min(_BATCH_BYTES, size - start)
+        peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, batch_bytes)
+        _wait_for_data(peer)
+        peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        batches.append(_receive(peer, batch_bytes))
+    return b"".join(batches)
+
+
+def _wait_for_data(*peers: socket.socket) -> list[int]:
+    """Wait until one of the sockets is readable, and return the descriptors of those that are."""
+    poller = select.poll()
+    for peer in peers:
+        poller.register(peer, select.POLLIN)
+    return [descriptor for descriptor, _ in poller.poll()]
 
 
 def _receive_length(peer: socket.socket) -> int:
