@@ -64,7 +64,8 @@ def users_topology() -> Topology | None:
     if not (file := os.environ.get(VARIABLE)):
         return None
     prefix = f"{VARIABLE} {quoted(file)}"
-    text = read_text(file, prefix)
+    # A dump has attributes without a name where the file that NCCL had read has a space before />.
+    text = read_text(file, prefix).replace(' =""', "")
     try:
         return _complete(ElementTree.fromstring(text.strip()))
     except (ElementTree.ParseError, RecursionError) as error:
@@ -103,7 +104,8 @@ def _complete(system: Element) -> Topology:
     gpus, nics = _number_gpus(system), _number_nics(system)
     ElementTree.indent(system, space="")
     return Topology(
-        xml=ElementTree.tostring(system, encoding="unicode") + "\n",
+        # NCCL's parser takes a space before /> for an attribute without a name.
+        xml=ElementTree.tostring(system, encoding="unicode").replace(" />", "/>") + "\n",
         gpu_bus_ids=[pci.attrib["busid"] for pci, _ in gpus],
         compute_capability=_integer(gpus[0][1], "sm", DEFAULT_SM),
         nic_names=[net.attrib["name"] for net in nics],

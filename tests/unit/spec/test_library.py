@@ -11,7 +11,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.spec.topology import host_topology
 
 GPU = '<pci busid="0000:1A:00.0" class="0x030200"/>'
-NIC = '<nic><net name="mlx5_0" speed="200000"/></nic>'
+NIC = '<nic><net name="mlx5_0" ="" speed="200000"/></nic>'
 
 
 def spec(**options: Any) -> api.Spec:
