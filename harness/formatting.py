@@ -83,7 +83,8 @@ def format_seconds(value: float | None) -> str:
     for unit, unit_s in (("s", 1.0), ("ms", 1e-3)):
         if abs(value) >= unit_s or value == 0:
             return f"{value / unit_s:.4g} {unit}"
-    return f"{value / 1e-6:.3g} µs"
+    microseconds = float(f"{value / 1e-6:.3g}")
+    return f"{microseconds:g} µs"  # with `.3g`, 999.6 would be 1e+03
 
 
 def format_count(value: float | None) -> str:

@@ -38,15 +38,17 @@ def render_run(result: RunResult, kept_in: str | None = None) -> str:
     """
     caveat = describe_caveat(result)
     is_library = result.spec is not None and result.spec.library is not None
+    # Percentiles over one rank say nothing, so its timers have a table of their own.
+    has_one_real_rank = result.library is not None and result.library.real_ranks == 1
     return render_text(
         _header(result),
         _hosts_table(result),
-        library_report.library_parts(result) if is_library else _formation_line(result),
+        *(library_report.library_parts(result) if is_library else [_formation_line(result)]),
         _repeat_lines(result),
         _restarts_table(result.restarts),
         None if is_library else _nccl_tests_table(result),
         _deliveries_table(result.allgathers) if result.nranks and not is_library else None,
-        _phases_table(result),
+        None if has_one_real_rank else _phases_table(result),
         _work_table(result),
         [_describe_memory(result), _describe_descriptors(result)],
         _describe_simulation(result),
@@ -70,7 +72,9 @@ def _header(result: RunResult) -> list[str]:
     real = [f"{role}: {server}" for role, server in result.servers.items() if server != "built-in"]
     if real:
         lines.append(f"real servers {', '.join(map(printable, real))}")
-    if result.total_s is not None:
+    if result.total_s is not None and result.spec is not None and result.library is not None:
+        lines.append(library_report.total_line(result.total_s, result.spec))
+    elif result.total_s is not None:
         times = f"total {result.total_s:.3f} s from the start barrier to the last rank done"
         if result.mean_total_s is not None:
             times += f"; a rank's own total {result.mean_total_s:.3f} s in the mean"

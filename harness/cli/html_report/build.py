@@ -36,7 +36,7 @@ from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
 from emucoll.harness.runtime.html_ranks import ranks_section
 from emucoll.harness.runtime.html_report import counts_section, phases_section, verdict_section
 from emucoll.harness.runtime.html_servers import servers_section
-from emucoll.harness.runtime.library.report import describe_ranks, library_section
+from emucoll.harness.runtime.library.report import describe_ranks, library_section, library_verdict
 from emucoll.harness.runtime.report import describe_caveat
 from emucoll.harness.scaling.compare.html_report import Side, two_runs_page
 from emucoll.harness.scaling.gallery.html_report import gallery_page
@@ -197,7 +197,7 @@ def _run_or_profile_page(
 def _library_run_page(result: RunResult, spec: Spec, command: str) -> Page:
     """Return the page of a run with a real library, which records no spans of its ranks."""
     sections = [
-        verdict_section(result),
+        library_verdict(result) or verdict_section(result),
         library_section(result),
         phases_section(result, command),
         counts_section(result, command),

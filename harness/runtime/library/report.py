@@ -34,30 +34,59 @@ def spec_lines(spec: Spec) -> list[str]:
     ]
 
 
-def library_parts(result: RunResult) -> Part:
-    """Return the report's lines about what the library did; None if the run has failed."""
+def total_line(total_s: float, spec: Spec) -> str:
+    """Return the header's line about the wall time."""
+    others = ", with the impersonation of the others" if spec.real == "one" else ""
+    return f"total {total_s:.3f} s of wall time until the last call had returned{others} (measured)"
+
+
+def library_parts(result: RunResult) -> list[Part]:
+    """Return the report's paragraphs about what the library did; none if the run has failed."""
+    if (library := result.library) is None or result.spec is None:
+        return []
+    return [
+        [_summary(library, result.spec), *(Line(line) for line in _details(library))],
+        _allgathers_table(library).unless_empty(),
+        _timers_table(library).unless_empty() if library.real_ranks == 1 else None,
+    ]
+
+
+def library_verdict(result: RunResult) -> Section | None:
+    """Return the first section of the page; None if the run has failed."""
     if (library := result.library) is None or result.spec is None:
         return None
-    return [
-        _summary(library, result.spec),
-        *(Line(line) for line in _details(library)),
-        _allgathers_table(library).unless_empty(),
-    ]
+    text = f"{_summary(library, result.spec)}."
+    if shares := _timer_shares(library):
+        largest = max(shares, key=lambda timer: shares[timer])
+        text += f" Its largest timer is {largest}, with {shares[largest]:.0%}."
+    caveat = Text(f"What this cannot tell: {describe_caveat(library)}", look="quiet")
+    return Section("verdict", "Verdict", [Text(text, look="lead"), caveat])
 
 
 def library_section(result: RunResult) -> Section | None:
-    """Return the page's section about what the library did; None without one."""
-    if (library := result.library) is None or result.spec is None:
+    """Return the page's section about what the library did; None if the run has failed."""
+    if (library := result.library) is None:
         return None
     calls = [(function, format_count(count)) for function, count in library.gpu_calls.items()]
     blocks: list[Block] = [
-        Text(f"{_summary(library, result.spec)}."),
         Text("\n".join(_details(library)), look="lines"),
         _allgathers_table(library).unless_empty(),
         Table(("function", "calls"), calls, caption="A rank's calls of the GPU", is_folded=True),
-        Text(f"What this cannot tell: {describe_caveat(library)}", look="quiet"),
     ]
     return Section("library", "The library", blocks)
+
+
+def _timer_shares(library: Library) -> dict[str, float]:
+    """Return each timer's share of the total."""
+    total_s = library.timers.get("total")
+    timers = library.timers.items()
+    return {name: seconds / total_s for name, seconds in timers if total_s and name != "total"}
+
+
+def _timers_table(library: Library) -> Table:
+    shares = _timer_shares(library)
+    rows = [(name, f"{library.timers[name]:.3f}", f"{share:.0%}") for name, share in shares.items()]
+    return Table(("NCCL's timer", f"{library.clock} (s)", "share"), rows)
 
 
 def _summary(library: Library, spec: Spec) -> str:
