@@ -245,6 +245,7 @@ class Repeat(msgspec.Struct, frozen=True, kw_only=True):
 
     total_s: float
     formation_s: float | None
+    library_cpu_s: float | None = None
 
 
 class Simulation(msgspec.Struct, frozen=True, kw_only=True):
@@ -284,7 +285,7 @@ class Library(msgspec.Struct, frozen=True, kw_only=True):
     peak_rss_bytes: int
     """The most resident memory of any real rank."""
     device_bytes: int
-    """The GPU memory that the first real rank has asked for."""
+    """All GPU memory that the first real rank has allocated, including what it has freed."""
     allgathers: list[LibraryAllGather]
     largest_direct_bytes: int
     """The largest message that the first real rank has sent outside the ring. In NCCL's releases

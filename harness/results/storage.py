@@ -38,7 +38,9 @@ SAMPLES_FILE = "samples.json"
 PIDS_FILE = "pids.json"
 RENDEZVOUS_FILE = "rendezvous.json"
 LOGS_FOLDER = "nccl-logs"
-"""With a real library, the log of each process: `rank-7.log`, `root.log`."""
+"""With a real library, the log of each rank, such as `rank-7.log`."""
+ROOT_LOG_FILE = "nccl-root.log"
+"""The root's log lies apart, because `diagnose` would take its process for a rank."""
 ETT_CHART_FILE = "ett.html"
 PROJECTION_FILE = "projection.html"
 GALLERY_FILE = "gallery.html"
@@ -116,7 +118,7 @@ def prepare_directory(directory: str | os.PathLike[str]) -> None:
     for name in (*_DATA_FILES, *_REPORT_FILES):
         _remove_quietly(Path(directory) / name)
     logs = Path(directory, LOGS_FOLDER)
-    for log in (*logs.glob("rank-[0-9]*.log"), logs / "root.log"):
+    for log in (*logs.glob("rank-[0-9]*.log"), Path(directory, ROOT_LOG_FILE)):
         _remove_quietly(log)
     with contextlib.suppress(OSError):  # there is none, or it has files of the user's
         logs.rmdir()
@@ -188,15 +190,18 @@ def save_lines(lines: Iterable[str], file: str) -> None:
             opened.writelines(line.encode() for line in lines)
 
 
-def save_logs(logs: Mapping[str, str], directory: str | os.PathLike[str]) -> None:
-    """Write the logs of a real library's processes, which are named `root` or like `rank 7`. Raises
-    UsageError.
+def save_logs(logs: Mapping[str, str], directory: str | os.PathLike[str]) -> Path:
+    """Write the logs of a real library's processes, which are named `root` or like `rank 7`, and
+    return the folder with those of the ranks. Raises UsageError.
     """
     folder = Path(directory, LOGS_FOLDER)
     with _as_usage_error(f"cannot write logs to {_quoted(folder)}"):
         folder.mkdir(exist_ok=True)
         for name, text in logs.items():
-            (folder / f"{name.replace(' ', '-')}.log").write_text(text, encoding="utf-8")
+            rank_log = folder / f"{name.replace(' ', '-')}.log"
+            file = Path(directory, ROOT_LOG_FILE) if name == "root" else rank_log
+            file.write_text(text, encoding="utf-8")
+    return folder
 
 
 def save_pids(pids: Pids, directory: str | os.PathLike[str]) -> None:

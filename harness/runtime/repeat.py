@@ -46,7 +46,9 @@ def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> 
         if not result.ok:
             return result
         assert result.total_s is not None and result.formation is not None
-        repeats.append(Repeat(total_s=result.total_s, formation_s=result.formation.seconds))
+        cpu_s = None if result.library is None else result.library.cpu_s
+        formation_s = result.formation.seconds
+        repeats.append(Repeat(total_s=result.total_s, formation_s=formation_s, library_cpu_s=cpu_s))
     result.repeats = repeats[warmup:]
     # The last run has saved its result already, but without the repeats.
     file = f"{spec.out}/{RESULT_FILE}"

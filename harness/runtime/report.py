@@ -182,10 +182,15 @@ def _repeat_lines(result: RunResult) -> list[str]:
     if len(result.repeats) < 2:
         return []
     totals = [repeat.total_s for repeat in result.repeats]
-    formations = [repeat.formation_s or 0.0 for repeat in result.repeats]
+    name, times = "formation", [repeat.formation_s or 0.0 for repeat in result.repeats]
+    if result.library is not None:
+        name, times = (
+            "a real rank's CPU",
+            [repeat.library_cpu_s or 0.0 for repeat in result.repeats],
+        )
     return [
         f"total {median(totals):.4g} s, {describe_spread(totals)}",
-        f"formation {median(formations):.4g} s, {describe_spread(formations)}",
+        f"{name} {median(times):.4g} s, {describe_spread(times)}",
         "all else describes the last run",
     ]
 

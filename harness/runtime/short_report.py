@@ -113,6 +113,9 @@ def _describe_time(result: RunResult) -> str:
     """
     if result.total_s is None:
         return UNKNOWN
+    if result.library is not None and len(result.repeats) > 1:
+        times = [repeat.library_cpu_s or 0.0 for repeat in result.repeats]
+        return f"a real rank took {short_seconds(median(times))} of CPU, {describe_spread(times)}"
     if len(totals := [repeat.total_s for repeat in result.repeats]) > 1:
         return f"{short_seconds(median(totals))} ({result.kind}), {describe_spread(totals)}"
     text = f"{short_seconds(result.total_s)} ({result.kind})"

@@ -26,8 +26,9 @@ def test_real_ranks_do_the_same_on_three_hosts(emucoll: Commands, lab: Lab, tmp_
         for count in ("messages", "bytes", "connections"):
             assert spread["work"][role][count] == alone["work"][role][count], (role, count)
     assert spread["library"]["allgathers"] == alone["library"]["allgathers"]
-    for process, host in (("rank-0", "n1"), ("rank-4", "n2"), ("rank-7", "n3"), ("root", "n3")):
-        log = (tmp_path / "out" / "nccl-logs" / f"{process}.log").read_text()
+    places = {"logs/rank-0": "n1", "logs/rank-4": "n2", "logs/rank-7": "n3", "root": "n3"}
+    for process, host in places.items():
+        log = (tmp_path / "out" / f"nccl-{process}.log").read_text()
         assert re.findall(r"Bootstrap ?: Using eth0:([\d.]+)", log) == [ADDRESSES[host]]
     assert not lab.processes(*HOSTS, running="emucoll-rank")
 

@@ -102,8 +102,15 @@ def test_a_rank_that_hangs_is_told_from_those_that_wait(emucoll: Commands, tmp_p
 
 
 @unbounded
-def test_a_rank_that_never_starts(emucoll: Commands) -> None:
-    error = failed(emucoll, 3, *ALL_REAL, "--inject", "rank=2:never-start", "--deadline", "5s")
+def test_a_rank_that_never_starts(emucoll: Commands, tmp_path: Path) -> None:
+    """With a newer NCCL, since 2.22.3 logs nothing of a communicator before its ring has formed."""
+    flags = ("--inject", "rank=2:never-start", "--deadline", "5s", "--out", tmp_path / "out")
+    error = error_of(
+        emucoll("run", *ALL_REAL, "--library", debian_nccl("sid"), *flags, "--json"), 3
+    )
+    diagnosis = json.loads(emucoll("diagnose", tmp_path / "out" / "nccl-logs", "--json").out)
+    [culprit] = diagnosis["culprits"]
+    assert culprit["ranks"] == [2] and "root" not in culprit["what"]
     # The others wait within NCCL, whose hidden functions have their C++ names.
     assert error["rank"] == 2 and "bootstrapInit (" in error["evidence"]
 
@@ -191,6 +198,7 @@ def test_nothing_is_left(emucoll: Commands, end: str, is_isolated: bool, tmp_pat
         while ({int(end != "success")}) pause();
     """
     flags = ("--library", debian_nccl(), "--deadline", 8 if end == "deadline" else 300, "--json")
+    flags += ("--out", tmp_path / "out")
     env = planted(tmp_path, after=after)
     with emucoll.start("run", *ALL_REAL, *flags, env=env, prefix=prefix) as running:
         if end != "success":
@@ -206,6 +214,8 @@ def test_nothing_is_left(emucoll: Commands, end: str, is_isolated: bool, tmp_pat
         ended = running.end()
     assert ended.exit_code == ENDS[end], ended.err
     assert marker.is_symlink() and not marker.exists()
+    if end in ("ctrl-c", "deadline"):
+        assert "planted_after" in (tmp_path / "out" / "nccl-logs" / "rank-1.log").read_text()
     if end == "rank killed":
         assert error_of(ended, 3)["rank"] == 1
     if end == "success":

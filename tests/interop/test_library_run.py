@@ -192,6 +192,19 @@ def test_a_cloud_providers_topology(emucoll: Commands, suite: str, tmp_path: Pat
 
 
 @unbounded
+@pytest.mark.parametrize("suite", SUITES)
+def test_settings_that_would_spoil_the_figures(
+    emucoll: Commands, suite: str, tmp_path: Path
+) -> None:
+    (conf := tmp_path / "nccl.conf").write_text("NCCL_DEBUG_SUBSYS=NET\nNCCL_COMM_BLOCKING=0\n")
+    flags = ("-np", 4, "--ranks-per-host", 2, "--groups", "tp=2,dp=2", "--repeat", 2)
+    result = run(emucoll, *flags, suite=suite, NCCL_CONF_FILE=str(conf), NCCL_NET_PLUGIN="absent")
+    assert result["library"]["timers"] and len(result["groups"]) == 2
+    assert [warning["code"] for warning in result["warnings"]] == ["other-network"]
+    assert result["repeats"][1]["library_cpu_s"] == result["library"]["cpu_s"]
+
+
+@unbounded
 def test_without_nvls_and_on_unequal_hosts(emucoll: Commands, tmp_path: Path) -> None:
     run(emucoll, "-np", 7, "--ranks-per-host", "4,3", "--no-nvls", "--out", tmp_path / "out")
     log = log_of(tmp_path / "out", 6)

@@ -22,7 +22,17 @@ if TYPE_CHECKING:
 _GRACE_S = 0.3
 """How long further failures are awaited: a killed rank's peers may report before it does."""
 _STATE_TIMEOUT_S, _LOG_TIMEOUT_S, _VERIFY_TIMEOUT_S = 2.0, 20.0, 20.0
-_BLAME_ORDER = ("host-lost", "not-loaded", "not-impersonated", "wrong-data", "exit", "error")
+_BLAME_ORDER = (
+    "interrupted",
+    "host-lost",
+    "impersonator",
+    "not-loaded",
+    "not-impersonated",
+    "wrong-data",
+    "exit",
+    "error",
+    "deadline",
+)
 """Of troubles that come together, the earlier kind is more likely the cause."""
 _NO_COLOR = -1
 """NCCL_SPLIT_NOCOLOR, for a rank that is in no group."""
@@ -52,6 +62,8 @@ class LibraryController:
     @property
     def status(self) -> tuple[str, float, str]:
         """What the processes do, the share of them that is done, and a detail."""
+        if self._seen.trouble is not None:
+            return "collecting the logs", 0.0, ""
         done = len(self._answers) / max(1, len(self._answers) + len(self._awaited))
         if self.impersonator is not None and (begun := len(self.impersonator.allgathers)):
             is_between = self.impersonator.is_verified.is_set()
@@ -97,21 +109,20 @@ class LibraryController:
                 for kind in kinds_to_make(self._spec):
                     await self._make_groups(kind)
         except TimeoutError:
-            seen.trouble, seen.unfinished = Trouble(kind="deadline"), self._unfinished()
-            asking = dict.fromkeys(seen.unfinished, events.AskState())
-            seen.states = await self._ask_those_left(asking, events.State, _STATE_TIMEOUT_S)
+            self.on_trouble(Trouble(kind="deadline"))
         except _Stopped:
             await asyncio.sleep(_GRACE_S)
+        if self._troubles:
             seen.trouble = min(self._troubles, key=lambda trouble: _BLAME_ORDER.index(trouble.kind))
-            seen.unfinished = self._unfinished()
+            seen.unfinished = [name for name in self._processes if name in self._awaited]
+            if seen.trouble.kind in ("deadline", "interrupted"):
+                asking = dict.fromkeys(seen.unfinished, events.AskState())
+                seen.states = await self._ask_those_left(asking, events.State, _STATE_TIMEOUT_S)
         reading = dict.fromkeys(self._processes, events.ReadLog())
         if seen.trouble is None or seen.trouble.kind != "host-lost":
             logs = await self._ask_those_left(reading, events.Log, _LOG_TIMEOUT_S)
             seen.logs = {name: log.text for name, log in logs.items()}
         return seen
-
-    def _unfinished(self) -> list[str]:
-        return [name for name in self._processes if name in self._awaited]
 
     async def _load(self) -> None:
         hosts = self._spec.host_map
@@ -194,6 +205,8 @@ class LibraryController:
     ) -> dict[str, _Answer]:
         """Send the requests, and return each process's answer. Raises _Stopped."""
         self._answers, self._awaited, self._awaited_type = {}, set(requests), answer_type
+        if self._troubles and not despite_trouble:
+            raise _Stopped
         for name, request in requests.items():
             self._request(name, request)
         while self._awaited and (despite_trouble or not self._troubles):

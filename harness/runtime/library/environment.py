@@ -10,7 +10,11 @@ from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.topology import VARIABLE, Topology
 
 _PREFIX = "EMUCOLL_STANDIN_"
+_FIRST_SM_WITH_NVLS = 90
+_DEFAULT_SUBSYSTEMS = "INIT,BOOTSTRAP,ENV"
+"""What NCCL logs by default."""
 _REPLACED = {
+    "NCCL_COMM_BLOCKING": "ranks wait until each of their calls has finished",
     "NCCL_COMM_ID": "emucoll starts the root",
     "NCCL_DEBUG_FILE": "emucoll collects the logs, and --out keeps them",
     "NCCL_HOSTID": "each emulated host has its own",
@@ -44,11 +48,12 @@ def rank_variables(spec: Spec, topology: Topology) -> dict[str, str]:
         "SM": str(topology.compute_capability),
         "NICS": ",".join(topology.nic_names),
         "NIC_MBPS": ",".join(map(str, topology.nic_mbps)),
-        "NVLS": str(int(spec.nvls)),
+        "NVLS": str(int(spec.nvls and topology.compute_capability >= _FIRST_SM_WITH_NVLS)),
         "IMPERSONATING": str(int(spec.real == "one")),
     }
     described = {_PREFIX + name: value for name, value in standin.items()}
-    return defaults | users | _logging_variables(users) | described
+    fixed = {"NCCL_COMM_BLOCKING": "1", **_logging_variables(users)}  # also against an nccl.conf
+    return defaults | users | fixed | described
 
 
 def machine_variables(interface: str, cuda_version: int) -> dict[str, str]:
@@ -63,15 +68,16 @@ def machine_variables(interface: str, cuda_version: int) -> dict[str, str]:
 def _logging_variables(users: dict[str, str]) -> dict[str, str]:
     """Return the user's choice of logging, widened to the lines that the result is read from."""
     level = users.get("NCCL_DEBUG", "").upper()
-    # An empty NCCL_DEBUG_FILE is none, and keeps an nccl.conf from setting one.
-    variables = {"NCCL_DEBUG": level if level == "TRACE" else "INFO", "NCCL_DEBUG_FILE": ""}
-    if subsystems := users.get("NCCL_DEBUG_SUBSYS", "").upper():
-        if subsystems.startswith("^"):  # all but these
-            excluded = [name for name in subsystems[1:].split(",") if name != "INIT"]
-            variables["NCCL_DEBUG_SUBSYS"] = "^" + ",".join(excluded)
-        else:
-            variables["NCCL_DEBUG_SUBSYS"] = f"{subsystems},INIT"
-    return variables
+    subsystems = users.get("NCCL_DEBUG_SUBSYS", "").upper() or _DEFAULT_SUBSYSTEMS
+    others = [name for name in subsystems.removeprefix("^").split(",") if name != "INIT"]
+    is_exclusion = subsystems.startswith("^")  # all but these
+    return {
+        "NCCL_DEBUG": level if level == "TRACE" else "INFO",
+        "NCCL_DEBUG_SUBSYS": "^" + ",".join(others)
+        if is_exclusion
+        else ",".join(["INIT", *others]),
+        "NCCL_DEBUG_FILE": "",  # the same as none
+    }
 
 
 def environment_warnings(topology: Topology) -> list[RunWarning]:

@@ -9,9 +9,11 @@ from emucoll.harness.formatting import pluralize, printable
 from emucoll.harness.report.rank_ranges import name_numbers
 from emucoll.harness.results.schema import RunError
 from emucoll.harness.runtime.library import logs
+from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.library.events import rank_name, rank_of
 from emucoll.harness.runtime.library.layout import lay_out
 from emucoll.harness.runtime.library.observation import Observation, Trouble
+from emucoll.harness.runtime.library.report import describe_variables
 from emucoll.harness.spec.faults import RankNeverStart
 from emucoll.harness.spec.run import Spec
 
@@ -33,7 +35,9 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
     name = trouble.process
     advice = _COMPARE_WITH_REAL if spec.real == "one" else _READ_LOGS
     match trouble.kind:
-        case "deadline":
+        case "impersonator":
+            return RunError(what="the impersonator has failed", cause=trouble.detail), HARNESS
+        case "deadline" | "interrupted":  # after an interruption only the logs are used
             return _explain_deadline(spec, seen), HARNESS
         case "host-lost":
             return RunError(
@@ -60,6 +64,8 @@ def explain(spec: Spec, seen: Observation, trouble: Trouble) -> tuple[RunError, 
             result = _RESULTS[trouble.code] if is_known else f"error {trouble.code}"
             warnings = logs.read_warnings(seen.logs.get(name or "", ""))
             what = f"{seen.doing} returned {result} on {name}"
+            if variables := users_variables():
+                advice = f"try it without {describe_variables(variables)}. Else {advice}"
             return _error(seen, name, what, warnings[0] if warnings else None, advice), WRONG
         case "exit" if -trouble.code in _SENT_FROM_OUTSIDE:
             what = f"{name} was killed by {signal.Signals(-trouble.code).name} in {seen.doing}"
@@ -88,7 +94,8 @@ def _explain_deadline(spec: Spec, seen: Observation) -> RunError:
         state = "does not answer, as if it were stopped" if silent else "is not waiting for a peer"
         others = f", like {len(suspects) - 1} more" if len(suspects) > 1 else ""
         cause = f"{suspects[0]} {state}{others}"
-        return _error(seen, suspects[0], what, cause, f"look at its log and stack; {more_time}")
+        advice = "see in `ps` whether it is" if silent else "look at its stack"
+        return _error(seen, suspects[0], what, cause, f"{advice}; {more_time}")
     cause = "all of them wait for a peer"
     if spec.real == "one":
         measured = rank_name(lay_out(spec).measured[0])

@@ -85,6 +85,8 @@ class Impersonator:
                     work()
             except NotExtrapolable as reason:
                 self._on_trouble(Trouble(kind="not-impersonated", process=name, detail=str(reason)))
+            except (OSError, MemoryError) as error:
+                self._on_trouble(Trouble(kind="impersonator", detail=repr(error)))
             except _WrongData as wrong:
                 rank, detail = wrong.args
                 self._on_trouble(Trouble(kind="wrong-data", process=rank_name(rank), detail=detail))

@@ -8,6 +8,7 @@ _TIMINGS_LINE = re.compile(r"Init timings.*? total [0-9.]+ \(.*\)")
 _TIMER = re.compile(r"([a-z][\w-]*) (-?[0-9]+\.[0-9]+)")
 _CHANNELS = re.compile(r"([0-9]+) coll channels")
 _HOSTS = re.compile(r" nRanks [0-9]+ nNodes ([0-9]+) ")
+_NETWORK = re.compile(r" Using network (.+)")
 _WARNING = re.compile(r" NCCL WARN (.*)")
 _HARMLESS_WARNINGS = ("lib wrapper not initialized",)
 """NCCL 2.29 logs this where InfiniBand is switched off."""
@@ -30,6 +31,11 @@ def read_timers(log: str) -> dict[str, float]:
 def read_channels(log: str) -> int | None:
     """Return the number of channels for collectives."""
     return int(match[1]) if (match := _CHANNELS.search(log)) else None
+
+
+def read_network(log: str) -> str | None:
+    """Return the name of the network that NCCL has chosen for its data."""
+    return match[1].strip() if (match := _NETWORK.search(log)) else None
 
 
 def read_host_count(log: str) -> int | None:

@@ -8,7 +8,15 @@ from emucoll.harness.results.schema import LibraryAllGather
 from emucoll.harness.runtime.library import events
 
 TroubleKind: TypeAlias = Literal[
-    "not-loaded", "error", "exit", "deadline", "not-impersonated", "wrong-data", "host-lost"
+    "not-loaded",
+    "error",
+    "exit",
+    "deadline",
+    "not-impersonated",
+    "wrong-data",
+    "host-lost",
+    "impersonator",
+    "interrupted",
 ]
 
 
@@ -54,4 +62,4 @@ class Observation(msgspec.Struct, kw_only=True):
     unfinished: list[str] = []
     """Those that had not done it when the run ended."""
     states: dict[str, events.State] = {}
-    """At the deadline, the answers of the unfinished."""
+    """At the deadline or an interruption, the answers of the unfinished."""

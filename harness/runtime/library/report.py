@@ -91,11 +91,13 @@ def _timers_table(library: Library) -> Table:
 
 def _summary(library: Library, spec: Spec) -> str:
     per_rank = "" if library.real_ranks == 1 else " a rank"
+    scope = ", before the groups" if spec.groups else ""
     return (
-        f"NCCL {library.version}, {describe_ranks(spec)}: {format_or_dash(library.channels)} "
-        f"channels, {format_seconds(library.cpu_s)} of CPU{per_rank}, "
+        f"NCCL {library.version}, {describe_ranks(spec)}{scope}: "
+        f"{format_or_dash(library.channels)} channels, "
+        f"{format_seconds(library.cpu_s)} of CPU{per_rank}, "
         f"{format_bytes(library.peak_rss_bytes)} of memory at the peak and "
-        f"{format_bytes(library.device_bytes)} on the GPU"
+        f"{format_bytes(library.device_bytes)} allocated on the GPU"
     )
 
 
@@ -107,9 +109,14 @@ def _details(library: Library) -> list[str]:
     calls = ", ".join(f"{function} {count:,}" for function, count in most_called)
     lines.append(f"a rank's {sum(library.gpu_calls.values()):,} calls of the GPU: {calls}, ...")
     if library.variables:
-        settings = " ".join(f"{name}={value}" for name, value in library.variables.items())
-        lines.append(f"your variables: {printable(settings)}")
+        lines.append(describe_variables(library.variables))
     return lines
+
+
+def describe_variables(variables: dict[str, str]) -> str:
+    """Return a line with the user's variables."""
+    settings = " ".join(f"{name}={value}" for name, value in variables.items())
+    return f"your variables: {printable(settings)}"
 
 
 def _allgathers_table(library: Library) -> Table:

@@ -16,6 +16,7 @@ from emucoll.harness.results.schema import LibraryAllGather, RunResult, RunWarni
 from emucoll.harness.results.storage import save, save_logs
 from emucoll.harness.results.work import Work, sum_work
 from emucoll.harness.runtime.library import logs
+from emucoll.harness.runtime.library.build import NET_PLUGIN
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.library.events import ROOT, Usage, rank_name
 from emucoll.harness.runtime.library.failure import explain
@@ -60,9 +61,14 @@ def build_result(
 
 def save_result(result: RunResult, times: RankTimes, seen: Observation, folder: str) -> None:
     """Save the result and the logs. If that fails, the result says so."""
+    kept = seen.logs
+    if result.ok and result.spec is not None and result.spec.real == "one":
+        # The other processes take part in a job of three hosts, and their logs would mislead.
+        measured = rank_name(lay_out(result.spec).measured[0])
+        kept = {name: log for name, log in kept.items() if name == measured}
 
     def write() -> None:
-        save_logs(seen.logs, folder)
+        save_logs(kept, folder)
         save(result, times, folder)
 
     if not try_save(result, write):
@@ -234,6 +240,14 @@ def _library_warnings(library: schema.Library, seen: Observation, spec: Spec) ->
     for text, names in list(senders.items())[:_MAX_WARNINGS]:
         who = names[0] if len(names) == 1 else pluralize(len(names), "process")
         warnings.append(RunWarning(code="nccl-warning", text=f"{who}: {printable(text)}"))
+    networks = {logs.read_network(log) for log in seen.logs.values()} - {None, NET_PLUGIN}
+    for network in networks:
+        text = (
+            f"NCCL has used the network {printable(str(network))}, and not the stand-in's NICs, so "
+            "its channels and the work that grows with them are not those of your cluster. Unset "
+            "NCCL_NET and NCCL_NET_PLUGIN"
+        )
+        warnings.append(RunWarning(code="other-network", text=text))
     if not library.timers:
         text = "the library logs no `Init timings`, which NCCL has since 2.22"
         warnings.append(RunWarning(code="no-timers", text=text))

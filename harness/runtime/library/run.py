@@ -2,15 +2,16 @@
 
 import os
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from typing import TypeAlias
 
 import msgspec
 
+from emucoll.errors import EmucollError
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.results.storage import Pids, prepare_directory, save_pids
+from emucoll.harness.results.storage import Pids, prepare_directory, save_logs, save_pids
 from emucoll.harness.runtime.library import supervisor
 from emucoll.harness.runtime.library.build import prepare
 from emucoll.harness.runtime.library.environment import environment_warnings, rank_variables
@@ -54,16 +55,31 @@ def run(spec: Spec, progress: Progress, watch: Watch = nullcontext) -> RunResult
 
 def _supervise(job: supervisor.Job, progress: Progress, watch: Watch) -> Observation:
     """Have a supervisor run the job, and show its progress. Raises HarnessError."""
-    with Helper(supervisor.__name__, cleans_up=True) as helper, ExitStack() as watching:
+    with Helper(supervisor.__name__, cleans_up=True) as helper:
         helper.send(msgspec.to_builtins(job))
+        try:
+            return _follow(helper, job.spec, progress, watch)
+        except KeyboardInterrupt:
+            # Ctrl-C often ends a hang, and then the logs and the ranks' stacks are what is wanted.
+            if job.spec.out is not None:
+                with suppress(EmucollError):
+                    helper.send("stop")
+                    seen = _follow(helper, job.spec, progress, nullcontext)
+                    progress.note(f"NCCL's logs: {save_logs(seen.logs, job.spec.out)}")
+            raise
+
+
+def _follow(helper: Helper, spec: Spec, progress: Progress, watch: Watch) -> Observation:
+    """Act on the supervisor's messages until it has finished."""
+    with ExitStack() as watching:
         while True:
-            received = helper.receive(job.spec.deadline_s + _SILENCE_S)
+            received = helper.receive(spec.deadline_s + _SILENCE_S)
             match msgspec.convert(received, supervisor.Message):
                 case supervisor.Status(doing, share_done, detail):
                     progress.step(doing, share_done, detail, None)
                 case supervisor.AllLoaded(pids):
-                    _report_pids(job.spec, pids, progress)
-                    measured = [pids[rank_name(rank)] for rank in lay_out(job.spec).measured]
+                    _report_pids(spec, pids, progress)
+                    measured = [pids[rank_name(rank)] for rank in lay_out(spec).measured]
                     watching.enter_context(watch(measured))
                     helper.send("begin")
                 case supervisor.Finished(observation):

@@ -2,8 +2,8 @@
 
 It is a process of its own because it enters other namespaces, and because it can still clean up
 when the command is killed. It reads a `Job` from stdin, and writes `Status`, `AllLoaded` and at
-last `Finished` to stdout. After `AllLoaded` it waits for one more line. When stdin is closed, it
-kills the ranks and ends.
+last `Finished` to stdout. After `AllLoaded` it waits for the line "begin". The line "stop" ends the
+run early, with its logs. When stdin is closed, it kills the ranks and ends at once.
 """
 
 import asyncio
@@ -69,7 +69,9 @@ async def _supervise(job: Job) -> Observation:
     may_begin = asyncio.Event()
 
     def read_stdin() -> None:
-        if os.read(0, 4096):
+        if lines := os.read(0, 4096):
+            if b"stop" in lines:
+                controller.on_trouble(Trouble(kind="interrupted"))
             may_begin.set()
         else:
             loop.remove_reader(0)
@@ -111,8 +113,8 @@ def main() -> None:
     init_helper()
     job = msgspec.json.decode(sys.stdin.readline(), type=Job)
     raise_descriptor_limit()
-    # A /dev/shm of its own would hide files of the user's that lie there.
-    needed = (job.build.folder, job.build.library, job.variables.get("LD_PRELOAD", ""), __file__)
+    # A /dev/shm of its own would hide the files there that the user names, or that NCCL dumps.
+    needed = (job.build.folder, job.build.library, __file__, *job.variables.values())
     failure = isolate(not any(SHARED_MEMORY in os.path.realpath(path) for path in needed if path))
     with suppress(asyncio.CancelledError):
         observation = asyncio.run(_supervise(job))

@@ -51,7 +51,7 @@ def read_symbols(file: Path | str, *, dynamic: bool) -> tuple[set[str], set[str]
     except OSError:
         raise UsageError("--library needs `nm`: install the package binutils") from None
     if listing.returncode:
-        reason = printable(listing.stderr.strip().rpartition(": ")[2])
+        reason = printable(listing.stderr.strip().rpartition(": ")[2]) or "it ends too early"
         raise rejection(str(file), f"its symbols cannot be read ({reason}). Is the file complete?")
     defined, needed = set(), set()
     for line in listing.stdout.splitlines():
