@@ -13,7 +13,7 @@ _WARNING = re.compile(r" NCCL WARN (.*)")
 _HARMLESS_WARNINGS = ("lib wrapper not initialized",)
 """NCCL 2.29 logs this where InfiniBand is switched off."""
 _OWN_FRAMES = ("(emucoll-rank)", "(libc.so.6)")
-_TAIL_LINES, _MAX_FRAMES, _MAX_LINE_LENGTH = 8, 8, 300
+_TAIL_LINES, _MAX_FRAMES, _MAX_LINE_LENGTH = 8, 12, 300
 
 
 def timings_line(log: str) -> str | None:
