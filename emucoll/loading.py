@@ -26,7 +26,7 @@ from emucoll.plans.local import LocalWork
 from emucoll.plans.nccl import MULTIROOT, with_several_roots
 from emucoll.plans.releases import registered_name
 from emucoll.plans.sound import mistakes
-from emucoll.plans.steps import Barrier, Gather, Local, Plan
+from emucoll.plans.steps import Gather, Local, Plan, Step
 from emucoll.wire.nccl import CheckInLayout
 
 
@@ -102,8 +102,10 @@ def look_in_working_folder() -> None:
 
 
 def is_path(name: str) -> bool:
-    """Return whether `name` is a dotted path `package.module:name`, not a registered name."""
-    return ":" in name
+    """Return whether `name` is a dotted path `package.module:name`, not a registered name or a
+    plan file.
+    """
+    return ":" in name and not name.endswith(".toml")
 
 
 def find_formation(name: str) -> Formation:
@@ -173,7 +175,7 @@ def _checked_plan(path: str, plan: Plan) -> Plan:
     if plan.front is not None:
         _check_object(_FRONT, f"{path}, its front", plan.front)
     for index, step in enumerate(plan.steps):
-        if not isinstance(step, Gather | Local | Barrier):
+        if not isinstance(step, Step):
             raise UsageError(
                 f"plan {path}: step {index} is {step!r}: expected a Gather, a Local or a Barrier"
             )

@@ -67,6 +67,10 @@ class LocalWork:
         """Return how many times each rank calls the code."""
         return extent.channels if self.per_channel else 1
 
+    def total_iterations(self, extent: Extent) -> int:
+        """Return how many times the innermost loops run in all calls of one rank."""
+        return self.iterations(extent) * self.calls(extent)
+
     def on(self, data: Data, extent: Extent) -> Callable[[int], None]:
         """Return a compiled function that makes all calls of the rank that it is given. It raises
         ValueError if the code finds a fault.

@@ -32,11 +32,7 @@ def registered_name(name: str) -> str | None:
     library, major, minor = match[1], int(match[2]), int(match[3])
     last_patch = _LAST_PATCHES[library].get(minor, 0)
     wanted = major, minor, int(match[4] or last_patch)
-    plans = {
-        tuple(int(number or 0) for number in each.groups()[1:]): each[0]
-        for each in map(_NAME.fullmatch, PLANS)
-        if each and each[1] == library
-    }
+    plans = _plans_by_release(library)
     if wanted < min(plans):
         raise UsageError(
             f"plan {name}: the release is older than all plans, and its protocol may differ: "
@@ -54,6 +50,23 @@ def registered_name(name: str) -> str | None:
             f"{major}.{minor}.{last_patch}: take {below}"
         )
     return below
+
+
+def _plans_by_release(library: str) -> dict[tuple[int, ...], str]:
+    return {
+        tuple(int(number or 0) for number in match.groups()[1:]): match[0]
+        for match in map(_NAME.fullmatch, PLANS)
+        if match and match[1] == library
+    }
+
+
+def nearest_nccl_plan(version: str) -> str:
+    """Return the plan for any NCCL release such as `2.27.3`, even one that emucoll does not know:
+    the nearest one that is not newer, or else the oldest.
+    """
+    wanted = tuple(map(int, re.findall(r"\d{1,9}", version)[:3]))
+    plans = _plans_by_release("nccl")
+    return plans[max((release for release in plans if release <= wanted), default=min(plans))]
 
 
 def substitution_text(name: str) -> str | None:

@@ -2,20 +2,22 @@
 estimate and for results to list.
 
 A plan has a formation, then steps in order. The name of a step's phase begins with the timer in
-NCCL's init line that covers the step (`bootstrap` or `allgathers`; `rest` for what no timer
+NCCL's init line that covers the step (such as `bootstrap` or `allgathers`; `rest` for what no timer
 covers), so that a real log and an emulated one can be compared. This module must not know what runs
 a plan.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol, TypeAlias
 
 from emucoll.collectives import RING_PIPELINED
 from emucoll.collectives.schedule import Schedule, rounds_run
 from emucoll.formation.base import Formation
+from emucoll.hosts import HostMap
 from emucoll.plans.local import Extent, LocalWork
 from emucoll.rank import Job, Rank
+from emucoll.sim.cost import Costs
 from emucoll.wire.address import ADDRESS_BYTES
 
 RING = "ring"
@@ -94,7 +96,47 @@ class Barrier:
     """
 
 
-Step: TypeAlias = Gather | Local | Barrier
+@dataclass(frozen=True)
+class HostGather:
+    """A ring AllGather among the ranks of each host, over a new connection for each rank.
+
+    Its records have megabytes, which thousands of ranks on one machine could not pass round. So
+    they are neither sent nor counted: every rank is charged the time of the fullest host.
+    """
+
+    phase: str
+    record_bytes: int
+
+    def seconds(self, extent: Extent, costs: Costs) -> float:
+        """Return the time that it takes at these costs, once all ranks of a host have come."""
+        rounds = extent.host_map.most - 1
+        if not rounds:
+            return 0.0
+        latency_s = costs.latency_between(0, 0)
+        connection_s = costs.connect_s + 3 * latency_s + costs.accept_s  # SYN, SYN-ACK and hello
+        round_s = costs.send_s + self.record_bytes * costs.byte_s + latency_s + costs.recv_s
+        return connection_s + rounds * round_s
+
+
+@dataclass(frozen=True)
+class MeasuredWork:
+    """Work that every rank does by itself, and that is known only by the CPU time of a real
+    library. Every rank is charged that time, on any machine and any cluster.
+    """
+
+    phase: str
+    text: str
+    """A description in one line."""
+    cpu_s: Callable[[Extent], float]
+
+    def seconds(self, extent: Extent, _costs: Costs) -> float:
+        """Return the time that it takes."""
+        return self.cpu_s(extent)
+
+
+Charged: TypeAlias = HostGather | MeasuredWork
+"""A step that ranks never run: they wait for its `seconds`."""
+Step: TypeAlias = Gather | Local | Barrier | HostGather | MeasuredWork
 
 
 class Request(NamedTuple):
@@ -148,6 +190,11 @@ class Front(Protocol):
         """
 
 
+def two_channels(_hosts: HostMap) -> int:
+    """Return the fewest channels that NCCL takes, whatever the hosts."""
+    return 2
+
+
 @dataclass(frozen=True)
 class Plan:
     """A whole initialization of a communicator: a formation, then steps in order.
@@ -187,6 +234,8 @@ class Plan:
     """The name of the listener on which a rank accepts point-to-point connections."""
     front: Front | None = None
     """What a framework does before the formation; None for nothing."""
+    channels: Callable[[HostMap], int] = two_channels
+    """Returns the number of channels of a communicator on these hosts, unless `--channels` says."""
 
     @property
     def servers(self) -> tuple[str, ...]:
@@ -203,6 +252,11 @@ class Plan:
     def locals(self) -> tuple[Local, ...]:
         """The plan's local work, in order."""
         return tuple(step for step in self.steps if isinstance(step, Local))
+
+    @property
+    def charged(self) -> tuple[Charged, ...]:
+        """The plan's steps that are always charged, in order."""
+        return tuple(step for step in self.steps if isinstance(step, Charged))
 
     @property
     def published(self) -> tuple[str, ...]:

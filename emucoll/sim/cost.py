@@ -74,3 +74,9 @@ class Costs:
         ):
             return self.intra_rack_latency_s
         return self.latency_s
+
+
+LOOPBACK_COSTS = Costs(connect_s=15e-6, accept_s=13e-6, byte_s=0.4e-9)
+"""The CPU that large messages cost a process on one machine, where it sends and receives each byte
+once. A run over real sockets charges this for messages that it does not send.
+"""

@@ -7,7 +7,7 @@ from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.results.schema import Name, NamesResult
 from emucoll.plans import PLANS
 from emucoll.plans.nccl import MULTIROOT
-from emucoll.plans.steps import Barrier, Gather, Local, Plan
+from emucoll.plans.steps import Barrier, Gather, HostGather, Local, MeasuredWork, Plan
 
 
 @command(NamesResult)
@@ -64,6 +64,11 @@ def _describe_steps(plan: Plan) -> list[str]:
                 lines.append(f"{step.phase}: {traffic}{condition}")
             case Local():
                 lines.append(f"{step.phase}: {step.work.text}")
+            case HostGather():
+                traffic = f"a host's ranks, {step.record_bytes} bytes a rank; charged, not sent"
+                lines.append(f"{step.phase}: {traffic}")
+            case MeasuredWork():
+                lines.append(f"{step.phase}: {step.text}; charged")
             case Barrier():
                 lines.append(f"{step.phase}: a host's ranks, dissemination, a connection a message")
     store_connections = 0 if plan.front is None else 1  # the framework keeps one open

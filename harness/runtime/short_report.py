@@ -153,7 +153,7 @@ def _caveats(result: RunResult) -> list[RunWarning]:
         )
     if result.charged_s and result.kind == "measured":
         texts["charged"] = (
-            f"{short_seconds(result.charged_s)} of local work were timed on one rank; the "
-            "others waited as long"
+            f"{short_seconds(result.charged_s)} of each rank's work were not run: it waited for as "
+            "long as one rank, or the real library, was measured to take"
         )
     return [RunWarning(code=code, text=text) for code, text in texts.items()]

@@ -60,7 +60,7 @@ def _check_user_algorithms(resolved: Resolved) -> None:
             raise UsageError(f"AllGather {schedule.name}: {mistake}")
     for local in plan.locals:
         try:
-            iterations = local.work.iterations(job_size) * local.work.calls(job_size)
+            iterations = local.work.total_iterations(job_size)
         except Exception as error:
             raise UsageError(
                 f"local work {local.work.name}: iterations failed{told(error)}"

@@ -13,13 +13,14 @@ from emucoll.formation.base import Formation, count_roots
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.spec.groups import NEW_GROUP_INITS, PYTORCH_INITS, GroupInit, GroupKind
+from emucoll.harness.spec.plan_file import load_plan
 from emucoll.harness.spec.run import Spec
-from emucoll.hosts import shortest_form
-from emucoll.loading import find_plan
+from emucoll.hosts import HostMap, shortest_form
 from emucoll.plans.local import Extent
 from emucoll.plans.new_group import Calls
 from emucoll.plans.pytorch import PyTorchStart
-from emucoll.plans.steps import Gather, Local, Plan, Step, without_nvls
+from emucoll.plans.steps import Charged, Gather, Local, Plan, Step, without_nvls
+from emucoll.sim.cost import Costs
 from emucoll.wire.nccl import root_ranks
 
 
@@ -139,7 +140,8 @@ class GroupPlan:
         ranks_by_host = Counter(map(self.extent.host_map.host_of, members))
         # This is one number if all hosts have equally many members, else a number for each host.
         ranks_per_host = shortest_form(tuple(ranks_by_host.values()))
-        return Extent(len(members), ranks_per_host, self.extent.channels)
+        channels = self.spec.channels or self.plan.channels(HostMap(len(members), ranks_per_host))
+        return Extent(len(members), ranks_per_host, channels)
 
     def group_steps(self, extent: Extent) -> tuple[Step, ...]:
         """Return the steps that follow a group's ring formation: all of the plan's, or without a
@@ -166,6 +168,26 @@ class GroupPlan:
                 loops[phase] = Local(phase, local.work, group_sizes)
         return loops
 
+    def charged_seconds(self, costs: Costs) -> dict[str, float]:
+        """Return by phase the time of the steps that ranks are charged for their groups. As in
+        `loops`, the largest group stands for its kind.
+        """
+        if not (self.runs_full_init and self.plan.charged):
+            return {}
+        extents = {kind: self.group_extent(kind.largest) for kind in self.initialized}
+        return {
+            charged_phase_name(kind, step): step.seconds(extent, costs)
+            for kind, extent in extents.items()
+            for step in self.plan.charged
+        }
+
+
+def charged_phase_name(kind: GroupKind, step: Charged) -> str:
+    """Return the phase of a charged step when groups of this kind run it. It keeps the timer, since
+    several have a step of the same name: `topo.local` becomes `groups.tp.topo_local`.
+    """
+    return group_phase_name(kind, step.phase.replace(".", "_"))
+
 
 def group_phase_name(kind: GroupKind, phase: str) -> str:
     """Return the name of a plan's phase when groups of this kind run it: `bootstrap.ring` becomes
@@ -179,7 +201,7 @@ def default_group_init(plan: str | None) -> GroupInit | None:
     without a plan, and for a plan without PyTorch.
     """
     # A plan's `front` is the framework's start-up, which precedes the library's initialization.
-    framework = None if plan is None else find_plan(plan).front
+    framework = None if plan is None else load_plan(plan).front
     if not isinstance(framework, PyTorchStart):
         return None
     return "new_group" if framework.initializes_groups_at_once else "first_use"

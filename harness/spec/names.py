@@ -5,6 +5,7 @@ from typing import Literal
 from emucoll.collectives import ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
+from emucoll.harness.spec.plan_file import is_plan_file
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.loading import is_path
 from emucoll.plans import PLANS
@@ -14,13 +15,13 @@ from emucoll.plans.releases import registered_name
 
 def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str) -> None:
     """Raise UsageError for an unknown name, and suggest the nearest known one. A name of the form
-    `module:name`, which is the user's own, is checked elsewhere.
+    `module:name`, which is the user's own, and a plan file are checked elsewhere.
     """
     if is_path(name):
         return
     if kind == "plan":
         # A plan's name may end in `+multiroot`, and may name a release between two plans.
-        if registered_name(name.removesuffix(MULTIROOT)) is not None:
+        if is_plan_file(name) or registered_name(name.removesuffix(MULTIROOT)) is not None:
             return
         error = unknown_name_error(kind, name, PLANS, suffix=MULTIROOT)
     else:

@@ -12,16 +12,15 @@ from emucoll.errors import UsageError
 from emucoll.formation.base import count_roots
 from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
+from emucoll.harness.spec.plan_file import build_plan, load_plan
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
-from emucoll.loading import find_formation, find_plan, find_schedule
+from emucoll.loading import find_formation, find_schedule
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
 from emucoll.plans.steps import Barrier, Local, Plan, one_allgather, without_nvls
 from emucoll.rank import Job
+from emucoll.sim.cost import Costs
 from emucoll.wire.nccl import CheckInLayout, UniqueId
-
-DEFAULT_CHANNELS = 2
-"""The number of channels that a plan's ring check walks, unless `--channels` says otherwise."""
 
 
 @dataclass(frozen=True)
@@ -77,9 +76,15 @@ class Resolved:
         """Return how many innermost iterations one rank runs in all its local CPU loops."""
         # A process group's loop has the sizes (`extent`) of its group, any other those of the job.
         return sum(
-            local.work.iterations(local.extent or self.extent) * local.work.calls(self.extent)
-            for local in self.local_work
+            local.work.total_iterations(local.extent or self.extent) for local in self.local_work
         )
+
+    def charged_seconds(self, costs: Costs) -> dict[str, float]:
+        """Return by phase the time of the steps that ranks never run: the plan's own, and those of
+        the process groups' initializations.
+        """
+        own = {step.phase: step.seconds(self.extent, costs) for step in self.plan.charged}
+        return own | self.groups.charged_seconds(costs)
 
     @property
     def has_host_barrier(self) -> bool:
@@ -129,20 +134,18 @@ def resolve(spec: Spec) -> Resolved:
         spec=spec,
         plan=plan,
         formation_name=spec.formation if spec.plan is None else plan.formation.name,
-        extent=job_extent(spec),
+        extent=Extent(
+            spec.nranks, spec.ranks_per_host, spec.channels or plan.channels(spec.host_map)
+        ),
         nroots=count_roots(plan.formation, spec.nranks, spec.roots),
     )
-
-
-def job_extent(spec: Spec) -> Extent:
-    """Return the sizes on which the work that each rank does by itself depends."""
-    return Extent(spec.nranks, spec.ranks_per_host, spec.channels or DEFAULT_CHANNELS)
 
 
 def _find_or_build_plan(spec: Spec) -> Plan:
     """Return the plan that the spec names, or one made of its formation and its AllGather."""
     if spec.plan is not None:
-        plan = find_plan(spec.plan)
+        content = spec.plan_file
+        plan = load_plan(spec.plan) if content is None else build_plan(content, spec.plan)
         most_ranks_on_a_host = spec.host_map.most
         # NVLink multicast (NVLS) needs several ranks on a host.
         return plan if spec.nvls and most_ranks_on_a_host > 1 else without_nvls(plan)
@@ -164,8 +167,7 @@ def has_nvls(plan: str | None, hosts_have_it: bool) -> bool:
     """
     if hosts_have_it or plan is None:
         return True
-    # `without_nvls` returns the very same plan if it has no step to remove.
-    return without_nvls(find_plan(plan)) is find_plan(plan)
+    return not any(gather.needs_nvls for gather in load_plan(plan).gathers)
 
 
 def split_colors(kind: GroupKind, nranks: int) -> npt.NDArray[np.int32]:

@@ -29,6 +29,7 @@ from emucoll.harness.spec.groups import (
     check_groups,
 )
 from emucoll.harness.spec.launch import Launch
+from emucoll.harness.spec.library_plan import LibraryPlan
 from emucoll.harness.spec.skew import LateRanks, StartSkew
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
@@ -92,7 +93,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     store: str = "builtin"
     """The store: `builtin`, `torch` or HOST:PORT."""
     channels: int | None = None
-    """The number of channels that a plan's ring check walks; None: 2."""
+    """The number of channels that a plan's ring check walks; None: the plan's own."""
     roots: int | None = None
     """The number of roots, for formations that can have several; None: the formation's default."""
     workers: int | None = None
@@ -163,6 +164,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """
     real: Literal["all", "one"] | None = None
     """With a library, whether all ranks run it, or one among impersonated ranks."""
+    plan_file: LibraryPlan | None = None
+    """If `plan` is a file, its content when the spec was made. That is what runs."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its
@@ -230,6 +233,12 @@ def check(spec: Spec) -> None:
         raise UsageError("--groups: every group runs an AllGather; leave --allgather none out")
     if spec.channels is not None and spec.plan is None:
         raise UsageError("--channels applies to plans only; give --plan too, or leave it out")
+    if spec.plan_file is not None and spec.channels not in (None, spec.plan_file.channels):
+        raise UsageError(
+            f"--channels {spec.channels}: the CPU times of {spec.plan} were measured with "
+            f"{spec.plan_file.channels} channels; leave --channels out, or save another plan with "
+            "NCCL_MIN_NCHANNELS and NCCL_MAX_NCHANNELS set"
+        )
     if spec.store not in ("builtin", "torch") and not is_endpoint(spec.store):
         raise UsageError(f"--store {spec.store!r}: expected builtin, torch or HOST:PORT")
     _check_faults(spec)
@@ -253,6 +262,7 @@ def _check_paths(spec: Spec) -> None:
         "--out": spec.out,
         "--leave": spec.leave,
         "--library": spec.library,
+        "--plan": spec.plan,
         "--unique-id": spec.unique_id,
     }
     for flag, path in paths.items():

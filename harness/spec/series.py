@@ -25,7 +25,7 @@ def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:
     differing_fields = [
         field
         for field in Spec.__struct_fields__
-        if field not in ("plan", "formation", "allgather")  # the label has these
+        if field not in ("plan", "plan_file", "formation", "allgather")  # the label has these
         and len({repr(getattr(key, field)) for key in series}) > 1
     ]
     return {key: " ".join([key.label, *_format_fields(key, differing_fields)]) for key in series}

@@ -19,14 +19,14 @@ from emucoll.collectives.table import RecordTable, derived_records
 from emucoll.formation.split import SPLIT_INFO_BYTES, form_split, split_magic
 from emucoll.formation.store_client import StoreClient, pytorch_pauses
 from emucoll.harness.runtime.rpc.messages import GroupResults
-from emucoll.harness.spec.group_plan import group_phase_name
+from emucoll.harness.spec.group_plan import charged_phase_name, group_phase_name
 from emucoll.harness.spec.groups import GroupKind, Membership
 from emucoll.harness.spec.resolved import Resolved, split_colors
 from emucoll.net.base import Address, Channel, Listener
 from emucoll.net.counters import Counters, Counting
 from emucoll.p2p import PointToPoint, barrier
 from emucoll.plans.new_group import Calls, OwnGroup
-from emucoll.plans.steps import Barrier, Gather, Local, Step
+from emucoll.plans.steps import Barrier, Gather, HostGather, Local, MeasuredWork, Step
 from emucoll.rank import Job, Rank, Ring
 from emucoll.trace import Trace
 from emucoll.wire.nccl import UniqueId
@@ -122,7 +122,7 @@ class Groups:
         resolved: Resolved,
         ranks: list[Rank],
         since_start_s: Callable[[], float],
-        work: Callable[[Rank, Local], Awaitable[None]],
+        work: Callable[[Rank, str], Awaitable[None]],
         engine: Engine | None,
         charges: Mapping[str, float],
         attempt: int,
@@ -130,8 +130,8 @@ class Groups:
         """Work out, for each kind of group (such as `tp`), which groups the worker's `ranks` are
         in.
 
-        `work` runs a rank's local work. In virtual time `charges` has the seconds of one call of
-        `new_group`, by phase. `attempt` counts the earlier bring-ups of these ranks.
+        `work` runs a rank's local work in a phase. In virtual time `charges` has the seconds of one
+        call of `new_group`, by phase. `attempt` counts the earlier bring-ups of these ranks.
         """
         self.vectorize: VectorizeGather | None = None
         self._spec, self._plan, self._group_plan = resolved.spec, resolved.plan, resolved.groups
@@ -224,7 +224,7 @@ class Groups:
             colors = Gather(_COLORS_PHASE, schedule, SPLIT_INFO_BYTES, limited=False)
             in_parent = Membership(group=0, position=rank.rank, members=range(self._spec.nranks))
             await self._gather(rank, parent.ring, state, in_parent, colors)
-            await self._run_local_work(rank, sort)
+            await self._run_local_work(rank, sort.phase)
         membership = state.memberships.get(rank.rank)
         if membership is None or not group_plan.has_communicator(kind, len(membership.members)):
             return
@@ -247,8 +247,9 @@ class Groups:
                     case Gather():
                         await self._gather(rank, ring, state, membership, step)
                     case Local():
-                        local = self._local_work[group_phase_name(kind, step.phase)]
-                        await self._run_local_work(rank, local)
+                        await self._run_local_work(rank, group_phase_name(kind, step.phase))
+                    case HostGather() | MeasuredWork():
+                        await self._run_local_work(rank, charged_phase_name(kind, step))
                     case Barrier() if self._runs_host_barrier:
                         await self._host_barrier(rank, parent, state, membership, step)
 

@@ -26,7 +26,17 @@ from emucoll.harness.spec.resolved import Resolved
 from emucoll.net.base import Address, Listener
 from emucoll.net.delay import LateChannel
 from emucoll.p2p import PointToPoint, RingPeers, barrier
-from emucoll.plans.steps import REST, RING, Barrier, Gather, Local, Step, under_timers
+from emucoll.plans.steps import (
+    REST,
+    RING,
+    Barrier,
+    Gather,
+    HostGather,
+    Local,
+    MeasuredWork,
+    Step,
+    under_timers,
+)
 from emucoll.rank import Job, Rank, Ring
 from emucoll.wire.address import ADDRESS_BYTES, pack_address, unpack_address
 from emucoll.wire.nccl import UniqueId
@@ -155,8 +165,10 @@ class Initialization:
             if local.phase not in self._setup.charges:
                 # An extent has the numbers of ranks, hosts and channels. Only the loops of a
                 # process group have their own.
-                arrays = local.work.data(local.extent or self._extent)
-                compiled[local.phase] = local.work.on(arrays, self._extent)  # compiles it
+                extent = local.extent or self._extent
+                compiled[local.phase] = local.work.on(
+                    local.work.data(extent), extent
+                )  # compiles it
         return compiled
 
     def published_addresses(self) -> bytes:
@@ -297,8 +309,8 @@ class Initialization:
         the peer that is waited for.
         """
         is_skipped_barrier = isinstance(step, Barrier) and not self._runs_host_barrier
-        if isinstance(step, Local) or is_skipped_barrier:
-            return contextlib.nullcontext()  # local work opens its own span
+        if not isinstance(step, Gather | Barrier) or is_skipped_barrier:
+            return contextlib.nullcontext()  # local and charged work open their own span
         peer = (rank.rank - 1) % self._spec.nranks if isinstance(step, Gather) else None
         return rank.span(step.phase, peer)
 
@@ -311,8 +323,8 @@ class Initialization:
         match step:
             case Gather():
                 return self._gather(rank, ring, self._gather_calls[step.phase])
-            case Local():
-                return self._run_local_work(rank, step)
+            case Local() | HostGather() | MeasuredWork():
+                return self._run_local_work(rank, step.phase)
             case Barrier():
                 return self._barrier(rank)
 
@@ -359,17 +371,17 @@ class Initialization:
             channels[PREV] = KillingChannel(ring.prev)
         return run(rank, channels, call.collective, peers, self._engine)
 
-    async def _run_local_work(self, rank: Rank, local: Local) -> None:
-        """Run a rank's own loops, or wait for the time that is charged for them."""
-        charged_s = self._setup.charges.get(local.phase)
+    async def _run_local_work(self, rank: Rank, phase: str) -> None:
+        """Run a rank's own loops in this phase, or wait for the time that is charged for it."""
+        charged_s = self._setup.charges.get(phase)
         if charged_s is None:
-            with rank.span(local.phase):
-                self._compiled_work[local.phase](rank.rank)
+            with rank.span(phase):
+                self._compiled_work[phase](rank.rank)
             return
         charged_s *= self._slowdown_factor(rank)
-        wall = rank.trace.wall[rank.trace.phase(local.phase)]  # each rank's seconds in this phase
+        wall = rank.trace.wall[rank.trace.phase(phase)]  # each rank's seconds in this phase
         before = wall[rank.slot]
-        with rank.span(local.phase):
+        with rank.span(phase):
             await rank.clock.sleep(charged_s)
         # A busy process wakes the rank late. That delay is no part of the work, so it is taken out
         # of this phase and of all spans around it.

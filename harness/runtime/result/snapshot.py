@@ -7,6 +7,7 @@ import signal
 from collections.abc import Sequence
 
 from emucoll.harness.formatting import printable
+from emucoll.harness.results.phases import NCCL_INIT_PHASES
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.artifacts.nccl_logs import BOOTSTRAP_PARTS
 from emucoll.harness.runtime.artifacts.snapshot import Answer, Group, Init, InitStage, JobSnapshot
@@ -94,6 +95,8 @@ def _add_inits(
         for step in resolved.plan.steps
         if not step.phase.startswith("bootstrap")
     }
+    # In a group's initialization, a charged step has its timer in its name.
+    steps_after_bootstrap |= {step.phase.replace(".", "_") for step in resolved.plan.charged}
     # For each phase: the index of its stage, and how far a rank is within that stage.
     reached = {
         phase: _progress_in_phase(phase, list(stages), steps_after_bootstrap)
@@ -161,7 +164,7 @@ def _nccl_timers(times: Times, kind: str) -> dict[str, list[float]]:
         admission = times.get(ADMISSION, zero)
         timers["ring"] = timers["ring"] + times.get("bootstrap.barrier", zero) + admission
         timers["bootstrap"] = times["bootstrap"] + admission
-        timers["allgathers"] = times.get("allgathers", zero)
+        timers |= {name: times.get(name, zero) for name in NCCL_INIT_PHASES if name not in timers}
         # NCCL's total is that of this communicator alone, without groups and PyTorch's start-up.
         timers["total"] = (
             times["total"] + admission - times.get("groups", zero) - times.get("pytorch", zero)

@@ -5,10 +5,12 @@ from collections.abc import Iterator
 from itertools import chain
 
 from emucoll.formation import FORMATIONS
+from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.rpc.messages import Finished, ServerReport
 from emucoll.harness.spec.groups import PYTORCH_INITS, Mesh
+from emucoll.harness.spec.library_plan import LibraryPlan
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.plans.releases import substitution_text
@@ -60,7 +62,7 @@ def collect_warnings(
         _step_warnings(resolved),
     )
     warnings = [RunWarning(code=code, text=text) for code, text in codes_and_texts]
-    return [*plan_warnings(spec.plan), *group_warnings(spec), *warnings]
+    return [*plan_warnings(spec.plan, spec.plan_file), *group_warnings(spec), *warnings]
 
 
 def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcome) -> _Warnings:
@@ -153,8 +155,18 @@ def _step_warnings(resolved: Resolved) -> _Warnings:
         yield "no-barrier", f"the barrier was left out: {text}"
 
 
-def plan_warnings(plan: str | None) -> list[RunWarning]:
-    """Return a warning if the named release has no plan, so that the nearest release's is used."""
+def plan_warnings(plan: str | None, content: LibraryPlan | None) -> list[RunWarning]:
+    """Return a warning that says what a plan file's `content` rests on, or that the named release
+    has no plan, so that the nearest release's is used.
+    """
+    if content is not None:
+        measured = (
+            f"{plan} (content {content.fingerprint}) has the CPU times of NCCL {content.version} "
+            f"on {content.cpu_model}, fitted to {min(content.sizes):,} to {max(content.sizes):,} "
+            f"ranks with {content.ranks_per_host} on a host and {content.channels} channels; its "
+            f"ring is assumed to form as in {content.based_on}"
+        )
+        return [RunWarning(code="plan-file", text=printable(measured))]
     text = substitution_text(plan or "")
     return [] if text is None else [RunWarning(code="nearest-plan", text=text)]
 

@@ -271,8 +271,10 @@ def _make_noise(seed: int, jitter: Jitter) -> Noise:
 
 
 def local_work_seconds(resolved: Resolved, setting: Setting) -> dict[str, float]:
-    """Return the seconds of a rank's local work, and of one call of `new_group`, by phase."""
-    seconds: dict[str, float] = {}
+    """Return the seconds of a rank's local work, of its charged steps, and of one call of
+    `new_group`, by phase.
+    """
+    seconds = resolved.charged_seconds(setting.costs)
     if resolved.groups.calls_new_group:
         for kind in resolved.spec.groups:
             mean_group_size = sum(kind.sizes) / kind.count
@@ -280,7 +282,7 @@ def local_work_seconds(resolved: Resolved, setting: Setting) -> dict[str, float]
     for local in resolved.local_work:
         # A loop's length depends on its extent: the numbers of ranks, hosts and channels. Only the
         # loops of a process group have their own; the others have that of the whole job.
-        iterations_per_call = local.work.iterations(local.extent or resolved.extent)
+        iterations = local.work.total_iterations(local.extent or resolved.extent)
         iteration_s = setting.loops_s.get(local.work.name, setting.iteration_s)
-        seconds[local.phase] = iterations_per_call * local.work.calls(resolved.extent) * iteration_s
+        seconds[local.phase] = iterations * iteration_s
     return seconds

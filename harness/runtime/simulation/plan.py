@@ -31,7 +31,7 @@ from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import LISTEN_BACKLOG, Address
 from emucoll.net.waits import wait_readable
-from emucoll.plans.steps import REST, Barrier, Gather, Local, Step
+from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, MeasuredWork, Step
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.naps import Nap, until
@@ -398,7 +398,7 @@ class VectorizedInitialization(Initialization):
                 case Gather():
                     times = self._compute_gather(self._gather_calls[step.phase], begins_s)
                     peers = np.roll(np.arange(len(begins_s), dtype=np.int32), 1)  # rank - 1
-                case Local():
+                case Local() | HostGather() | MeasuredWork():
                     times = begins_s + self._setup.charges[step.phase]
                 case Barrier():
                     if not self._runs_host_barrier:  # ranks lack each other's addresses

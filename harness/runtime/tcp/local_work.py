@@ -15,6 +15,7 @@ import msgspec
 from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
+from emucoll.sim.cost import LOOPBACK_COSTS
 
 MAX_EXECUTED_ITERATIONS = 4_000_000_000
 """The largest number of loop iterations, of all ranks together, that ranks run themselves: about 4
@@ -35,7 +36,8 @@ def estimate_s(resolved: Resolved, cores: float) -> float:
     twice: once to time it, and once while all ranks sleep for that time.
     """
     ranks_per_core = resolved.spec.nranks / cores
-    return ITERATION_S * resolved.iterations * (2 if is_charged(resolved) else ranks_per_core)
+    loops_s = ITERATION_S * resolved.iterations * (2 if is_charged(resolved) else ranks_per_core)
+    return loops_s + sum(resolved.charged_seconds(LOOPBACK_COSTS).values())
 
 
 def is_charged(resolved: Resolved) -> bool:
@@ -46,10 +48,12 @@ def is_charged(resolved: Resolved) -> bool:
 
 
 def measure_charges(resolved: Resolved) -> dict[str, float]:
-    """Return by phase the seconds that each rank sleeps in place of its local work; empty if the
-    work is little enough for all to run it. Raises the errors of `time_one_rank`.
+    """Return by phase the seconds that each rank sleeps: for the steps that are always charged, and
+    for its loops unless they are short enough for all to run them. Raises the errors of
+    `time_one_rank`.
     """
-    return time_one_rank(resolved.spec) if is_charged(resolved) else {}
+    loops_s = time_one_rank(resolved.spec) if is_charged(resolved) else {}
+    return loops_s | resolved.charged_seconds(LOOPBACK_COSTS)
 
 
 def time_one_rank(spec: Spec) -> dict[str, float]:

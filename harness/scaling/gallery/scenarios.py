@@ -22,7 +22,6 @@ from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.groups import Listed
 from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from emucoll.harness.spec.resolved import DEFAULT_CHANNELS
 from emucoll.plans.local import Extent, LocalWork
 from emucoll.sim.cost import Costs
 
@@ -127,7 +126,7 @@ class Timed:
     def __call__(self, spec: GallerySpec) -> Iterator[Timing]:
         """Yield the median CPU time of the loop at each size, with an interval from its repeats."""
         for n in spec.n:
-            extent = Extent(nranks=n, ranks_per_host=1, channels=DEFAULT_CHANNELS)
+            extent = Extent(nranks=n, ranks_per_host=1, channels=2)
             run_as_rank = self.work.on(self.work.data(extent), extent)  # compiles the loop
             times_s = []
             for _ in range(LOOP_REPEATS):

@@ -56,6 +56,7 @@ from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, TimeBreakdown
 from emucoll.harness.scaling.profile.source_lines import plan_locations
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress, check_profile
 from emucoll.harness.scaling.project.projection import list_inputs, with_values
+from emucoll.harness.spec.plan_file import content_of
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 from emucoll.harness.spec.resolved import resolve
 
@@ -424,7 +425,10 @@ def _projection_warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarni
     )
     if spec.real_servers:
         text += f", but for the real {' and '.join(sorted(spec.real_servers))}"
-    warnings = [RunWarning(code="projected", text=text), *plan_warnings(spec.plan)]
+    warnings = [
+        RunWarning(code="projected", text=text),
+        *plan_warnings(spec.plan, content_of(spec.plan)),
+    ]
     if not is_simulated:
         text = (
             f"{spec.target} ranks were not played in virtual time: their code computes for too "

@@ -134,7 +134,7 @@ def _break_down(
     """Sum the `pieces` of a finished run's critical path by role, phase and activity. `served_s` is
     the CPU of one server of each role.
     """
-    loop_phases = {loop.phase for loop in run.plan.locals}
+    loop_phases = {step.phase for step in (*run.plan.locals, *run.plan.charged)}
     parts: dict[Part, float] = {}
     by_process: dict[tuple[str, str], dict[int, float]] = {}
     elapsed_s = 0.0

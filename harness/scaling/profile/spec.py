@@ -11,10 +11,10 @@ from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.project.spec import DEADLINE_S, check_range
 from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.names import check_known_name
+from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import find_cluster
-from emucoll.harness.spec.resolved import has_nvls, job_extent, resolve
+from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
-from emucoll.loading import find_plan
 from emucoll.plans.steps import Gather
 
 Progress: TypeAlias = Callable[[str, float], None]
@@ -97,6 +97,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         spec = Spec(
             nranks=n,
             **self._algorithm_fields(),
+            plan_file=content_of(self.plan),
             channels=self.channels,
             roots=self.roots,
             root=self.root,
@@ -127,7 +128,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             # A barrier needs the peers' addresses, which an AllGather that is cut short may not
             # deliver. For the sizes to be comparable, it must be left out of all or of none.
             smallest_has_barrier, largest_has_barrier = (
-                plan.has_addresses(job_extent(msgspec.structs.replace(spec, nranks=n)), self.steps)
+                plan.has_addresses(resolved.extent._replace(nranks=n), self.steps)
                 for n in extreme_sizes
             )
             if smallest_has_barrier != largest_has_barrier:
@@ -166,7 +167,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         }
         if self.plan is None:
             return parts
-        formation = find_plan(self.plan).formation.name
+        formation = load_plan(self.plan).formation.name
         # A plan has AllGathers of its own, so None overrides the defaults of a Spec.
         return {"plan": self.plan, "formation": formation, "allgather": None, "record_bytes": None}
 

@@ -22,7 +22,7 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.project.schema import Evidence
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.validate_schema import LATENCY_BOUND, ValidatedPoint, ValidateResult
-from emucoll.loading import find_plan
+from emucoll.harness.spec.plan_file import load_plan
 
 COUNTED_QUANTITIES = ("formation", "step")
 """The quantities whose errors count. The phases of a formation do not: they are parts of
@@ -58,7 +58,7 @@ def plan_parts(plan_name: str) -> list[str]:
     """Return the names of a plan's formation and AllGathers, which are the parts that a validation
     can check.
     """
-    plan = find_plan(plan_name)
+    plan = load_plan(plan_name)
     schedules = (allgather_part(gather.schedule) for gather in plan.gathers)
     return list(dict.fromkeys((formation_part(plan.formation), *schedules)))
 
@@ -154,7 +154,7 @@ def _validation_warning(
 
 def _validate_option_for(part: str, plan: str) -> str:
     """Return the option with which `emucoll validate` checks a part of `plan`."""
-    if formation_part(find_plan(plan).formation) == part:
+    if formation_part(load_plan(plan).formation) == part:
         return f"--formation {part}"
     # The import path of a user's own AllGather is not known here, so it gets a placeholder.
     return f"--allgather {part if part in ALLGATHERS else 'MODULE:NAME'}"

@@ -45,13 +45,13 @@ from emucoll.harness.scaling.project.spec import (
 )
 from emucoll.harness.spec.group_plan import default_group_init
 from emucoll.harness.spec.layouts import Grouping, make_group_kinds, scalable_layout
+from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting, find_cluster
 from emucoll.harness.spec.profiles.inputs import Input, Origin
 from emucoll.harness.spec.profiles.loader import Value
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.run import check as check_run
-from emucoll.loading import find_plan
 
 MAX_SAMPLED_RANKS = 2048
 """The largest number of ranks with which sampled values are simulated."""
@@ -91,7 +91,8 @@ def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spe
     return Spec(
         nranks=n,
         plan=plan,
-        formation=find_plan(plan).formation.name,
+        plan_file=content_of(plan),
+        formation=load_plan(plan).formation.name,
         allgather=None,  # a plan has AllGathers of its own
         record_bytes=None,
         channels=spec.channels,
@@ -563,7 +564,7 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -
     """Return the warnings of a projection: of its plans and groups, of sizes beyond the validated
     ones, of few samples, and of assumed values.
     """
-    warnings = [warning for plan in spec.plan for warning in plan_warnings(plan)]
+    warnings = [warning for plan in spec.plan for warning in plan_warnings(plan, content_of(plan))]
     warnings += validations.warnings
     if spec.groups:
         warnings += group_warnings(make_run_spec(spec.plan[0], max(spec.n), spec, cluster))

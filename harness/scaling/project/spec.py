@@ -12,11 +12,11 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.spec.groups import Callers, GroupInit, StoreBarrier
 from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.names import check_known_name
+from emucoll.harness.spec.plan_file import load_plan
 from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, sequential_hosts
 from emucoll.harness.spec.profiles.rank_order import describe_surplus, read_rank_order
 from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS
 from emucoll.hosts import RanksPerHost
-from emucoll.loading import find_plan
 
 NAMED_ORDERS = ("host", "rack", "random")
 """The rank orders that have a name. `assign_hosts` explains them."""
@@ -68,7 +68,7 @@ def check(spec: ProjectSpec) -> None:
     check_range("--channels", spec.channels, 1, MAX_CHANNELS)
     for plan in spec.plan:
         check_known_name("plan", plan)
-        find_plan(plan)  # raises if a user's own plan cannot be loaded
+        load_plan(plan)  # raises if a user's own plan cannot be loaded
     for name, given in (("--plan", spec.plan), ("-np", spec.n)):
         if len(set(given)) < len(given):
             raise UsageError(f"{name} names one twice: expected each once")

@@ -40,12 +40,13 @@ from emucoll.harness.spec.options.option import (
     ParsedType,
     World,
 )
+from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec, check
 from emucoll.harness.spec.units import parse_hop_delay
 from emucoll.hosts import RanksPerHost, shortest_form
-from emucoll.loading import find_plan, look_in_working_folder
+from emucoll.loading import look_in_working_folder
 
 DEFAULTS = Spec(nranks=1)
 """A spec with the default of every option."""
@@ -160,11 +161,11 @@ RUN_OPTIONS: OptionGroups = {
         Option("--steps S", "Run only the first S steps of the AllGather [all].", COUNT),
         Option(
             "--plan P",
-            "Whole initialization, instead of --formation, --allgather and --record-bytes (see "
-            "emucoll plans).",
+            "Whole initialization, instead of --formation, --allgather and --record-bytes: a name "
+            "(see emucoll plans), or a file of profile --save-plan.",
             list_type=NAMES,
         ),
-        Option("--channels C", "Number of channels in a plan's ring check [2].", COUNT),
+        Option("--channels C", "Number of channels in a plan's ring check [the plan's].", COUNT),
         Option(
             "--restarts K",
             "Bring all ranks up K more times, each time under a new name [0].",
@@ -421,9 +422,12 @@ def _reject_options_beside_library(options: dict[str, Any]) -> None:
 
 def _fill_in_hosts(fields: dict[str, Any]) -> None:
     """Set `ranks_per_host` and `nvls` where the user did not: from the simulated cluster, or else
-    to their defaults. Raises UsageError if the ranks do not fit on the cluster.
+    from the plan file or to their defaults. Raises UsageError if the ranks do not fit on the
+    cluster.
     """
     defaults = {"ranks_per_host": DEFAULTS.ranks_per_host, "nvls": DEFAULTS.nvls}
+    if (plan_file := fields.get("plan_file")) is not None:
+        defaults["ranks_per_host"] = plan_file.ranks_per_host
     if fields["world"] == "virtual" and fields["cluster"] is not None:
         cluster = find_cluster(fields["cluster"], fields["nranks"])
         defaults = {"ranks_per_host": cluster.gpus_per_host, "nvls": cluster.has_nvls}
@@ -454,4 +458,5 @@ def _fill_in_algorithm(fields: dict[str, Any]) -> None:
                 "own; leave one of the two out"
             )
     check_known_name("plan", plan)
-    fields["formation"] = find_plan(plan).formation.name
+    fields["plan_file"] = content_of(plan)
+    fields["formation"] = load_plan(plan).formation.name
