@@ -15,6 +15,7 @@ and whose `error` says why. Where an event loop is running already, as in a note
 import asyncio
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,11 +24,12 @@ import msgspec
 from emucoll.code_cache import describe_ignored_files
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.report.progress import Callback
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
 from emucoll.harness.scaling.check.schema import CheckResult
 from emucoll.harness.scaling.check.spec import CheckSpec
 from emucoll.harness.scaling.compare.schema import CompareResult
+from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
 from emucoll.harness.spec.options.grids import expand_options
@@ -42,6 +44,7 @@ __all__ = [
     "CompareResult",
     "HarnessError",
     "Law",
+    "ProfileResult",
     "Progress",
     "RunResult",
     "Spec",
@@ -51,6 +54,7 @@ __all__ = [
     "check",
     "compare",
     "law",
+    "profile",
     "run",
     "spec",
     "specs",
@@ -161,6 +165,39 @@ def law(metric: str, results: Sequence[RunResult]) -> Law:
     from emucoll.harness.scaling.sweep.run import fit_growth_of_runs
 
     return fit_growth_of_runs(metric, results)
+
+
+def profile(
+    np: Option,
+    target: int | str,
+    out: str | Path | None = None,
+    progress: Progress | None = None,
+    **options: Option | Path,
+) -> ProfileResult:
+    """Find what will dominate at `target` ranks from runs of the sizes `np`, as `emucoll profile`
+    does. If a run fails, the result has its error. Raises UsageError and HarnessError.
+
+        result = profile(np="16..256", target=1024, formation="tcpstore", repeat=1, sample=False)
+        print(result.verdict.text)
+
+    With `library="libnccl_static.a"` the verdict's `function` is a C++ function of that NCCL, and
+    the result's `prediction` is a rank's CPU at the target.
+    """
+    _reject_running_loop("profile")
+    _warn_of_untrusted_code_cache()
+    from emucoll.harness.scaling.profile.options import parse_profile_spec
+    from emucoll.harness.scaling.profile.run import profile as run_profile
+
+    profile_spec = parse_profile_spec({"np": np, "target": target, **options})
+    profile_spec = msgspec.structs.replace(profile_spec, out=None if out is None else str(out))
+    reporter, result = Callback(progress), ProfileResult(ok=False)
+
+    def show_progress(detail: str, share: float) -> None:
+        reporter.step("profile", share, detail, time_left_s=None)
+
+    with suppress(RunFailed):  # the result has its error
+        run_profile(profile_spec, show_progress, result)
+    return result
 
 
 def compare(base: Operand, candidate: Operand, force: bool = False) -> CompareResult:

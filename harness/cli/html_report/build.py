@@ -48,6 +48,7 @@ from emucoll.harness.scaling.profile.html_critical_path import (
 )
 from emucoll.harness.scaling.profile.html_flame_graphs import export_files, flames_section
 from emucoll.harness.scaling.profile.html_report import growth_section, profile_verdict_section
+from emucoll.harness.scaling.profile.library.html_report import library_profile_page
 from emucoll.harness.scaling.profile.report import CAVEAT
 from emucoll.harness.scaling.profile.samples import Samples, load_samples
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
@@ -97,7 +98,9 @@ def write_report(directory: str, out: str | None = None) -> ReportResult:
     check_file_writable(file)
 
     critical_path: list[PathSegment] | Missing = []
-    if isinstance(result, RunResult | ProfileResult):
+    if isinstance(result, ProfileResult) and result.spec is not None and result.spec.library:
+        page = library_profile_page(result, saved.samples, saved.run, saved.command)
+    elif isinstance(result, RunResult | ProfileResult):
         critical_path = critical_path_to_show(result, saved.recording, saved.command)
         page = _run_or_profile_page(result, saved, critical_path)
     elif isinstance(result, FtResult):

@@ -35,7 +35,7 @@ from emucoll.harness.scaling.profile.schema import GrowthFigure, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 
 _ROW_PX = 22
-_MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
+MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
 """The least share of a flame graph's width that is drawn: narrower bars cannot be seen."""
 _PACKAGE_COLOURS = {
     "emucoll": charts.PALETTE[4],
@@ -61,7 +61,7 @@ def flames_section(
     """
     at_largest_size = [by_size[-1] for by_size in _samples_by_role(samples).values()]
     if not at_largest_size:
-        return _explain_no_samples(result, command)
+        return explain_no_samples(result, command)
     blocks: list[Block] = []
     if isinstance(result, ProfileResult) and result.spec is not None:
         explanation = (
@@ -77,7 +77,7 @@ def flames_section(
     return Section("flames", "Where the CPU goes", [*blocks, *map(_sampled_chart, at_largest_size)])
 
 
-def _explain_no_samples(result: RunResult | ProfileResult, command: str) -> Missing:
+def explain_no_samples(result: RunResult | ProfileResult, command: str) -> Missing:
     """Return the reason why no stacks were sampled, and what to do about it."""
     if isinstance(result, RunResult):
         advice = "emucoll profile … --out DIR samples what each role does"
@@ -142,10 +142,10 @@ def _call_tree(sampled: RoleSamples, min_share: float) -> CallTree:
 
 def _sampled_chart(sampled: RoleSamples) -> Chart:
     """Return a flame graph of a role's samples as they were taken, coloured by package."""
-    flame = _call_tree(sampled, _MIN_SHARE_ON_PAGE)
+    flame = _call_tree(sampled, MIN_SHARE_ON_PAGE)
     colours = [_PACKAGE_COLOURS[_package(function)] for function in flame.names]
     caption = f"{sampled.role}: {sum(sampled.counts):,} samples at {sampled.n:,} ranks"
-    return _flame_chart(f"flame-{sampled.role}", flame, {"colors": colours}, caption)
+    return flame_chart(f"flame-{sampled.role}", flame, {"colors": colours}, caption)
 
 
 def _package(function: str) -> str:
@@ -161,7 +161,7 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
     `target` ranks, followed by notes on its limits.
     """
     role = sampled.role
-    growth = _growth_by_function(role, sampled.n, figures)
+    growth = growth_by_function(role, sampled.n, figures)
     if not growth:
         return [Text(f"{role}: no law is known of any of its functions.", "quiet")]
     counts = counts_for_all_steps(sampled)
@@ -177,16 +177,14 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
         unscaled = build_tree(role, sampled.stacks, seconds, growth, default_growth)
         seconds = [stack_s * (at_target_s / unscaled.total_s[0]) for stack_s in seconds]
     flame = prune_tree(
-        build_tree(role, sampled.stacks, seconds, growth, default_growth), _MIN_SHARE_ON_PAGE
+        build_tree(role, sampled.stacks, seconds, growth, default_growth), MIN_SHARE_ON_PAGE
     )
     owner = f"one {role}" if role == "rank" or sampled.roots > 1 else f"the {role}"
     caption = (
         f"{role} at {target:,} ranks: {format_seconds(flame.total_s[0])} of CPU of {owner}, by the "
         f"laws of its functions ({sum(sampled.counts):,} samples at {sampled.n:,} ranks)"
     )
-    blocks: list[Block] = [
-        _flame_chart(f"scaling-{role}", flame, _exponent_colours(flame), caption)
-    ]
+    blocks: list[Block] = [flame_chart(f"scaling-{role}", flame, exponent_colours(flame), caption)]
     if sum(sampled.counts) < _MIN_SAMPLES:
         note = f"So few samples tell little of how a function of {role} grows: see its exponent's"
         blocks.append(Text(f"{note} range under All figures before you believe a width.", "quiet"))
@@ -196,7 +194,7 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
     return blocks
 
 
-def _exponent_colours(flame: CallTree) -> Json:
+def exponent_colours(flame: CallTree) -> Json:
     """Return a plotly marker that colours each bar by its growth exponent. The scale begins at 0;
     a grey strip below it is for functions whose exponent is not known.
     """
@@ -224,9 +222,7 @@ def _exponent_colours(flame: CallTree) -> Json:
     }
 
 
-def _growth_by_function(
-    role: str, n: int, figures: list[GrowthFigure]
-) -> dict[str, FunctionGrowth]:
+def growth_by_function(role: str, n: int, figures: list[GrowthFigure]) -> dict[str, FunctionGrowth]:
     """Return how the CPU time of each of a role's functions grows from `n` ranks to the target."""
     growth = {}
     for figure in figures:
@@ -237,7 +233,7 @@ def _growth_by_function(
     return growth
 
 
-def _flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Chart:
+def flame_chart(name: str, flame: CallTree, marker: Json, caption: str) -> Chart:
     """Return a call tree as a flame graph with its root on top. `marker` colours its bars."""
     root_s = flame.total_s[0] or 1.0  # a divisor, so never 0
     hover_texts = [

@@ -60,7 +60,7 @@ def growth_section(result: ProfileResult, command: str) -> Section | Missing:
     blocks = [_stacked_phases_chart(phases, target)]
     for unit in _CHART_TEXTS_BY_UNIT:
         if series := [figure for figure in phases if figure.unit == unit and any(figure.values)]:
-            blocks.append(_growth_chart(unit, largest_first(series)[:_MAX_SERIES], target))
+            blocks.append(growth_chart(unit, largest_first(series)[:_MAX_SERIES], target))
     blocks.append(_findings_table(result.findings).unless_empty())
     blocks.append(_figures_table(result.figures, sizes=(min(result.spec.n), max(result.spec.n))))
     return Section("time", "What grows, and to what", blocks)
@@ -141,7 +141,7 @@ def _button_row(changes_by_label: Mapping[str, Json]) -> Json:
     return {"type": "buttons", **position, **style, "buttons": buttons}
 
 
-def _growth_chart(unit: str, series: Sequence[GrowthFigure], target: int) -> Chart:
+def growth_chart(unit: str, series: Sequence[GrowthFigure], target: int) -> Chart:
     """Return a log-log chart of figures that have the same unit, over the number of ranks."""
     name, y_title, caption = _CHART_TEXTS_BY_UNIT[unit]
     traces = [
@@ -212,7 +212,7 @@ def _traces(figure: GrowthFigure, index: int, target: int) -> list[Json]:
 
 
 def _series_name(figure: GrowthFigure) -> str:
-    return charts.escape_label(f"{figure.entity} {figure.phase}")
+    return charts.escape_label(figure.function or f"{figure.entity} {figure.phase}")
 
 
 def _findings_table(findings: Sequence[Finding]) -> Table:

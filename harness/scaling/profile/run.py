@@ -18,11 +18,10 @@ import msgspec
 from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.growth import MIN_SIZES, Growth, fit_growth
-from emucoll.harness.results.codec import to_json
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.saving import lock_directory, try_save
-from emucoll.harness.results.schema import RunError, RunFailed, RunWarning, error_from_exception
-from emucoll.harness.results.storage import RESULT_FILE, RUN_FOLDER, prepare_directory, save_file
+from emucoll.harness.results.saving import lock_directory
+from emucoll.harness.results.schema import RunError, RunFailed, RunWarning
+from emucoll.harness.results.storage import RUN_FOLDER
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import plan_warnings
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate
@@ -39,6 +38,7 @@ from emucoll.harness.scaling.profile.findings import (
 )
 from emucoll.harness.scaling.profile.hot_functions import self_times
 from emucoll.harness.scaling.profile.known_bottlenecks import gather_phase_names
+from emucoll.harness.scaling.profile.library.run import profile_library
 from emucoll.harness.scaling.profile.measure import (
     Metric,
     RunsSummary,
@@ -51,6 +51,7 @@ from emucoll.harness.scaling.profile.measure import (
 )
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.sampling import sample
+from emucoll.harness.scaling.profile.saving import keep_result
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
 from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, TimeBreakdown, simulate_sizes
 from emucoll.harness.scaling.profile.source_lines import plan_locations
@@ -79,42 +80,16 @@ def profile(
     """
     result = ProfileResult(ok=False) if result is None else result
     result.spec, result.seed = spec, spec.seed
+    if spec.library is not None:
+        profile_library(spec, progress, result)
+        return result
     check_profile(spec)
     for n in spec.n:  # reject a size that does not fit this machine before any is run
         lay_out_and_validate(resolve(spec.real_run_spec(n)))
     cluster = find_cluster(spec.cluster, spec.target)
-    with lock_directory(spec.out):
-        _profile_and_save(result, spec, cluster, progress)
-    return result
-
-
-def _profile_and_save(
-    result: ProfileResult, spec: ProfileSpec, cluster: Cluster, progress: Progress
-) -> None:
-    """Make the profile, and write it to `spec.out` whatever happens."""
-    if spec.out is not None:
-        for directory in (spec.out, os.path.join(spec.out, RUN_FOLDER)):
-            prepare_directory(directory)
-    try:
+    with lock_directory(spec.out), keep_result(result, spec.out):
         _profile(result, spec, cluster, progress)
-    except KeyboardInterrupt:
-        result.error = RunError(
-            what="interrupted", next="what had been measured until then is here"
-        )
-        raise
-    except RunFailed as error:
-        result.error = error.result.error
-        raise
-    except (UsageError, HarnessError) as error:
-        result.error = error_from_exception(error)
-        raise
-    finally:
-        if spec.out is not None:
-            # Remove the folder for the recorded run if it is still empty; otherwise rmdir fails.
-            with contextlib.suppress(OSError):
-                os.rmdir(os.path.join(spec.out, RUN_FOLDER))
-            path = os.path.join(spec.out, RESULT_FILE)
-            try_save(result, lambda: save_file(to_json(result), path))
+    return result
 
 
 def _profile(

@@ -35,7 +35,7 @@ class Tool(ABC):
 
     def __init__(self, program: str) -> None:
         """`program` is the path of the executable."""
-        self._program = program
+        self.program = program
 
     @classmethod
     def find(cls) -> Self | None:
@@ -70,7 +70,7 @@ class PySpy(Tool):
         """Return the py-spy command that samples `pid` and writes folded stacks to `output`."""
         # The duration, a day, is never reached: py-spy ends with the process.
         return [
-            *(self._program, "record", "--pid", str(pid), "--format", "raw", "--function"),
+            *(self.program, "record", "--pid", str(pid), "--format", "raw", "--function"),
             *("--nonblocking", "--rate", _RATE_HZ, "--duration", "86400", "--output", str(output)),
         ]
 
@@ -99,7 +99,7 @@ class Perf(Tool):
         because libraries are built without frame pointers.
         """
         return [
-            *(self._program, "record", "--event", "cpu-clock", "--freq", _RATE_HZ),
+            *(self.program, "record", "--event", "cpu-clock", "--freq", _RATE_HZ),
             *("--call-graph", f"dwarf,{STACK_BYTES}", "--pid", str(pid), "--output", str(output)),
         ]
 
@@ -111,23 +111,27 @@ class Perf(Tool):
 
     def stacks(self, output: Path) -> Counter[str]:
         """Return how often each stack was seen, by running `perf script` on perf's file."""
-        script = [
-            *(self._program, "script", "--input", str(output), "--no-inline"),
-            *("--fields", "pid,tid,ip,sym,dso"),
-        ]
+        script = self.script_command(str(output))
         printed = subprocess.run(
             script, capture_output=True, text=True, errors="replace", check=False
         )
         return fold_perf_stacks(printed.stdout)
 
+    def script_command(self, file: str) -> list[str]:
+        """Return the command that prints the samples of `file` for `fold_perf_stacks`."""
+        return [
+            *(self.program, "script", "--input", file, "--no-inline"),
+            *("--fields", "pid,tid,ip,sym,dso"),
+        ]
 
-def fold_perf_stacks(script: str) -> Counter[str]:
+
+def fold_perf_stacks(script: str, with_main_thread: bool = False) -> Counter[str]:
     """Return how often each stack was seen, from the output of `perf script`.
 
     That has a paragraph for each sample: the process and thread, then the frames, the innermost
     first. Neighbouring frames of the same name, such as those without a symbol in one library,
-    become one. The main thread is left out: in the process of a real server it is our Python code,
-    which starts the server; the server has threads of its own.
+    become one. The main thread is left out by default: in the process of a real server it is our
+    Python code, which starts the server; the server has threads of its own.
     """
     counts: Counter[str] = Counter()
     for has_lines, lines in groupby(script.splitlines(), key=lambda line: bool(line.strip())):
@@ -137,8 +141,8 @@ def fold_perf_stacks(script: str) -> Counter[str]:
         ids = _PERF_HEADER.fullmatch(header)
         frames = [match for line in stack if (match := _PERF_FRAME.fullmatch(line))]
         # The main thread is the one that has the id of its process.
-        is_server_thread = ids is not None and ids["thread"] != ids["process"]
-        if is_server_thread and frames:
+        is_wanted = ids is not None and (with_main_thread or ids["thread"] != ids["process"])
+        if is_wanted and frames:
             names = [_native_name(match["name"], match["file"]) for match in reversed(frames)]
             counts[";".join(name for name, _ in groupby(names))] += 1  # groupby drops repeats
     return counts

@@ -22,6 +22,8 @@ class RoleSamples(msgspec.Struct, frozen=True, kw_only=True):
     """The number of ranks."""
     roots: int = 1
     """The number of roots that the sampled process serves."""
+    real_ranks: int | None = None
+    """With a real library, the number of ranks that were sampled. Otherwise all were."""
     bring_ups: int
     """How often the ranks were brought up while they were sampled."""
     steps: float = 1.0

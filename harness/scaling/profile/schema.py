@@ -6,7 +6,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
-from emucoll.harness.results.schema import Document
+from emucoll.harness.results.schema import Document, Library
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.inputs import Input
 
@@ -25,6 +25,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """`rank` (each of them), `root` or `store`; or a single rank, as in `rank 7`."""
     phase: str
     resource: ScarceResource
+    function: str | None = None
+    """With a library, the C++ function whose CPU this is. `phase` is then empty."""
     law: str
     """The complexity, such as `n log n`, or `none fits`. Where several fit equally well, the first
     of them.
@@ -66,7 +68,8 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     resource: str
     function: str | None = None
     """A function, as `function (file:line)`, whose own CPU in one rank or server this is, according
-    to samples. `phase` is then empty.
+    to samples. `phase` is then empty. A library's function has just its name, and includes what it
+    calls outside the library.
     """
     kind: Literal["measured", "simulated"]
     unit: str
@@ -102,6 +105,19 @@ class PathSegment(msgspec.Struct, frozen=True, kw_only=True):
     until_s: float
 
 
+class Prediction(msgspec.Struct, frozen=True, kw_only=True):
+    """The CPU time that a real rank is predicted to take among `n` ranks."""
+
+    n: int
+    cpu_s: float
+    low_s: float
+    high_s: float
+    sum_of: Literal["functions", "timers", "whole"]
+    """What was extrapolated: each sampled function, each of NCCL's timers, or only the whole."""
+    measured_s: float | None = None
+    """The median of the runs at `n` ranks, if there were any."""
+
+
 class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     """The result of `emucoll profile`: what will dominate at the target."""
 
@@ -122,3 +138,10 @@ class ProfileResult(Document, kw_only=True, tag="emucoll.profile/1"):
     """
     cluster: str | None = None
     inputs: list[Input] = msgspec.field(default_factory=list)
+
+    library: Library | None = None
+    """With `--library`, what it did in the last run of the largest size."""
+    prediction: Prediction | None = None
+    """With `--library`, a rank's CPU at the target."""
+    held_out: Prediction | None = None
+    """The same method's prediction for the largest size that was run, from the others alone."""

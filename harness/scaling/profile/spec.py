@@ -64,6 +64,13 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The hosts over which the measured runs are spread; None for this machine."""
     driver: Literal["compiled", "python"] = "compiled"
     """What steps the AllGathers and the store in the runs on this machine."""
+    library: str | None = None
+    """The path of a real NCCL. One real rank runs it at each size, and nothing is simulated."""
+    real: Literal["all", "one"] | None = None
+    ranks_per_host: int | None = None
+    """With a library, the GPUs of a host."""
+    save_plan: str | None = None
+    """With a library, the file to which its plan is written."""
 
     @property
     def real_servers(self) -> frozenset[str]:
@@ -73,7 +80,9 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def label(self) -> str:
-        """A short name for what is run: the plan's or, without one, that of such a run."""
+        """A short name for what is run: the library, the plan or else the algorithms."""
+        if self.library is not None:
+            return self.library
         return self.plan or Spec(nranks=self.target, **self._algorithm_fields()).label
 
     @property
@@ -172,9 +181,23 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         return {"plan": self.plan, "formation": formation, "allgather": None, "record_bytes": None}
 
 
+def check_common_options(spec: ProfileSpec) -> None:
+    """Raise UsageError for a bad value of an option that applies with and without a library."""
+    for n in spec.n:
+        check_range("-np", n, 2, INT_MAX)
+    check_range("--target", spec.target, max(spec.n), INT_MAX)
+    check_range("--repeat", spec.repeat, 1, MAX_REPEATS)
+    check_range("--seed", spec.seed, 0, 2**63 - 1)
+    if spec.out == "":
+        raise UsageError("--out is empty: expected a directory ('.' for this one)")
+
+
 def check_profile(spec: ProfileSpec) -> None:
     """Raise UsageError for input that makes no sense, or to which no growth can be fitted."""
     reject_attach(spec.launch, "a profile")
+    for name in ("real", "ranks_per_host", "save_plan"):
+        if getattr(spec, name) is not None:
+            raise UsageError(f"--{name.replace('_', '-')} is for a real NCCL: give --library, too")
     if spec.plan is not None and (spec.formation or spec.allgather or spec.record_bytes):
         raise UsageError(
             f"--plan {spec.plan}: a plan has a formation and AllGathers of its own; leave "
@@ -186,20 +209,14 @@ def check_profile(spec: ProfileSpec) -> None:
             f"-np names {len(spec.n)} {noun}: expected 2 to {MAX_SIZES}, "
             f"and {MIN_SIZES} to tell n from n², as in -np 128,256,512,1024,2048"
         )
-    for n in spec.n:
-        check_range("-np", n, 2, INT_MAX)
-    check_range("--target", spec.target, max(spec.n), INT_MAX)
-    check_range("--repeat", spec.repeat, 1, MAX_REPEATS)
+    check_common_options(spec)
     check_range("--steps", spec.steps, 1, INT_MAX)
-    check_range("--seed", spec.seed, 0, 2**63 - 1)
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if is_endpoint(server):  # the HOST:PORT of somebody else's process
             raise UsageError(
                 f"{flag} {server}: it runs already, and what it takes cannot be seen; name "
                 "one that is started here"
             )
-    if spec.out == "":
-        raise UsageError("--out is empty: expected a directory ('.' for this one)")
     if spec.plan is not None:
         check_known_name("plan", spec.plan)
     if spec.formation is not None:

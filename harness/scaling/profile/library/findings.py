@@ -1,0 +1,216 @@
+"""Turns the runs of a library into a profile's figures, findings, prediction and warnings."""
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import short_seconds
+from emucoll.harness.results.analysis.growth import CONSTANT, Extrapolation, fit_growth
+from emucoll.harness.results.analysis.growth_terms import TermFit, fit_terms
+from emucoll.harness.results.schema import RunError, RunWarning
+from emucoll.harness.scaling.profile.findings import MIN_FINDING_SHARE, exponent_fields
+from emucoll.harness.scaling.profile.library.measure import Runs
+from emucoll.harness.scaling.profile.library.prediction import (
+    OTHER_FUNCTIONS,
+    UNSAMPLED_KERNEL,
+    Series,
+    extrapolate_cpu,
+    function_series,
+    is_kernel_sampled,
+    is_sampled,
+    pool_stacks,
+    predict,
+    predict_held_out,
+    series_of,
+    timer_series,
+)
+from emucoll.harness.scaling.profile.library.stacks import NO_CALLER, NO_SYMBOL, main_caller
+from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, ProfileResult
+
+_NO_FUNCTIONS = (OTHER_FUNCTIONS, UNSAMPLED_KERNEL, NO_CALLER, NO_SYMBOL)
+"""How the parts of the samples begin that are not one function with a name."""
+_SIZES_FOR_MEMORY = 3
+"""Memory is fitted to this many of the largest sizes. In small jobs its peak is at another moment
+of the initialization, and GPU memory comes in steps.
+"""
+_MAX_REACH = 8
+"""The ratio of the target to the largest size above which the prediction gets a warning."""
+_MIN_SAMPLED_SHARE = 0.8
+
+
+def analyse(result: ProfileResult, runs: Runs, target: int) -> None:
+    """Fill `result` with all that the runs show about `target` ranks."""
+    largest = max(runs)
+    result.kind, result.library = "measured", runs[largest][-1].library
+    result.prediction, result.held_out = predict(runs, target), predict_held_out(runs)
+    result.whole_at_target_s = result.prediction.cpu_s
+    functions = [
+        replace(_cpu_figure("", series, target), function=name)
+        for name, series in function_series(runs).items()
+    ]
+    timers = [_cpu_figure(name, series, target) for name, series in timer_series(runs).items()]
+    result.figures = [*functions, *timers, *_other_figures(runs, target)]
+
+    of_functions, of_timers = _findings(functions, runs, target), _findings(timers, runs, target)
+    named = [finding for finding in of_functions if _is_function(finding.function)]
+    # If the largest part of the samples has no name, a smaller one must not pass for the verdict.
+    is_named = bool(named) and named[0] is of_functions[0]
+    result.findings = [*named, *of_timers] if is_named else of_timers
+    result.verdict = result.findings[0] if result.findings else None
+    result.warnings = [
+        *result.warnings,
+        *_sample_warnings(runs, of_functions),
+        *_extrapolation_warnings(runs, target),
+    ]
+    result.ok = result.verdict is not None
+    if not result.ok:
+        result.error = RunError(
+            what="the library logs no timers, and no function could be named",
+            next="the warnings say what is missing",
+        )
+
+
+def _is_function(name: str | None) -> bool:
+    return name is not None and not name.startswith(_NO_FUNCTIONS)
+
+
+def _cpu_figure(timer: str, series: Series, target: int) -> GrowthFigure:
+    figure = _figure("cpu", "s", series, series.fit, extrapolate_cpu([series], target))
+    return replace(figure, phase=timer)
+
+
+def _other_figures(runs: Runs, target: int) -> list[GrowthFigure]:
+    """Return the figures of a rank's memory on the host and on the GPU, and of its GPU calls."""
+    quantities = {
+        ("memory", "B"): series_of(runs, lambda run: run.library.peak_rss_bytes),
+        ("gpu-memory", "B"): series_of(runs, lambda run: run.library.device_bytes),
+        ("gpu-calls", ""): series_of(runs, lambda run: sum(run.library.gpu_calls.values())),
+    }
+    figures = []
+    for (resource, unit), series in quantities.items():
+        sizes = list(runs)[-_SIZES_FOR_MEMORY:] if unit == "B" else list(runs)
+        fit = fit_terms({n: series.by_size[n] for n in sizes}, is_repeatable=True)
+        figures.append(_figure(resource, unit, series, fit, fit.at(target)))
+    return figures
+
+
+def _figure(
+    resource: str, unit: str, series: Series, fit: TermFit, at_target: Extrapolation
+) -> GrowthFigure:
+    sizes = list(series.by_size)
+    return GrowthFigure(
+        entity="rank",
+        phase="",
+        resource=resource,
+        kind="measured",
+        unit=unit,
+        sizes=sizes,
+        values=[series.median_at(n) for n in sizes],
+        law=fit.best.law,
+        laws=[term_sum.law for term_sum in fit.plausible],
+        **exponent_fields(fit_growth(sizes, list(series.by_size.values())).exponent),
+        at_target=at_target.value,
+        at_target_low=at_target.low,
+        at_target_high=at_target.high,
+    )
+
+
+def _findings(parts: list[GrowthFigure], runs: Runs, target: int) -> list[Finding]:
+    """Return a finding for each notable one of the parts of a rank's CPU. They are ranked by their
+    lower bound at the target, so that noise does not come first.
+    """
+    whole_s = sum(part.values[-1] for part in parts)
+    whole_at_target_s = sum(part.at_target or 0.0 for part in parts)
+    stacks = pool_stacks(runs[max(runs)])
+    findings = []
+    for part in sorted(parts, key=lambda part: -(part.at_target_low or 0.0)):
+        if not part.at_target or part.at_target < MIN_FINDING_SHARE * whole_at_target_s:
+            continue
+        finding = Finding(
+            entity=part.entity,
+            phase=part.phase,
+            resource="cpu",
+            function=part.function,
+            location=part.function,
+            kind="measured",
+            law=part.law,
+            laws=part.laws,
+            exponent=part.exponent,
+            low=part.low,
+            high=part.high,
+            share=part.values[-1] / whole_s,
+            share_at_target=part.at_target / whole_at_target_s,
+            at_target=part.at_target,
+            at_target_low=part.at_target_low,
+            at_target_high=part.at_target_high,
+            text="",
+        )
+        subject = part.function or f"NCCL's timer {part.phase}"
+        if part.function is not None and (caller := main_caller(stacks, part.function)):
+            subject += f", called by {caller},"
+        findings.append(replace(finding, text=f"{subject} {_describe(finding, part, target)}"))
+    return findings
+
+
+def _describe(finding: Finding, part: GrowthFigure, target: int) -> str:
+    growth = "does not grow" if finding.law == CONSTANT else f"grows as {finding.law}"
+    if others := finding.laws[1:]:
+        growth += f" ({' or '.join(others)} fits too)"
+    return (
+        f"{growth}: {short_seconds(part.values[-1])} at {part.sizes[-1]:,} ranks "
+        f"({finding.share:.0%} of a rank's CPU), and a predicted "
+        f"{short_seconds(finding.at_target)} at {target:,} ({finding.share_at_target:.0%})"
+    )
+
+
+def _sample_warnings(runs: Runs, of_functions: list[Finding]) -> list[RunWarning]:
+    """Warn of what the samples lack. `of_functions` are the findings about their parts."""
+    if not is_sampled(runs):
+        return []
+    texts = {}
+    names = [finding.function or "" for finding in of_functions]
+    if not is_kernel_sampled(runs):
+        texts["user-space-only"] = (
+            "perf may sample user space only, so system calls and page faults are charged to no "
+            "function: `sysctl kernel.perf_event_paranoid=1` allows it"
+        )
+    elif (share := _sampled_share(runs)) < _MIN_SAMPLED_SHARE:
+        texts["samples-lost"] = (
+            f"perf has kept the samples of only {share:.0%} of the CPU time, so the functions' "
+            "shares may be wrong: try again on a quieter machine"
+        )
+    if any(name.startswith(NO_SYMBOL) for name in names):
+        texts["no-symbols"] = "some functions have no name: use a library that is not stripped"
+    if NO_CALLER in names:
+        texts["no-callers"] = (
+            "perf could not follow some stacks back into the library: it needs libunwind or libdw "
+            "(see `perf version --build-options`)"
+        )
+    return _as_warnings(texts)
+
+
+def _sampled_share(runs: Runs) -> float:
+    repeats = runs[max(runs)]
+    sampled_s = sum(run.stacks.total() * run.interval_s for run in repeats)
+    return sampled_s / sum(run.library.cpu_s for run in repeats)
+
+
+def _extrapolation_warnings(runs: Runs, target: int) -> list[RunWarning]:
+    texts = {}
+    largest = max(runs)
+    if target > _MAX_REACH * largest:
+        texts["far-target"] = (
+            f"the target is {target / largest:,.0f} times the largest size, at which a loop that "
+            f"dominates there may not show yet: add sizes up to {target // _MAX_REACH:,} or more"
+        )
+    behaviour = {n: (run.library.channels, run.library.allgathers) for n, (run, *_) in runs.items()}
+    if differing := [f"{n:,}" for n in runs if behaviour[n] != behaviour[largest]]:
+        texts["below-threshold"] = (
+            f"at {', '.join(differing)} ranks the library has other channels or AllGathers than at "
+            f"{largest:,}, which distorts the growth: use larger sizes"
+        )
+    return _as_warnings(texts)
+
+
+def _as_warnings(texts_by_code: Mapping[str, str]) -> list[RunWarning]:
+    return [RunWarning(code=code, text=text) for code, text in texts_by_code.items()]
