@@ -113,12 +113,12 @@ def test_a_failing_run_gives_its_error_and_no_figure(tmp_path: Path) -> None:
         "profile", "--library", library, *SMALL, "--out", out, "--save-plan", plan, "--json"
     ) as running:
         ended = running.end(within_s=800)
-    assert ended.error["what"].startswith("at 128 ranks: ") and "SIGABRT" in ended.error["what"]
+    assert ended.error["what"].startswith("at 128 ranks: ") and "Aborted" in ended.error["what"]
     for document in (ended.document, json.loads((out / "result.json").read_bytes())):
         assert not any(document[key] for key in ("figures", "prediction", "library"))
     assert not plan.exists()
     assert emucoll("report", out).exit_code == 0
-    assert "SIGABRT" in (out / "report.html").read_text()
+    assert "Aborted" in (out / "report.html").read_text()
 
 
 def perf_is_running(running: Running) -> bool:

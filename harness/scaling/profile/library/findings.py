@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import short_seconds
 from emucoll.harness.results.analysis.growth import CONSTANT, Extrapolation, fit_growth
-from emucoll.harness.results.analysis.growth_terms import TermFit, fit_terms
+from emucoll.harness.results.analysis.growth_terms import QUADRATIC, TermFit, fit_terms
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.scaling.profile.findings import MIN_FINDING_SHARE, exponent_fields
 from emucoll.harness.scaling.profile.library.measure import Runs
@@ -35,6 +35,8 @@ of the initialization, and GPU memory comes in steps.
 """
 _MAX_REACH = 8
 """The ratio of the target to the largest size above which the prediction gets a warning."""
+_STEEP_EXPONENT = 2.1
+"""The exponent above which a loop over pairs clearly gets slower per pair."""
 _MIN_SAMPLED_SHARE = 0.8
 
 
@@ -60,7 +62,7 @@ def analyse(result: ProfileResult, runs: Runs, target: int) -> None:
     result.warnings = [
         *result.warnings,
         *_sample_warnings(runs, of_functions),
-        *_extrapolation_warnings(runs, target),
+        *_extrapolation_warnings(runs, target, result.verdict),
     ]
     result.ok = result.verdict is not None
     if not result.ok:
@@ -195,13 +197,19 @@ def _sampled_share(runs: Runs) -> float:
     return sampled_s / sum(run.library.cpu_s for run in repeats)
 
 
-def _extrapolation_warnings(runs: Runs, target: int) -> list[RunWarning]:
+def _extrapolation_warnings(runs: Runs, target: int, verdict: Finding | None) -> list[RunWarning]:
     texts = {}
     largest = max(runs)
     if target > _MAX_REACH * largest:
         texts["far-target"] = (
             f"the target is {target / largest:,.0f} times the largest size, at which a loop that "
             f"dominates there may not show yet: add sizes up to {target // _MAX_REACH:,} or more"
+        )
+    if verdict is not None and verdict.law == QUADRATIC and (verdict.low or 0.0) > _STEEP_EXPONENT:
+        texts["steeper"] = (
+            f"{verdict.function or verdict.phase} grows as n^{verdict.exponent:.2f} at these "
+            "sizes, as a loop over pairs does whose data outgrows a cache: the prediction by n² "
+            "is probably too low"
         )
     behaviour = {n: (run.library.channels, run.library.allgathers) for n, (run, *_) in runs.items()}
     if differing := [f"{n:,}" for n in runs if behaviour[n] != behaviour[largest]]:

@@ -160,6 +160,18 @@ def test_what_distorts_the_growth_is_a_warning() -> None:
     assert codes(profile_of(runs)) == ["samples-lost", "far-target", "below-threshold"]
 
 
+def test_a_loop_that_gets_slower_per_pair_is_a_warning() -> None:
+    def run_among(n: int) -> RankRun:
+        run, seconds = recorded("2.22.3")[n][0], 1e-9 * n**2.3
+        library = replace(run.library, cpu_s=seconds)
+        return RankRun(
+            library, Counter({("loop",): round(seconds * 1e4), ("loop", KERNEL): 1}), 1e-4
+        )
+
+    result = profile_of({n: [run_among(n)] * 3 for n in five_sizes()})
+    assert codes(result) == ["steeper"]
+
+
 def test_the_plan_has_the_measured_time() -> None:
     runs = five_sizes()
     plan = library_plan(runs, 8, "EPYC")
