@@ -44,10 +44,13 @@ def test_the_ring_check_is_named_and_drawn_and_its_plan_saved(
     tmp_path: Path, bounded_scale: bool
 ) -> None:
     emucoll, out, plan = Commands(tmp_path), tmp_path / "out", tmp_path / "new" / "plan.toml"
-    sizes = ("256..4096", "--repeat", 1) if bounded_scale else ("1024..16384",)
+    # Most of a small run's CPU goes to the real ranks of the sample hosts, so CI has small hosts.
+    small = "512..8192", "--repeat", 1, "--ranks-per-host", 2
+    sizes = small if bounded_scale else ("1024..16384",)
+    channels = {"NCCL_MIN_NCHANNELS": "16"} if bounded_scale else {}  # as on a host of 8 GPUs
     with emucoll.start(
         "profile", "--library", debian_nccl(), "-np", *sizes, "--target", 98304,
-        "--out", out, "--save-plan", plan, "--json",
+        "--out", out, "--save-plan", plan, "--json", env=channels,
     ) as running:  # fmt: skip
         document = running.end(within_s=800).document
     verdict, prediction = document["verdict"], document["prediction"]
