@@ -169,6 +169,16 @@ def test_what_cannot_be_swept_is_refused(
     assert says in refused.error["what"]
 
 
+def test_an_option_that_virtual_time_rejects_is_a_usage_error(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    simulated = "--world", "virtual", "--cluster", "ethernet-64"
+    refused = emucoll("sweep", "-np", "2,4", *simulated, "--workers", 2, "--json", cwd=tmp_path)
+    assert refused.exit_code == 2
+    assert "--workers needs real processes" in refused.error["what"]
+    assert kept(tmp_path / "out" / "sweep") == {}
+
+
 def test_what_is_there_is_not_written_over(emucoll: Commands, swept: tuple[Ended, Path]) -> None:
     _, out = swept
     before = kept(out)

@@ -58,6 +58,7 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
     interrupted. A run that fails does not end the sweep: it is one of the result's points.
     """
     check_sweep(spec)
+    _check_simulated_runs(spec)
     library = RunLibrary(spec.out)
     with lock_directory(spec.out):
         if not resume and (stored_ids := library.ids()):
@@ -88,6 +89,16 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
         points=list(results.values()),
         laws=_fit_all_metrics(spec, results),
     )
+
+
+def _check_simulated_runs(spec: SweepSpec) -> None:
+    """Raise UsageError for options that virtual time rejects, before a run is stored as failed."""
+    if simulated := [run_spec for run_spec in spec.runs if run_spec.world == "virtual"]:
+        # Imported only now, since the simulator takes half a second to import.
+        from emucoll.harness.runtime.simulation.run import check_virtual_options
+
+        for run_spec in simulated:
+            check_virtual_options(run_spec)
 
 
 def _index_missing_runs(library: RunLibrary, stored: Sequence[Point]) -> None:
