@@ -54,13 +54,13 @@ def sweep(
     if file is None:
         specs = make_specs(options, repeat or 1)
     else:
-        # The file says what is run. The command line may still choose hosts and repeats, but the
-        # file's seed wins over --seed.
+        # The file says what is run. The command line may still choose hosts, repeats and the seed.
         _reject_run_options()
         specs, repeat, file_seed = read_sweep_file(file, repeat)
         hosts = launch.pop_launch(options)
         specs = [on_hosts(run_spec, hosts) for run_spec in specs]
-        seed = seed if file_seed is None else file_seed
+        if file_seed is not None and not _is_on_command_line("seed"):
+            seed = file_seed
     spec = SweepSpec(runs=tuple(specs), repeat=1 if repeat is None else repeat, seed=seed, out=out)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     check_writable(out)
@@ -80,9 +80,12 @@ def sweep(
 
 def _reject_run_options() -> None:
     """Raise UsageError if the command line has an option that belongs into the sweep's file."""
-    context = click.get_current_context()
     allowed_beside_file = ("out", "seed", *launch.OPTIONS)
     for option in RUN_OPTIONS_BY_KEY.values():
-        is_given = context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
-        if is_given and option.key not in allowed_beside_file:
+        if _is_on_command_line(option.name) and option.key not in allowed_beside_file:
             raise UsageError(f"{option.flag} and a file: the file says what is run; give one")
+
+
+def _is_on_command_line(name: str) -> bool:
+    """Return whether the user has given an option, even if with its default value."""
+    return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE

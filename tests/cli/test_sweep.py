@@ -87,6 +87,16 @@ def test_a_file_says_the_same(emucoll: Commands, tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize(("flags", "seed"), [((), 7), (("--seed", 1), 1)])
+def test_the_command_lines_seed_replaces_the_files(
+    emucoll: Commands, tmp_path: Path, flags: tuple[object, ...], seed: int
+) -> None:
+    (tmp_path / "grid.toml").write_text(
+        'seed = 7\n[[runs]]\nnp = 2\nworld = "virtual"\ncluster = "ethernet-64"\n'
+    )
+    assert emucoll("sweep", "grid.toml", *flags, "--json", cwd=tmp_path).document["seed"] == seed
+
+
 @pytest.mark.parametrize("repeat", [3, pytest.param(15, marks=pytest.mark.broad)])
 def test_killed_three_times_it_goes_on(emucoll: Commands, tmp_path: Path, repeat: int) -> None:
     """None is lost, and none run twice."""
