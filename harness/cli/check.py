@@ -20,7 +20,7 @@ from emucoll.harness.scaling.check.report import (
     render_junit,
     summarize_verdicts,
 )
-from emucoll.harness.scaling.check.schema import CheckResult
+from emucoll.harness.scaling.check.schema import COMPARISON_GATE, CheckResult
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import Option
 from emucoll.harness.spec.options.run import RUN_OPTIONS, SEVERAL_HOSTS
@@ -31,7 +31,7 @@ _OPTIONS = [
     Option("--update", "Replace the baseline by a new one of the working tree."),
     Option(
         "--inconclusive",
-        "Result to report where noise leaves it open [exit code 4].",
+        "Result to report where noise, or a base without the runs, leaves it open [exit code 4].",
         click.Choice(["pass", "fail"]),
     ),
     Option("--force", "Compare also with what another machine has measured."),
@@ -61,8 +61,8 @@ def check(
     """Compare the working tree with a revision, or with a stored baseline: run what FILE asks for
     in both, and check its gates on work, growth, projected and measured time.
 
-    Exit codes: 0 ok, 1 a gate fails, 2 usage, 3 the harness failed, 4 noise leaves it open, 130
-    interrupted.
+    Exit codes: 0 ok, 1 a gate fails, 2 usage, 3 the harness failed, 4 noise leaves it open or
+    nothing could be compared, 130 interrupted.
     """
     from emucoll.harness.results.codec import to_diffable_json
     from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
@@ -133,6 +133,11 @@ def _explain_verdict(result: CheckResult, baseline_file: Path) -> RunError:
         advice = "mend it; if it is meant so, say why where it is reviewed"
         if baseline_file.exists():
             advice += ", and make the baseline anew with --update"
+    elif any(gate.name == COMPARISON_GATE for gate in result.gates):
+        advice = (
+            "the warnings say what the base lacks. If this change only adds or renames what the "
+            "runs name, --inconclusive pass lets it through"
+        )
     else:
         advice = "run it again on a quieter machine, or --inconclusive pass|fail"
     worst_gate = result.gates[0]  # gates are sorted by their verdict

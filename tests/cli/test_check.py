@@ -218,8 +218,23 @@ def test_a_base_that_cannot_run(check: Checking, repository: Path) -> None:
     git(repository, "rm", "-q", "--cached", "treeboot.py")
     git(repository, "commit", "-qm", "before there was one")
     told = check("--base", "HEAD", "--json")
-    assert (told.exit_code, told.document["verdict"]) == (0, "pass")
+    assert (told.exit_code, told.document["verdict"]) == (4, "inconclusive")
     assert {"new-runs", "dirty"} <= told.warnings.keys()
+
+
+def test_a_renamed_module_does_not_hide_a_regression(check: Checking, repository: Path) -> None:
+    changed(repository, *PUBLISHED_TWICE)
+    git(repository, "mv", "treeboot.py", "renamed.py")
+    runs = SMALL.replace("treeboot:", "renamed:").replace("[5, 40]", "5")
+    file = repository / "checks" / "small.toml"
+    file.write_text(runs)
+    undecided = check("--base", "HEAD", "--json")
+    assert (undecided.exit_code, undecided.document["verdict"]) == (4, "inconclusive")
+    assert "noise" not in str(undecided.error)
+    # Beside a run that both sides make, the same runs are only new.
+    file.write_text(runs + '[[runs]]\nnp = 2\nworld = "virtual"\ncluster = "ethernet-64"\n')
+    passed = check("--base", "HEAD", "--json")
+    assert (passed.exit_code, "new-runs" in passed.warnings) == (0, True)
 
 
 def test_a_base_that_fails_in_a_later_repeat_is_rejected(

@@ -12,7 +12,7 @@ from emucoll.harness.report.failure import failure_lines
 from emucoll.harness.report.markdown import escape_markdown, render_summary
 from emucoll.harness.report.model import Notes, Table
 from emucoll.harness.report.terminal import render_text
-from emucoll.harness.scaling.check.schema import CheckResult, GateResult
+from emucoll.harness.scaling.check.schema import COMPARISON_GATE, CheckResult, GateResult
 
 
 def render_check(result: CheckResult, show_passed: bool = False) -> str:
@@ -152,6 +152,8 @@ def summarize_verdicts(result: CheckResult) -> str:
     such as `of 9 gates 1 fail, 8 pass`.
     """
     words = {"fail": "fail", "inconclusive": "are left open by noise", "pass": "pass"}
+    if any(gate.name == COMPARISON_GATE for gate in result.gates):
+        words["inconclusive"] = "are left open"
     counts = Counter[str](gate.verdict for gate in result.gates)
     parts = (f"{counts[verdict]} {words[verdict]}" for verdict in words if counts[verdict])
     left_out = f"; {result.left_out} more left out, for want of a base" if result.left_out else ""

@@ -23,6 +23,7 @@ from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.schema import (
+    COMPARISON_GATE,
     Baseline,
     BaselineRun,
     CheckResult,
@@ -291,8 +292,16 @@ class _Checker:
             if not record.run.is_simulated:
                 self.run_once(record)
         self._reject_impossible_runs()
-        results = [self._judge_no_run_failed()]
-        return results + [result for gate in self._spec.gates for result in self._judge(gate)]
+        no_run_failed = self._judge_no_run_failed()
+        judged = [(gate, result) for gate in self._spec.gates for result in self._judge(gate)]
+        results = [no_run_failed, *(result for _, result in judged)]
+        # New runs beside old ones may go without a base. But a base that can make none of the runs,
+        # as after a module was renamed, would let any regression through.
+        lacks_runs = any(record.base_failure for record in self.records)
+        has_compared = any(gate.needs_base for gate, _ in judged)
+        if self.left_out and not has_compared and (lacks_runs or not judged):
+            results.append(_nothing_compared())
+        return results
 
     def _reject_impossible_runs(self) -> None:
         """Raise UsageError if a run failed in a way that shows a mistake in the check file or in
@@ -474,6 +483,19 @@ class _Checker:
                 "the runs load no module of this repository: no change to its code is tested"
             )
         return [RunWarning(code=code, text=text) for code, text in texts.items()]
+
+
+def _nothing_compared() -> GateResult:
+    """Return the result that keeps a check from passing without a single comparison."""
+    return GateResult(
+        name=COMPARISON_GATE,
+        kind="exact",
+        verdict="inconclusive",
+        metric="compared",
+        of="all runs",
+        candidate=0,
+        note="every gate that needs a base was left out",
+    )
 
 
 def name_runs(spec: CheckSpec) -> list[str]:

@@ -11,7 +11,9 @@ from emucoll.harness.results.schema import Document
 from emucoll.harness.scaling.check.spec import CheckSpec, GateKind
 
 CheckVerdict: TypeAlias = Literal["pass", "fail", "inconclusive"]
-"""A gate is inconclusive if noise hides whether it holds."""
+"""A gate is inconclusive if noise hides whether it holds, or if there is nothing to compare."""
+COMPARISON_GATE = "something is compared with the base"
+"""The name of the inconclusive gate that a check gets if it has left out all its comparisons."""
 
 
 class GateResult(msgspec.Struct, frozen=True, kw_only=True):
