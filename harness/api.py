@@ -57,7 +57,7 @@ __all__ = [
     "sweep",
 ]
 
-Option = str | int | float | bool | Sequence[str | int]
+Option = str | Path | int | float | bool | Sequence[str | Path | int]
 Operand = str | Path | RunResult | SweepResult
 Progress = Callable[[str, float, str], None]
 """A function that receives the current stage, the share of it that is done (0 to 1), and a text
@@ -66,8 +66,8 @@ that says what is being done.
 
 
 def specs(**options: Option) -> list[Spec]:
-    """Return a spec for every combination of `np`, `plan`, `formation`, `allgather` and
-    `record_bytes`, each of which may be one value or several. Raises UsageError.
+    """Return a spec for every combination of `np`, `plan`, `formation`, `allgather`,
+    `record_bytes` and `library`, each of which may be one value or several. Raises UsageError.
 
         grid = specs(np=[64, 128], allgather=["ring", "bruck"], steps=2)
         assert len(grid) == 4

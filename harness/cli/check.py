@@ -59,10 +59,11 @@ def check(
     **hosts: Any,
 ) -> Output:
     """Compare the working tree with a revision, or with a stored baseline: run what FILE asks for
-    in both, and check its gates on work, growth, projected and measured time.
+    in both, and check its gates on work, growth, projected and measured time. Runs of a real NCCL
+    take each side's own `library`, which their `build` command makes.
 
-    Exit codes: 0 ok, 1 a gate fails, 2 usage, 3 the harness failed, 4 noise leaves it open or
-    nothing could be compared, 130 interrupted.
+    Exit codes: 0 ok, 1 a gate or the candidate's build fails, 2 usage, 3 the harness failed, 4
+    noise leaves it open or nothing could be compared, 130 interrupted.
     """
     from emucoll.harness.results.codec import to_diffable_json
     from emucoll.harness.scaling.check.loader import baseline_path, load_baseline, read_check
@@ -129,6 +130,10 @@ def _save_reports(result: CheckResult, junit: str | None, markdown: str | None) 
 
 def _explain_verdict(result: CheckResult, baseline_file: Path) -> RunError:
     """Return the error of a check that failed or was inconclusive, with what to do next."""
+    worst_gate = result.gates[0]  # gates are sorted by their verdict
+    if worst_gate.output is not None:
+        what = f"the candidate does not build: {worst_gate.note}"
+        return RunError(what=what, evidence=worst_gate.output, next="fix it; nothing was run")
     if result.verdict == "fail":
         advice = "mend it; if it is meant so, say why where it is reviewed"
         if baseline_file.exists():
@@ -140,7 +145,6 @@ def _explain_verdict(result: CheckResult, baseline_file: Path) -> RunError:
         )
     else:
         advice = "run it again on a quieter machine, or --inconclusive pass|fail"
-    worst_gate = result.gates[0]  # gates are sorted by their verdict
     return RunError(
         what=summarize_verdicts(result), evidence=describe_gate(worst_gate), next=advice
     )

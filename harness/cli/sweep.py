@@ -35,14 +35,16 @@ _OPTIONS = {
 def sweep(
     invocation: Invocation, file: str | None, repeat: int | None, resume: bool, **options: Any
 ) -> Output:
-    """Run every combination of sizes, formations, AllGathers, plans and records, each several
-    times, and see how their cost grows. Takes the options of run, or a FILE that contains them.
+    """Run every combination of sizes, formations, AllGathers, plans, records and real libraries,
+    each several times, and see how their cost grows. Takes the options of run, or a FILE that
+    contains them.
 
     Each run is kept as soon as it has ended, so an interrupted sweep can go on with --resume.
 
     Exit codes: 0 ok, 1 a run failed, 2 usage, 3 the harness failed, 130 interrupted.
     """
-    if options["world"] == "loopback":  # virtual time needs no worker processes
+    # Virtual time and a real library need no worker processes.
+    if options["world"] == "loopback" and options["library"] is None:
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.results.storage import SWEEP_CHART_FILE, check_writable

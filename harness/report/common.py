@@ -10,7 +10,7 @@ from emucoll.harness.formatting import format_bytes, format_count, format_gib, f
 from emucoll.harness.report.model import Block, Folded, Line, Notes, Section, Table, Text
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.saving import is_saved
-from emucoll.harness.results.schema import Document
+from emucoll.harness.results.schema import Document, Library
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.results.work import Work
 from emucoll.harness.spec.profiles.inputs import Input
@@ -49,6 +49,11 @@ def describe_environment(environment: Environment) -> str:
     if environment.load_average is not None:
         parts.append(f"load {environment.load_average:g} before")
     return ", ".join(parts)
+
+
+def describe_build(library: Library) -> str:
+    """Return what identifies a real library, such as `NCCL 2.22.3, SHA-256 7f2e69d5`."""
+    return f"NCCL {library.version}, SHA-256 {library.digest[:8]}"
 
 
 def environment_section(

@@ -10,6 +10,7 @@ import platform
 import resource
 import shlex
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -133,3 +134,8 @@ def _read_first_line(path: str) -> str | None:
         return Path(path).read_text(encoding="ascii", errors="replace").split("\n", 1)[0].strip()
     except OSError:
         return None
+
+
+def differing_variables(first: Mapping[str, str], second: Mapping[str, str]) -> list[str]:
+    """Return the names of the environment variables that only one side has, or that differ."""
+    return sorted({name for name, _ in first.items() ^ second.items()})

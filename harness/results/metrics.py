@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from typing import Literal, NamedTuple, TypeAlias
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import Library, RunResult
 from emucoll.harness.results.work import Work, sum_known
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
@@ -25,6 +25,15 @@ _RUN_METRICS = (
 """Metrics of the whole run, for all its roles together."""
 _ROLE_METRICS = tuple(f"{role}.{name}" for role in _ROLES for name in (*COUNTS, "cpu_s"))
 """Metrics of one role, such as `store.requests`."""
+LIBRARY = "library."
+"""What the metrics of a real library begin with."""
+TIMERS = "library.timers."
+"""What precedes NCCL's own name for a timer. Which timers there are depends on its release."""
+LIBRARY_COUNTS = (
+    *("library.channels", "library.allgathers", "library.record_bytes"),
+    *("library.gpu_calls", "library.device_bytes"),
+)
+LIBRARY_METRICS = (*LIBRARY_COUNTS, "library.cpu_s", "library.peak_rss_bytes")
 
 
 class Metric(NamedTuple):
@@ -62,6 +71,8 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
         for count in COUNTS:
             add(f"{role}.{count}", getattr(work, count))
         add(f"{role}.cpu_s", work.cpu_s, "s", "cpu")
+    if result.library is not None:  # its phases are its timers
+        return metrics | _library_metrics(result.library)
     for phase in result.phases:
         add(f"{phase.name}.cpu_s", phase.cpu_s, "s", "cpu")
         if is_simulated:  # only then is a phase's wall time a metric
@@ -69,9 +80,27 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
     return metrics
 
 
+def _library_metrics(library: Library) -> dict[str, Metric]:
+    metrics = {
+        "library.cpu_s": Metric(library.cpu_s, "s", "cpu"),
+        "library.peak_rss_bytes": Metric(float(library.peak_rss_bytes), "B", "memory"),
+        "library.gpu_calls": Metric(float(sum(library.gpu_calls.values())), "", "exact"),
+        "library.device_bytes": Metric(float(library.device_bytes), "B", "exact"),
+    }
+    for timer, seconds in library.timers.items():
+        metrics[TIMERS + timer] = Metric(seconds, "s", "cpu" if library.clock == "cpu" else "time")
+    if library.channels is not None:
+        metrics["library.channels"] = Metric(float(library.channels), "", "exact")
+    # An empty list means that they were not recognized. As 0 they would pass every gate.
+    if record_sizes := [allgather.record_bytes for allgather in library.allgathers]:
+        metrics["library.allgathers"] = Metric(float(len(record_sizes)), "", "exact")
+        metrics["library.record_bytes"] = Metric(float(sum(record_sizes)), "", "exact")
+    return metrics
+
+
 def is_count(name: str) -> bool:
     """Return whether a metric is a count, which has no noise."""
-    return name.rpartition(".")[2] in (*COUNTS, *_OTHER_COUNTS)
+    return name in LIBRARY_COUNTS or name.rpartition(".")[2] in (*COUNTS, *_OTHER_COUNTS)
 
 
 def is_zero_if_absent(name: str) -> bool:
@@ -95,10 +124,11 @@ def expand_metric_name(name: str) -> list[str]:
     # A phase may have any name, but one that resembles a role's is taken for a typo.
     resembles_role = bool(get_close_matches(prefix, _ROLES, cutoff=0.8))
     is_phase_metric = name.endswith((".cpu_s", ".mean_s")) and not resembles_role
-    if is_common_metric(name) or is_phase_metric or "*" in name:
+    is_library_metric = name in LIBRARY_METRICS or name.startswith(TIMERS)
+    if is_common_metric(name) or is_phase_metric or is_library_metric or "*" in name:
         return [name]
     if name in (*COUNTS, "cpu_s"):
         return [f"{role}.{name}" for role in _ROLES]
-    known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS)
+    known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS, *LIBRARY_METRICS, f"{TIMERS}total")
     suggestion = suggest_name(name, known, suffix=".cpu_s")
     raise UsageError(f"no metric is called {quoted(name)}: {suggestion}")

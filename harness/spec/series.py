@@ -1,7 +1,10 @@
 """Series of runs, which differ only in their number of ranks, and names for them."""
 
+from collections.abc import Collection, Iterable
+
 import msgspec
 
+from emucoll.harness.spec.library import MAX_ALL_REAL_BY_DEFAULT
 from emucoll.harness.spec.run import Spec
 
 
@@ -25,10 +28,53 @@ def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:
     differing_fields = [
         field
         for field in Spec.__struct_fields__
-        if field not in ("plan", "formation", "allgather")  # the label has these
+        if field not in ("plan", "formation", "allgather", "library", "real")  # the label has these
         and len({repr(getattr(key, field)) for key in series}) > 1
     ]
-    return {key: " ".join([key.label, *_format_fields(key, differing_fields)]) for key in series}
+    libraries = library_names({key.library for key in series if key.library is not None})
+    names = {}
+    for key in series:
+        label = key.label if key.library is None else f"{libraries[key.library]} real {key.real}"
+        names[key] = " ".join([label, *_format_fields(key, differing_fields)])
+    return names
+
+
+def library_names(paths: Collection[str]) -> dict[str, str]:
+    """Return a short name for each of these different paths: the part in which they differ, such as
+    `old` and `new` for `old/lib/libnccl.so` and `new/lib/libnccl.so`. A single path gets its file's
+    name.
+    """
+    parts = {path: path.split("/") for path in paths}
+    shortest = min(map(len, parts.values()), default=0)
+    # The limits leave each name at least one part.
+    start = min(_count_shared_parts(parts.values()), shortest - 1)
+    end = min(_count_shared_parts(own[::-1] for own in parts.values()), shortest - 1 - start)
+    return {path: "/".join(own[start : len(own) - end]) for path, own in parts.items()}
+
+
+def _count_shared_parts(paths: Iterable[list[str]]) -> int:
+    """Return how many parts all paths have in common at their beginning."""
+    is_shared = [len(set(parts)) == 1 for parts in zip(*paths, strict=False)]
+    return [*is_shared, False].index(False)
+
+
+def explain_real_switch(specs: Iterable[Spec]) -> str | None:
+    """Return an explanation if the sizes of what would be one series are divided between
+    `--real all` and `--real one`, as they are by default; otherwise None.
+    """
+    modes_by_size: dict[Spec, dict[int, str | None]] = {}
+    for spec in specs:
+        modes = modes_by_size.setdefault(msgspec.structs.replace(series_key(spec), real=None), {})
+        # A size that runs in both ways shows that the user knows of the two.
+        modes[spec.nranks] = spec.real if modes.get(spec.nranks, spec.real) == spec.real else None
+    if not any(set(modes.values()) == {"all", "one"} for modes in modes_by_size.values()):
+        return None
+    return (
+        "some sizes have all ranks real and others only one; by default that changes above "
+        f"{MAX_ALL_REAL_BY_DEFAULT} ranks. The former count all ranks' work and time the waiting, "
+        "the latter count one rank's and time its CPU, so they are two series. --real one (in a "
+        'file: real = "one") makes them one'
+    )
 
 
 def _format_fields(spec: Spec, fields: list[str]) -> list[str]:

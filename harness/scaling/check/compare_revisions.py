@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
-from emucoll.harness.scaling.check.run import list_user_modules
+from emucoll.harness.scaling.check.libraries import Libraries
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
@@ -33,7 +33,7 @@ def run_revisions(
 ) -> Pair:
     """Make each of `runs` `repeat` times in both revisions at the same time; simulated runs have no
     noise and are made once. `progress` is called with the current run and the share that is done.
-    Raises UsageError if a revision cannot be checked out, or cannot run its own code.
+    Raises UsageError if a revision cannot be checked out or built, or cannot run its own code.
     """
     here = working_tree()
     schedule = [run for turn in range(repeat) for run in runs if turn == 0 or not run.is_simulated]
@@ -42,12 +42,17 @@ def run_revisions(
     with (
         temporary_worktree(here, base) as old_tree,
         temporary_worktree(here, candidate) as new_tree,
-        SideBySide(here, [old_tree, new_tree], list_user_modules(runs)) as side_by_side,
+        SideBySide(here, [old_tree, new_tree], runs) as side_by_side,
     ):
+        libraries = Libraries(runs, side_by_side.trees)
+        for tree in (new_tree, old_tree):
+            libraries.prepare(tree, progress)
         for done, run in enumerate(schedule):
             progress(" ".join(run.words), done / len(schedule))
             # The tree that starts first alternates, so that the order favours neither.
             pairs += side_by_side.run_in_all_trees([run.words], reverse=done % 2 == 0)
+            for tree, result in pairs[-1].items():
+                libraries.verify(tree, run, result)
             # These are the modules that neither revision could import.
             missing = (
                 side_by_side.imports[old_tree].missing & side_by_side.imports[new_tree].missing
@@ -62,4 +67,4 @@ def run_revisions(
         Runs(tree.name, [pair[tree] for pair in pairs], is_sweep=True)
         for tree in (old_tree, new_tree)
     )
-    return Pair(base_runs, candidate_runs, in_pairs=True)
+    return Pair(base_runs, candidate_runs, in_pairs=True, warnings=tuple(libraries.warnings()))

@@ -19,7 +19,7 @@ from emucoll.harness.results.analysis.growth import (
     effective_exponent,
     fit_growth,
 )
-from emucoll.harness.results.metrics import COUNTS
+from emucoll.harness.results.metrics import COUNTS, LIBRARY_COUNTS
 from emucoll.harness.scaling.check.schema import GateResult
 from emucoll.harness.scaling.check.spec import Gate
 
@@ -139,7 +139,7 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     too_fast = list(TERMS)[list(TERMS).index(gate.grows) + 1 :]  # TERMS go from slow to fast
 
     is_count = result.metric.rpartition(".")[2] in COUNTS  # such as `ranks.messages`
-    if is_count:
+    if is_count or result.metric in LIBRARY_COUNTS:
         # Retries only add to a count, so the lowest repeat is the true one.
         exact = fit_exact_growth(rank_counts, [min(repeats) for repeats in values])
         # `shares` has the terms of the fitted sum, such as n² and n. If no sum fits, the counts are

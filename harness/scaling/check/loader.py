@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.results.analysis.growth import MIN_SIZES, TERMS
 from emucoll.harness.results.codec import decode
-from emucoll.harness.results.metrics import expand_metric_name, is_count
+from emucoll.harness.results.metrics import LIBRARY, TIMERS, expand_metric_name, is_count
 from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import DEFAULT_REPEAT, KINDS, CheckSpec, Gate, GateKind, Run
 from emucoll.harness.spec.numbers import parse_number, parse_share
-from emucoll.harness.spec.options.grids import RUNS_EXAMPLE, expand_tables, parse_tables
-from emucoll.harness.spec.series import series_key
+from emucoll.harness.spec.options.grids import RUNS_EXAMPLE, Table, expand_tables, parse_tables
+from emucoll.harness.spec.series import explain_real_switch, series_key
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.text_files import read_toml
 from emucoll.harness.spec.units import parse_size, parse_time
@@ -65,17 +65,28 @@ def read_runs(path: str) -> list[Run]:
 def _parse_runs(file: str, content: object) -> list[Run]:
     """Return the runs that a file's `[[runs]]` tables describe. Raises UsageError."""
     tables = parse_tables(file, "runs", RUNS_EXAMPLE, content)
-    # `name` is no option of `emucoll run`, so it is taken out before the rest is parsed.
-    names = [table.content.pop("name", None) for table in tables]
-    for table, name in zip(tables, names, strict=True):
-        if name is not None and not isinstance(name, str):
-            raise UsageError(f"{file}: {table.where}: name is {name!r}: expected a text")
+    # These two are no options of `emucoll run`, so they are taken out before the rest is parsed.
+    names = [_pop_text(file, table, "name") for table in tables]
+    builds = [_pop_text(file, table, "build") for table in tables]
+    for table, build in zip(tables, builds, strict=True):
+        if build is not None and (not build.strip() or "\0" in build):
+            raise UsageError(f"{file}: {table.where}: build is {build!r}: expected a shell command")
+        if build is not None and "library" not in table.content:
+            raise UsageError(f"{file}: {table.where}: build needs library, the file that it writes")
     return [
         # A table with lists of values expands to one command for each combination.
-        Run(words=command.words, spec=command.spec, name=name)
-        for name, commands in zip(names, expand_tables(file, tables), strict=True)
+        Run(words=command.words, spec=command.spec, name=name, build=build)
+        for name, build, commands in zip(names, builds, expand_tables(file, tables), strict=True)
         for command in commands
     ]
+
+
+def _pop_text(file: str, table: Table, key: str) -> str | None:
+    """Remove a key from a table, and return its text; None if it is absent. Raises UsageError."""
+    text = table.content.pop(key, None)
+    if text is not None and not isinstance(text, str):
+        raise UsageError(f"{file}: {table.where}: {key} is {text!r}: expected a text")
+    return text
 
 
 def _parse_gate(table: Mapping[str, Any], runs: Sequence[Run]) -> Gate:
@@ -147,9 +158,9 @@ def _parse_bound(metric: str, given: object) -> float:
     """
     if isinstance(given, bool) or not isinstance(given, str | int | float):
         raise UsageError(f"at-most is {given!r}: expected a value")
-    if metric.endswith("_s"):  # seconds
+    if metric.endswith("_s") or metric.startswith(TIMERS):  # seconds
         return float(parse_time(str(given)))
-    is_size = "bytes_per" in metric or "rss" in metric
+    is_size = "bytes_per" in metric or metric.endswith("_bytes")
     return float(parse_size(str(given)) if is_size else parse_number(str(given)))
 
 
@@ -170,10 +181,14 @@ def _check_gate_fits_runs(gate: Gate, runs: Sequence[Run]) -> None:
         raise UsageError("a time gate needs runs that are measured: without world")
     if gate.kind == "exact" and (noisy := [name for name in gate.metrics if not is_count(name)]):
         raise UsageError(f"{noisy[0]} is measured: put it in a time gate")
+    of_library = [name for name in gate.metrics if name.startswith(LIBRARY)]
+    if of_library and not any(run.spec.library for run in runs):
+        raise UsageError(f"{of_library[0]} needs runs with a library")
     # A law gate fits the growth within a series: runs that differ only in their number of ranks.
     sizes_by_series = Counter(series_key(run.spec) for run in runs)
     if gate.kind == "law" and max(sizes_by_series.values()) < MIN_SIZES:
-        raise UsageError(f"a law needs runs of {MIN_SIZES} sizes or more")
+        switch = explain_real_switch(run.spec for run in runs) or ""
+        raise UsageError(f"a law needs runs of {MIN_SIZES} sizes or more\n{switch}".rstrip())
 
 
 def baseline_path(file: str) -> Path:

@@ -2,11 +2,18 @@
 as GitHub annotations.
 """
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from xml.etree import ElementTree
 
-from emucoll.harness.formatting import format_or_dash, format_quantity, one_line, printable
+from emucoll.harness.formatting import (
+    format_or_dash,
+    format_quantity,
+    one_line,
+    printable,
+    printable_lines,
+)
 from emucoll.harness.report.common import warning_notes
 from emucoll.harness.report.failure import failure_lines
 from emucoll.harness.report.markdown import escape_markdown, render_summary
@@ -31,11 +38,22 @@ def render_check(result: CheckResult, show_passed: bool = False) -> str:
 def render_check_markdown(result: CheckResult) -> str:
     """Return the result as Markdown for a pull request."""
     if result.error is not None and not result.gates:
-        return render_summary(f"❔ **not checked**: {escape_markdown(result.error.what)}")
+        headline = f"❔ **not checked**: {escape_markdown(result.error.what)}"
+        return render_summary(headline) + _code_block(result.error.evidence)
     mark = {"pass": "✅", "fail": "❌"}.get(result.verdict or "", "❔")
-    return render_summary(
+    summary = render_summary(
         f"{mark} **{result.verdict}**: {summarize_verdicts(result)}", *_gate_details(result)
     )
+    return summary + "".join(_code_block(gate.output) for gate in result.gates)
+
+
+def _code_block(text: str | None) -> str:
+    """Return a text as a block of Markdown that shows it literally; "" for None."""
+    if text is None:
+        return ""
+    # Only a fence that is at least as long as the opening one ends the block.
+    fence = "`" * max([3, *(len(run) + 1 for run in re.findall("`+", text))])
+    return f"\n{fence}\n{printable_lines(text)}\n{fence}\n"
 
 
 def _gate_details(result: CheckResult, show_passed: bool = False) -> list[Table | Notes | None]:
@@ -84,19 +102,20 @@ def render_junit(result: CheckResult) -> bytes:
         case = ElementTree.SubElement(suite, "testcase", classname=classname, name=name)
         if gate.verdict != "pass":
             tag = "failure" if gate.verdict == "fail" else "skipped"
-            _add_message(case, tag, describe_gate(gate))
+            _add_message(case, tag, describe_gate(gate), gate.output)
     if error is not None:
         case = ElementTree.SubElement(suite, "testcase", classname="emucoll", name="the check runs")
-        _add_message(case, "error", one_line(error.what))
+        _add_message(case, "error", one_line(error.what), error.evidence)
     ElementTree.indent(suite)
     document: bytes = ElementTree.tostring(suite, encoding="utf-8", xml_declaration=True)
     return document + b"\n"
 
 
-def _add_message(case: ElementTree.Element, tag: str, text: str) -> None:
+def _add_message(case: ElementTree.Element, tag: str, message: str, details: str | None) -> None:
+    """Add a JUnit element `tag` (failure, skipped or error) with this message to a test case."""
     # Jenkins shows the attribute `message`, and GitLab shows the element's text.
-    """Add a JUnit element `tag` (failure, skipped or error) with this text to a test case."""
-    ElementTree.SubElement(case, tag, message=text).text = text
+    text = message if details is None else f"{message}\n{printable_lines(details)}"
+    ElementTree.SubElement(case, tag, message=message).text = text
 
 
 def _unique_names(gates: Sequence[GateResult]) -> list[str]:

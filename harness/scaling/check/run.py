@@ -18,10 +18,20 @@ from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.results.analysis.growth import MIN_SIZES
 from emucoll.harness.results.environment import environment_differences, read_environment
-from emucoll.harness.results.metrics import Metric, extract_metrics, is_zero_if_absent
+from emucoll.harness.results.metrics import (
+    LIBRARY,
+    Metric,
+    extract_metrics,
+    is_common_metric,
+    is_count,
+    is_zero_if_absent,
+)
 from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.processes.event_loop import LOOP
+from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
+from emucoll.harness.scaling.check.libraries import Libraries
 from emucoll.harness.scaling.check.schema import (
     COMPARISON_GATE,
     Baseline,
@@ -38,10 +48,9 @@ from emucoll.harness.scaling.check.worktrees import (
     temporary_worktree,
     working_tree,
 )
-from emucoll.harness.spec.series import series_key, series_names
+from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
-from emucoll.loading import is_path
 
 RETRIES = 2
 """How often runs are repeated when a gate on values without noise fails."""
@@ -51,6 +60,8 @@ _TYPICAL_REPEATS = 5
 """About how often the runs of a time gate are repeated. Only the progress depends on it."""
 ALL_RUNS_GATE = "every run ends well"
 """The name of the gate that every check has beside those in its file."""
+BUILD_GATE = "the candidate builds"
+"""The name of the only gate of a check whose `build` command fails in the working tree."""
 _NOT_AVAILABLE = re.compile(
     r"no (formation|AllGather|plan) is called|there is no module |has no (?!attribute)"
     r"|No such option"
@@ -77,8 +88,8 @@ def check(
     given, else `baseline`; without either, nothing is compared. With `force`, measured values are
     compared with a baseline's, even if it was made on another machine.
 
-    Raises UsageError for a base that cannot be checked out, for runs that neither tree can make,
-    and if a tree cannot run its own code.
+    Raises UsageError for a base that cannot be checked out or built, for runs that neither tree can
+    make, and if a tree cannot run its own code.
     """
     began = time.monotonic()
     here = working_tree()  # the candidate
@@ -90,7 +101,7 @@ def check(
             baseline = None  # a revision takes precedence
         elif baseline is not None:
             base_name = f"the baseline of {(baseline.revision or '-')[:10]}"
-        side_by_side = stack.enter_context(SideBySide(here, trees, list_user_modules(spec.runs)))
+        side_by_side = stack.enter_context(SideBySide(here, trees, spec.runs))
         checker = _Checker(spec, side_by_side, progress, baseline, force)
         # This makes the runs. Failed gates are sorted first, then inconclusive ones.
         gates = sorted(checker.evaluate_gates(), key=lambda gate: _VERDICT_ORDER[gate.verdict])
@@ -112,13 +123,14 @@ def check(
 
 def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Baseline:
     """Make the runs in the working tree, and return the metrics that the gates compare, as the base
-    of later checks. Raises UsageError if a run fails.
+    of later checks. Raises UsageError if a build or a run fails.
     """
     here = working_tree()
     patterns = _compared_metrics(spec)  # names of metrics, which may have wildcards
     runs = []
-    with SideBySide(here, trees=[here], modules=list_user_modules(spec.runs)) as side_by_side:
+    with SideBySide(here, trees=[here], runs=spec.runs) as side_by_side:
         checker = _Checker(spec, side_by_side, progress)
+        checker.libraries.prepare(here, progress)
         for record in checker.records:
             # Only the runs of time gates have noise, and need several samples.
             for _ in range(BASELINE_REPEATS if record in checker.timed_records else 1):
@@ -141,6 +153,8 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
         revision=here.revision,
         compared=patterns,
         runs=runs,
+        libraries=checker.libraries.digests[here],
+        variables=users_variables() if checker.libraries.digests[here] else {},
     )
 
 
@@ -148,18 +162,6 @@ def _compared_metrics(spec: CheckSpec) -> list[str]:
     """Return the metrics that the gates compare with a base, as the check file names them."""
     names = (name for gate in spec.gates if gate.needs_base for name in gate.metrics)
     return list(dict.fromkeys(names))
-
-
-def list_user_modules(runs: Sequence[Run]) -> list[str]:
-    """Return the modules of the user's own formations, AllGathers and plans."""
-    # A user's own algorithm is named by an import path, `module:attribute`.
-    import_paths = [
-        name
-        for run in runs
-        for name in (run.spec.formation, run.spec.allgather, run.spec.plan)
-        if name is not None and is_path(name)
-    ]
-    return list(dict.fromkeys(name.partition(":")[0] for name in import_paths))
 
 
 @dataclass(eq=False)
@@ -216,6 +218,7 @@ class _Checker:
         self._force = force
         self._progress = progress
         self._runs_made = 0
+        self.libraries = Libraries(spec.runs, side_by_side.trees)
         self.records = [
             _RunRecord(run, name) for run, name in zip(spec.runs, name_runs(spec), strict=True)
         ]
@@ -274,14 +277,23 @@ class _Checker:
         repeats_so_far = len(records[0].candidate)
         results = self._side_by_side.run_in_all_trees(commands, reverse=repeats_so_far % 2 == 1)
         for record, by_tree in zip(records, results, strict=True):
+            for tree, result in by_tree.items():
+                self.libraries.verify(tree, record.run, result)
             record.add(
                 None if self._base is None else by_tree[self._base], by_tree[self._candidate]
             )
 
     def evaluate_gates(self) -> list[GateResult]:
-        """Make all runs, and return the results of all gates. Raises UsageError for a run that
-        cannot be made.
+        """Build the libraries, make all runs, and return the results of all gates. Raises
+        UsageError for a base that does not build, and for a run that cannot be made.
         """
+        # The candidate comes first: its author should not wait for the base to learn of a typo.
+        try:
+            self.libraries.prepare(self._candidate, self._progress)
+        except BuildFailed as failure:
+            return [_failed_build(failure)]
+        if self._base is not None:
+            self.libraries.prepare(self._base, self._progress)
         simulated = [record for record in self.records if record.run.is_simulated]
         # Simulated values have no noise, so several runs may share the machine.
         batch_size = max(1, read_environment(LOOP).cores // len(self._side_by_side.trees))
@@ -313,7 +325,8 @@ class _Checker:
             if failure is not None and failure.exit_code == USAGE and not record.base:
                 raise UsageError(f"there is a run that cannot be made\n{_failure_text(failure)}")
             # A base may lack an algorithm or option that the candidate adds; that is no error.
-            if base_failure is not None and not _lacks_feature(base_failure):
+            # A library that it cannot run is one, whatever the message's words.
+            if base_failure and (record.run.spec.library or not _lacks_feature(base_failure)):
                 base_tree = self._side_by_side.trees[0]
                 raise UsageError(
                     f"{base_tree.name} cannot make a run that the candidate "
@@ -363,9 +376,11 @@ class _Checker:
         matching = [
             name for pattern in gate.metrics for name in available if fnmatchcase(name, pattern)
         ]
-        if available and not matching:
-            suggestion = suggest_name(gate.metrics[0], dict.fromkeys(available))
-            raise UsageError(f"no run has a metric {quoted(gate.metrics[0])}: {suggestion}")
+        required = _required_metrics(gate, records) if matching else gate.metrics
+        for pattern in required:
+            if available and not any(fnmatchcase(name, pattern) for name in matching):
+                suggestion = suggest_name(pattern, dict.fromkeys(available))
+                raise UsageError(f"no run has a metric {quoted(pattern)}: {suggestion}")
         for group in _by_series(records).values():
             # Growth cannot be fitted to so few sizes. Another series has enough, or the check file
             # would have been rejected.
@@ -407,20 +422,24 @@ class _Checker:
         self, gate: Gate, metric: str, group: Sequence[_RunRecord]
     ) -> GateResult:
         """Judge one metric over a series of runs, and repeat the runs while that may change the
-        verdict: for a time gate while it is inconclusive, and for others while they fail, since a
-        retry may have added to a count.
+        verdict: for a measured metric while it is inconclusive, and for other gates than time gates
+        while they fail, since a retry may have added to a count.
         """
-        max_repeats = self._spec.repeat if gate.kind == "time" else 1 + RETRIES
-        verdict_to_retry = "inconclusive" if gate.kind == "time" else "fail"
+        max_repeats: dict[CheckVerdict, int] = {
+            "pass": 0,
+            "fail": 0 if gate.kind == "time" else 1 + RETRIES,
+            "inconclusive": self._spec.repeat if gate.kind == "time" or not is_count(metric) else 0,
+        }
         # A simulated run would give the same values again.
         measured = [record for record in group if not record.run.is_simulated]
         while True:
             result = judge(gate, self._collect_values(metric, group))
             has_failed = any(record.failure is not None for record in group)
-            has_repeats_left = any(len(record.candidate) < max_repeats for record in measured)
-            if result.verdict != verdict_to_retry or has_failed or not has_repeats_left:
+            limit = max_repeats[result.verdict]
+            due = [record for record in measured if len(record.candidate) < limit]
+            if has_failed or not due:
                 return result
-            for record in measured:
+            for record in due:
                 self.run_once(record)
             # A base that fails only now would leave the candidate's last repeat without its pair.
             self._reject_impossible_runs()
@@ -446,9 +465,12 @@ class _Checker:
 
     def loaded_files(self) -> LoadedFiles:
         """Return the repository's files that the runs of each tree have loaded so far."""
-        imports = self._side_by_side.imports
-        base = None if self._base is None else sorted(imports[self._base].files)
-        return LoadedFiles(base=base, candidate=sorted(imports[self._candidate].files))
+        files = {
+            tree: sorted({*imports.files, *self.libraries.files(tree)})
+            for tree, imports in self._side_by_side.imports.items()
+        }
+        base = None if self._base is None else files[self._base]
+        return LoadedFiles(base=base, candidate=files[self._candidate])
 
     def warnings(self) -> list[RunWarning]:
         """Return the warnings about what was checked, and about comparisons that were left out."""
@@ -478,11 +500,40 @@ class _Checker:
             )
         if self._base and self._base.revision == self._candidate.revision and not changed:
             texts["same-code"] = "base and candidate are the same commit: nothing can differ"
-        if self._base and not self.loaded_files().candidate:
+        if self._base and self._runs_made and not self.loaded_files().candidate:
             texts["no-own-code"] = (
                 "the runs load no module of this repository: no change to its code is tested"
             )
-        return [RunWarning(code=code, text=text) for code, text in texts.items()]
+        law_runs = (self._select_runs(gate) for gate in self._spec.gates if gate.kind == "law")
+        for records in law_runs:
+            if switch := explain_real_switch(record.run.spec for record in records):
+                texts["real-switch"] = f"{switch}. A law needs {MIN_SIZES} sizes in one series"
+        warnings = [RunWarning(code=code, text=text) for code, text in texts.items()]
+        return [*warnings, *self.libraries.warnings(self._baseline)]
+
+
+def _required_metrics(gate: Gate, records: Sequence[_RunRecord]) -> list[str]:
+    """Return those of a gate's metrics that some run must have, or the gate would pass untested.
+    The others may be those of a server or a phase that only some algorithms have.
+    """
+    if all(record.run.spec.library for record in records):
+        return [name for name in gate.metrics if not is_common_metric(name)]
+    return [name for name in gate.metrics if name.startswith(LIBRARY)]
+
+
+def _failed_build(failure: BuildFailed) -> GateResult:
+    """Return the result of a candidate that does not build."""
+    return GateResult(
+        name=BUILD_GATE,
+        kind="exact",
+        verdict="fail",
+        metric="failed",
+        of="build",
+        candidate=1,
+        bound=0,
+        note=failure.reason,
+        output=failure.output,
+    )
 
 
 def _nothing_compared() -> GateResult:
@@ -538,4 +589,7 @@ def _failure_text(failed_run: RunResult) -> str:
     """Return in one line why a run failed."""
     error = failed_run.error
     assert error is not None
-    return error.what if error.evidence is None else f"{error.what}: {error.evidence}"
+    # The evidence of a real library is its log, which says less than the cause.
+    is_library = failed_run.spec is not None and failed_run.spec.library is not None
+    detail = error.cause if is_library and error.cause else error.evidence
+    return error.what if detail is None else f"{error.what}: {detail}"

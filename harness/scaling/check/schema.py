@@ -45,10 +45,12 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     """The number of measured runs of the candidate, each with one of the base if there is a base.
     """
     note: str | None = None
+    output: str | None = None
+    """The last lines that a failed `build` command has printed."""
 
 
 class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):
-    """The repository's files that each side's runs have imported, relative to its top folder."""
+    """The repository's modules and libraries that each side has run, relative to its top folder."""
 
     base: list[str] | None
     """None if no revision was run as the base."""
@@ -97,3 +99,7 @@ class Baseline(Document, kw_only=True, tag="emucoll.baseline/1"):
     one of these patterns, the code did not have such a metric at that time.
     """
     runs: list[BaselineRun] = msgspec.field(default_factory=list)
+    libraries: dict[str, str] = msgspec.field(default_factory=dict)
+    """The SHA-256 of each real library that was run, by its path in the check file."""
+    variables: dict[str, str] = msgspec.field(default_factory=dict)
+    """The NCCL_* variables and LD_PRELOAD with which these were run."""

@@ -23,6 +23,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     spec: Spec
     name: str | None = None
     """The name by which gates refer to this run."""
+    build: str | None = None
+    """The user's shell command that makes the run's library, in each side's own tree."""
 
     @property
     def arguments(self) -> tuple[str, ...]:

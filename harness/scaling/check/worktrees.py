@@ -12,7 +12,7 @@ import re
 import shutil
 import signal
 import tempfile
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,7 +27,9 @@ from emucoll.harness.scaling.check.forkserver_client import ForkServer
 from emucoll.harness.scaling.check.git import git, last_line
 from emucoll.harness.scaling.check.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.sources import Checkout, Repository
+from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
+from emucoll.loading import is_path
 
 _PRELOADED = (
     "emucoll.harness.cli.commands",
@@ -40,6 +42,9 @@ _PRELOADED = (
     "numba",
 )
 """Modules that nearly every run imports. They are imported once for all runs."""
+_PRELOADED_FOR_LIBRARIES = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")
+"""The same where all runs are of real libraries, which need none of emucoll's own ranks."""
+_SOURCE_ENDINGS = (".py", ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".cuh")
 _OWN_WORKTREE = re.compile(r"worktree (?P<parent>.*/emucoll-(?P<pid>\d+)-\w+)/[^/]+")
 """Matches a worktree that this module made, as `git worktree list` prints it, with its path and the
 id of the process that made it.
@@ -114,7 +119,7 @@ class _PendingRun:
 
 
 @contextmanager
-def _defer_signals() -> Iterator[None]:
+def postpone_signals() -> Iterator[None]:
     """Delay a Ctrl-C or SIGTERM until the end of this block, so that a process that is being
     started is not lost.
     """
@@ -133,11 +138,14 @@ class SideBySide:
     server process that forks the runs.
     """
 
-    def __init__(self, here: Tree, trees: Sequence[Tree], modules: Collection[str] = ()) -> None:
-        """`here` is the working tree, and `trees` are those that will run. `modules` are the user's
-        own modules that the runs name as their algorithms. No process is started yet.
+    def __init__(self, here: Tree, trees: Sequence[Tree], runs: Sequence[Run] = ()) -> None:
+        """`here` is the working tree, `trees` are those that will run, and `runs` what they will
+        make. No process is started yet.
         """
         self.trees = list(trees)
+        only_libraries = bool(runs) and all(run.spec.library for run in runs)
+        self._preloaded = _PRELOADED_FOR_LIBRARIES if only_libraries else _PRELOADED
+        modules = _list_user_modules(runs)
         # The working tree is examined even if it does not run, since installed copies of the
         # repository come from it.
         checkouts = {tree: tree.checkout() for tree in dict.fromkeys([here, *trees])}
@@ -179,7 +187,7 @@ class SideBySide:
             pending = []
             servers, core_sets = self._idle_servers(trees), partition_cores(len(runs))
             for server, cores, (tree, arguments) in zip(servers, core_sets, runs, strict=True):
-                with _defer_signals():
+                with postpone_signals():
                     run = _PendingRun(server, tree, self._environment(tree), arguments, cores)
                     pending.append(stack.enter_context(closing(run)))
             # The runs' processes descend from the servers. This returns when all runs have ended,
@@ -237,10 +245,24 @@ class SideBySide:
             servers = self._servers.setdefault(tree, [])
             already_chosen = trees[:position].count(tree)
             if already_chosen == len(servers):
-                with _defer_signals():
-                    servers.append(ForkServer(tree.folder, self._environment(tree), _PRELOADED))
+                with postpone_signals():
+                    servers.append(
+                        ForkServer(tree.folder, self._environment(tree), self._preloaded)
+                    )
             chosen.append(servers[already_chosen])
         return chosen
+
+
+def _list_user_modules(runs: Sequence[Run]) -> list[str]:
+    """Return the modules of the user's own formations, AllGathers and plans."""
+    # A user's own algorithm is named by an import path, `module:attribute`.
+    import_paths = [
+        name
+        for run in runs
+        for name in (run.spec.formation, run.spec.allgather, run.spec.plan)
+        if name is not None and is_path(name)
+    ]
+    return list(dict.fromkeys(name.partition(":")[0] for name in import_paths))
 
 
 def working_tree() -> Tree:
@@ -278,14 +300,16 @@ def is_revision(name: str) -> bool:
 
 
 def count_changed_files(tree: Tree) -> int:
-    """Return how many files differ from the commit. Of the untracked ones only Python files and
+    """Return how many files differ from the commit. Of the untracked ones only source files and
     folders count.
     """
     if tree.revision is None:  # there is no commit to compare with
         return 0
     lines = git(tree.folder, "status", "--porcelain").splitlines()
     # git marks untracked entries with "??", and ends folders with "/".
-    return sum(not line.startswith("??") or line.endswith((".py", "/")) for line in lines)
+    return sum(
+        not line.startswith("??") or line.endswith((*_SOURCE_ENDINGS, "/")) for line in lines
+    )
 
 
 @contextmanager

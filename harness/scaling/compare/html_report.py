@@ -10,7 +10,12 @@ from emucoll.harness.formatting import format_metric, format_or_dash
 from emucoll.harness.report import charts
 from emucoll.harness.report.model import Block, Chart, Legend, Missing, Page, Section, Table, Text
 from emucoll.harness.results.environment import environment_differences
-from emucoll.harness.results.metrics import Metric, extract_metrics, is_common_metric
+from emucoll.harness.results.metrics import (
+    LIBRARY_METRICS,
+    Metric,
+    extract_metrics,
+    is_common_metric,
+)
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.html_report import verdict_section
 
@@ -102,7 +107,9 @@ def _phase_means(run: RunResult) -> dict[str, Metric]:
 def _metrics_section(a: RunResult, b: RunResult) -> Section:
     """Return the totals, counts and memory of both runs."""
     metrics_a, metrics_b = extract_metrics(a), extract_metrics(b)
-    names = [name for name in metrics_a | metrics_b if is_common_metric(name)]
+    names = [
+        name for name in metrics_a | metrics_b if is_common_metric(name) or name in LIBRARY_METRICS
+    ]
     table = _ratio_table("metric", names, metrics_a, metrics_b)
     note = "Counts are exact. Measured seconds vary: emucoll compare judges sweeps with repeats."
     return Section("counts", "Totals and work", [table, Text(note, look="quiet")])

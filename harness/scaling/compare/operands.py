@@ -13,7 +13,7 @@ from pathlib import Path
 from emucoll.errors import UsageError
 from emucoll.harness.diagnosis.nccl_logs.files import list_files
 from emucoll.harness.results.codec import decode, from_json, read_schema_name
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.results.storage import RESULT_FILE
 from emucoll.harness.scaling.sweep.schema import SweepResult
 from emucoll.harness.scaling.sweep.store import INDEX_FILE
@@ -61,6 +61,8 @@ class Pair:
     candidate: Runs
     in_pairs: bool = False
     """True if the runs of both sides were made in pairs, at the same time."""
+    warnings: tuple[RunWarning, ...] = ()
+    """What was noticed while the runs were made."""
 
 
 def classify_operands(names: list[str]) -> LogOperands | Pair:

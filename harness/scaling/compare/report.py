@@ -17,7 +17,10 @@ _MARKS = {"worse": "+", "better": "-", "noise": "~", "same": " "}
 """The mark in front of a row, by verdict."""
 _SIGNIFICANT_VERDICTS = ("worse", "better")
 """The verdicts by which the two sides differ."""
-_WHOLE_RUN_METRICS = ("total_s", "formation_s", "ranks.", "root.", "store.", "rss_", "peak_")
+_WHOLE_RUN_METRICS = (
+    *("total_s", "formation_s", "ranks.", "root.", "store.", "rss_", "peak_"),
+    *("library.cpu_s", "library.peak_"),
+)
 """Prefixes of the metrics that describe a whole run and not one of its phases."""
 _HEADINGS = ("metric", "what", "ranks", "base", "candidate", "ratio", "95 %", "verdict")
 

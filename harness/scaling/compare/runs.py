@@ -5,6 +5,7 @@ Runs are matched by what they run and by their number of ranks. If each side run
 the two are compared even if they differ, for example an old and a new formation.
 """
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Literal
@@ -13,10 +14,15 @@ import numpy as np
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
-from emucoll.harness.results.environment import Environment, environment_differences
+from emucoll.harness.report.common import describe_build
+from emucoll.harness.results.environment import (
+    Environment,
+    differing_variables,
+    environment_differences,
+)
 from emucoll.harness.results.forward_compatibility import NOT_KNOWN
 from emucoll.harness.results.metrics import Kind, Metric, extract_metrics
-from emucoll.harness.results.schema import RunError, RunWarning
+from emucoll.harness.results.schema import RunError, RunResult, RunWarning
 from emucoll.harness.scaling.compare.operands import Pair, Runs
 from emucoll.harness.scaling.compare.schema import CompareResult, Operand, Row
 from emucoll.harness.scaling.compare.significance import MIN_PAIRS, MIN_RUNS, compare_samples
@@ -39,7 +45,7 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
     that ended well.
     """
     # Each side maps (label of what was run, number of ranks) to the metrics of those runs.
-    original_sides = [_metrics_by_configuration(runs) for runs in (pair.base, pair.candidate)]
+    original_sides = [_metrics_by_configuration(runs) for runs in _with_common_library(pair)]
     sides = original_sides
     if all(len({label for label, _ in side}) == 1 for side in sides):
         # Each side runs only one thing, so compare the two under a common label.
@@ -72,6 +78,8 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
         ok=bool(common),
         error=None if common else _no_common_runs_error(original_sides),
         warnings=[
+            *pair.warnings,
+            *_library_warnings(pair),
             *_comparability_warnings(pair, machine_differences, force, base, candidate),
             *_measured_apart_warning(pair, rows),
         ],
@@ -83,6 +91,42 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
         rows=rows,
         saturated=any(bool(run.saturated) for run in pair.candidate.points),
     )
+
+
+def _with_common_library(pair: Pair) -> list[Runs]:
+    """Return base and candidate. If each has run a single real library, both libraries get the same
+    name, so that their runs are matched whatever the files are called.
+    """
+    sides = [pair.base, pair.candidate]
+    paths = [{run.spec.library for run in side.points if run.spec} - {None} for side in sides]
+    if any(len(own) != 1 for own in paths):
+        return sides
+    name = " → ".join(dict.fromkeys(os.path.basename(own.pop() or "") for own in paths))
+
+    def renamed(run: RunResult) -> RunResult:
+        if run.spec is None or run.spec.library is None:
+            return run
+        return replace(run, spec=replace(run.spec, library=name))
+
+    return [Runs(side.name, [*map(renamed, side.points)], side.is_sweep) for side in sides]
+
+
+def _library_warnings(pair: Pair) -> Iterator[RunWarning]:
+    """Yield warnings if the sides' real libraries ran under different conditions."""
+    sides = pair.base.points, pair.candidate.points
+    base, candidate = (next((run for run in side if run.library), None) for side in sides)
+    if not (base and base.library and candidate and candidate.library):
+        return
+    if names := differing_variables(base.library.variables, candidate.library.variables):
+        text = f"the two were run with different values of {', '.join(names)}"
+        yield RunWarning(code="other-variables", text=text)
+    base_modes, candidate_modes = ({run.spec.real for run in side if run.spec} for side in sides)
+    if base_modes.isdisjoint(candidate_modes):
+        text = (
+            "one side has all ranks real and the other only one: their sums over ranks, and their "
+            "timers, do not mean the same; give both the same --real"
+        )
+        yield RunWarning(code="other-real", text=text)
 
 
 def _metrics_by_configuration(runs: Runs) -> _Side:
@@ -208,7 +252,11 @@ def _operand(role: Literal["base", "candidate"], runs: Runs, is_revision: bool) 
     """Describe one side of a comparison for the result: its name, and how many runs of what it
     has.
     """
-    labels = {run.spec.label for run in runs.points if run.spec is not None}
+    labels = {
+        run.spec.label + ("" if run.library is None else f" ({describe_build(run.library)})")
+        for run in runs.points
+        if run.spec is not None
+    }
     count = len(runs.points)
     text = f"{count} run{'s' if count > 1 else ''}: {', '.join(sorted(labels))}"
     return Operand(

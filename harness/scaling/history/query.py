@@ -26,6 +26,8 @@ class _SeriesKey(NamedTuple):
     kind: str | None
     repository: str | None
     machine: str | None
+    variables: tuple[str, ...]
+    """The user's settings of a real library, as NAME=VALUE."""
 
 
 def filter_runs(
@@ -73,7 +75,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     names = series_names(tuple(key.spec for key in values_by_series))
     series = [
         Series(
-            name=names[key.spec],
+            name=" ".join([names[key.spec], *key.variables]),
             nranks=key.nranks,
             kind=key.kind,
             repository=key.repository,
@@ -94,12 +96,14 @@ def _series_key(entry: PastRun, result: RunResult) -> _SeriesKey:
     """
     assert result.spec is not None, "a kept run has a spec"
     host = result.environment if result.kind == "measured" else None
+    variables = {} if result.library is None else result.library.variables
     return _SeriesKey(
         spec=replace(series_key(result.spec), deadline_s=0.0, record=True),
         nranks=entry.nranks,
         kind=result.kind,
         repository=None if entry.commit is None else entry.commit.repository,
         machine=None if host is None else f"{host.cores} cores of {host.cpu_model or 'a CPU'}",
+        variables=tuple(f"{name}={value}" for name, value in variables.items()),
     )
 
 

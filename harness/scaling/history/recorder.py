@@ -50,9 +50,11 @@ GIT_TIMEOUT_S = 2.0
 
 
 def find_commit(spec: Spec) -> Commit | None:
-    """Return the commit of the repository that holds the user's algorithm, else that of the working
-    folder; None if neither has one. The spec's algorithms must have been loaded.
+    """Return the commit of the repository that holds the user's algorithm or real library, else
+    that of the working folder; None if neither has one. The algorithms must have been loaded.
     """
+    if spec.library and (commit := _read_commit(Path(spec.library).parent, algorithm_file=None)):
+        return commit
     for name in (spec.plan, spec.formation, spec.allgather):
         # A user's own algorithm is named by an import path, `module:attribute`.
         module = sys.modules.get(name.partition(":")[0]) if name and is_path(name) else None

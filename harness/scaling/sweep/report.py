@@ -2,12 +2,12 @@
 formats the list of stored runs.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from statistics import median
 
-from emucoll.harness.formatting import format_number, format_quantity, pluralize
-from emucoll.harness.report.common import saved_line, warning_notes
+from emucoll.harness.formatting import format_number, format_quantity, pluralize, printable
+from emucoll.harness.report.common import describe_build, saved_line, warning_notes
 from emucoll.harness.report.failure import failure_lines
 from emucoll.harness.report.model import Line, Part, Row, Table
 from emucoll.harness.report.terminal import render_text
@@ -17,7 +17,7 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import SWEEP_CHART_FILE
 from emucoll.harness.scaling.sweep.schema import Law, PastRun, RunsResult, StoredRun, SweepResult
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_points
-from emucoll.harness.spec.series import series_key, series_names
+from emucoll.harness.spec.series import library_names, series_key, series_names
 
 _HEADING_BY_METRIC = {
     "total_s": "total\n(s)",
@@ -28,7 +28,16 @@ _HEADING_BY_METRIC = {
     "rss_bytes_per_rank": "memory\n(KiB/rank)",
 }
 """The metrics that the table shows if any run has them, with their headings."""
-_DIVISORS = {"rss_bytes_per_rank": 1024}
+_LIBRARY_HEADING_BY_METRIC = {
+    "library.cpu_s": "cpu\n(s/rank)",
+    "library.timers.bootstrap": "bootstrap\n(s)",
+    "library.timers.allgathers": "allgathers\n(s)",
+    "library.timers.connections": "connections\n(s)",
+    "library.timers.rest": "rest\n(s)",
+    "library.peak_rss_bytes": "memory\n(MiB/rank)",
+}
+"""The same for the table of real libraries. NCCL's other timers do not depend on the size."""
+_DIVISORS = {"rss_bytes_per_rank": 1024, "library.peak_rss_bytes": 1024**2}
 """What a metric is divided by to be in the unit of its heading, where that is not 1."""
 
 
@@ -41,26 +50,56 @@ def render_sweep(result: SweepResult) -> str:
     return render_text(
         f"{len(result.points)} runs: {len(spec.runs)} specs, {spec.repeat} times each, in "
         "random order; the median of the repeats, and how far off the furthest is",
-        _points_table(spec, result.points),
-        _growth_table(result.laws),
+        _library_lines(result.points),
+        *_points_tables(spec, result.points),
+        _growth_table(result.laws, by_metric=any(run.library for run in spec.runs)),
         warning_notes(result),
         failure_lines(result),
         [saved_line(result, out, picture=SWEEP_CHART_FILE), Line(hint)],
     )
 
 
-def _points_table(spec: SweepSpec, results: Sequence[RunResult]) -> Table:
-    """Return a row for each size of each series (runs that differ only in their number of ranks),
-    with the medians of its successful repeats. `results` are in the order of `list_points`.
+def _library_lines(results: Sequence[RunResult]) -> list[Line]:
+    """Return a line for each real library, which says what its name in the tables stands for."""
+    paths = [run.spec.library if run.spec else None for run in results]
+    builds = {path: run.library for path, run in zip(paths, results, strict=True) if run.library}
+    lines = []
+    for path, name in library_names(dict.fromkeys(filter(None, paths))).items():
+        build = describe_build(builds[path]) if path in builds else "no run has succeeded"
+        lines.append(Line(printable(f"{name}: {build}, {path}")))
+    return lines
+
+
+def _points_tables(spec: SweepSpec, results: Sequence[RunResult]) -> list[Table | None]:
+    """Return a table of the emulated runs and one of the real libraries; None if there are no such
+    runs. `results` are in the order of `list_points`.
     """
     names = series_names(spec.runs)
-    repeats: dict[tuple[str, int], list[RunResult]] = {}
+    emulated: dict[tuple[str, int], list[RunResult]] = {}
+    real: dict[tuple[str, int], list[RunResult]] = {}
     for point, result in zip(list_points(spec), results, strict=True):
+        repeats = emulated if point.spec.library is None else real
         repeats.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(result)
-    available = {metric for result in results if result.ok for metric in extract_metrics(result)}
-    shown = [metric for metric in _HEADING_BY_METRIC if metric in available]
+    by_size = sorted(real, key=lambda series_and_size: series_and_size[1])  # libraries side by side
+    return [
+        _points_table(dict(sorted(emulated.items())), _HEADING_BY_METRIC).unless_empty(),
+        _points_table(
+            {key: real[key] for key in by_size}, _LIBRARY_HEADING_BY_METRIC
+        ).unless_empty(),
+    ]
+
+
+def _points_table(
+    repeats: Mapping[tuple[str, int], Sequence[RunResult]], headings: Mapping[str, str]
+) -> Table:
+    """Return a row for each size of each series (runs that differ only in their number of ranks),
+    with the medians of its successful repeats.
+    """
+    succeeded = (run for runs in repeats.values() for run in runs if run.ok)
+    available = {metric for run in succeeded for metric in extract_metrics(run)}
+    shown = [metric for metric in headings if metric in available]
     rows = []
-    for (series, nranks), runs in sorted(repeats.items()):
+    for (series, nranks), runs in repeats.items():
         measured = [extract_metrics(run) for run in runs if run.ok]
         cells = []
         for metric in shown:
@@ -69,7 +108,7 @@ def _points_table(spec: SweepSpec, results: Sequence[RunResult]) -> Table:
             cells.append(_median_and_spread([value / _DIVISORS.get(metric, 1) for value in values]))
         rows.append((series, nranks, f"{len(measured)}/{len(runs)}", *cells))
     # A line break starts a heading's second line, which holds the unit.
-    head = ("what", "ranks", "ok\n", *(_HEADING_BY_METRIC[metric] for metric in shown))
+    head = ("what", "ranks", "ok\n", *(headings[metric] for metric in shown))
     return Table(head, rows, is_data=True)
 
 
@@ -82,11 +121,16 @@ def _median_and_spread(values: Sequence[float]) -> str | None:
     return f"{middle:.4g} ±{deviation / middle:.0%}" if deviation else f"{middle:.4g}"
 
 
-def _growth_table(fits: Sequence[Law]) -> Part:
-    """Return how each metric grows with the ranks, or a note that there are too few sizes."""
+def _growth_table(fits: Sequence[Law], by_metric: bool) -> Part:
+    """Return how each metric grows with the ranks, or a note that there are too few sizes. With
+    `by_metric`, the rows of one metric stand together, and not those of one series.
+    """
     most_sizes = max((len(fit.sizes) for fit in fits), default=1)
     if most_sizes < MIN_SIZES:
         return f"{pluralize(most_sizes, 'size')}: a law of growth needs {MIN_SIZES}"
+    if by_metric:
+        metrics = [fit.metric for fit in fits]
+        fits = sorted(fits, key=lambda fit: metrics.index(fit.metric))
     rows = []
     for fit in fits:
         exponent = None  # the p of nᵖ, with the range that fits nearly as well
@@ -120,7 +164,7 @@ def render_runs(result: RunsResult) -> str:
     # `result.of` is the number of all runs in the sweep's directory; None if none was read.
     has_sweep = result.of is not None
     if has_sweep:
-        parts.append(Table(head, [_run_row(run) for run in result.runs], is_data=True))
+        parts.append(_stored_runs_table(head, result.runs))
         parts.append(Line(f"{len(result.runs)} of {result.of} runs in {result.directory or ''}"))
     if result.history or not has_sweep:  # an empty table is better than no output
         rows = [_history_row(run) for run in result.history]
@@ -129,12 +173,26 @@ def render_runs(result: RunsResult) -> str:
     return render_text(parts)
 
 
+def _stored_runs_table(head: tuple[str, ...], runs: Sequence[StoredRun]) -> Table:
+    """Return a sweep's runs. Real libraries get a column, since ids do not tell them apart."""
+    if not any(run.library for run in runs):
+        return Table(head, [_run_row(run) for run in runs], is_data=True)
+    rows = [(*_run_row(run), _describe_run(run)) for run in runs]
+    return Table((*head, "what"), rows, is_data=True)
+
+
+def _describe_run(run: StoredRun) -> str:
+    if run.library is not None:
+        return f"{run.library} real {run.real}"
+    return run.plan or f"{run.formation} {run.allgather}"
+
+
 def _history_row(run: PastRun) -> Row:
     """Return a past run's table row: the usual cells, then its commit, whether it was measured or
     simulated, and what it ran.
     """
     commit = None if run.commit is None else run.commit.label
-    return (*_run_row(run), commit, run.kind, run.plan or f"{run.formation} {run.allgather}")
+    return (*_run_row(run), commit, run.kind, _describe_run(run))
 
 
 def _run_row(run: StoredRun) -> Row:

@@ -11,7 +11,7 @@ from emucoll.errors import HarnessError, PreflightRefused, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED, exit_code_for_error
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.metrics import Metric, extract_metrics, is_common_metric
+from emucoll.harness.results.metrics import TIMERS, Metric, extract_metrics, is_common_metric
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import (
     RunError,
@@ -25,6 +25,7 @@ from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.run import run
 from emucoll.harness.scaling.sweep.growth import fit_metric
+from emucoll.harness.scaling.sweep.libraries import SweptLibraries
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.scaling.sweep.spec import (
     Point,
@@ -34,7 +35,7 @@ from emucoll.harness.scaling.sweep.spec import (
     shuffle_points,
 )
 from emucoll.harness.scaling.sweep.store import RunLibrary
-from emucoll.harness.spec.series import series_key, series_names
+from emucoll.harness.spec.series import explain_real_switch, series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 
 _FITTED_METRICS = (
@@ -43,6 +44,11 @@ _FITTED_METRICS = (
     *("rss_bytes_per_rank", "peak_rss_bytes"),
 )
 """The metrics whose growth a sweep's result has."""
+_FITTED_LIBRARY_METRICS = (
+    *("library.peak_rss_bytes", "library.device_bytes", "library.gpu_calls"),
+    *("ranks.messages", "ranks.bytes", "ranks.connections"),
+)
+"""The same for a real library, after its CPU and its timers."""
 
 OnProgress = Callable[[str, float, float | None], None]
 """A function that receives the name of the current run, the share of the sweep that is done (0 to
@@ -59,6 +65,7 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
     """
     check_sweep(spec)
     _check_simulated_runs(spec)
+    real_libraries = SweptLibraries(spec.runs)
     library = RunLibrary(spec.out)
     with lock_directory(spec.out):
         if not resume and (stored_ids := library.ids()):
@@ -66,12 +73,15 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
                 f"{spec.out} holds {len(stored_ids)} runs already: go on with --resume, which "
                 "keeps them, or choose another --out"
             )
-        prepare_directory(spec.out)
         # A point is one run of the sweep. It is in the library once its result is saved.
+        to_repeat = _review_library_runs(spec, library, real_libraries)
+        prepare_directory(spec.out)
         _index_missing_runs(library, [point for point in list_points(spec) if point.id in library])
-        missing = [point for point in shuffle_points(spec) if point.id not in library]
+        missing = [
+            point for point in shuffle_points(spec) if point.id not in library or point in to_repeat
+        ]
         try:
-            _run_all(missing, library, progress)
+            _run_all(missing, library, real_libraries, progress)
         except KeyboardInterrupt:  # Ctrl-C came between two runs
             raise _interruption(library) from None
         results = {point: library.load(point.id) for point in list_points(spec)}
@@ -101,6 +111,22 @@ def _check_simulated_runs(spec: SweepSpec) -> None:
             check_virtual_options(run_spec)
 
 
+def _review_library_runs(
+    spec: SweepSpec, library: RunLibrary, real_libraries: SweptLibraries
+) -> set[Point]:
+    """Raise UsageError if a stored run of a real library cannot be kept. Return those that have
+    failed: they do not record their build, so they are made again.
+    """
+    failed = set()
+    for point in list_points(spec):
+        if point.spec.library is not None and point.id in library:
+            result = library.load(point.id)
+            real_libraries.check_stored(point.id, result)
+            if result.library is None:
+                failed.add(point)
+    return failed
+
+
 def _index_missing_runs(library: RunLibrary, stored: Sequence[Point]) -> None:
     """Add stored runs to the index if they are not in it: a sweep may have been killed after it
     saved a run and before it added it.
@@ -110,9 +136,14 @@ def _index_missing_runs(library: RunLibrary, stored: Sequence[Point]) -> None:
     library.add_to_index({point.id: (point.repeat, library.load(point.id)) for point in missing})
 
 
-def _run_all(points: Sequence[Point], library: RunLibrary, progress: OnProgress) -> None:
+def _run_all(
+    points: Sequence[Point],
+    library: RunLibrary,
+    real_libraries: SweptLibraries,
+    progress: OnProgress,
+) -> None:
     """Make and save these runs one after another. Raises RunFailed if the sweep was interrupted,
-    and UsageError if a run could not be saved.
+    and UsageError if a run could not be saved or a real library was rebuilt meanwhile.
     """
     # Progress is counted in ranks, since a larger run takes longer.
     total_ranks = sum(point.spec.nranks for point in points)
@@ -127,6 +158,12 @@ def _run_all(points: Sequence[Point], library: RunLibrary, progress: OnProgress)
         if result.exit_code == INTERRUPTED:
             prepare_directory(library.folder(point.id))  # removes the run's incomplete files
             raise _interruption(library)
+        if (change := real_libraries.describe_change(result)) is not None:
+            prepare_directory(library.folder(point.id))
+            raise UsageError(
+                f"the sweep has ended because it met {change}\nlet the build finish, and start "
+                "again with another --out"
+            )
         if point.id not in library:  # it could not be saved
             assert result.error is not None
             raise UsageError(f"{result.error.what}; what is there stays, go on with --resume")
@@ -189,6 +226,8 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
             "seconds are the sum of all ranks' work; compare CPU seconds and counts"
         )
         warnings.append(RunWarning(code="saturated", text=text))
+    if switch := explain_real_switch(point.spec for point in results):
+        warnings.append(RunWarning(code="real-switch", text=switch))
     if unrelated_runs:
         text = (
             f"{unrelated_runs} more runs are kept there, and this result is without them: for one "
@@ -209,7 +248,9 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
         if not result.ok:
             continue
         metrics = extract_metrics(result)
-        for name in _FITTED_METRICS:
+        timers = [name for name in metrics if name.startswith(TIMERS)]
+        of_library = ("library.cpu_s", *timers, *_FITTED_LIBRARY_METRICS)
+        for name in _FITTED_METRICS if result.library is None else of_library:
             if name in metrics:
                 series = names[series_key(point.spec)]
                 by_size = values_by_series_and_metric.setdefault((series, name), {})
@@ -224,8 +265,17 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
 
 def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
     """Return how a metric grows over runs that differ in their number of ranks, one or several of
-    each size. Raises UsageError if a run failed, or if there is no such metric.
+    each size. Raises UsageError if a run failed, if there is no such metric, or if the runs are
+    not all of the same real library in the same mode.
     """
+    if (
+        len({(run.library.digest, run.spec.real) for run in results if run.library and run.spec})
+        > 1
+    ):
+        raise UsageError(
+            "these runs are of several libraries, or some have all ranks real and others only "
+            'one, so there is no law of growth: fit each library by itself, with real="one"'
+        )
     by_size: dict[int, list[float]] = {}
     unit = ""
     for result in results:

@@ -65,6 +65,10 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
     cpu_s: float | None = None
     """The CPU time of all ranks together, in seconds."""
     wrong: int | None = None
+    library: str | None = None
+    """The path of the real library that was run, if one was."""
+    real: str | None = None
+    """With a library, `all` or `one`."""
 
 
 class Commit(msgspec.Struct, frozen=True, kw_only=True):

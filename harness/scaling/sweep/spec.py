@@ -1,6 +1,7 @@
 """The spec of a sweep, and the runs that it consists of."""
 
 import hashlib
+import os
 import random
 import re
 from typing import NamedTuple
@@ -73,7 +74,8 @@ def shuffle_points(sweep: SweepSpec) -> list[Point]:
 
 def _file_name_label(spec: Spec) -> str:
     """Return what the spec runs, as a part of a file name."""
-    return re.sub(r"[^\w.+-]+", "_", spec.label.replace(" ", "-"))
+    label = spec.label if spec.library is None else os.path.basename(spec.library)
+    return re.sub(r"[^\w.+-]+", "_", label.replace(" ", "-"))
 
 
 def _hash_spec(spec: Spec) -> str:

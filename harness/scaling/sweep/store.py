@@ -116,9 +116,11 @@ class RunLibrary:
         conditions = [f"{name} IN ({', '.join('?' * len(wanted[name]))})" for name in wanted]
         where = f"WHERE {' AND '.join(conditions)}" if conditions else ""
         parameters = [value for values in wanted.values() for value in values]
-        # The columns are named, since an index of a newer release may have more.
-        query = f"SELECT {', '.join(_COLUMNS)} FROM runs {where} ORDER BY finished_at, id"
         with self._open_index(create=False) as index:
+            # The columns are named, since an index of a newer release may have more.
+            missing = _missing_columns(index)
+            columns = ", ".join("NULL" if name in missing else name for name in _COLUMNS)
+            query = f"SELECT {columns} FROM runs {where} ORDER BY finished_at, id"
             runs = [_from_row(row) for row in index.execute(query, parameters)]
             (count,) = index.execute("SELECT COUNT(*) FROM runs").fetchone()
         return runs, count
@@ -140,12 +142,20 @@ class RunLibrary:
             with contextlib.closing(sqlite3.connect(path, timeout=LOCK_TIMEOUT_S)) as index, index:
                 if create:
                     index.execute(_CREATE_TABLE)
+                    for name in _missing_columns(index):
+                        index.execute(f"ALTER TABLE runs ADD COLUMN {name}")
                 yield index
         except (sqlite3.Error, OSError) as error:
             advice = "it can be removed, emucoll sweep … --resume makes it again"
             if getattr(error, "sqlite_errorname", "") == "SQLITE_FULL":
                 advice = "what is there stays, make room and go on with --resume"
             raise UsageError(f"cannot use {path}: {error}; {advice}") from error
+
+
+def _missing_columns(index: sqlite3.Connection) -> list[str]:
+    """Return the columns that were added after the release which has made this index."""
+    present = {name for _, name, *_ in index.execute("PRAGMA table_info(runs)")}
+    return [name for name in _COLUMNS if name not in present]
 
 
 def index_entry(run_id: str, repeat: int, result: RunResult) -> StoredRun:
@@ -166,6 +176,8 @@ def index_entry(run_id: str, repeat: int, result: RunResult) -> StoredRun:
         formation_s=None if result.formation is None else result.formation.seconds,
         cpu_s=None if result.work.ranks is None else result.work.ranks.cpu_s,
         wrong=result.wrong,
+        library=spec.library,
+        real=spec.real,
     )
 
 

@@ -11,8 +11,8 @@ import pytest
 from emucoll.errors import UsageError
 from emucoll.harness.scaling.check.worktrees import (
     SideBySide,
-    _defer_signals,
     count_changed_files,
+    postpone_signals,
     temporary_worktree,
     working_tree,
 )
@@ -144,7 +144,7 @@ def test_outside_a_repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 def test_ctrl_c_takes_precedence_over_the_error_it_causes() -> None:
     def start() -> None:
-        with _defer_signals():
+        with postpone_signals():
             signal.raise_signal(signal.SIGINT)
             raise OSError("the process that starts runs has ended")
 

@@ -1,0 +1,43 @@
+"""Keeps a sweep from mixing runs of different builds of a real library (`--library`), or runs with
+different NCCL_* variables. The id of a run shows neither.
+"""
+
+from collections.abc import Sequence
+
+from emucoll.errors import UsageError
+from emucoll.harness.formatting import printable
+from emucoll.harness.results.environment import differing_variables
+from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.library.build import file_digest, prepare
+from emucoll.harness.runtime.library.environment import users_variables
+from emucoll.harness.spec.run import Spec
+
+
+class SweptLibraries:
+    """The real libraries of a sweep, as they are when it starts."""
+
+    def __init__(self, specs: Sequence[Spec]) -> None:
+        """Raises UsageError for a library that cannot be run."""
+        self._digests: dict[str, str] = {}
+        for spec in specs:
+            if (path := spec.library) is not None and path not in self._digests:
+                # With a launcher the hosts link it, and this machine may have no compiler.
+                self._digests[path] = file_digest(path) if spec.launch else prepare(path).digest
+
+    def describe_change(self, result: RunResult) -> str | None:
+        """Return how a run's library or variables differ from the sweep's; None if they do not."""
+        if result.library is None or result.spec is None or result.spec.library is None:
+            return None
+        if result.library.digest != self._digests[result.spec.library]:
+            return f"another build of {printable(result.spec.library)}"
+        if names := differing_variables(result.library.variables, users_variables()):
+            return f"other values of {', '.join(names)}"
+        return None
+
+    def check_stored(self, run_id: str, result: RunResult) -> None:
+        """Raise UsageError if a stored run does not belong with those that would be made now."""
+        if (change := self.describe_change(result)) is not None:
+            raise UsageError(
+                f"the stored run {run_id} was made with {change}, so the sweep cannot be resumed\n"
+                "choose another --out; emucoll compare OLD NEW then compares the two sweeps"
+            )
