@@ -237,22 +237,37 @@ def test_a_renamed_module_does_not_hide_a_regression(check: Checking, repository
     assert (passed.exit_code, "new-runs" in passed.warnings) == (0, True)
 
 
+FORM_DOCSTRING = '        """Bring one rank into the ring."""\n'
+TIMED = '[[runs]]\nnp = 4\nformation = "treeboot:Tree"\nsteps = 1\n[[gates]]\ntime = "total_s"\n'
+
+
+def fails_second_time(folder: Path) -> str:
+    """Return a line for the formation that raises in every run but the first."""
+    return f"        rank.rank or open({str(folder / 'has-run')!r}, 'x').close()\n"
+
+
 def test_a_base_that_fails_in_a_later_repeat_is_rejected(
     check: Checking, repository: Path, tmp_path: Path
 ) -> None:
     """One pair of runs never decides a time gate, so the base is run a second time."""
-    (repository / "checks" / "timed.toml").write_text(
-        '[[runs]]\nnp = 4\nformation = "treeboot:Tree"\nsteps = 1\n[[gates]]\ntime = "total_s"\n'
-    )
-    docstring = '        """Bring one rank into the ring."""\n'
-    fails_second_time = f"        rank.rank or open({str(tmp_path / 'has-run')!r}, 'x').close()\n"
-    changed(repository, docstring, docstring + fails_second_time)
+    (repository / "checks" / "timed.toml").write_text(TIMED)
+    changed(repository, FORM_DOCSTRING, FORM_DOCSTRING + fails_second_time(tmp_path))
     git(repository, "commit", "-qam", "fails when it is run again")
-    changed(repository, fails_second_time, "")
+    changed(repository, fails_second_time(tmp_path), "")
     ended = check("--base", "HEAD", "--json", file="checks/timed.toml")
     assert ended.exit_code == 2
     assert "cannot make a run that the candidate makes" in ended.error["what"]
     assert "FileExistsError" in str(ended.error)
+
+
+@pytest.mark.broad
+def test_a_candidate_that_fails_in_a_later_repeat_fails(
+    check: Checking, repository: Path, tmp_path: Path
+) -> None:
+    (repository / "checks" / "timed.toml").write_text(TIMED)
+    changed(repository, FORM_DOCSTRING, FORM_DOCSTRING + fails_second_time(tmp_path))
+    ended = check("--base", "HEAD", "--json", file="checks/timed.toml")
+    assert (ended.exit_code, "FileExistsError" in ended.error["evidence"]) == (1, True)
 
 
 @pytest.mark.parametrize(

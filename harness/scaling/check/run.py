@@ -304,9 +304,9 @@ class _Checker:
             if not record.run.is_simulated:
                 self.run_once(record)
         self._reject_impossible_runs()
-        no_run_failed = self._judge_no_run_failed()
         judged = [(gate, result) for gate in self._spec.gates for result in self._judge(gate)]
-        results = [no_run_failed, *(result for _, result in judged)]
+        # Judging has repeated some runs, and a repeat may have failed.
+        results = [self._judge_no_run_failed(), *(result for _, result in judged)]
         # New runs beside old ones may go without a base. But a base that can make none of the runs,
         # as after a module was renamed, would let any regression through.
         lacks_runs = any(record.base_failure for record in self.records)
