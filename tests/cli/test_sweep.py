@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import signal
 import subprocess
 import time
@@ -13,7 +14,7 @@ import pytest
 from emucoll.harness.results.schema import failure_result
 from emucoll.harness.scaling.sweep.store import RunLibrary
 from emucoll.harness.spec.run import Spec
-from tests.cli.command import Commands, Ended
+from tests.cli.command import CHECKOUT, Commands, Ended
 from tests.noise import least
 
 GRID = "-np", "2,5", "--formation", "tcpstore,nccl-root", "--allgather", "ring", "--repeat", 2
@@ -197,6 +198,16 @@ def test_what_is_there_is_not_written_over(emucoll: Commands, swept: tuple[Ended
     assert "holds 8 runs already: go on with --resume" in refused.error["what"]
     assert kept(out) == before
     assert (out / "result.json").is_file()
+
+
+def test_an_index_of_an_earlier_release_takes_runs_of_a_library(tmp_path: Path) -> None:
+    shutil.copy(CHECKOUT / "tests" / "released" / "98e21c2" / "sweep" / "index.sqlite", tmp_path)
+    stored = RunLibrary(str(tmp_path))
+    before, count = stored.find({})
+    failed = failure_result("no", spec=Spec(nranks=8, library="lib.so", real="all"))
+    stored.add_to_index({"new": (1, failed)})
+    assert stored.find({"ok": [True]}) == (before, count + 1)
+    assert [run.library for run in stored.find({"ok": [False]})[0]] == ["lib.so"]
 
 
 def test_no_stored_runs(emucoll: Commands, tmp_path: Path) -> None:

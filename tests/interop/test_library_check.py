@@ -20,8 +20,8 @@ from tests.cli.command import CHECKOUT, Commands, Ended
 from tests.real_nccl import debian_nccl
 from tests.repositories import commit, write
 
-pytestmark = pytest.mark.interop
 PATIENCE_S = 600.0
+pytestmark = [pytest.mark.interop, pytest.mark.timeout(PATIENCE_S)]
 WRAPPER = """
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -51,8 +51,10 @@ SLOWER = "while (cpu_s() < began_s + 1.3 * took_s) continue;"
 QUADRATIC = """
   volatile unsigned hash = 1;
   for (int first = 0; first < nranks; first++)
-    for (int second = 0; second < nranks; second++) hash = hash % 1000003 * 31 + second;
+    for (int second = 0; second < nranks; second++)
+      for (int channel = 0; channel < 8; channel++) hash = hash % 1000003 * 31 + second;
 """
+"""A loop over channels and pairs of ranks, like NCCL's own check of its rings."""
 GPU_BUFFER = "void *buffer; cudaMalloc(&buffer, 4 << 20);"
 HOST_BUFFER = "static void *volatile buffer; memset(buffer = malloc(4 << 20), 1, 4 << 20);"
 
@@ -71,11 +73,12 @@ exact = [
     "library.record_bytes", "library.gpu_calls", "library.device_bytes",
 ]
 """
-CPU_AND_MEMORY = """
+CPU = """
 [[gates]]
 time = "library.cpu_s"
 above-base = "15%"
-
+"""
+MEMORY = """
 [[gates]]
 time = "library.peak_rss_bytes"
 above-base = "2%"
@@ -86,7 +89,8 @@ law = "library.cpu_s"
 at-most = "n log n"
 """
 SMALL = RUNS.format(sizes=128) + COUNTS
-WHOLE = "repeat = 30\n" + RUNS.format(sizes='"256..4096"') + COUNTS + CPU_AND_MEMORY + GROWTH
+FIVE_SIZES = RUNS.format(sizes='"256..4096"')
+WHOLE = "repeat = 30\n" + FIVE_SIZES + COUNTS + CPU + MEMORY + GROWTH
 
 
 @pytest.fixture
@@ -136,17 +140,19 @@ def not_passed(ended: Ended) -> dict[tuple[str, str], dict[str, Any]]:
     return {(gate["kind"], gate["metric"]): gate for gate in gates if gate["verdict"] != "pass"}
 
 
-def test_one_more_gpu_buffer_fails_exactly_its_gates(user: User, top: Path) -> None:
-    change(top, GPU_BUFFER)
+def test_a_loop_and_a_gpu_buffer_fail_exactly_their_gates(user: User, top: Path) -> None:
+    write(top, {"small.toml": RUNS.format(sizes=2048) + COUNTS + CPU})
+    change(top, QUADRATIC + GPU_BUFFER)
     reports = "--junit", top / "junit.xml", "--markdown", top / "check.md"
     ended = user("check", "small.toml", "--base", "HEAD", "--json", *reports)
     assert ended.exit_code == 1
     more = {key[1]: gate["candidate"] - gate["base"] for key, gate in not_passed(ended).items()}
+    assert more.pop("library.cpu_s") > 0
     assert more == {"library.gpu_calls": 1, "library.device_bytes": 4 << 20}
     assert ended.warnings.keys() == {"dirty"}
     own = ["build/libnccl.so"]
     assert ended.document["loaded"] == {"base": own, "candidate": own}
-    assert len(ElementTree.parse(top / "junit.xml").findall("*/failure")) == 2
+    assert len(ElementTree.parse(top / "junit.xml").findall("*/failure")) == 3
     assert "| library.gpu_calls |" in (top / "check.md").read_text()
 
 
@@ -160,7 +166,7 @@ def test_a_candidate_that_is_30_percent_slower_fails(user: User, top: Path) -> N
 
 @pytest.mark.usefixtures("unbounded")
 def test_a_planted_quadratic_loop_fails_without_a_base(user: User, top: Path) -> None:
-    write(top, {"growth.toml": RUNS.format(sizes='"512..8192"') + GROWTH})
+    write(top, {"growth.toml": FIVE_SIZES + GROWTH})
     change(top, QUADRATIC)
     ended = user("check", "growth.toml", "--json")
     assert (ended.exit_code, ended.document["base"]) == (1, None)
@@ -203,22 +209,26 @@ def test_a_crash_fails_the_candidate_and_rejects_the_base(user: User, top: Path)
 
 @pytest.mark.usefixtures("unbounded")
 def test_a_misspelled_timer_is_not_passed_over(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    gate = '[[gates]]\ntime = ["library.cpu_s", "library.timers.alltoalls"]\nat-most = "1s"\n'
+    gate = '[[gates]]\ntime = ["library.cpu_s", "library.timers.allgather"]\nat-most = "1s"\n'
     write(top, {"typo.toml": RUNS.format(sizes=128) + gate})
     monkeypatch.chdir(top)
-    with pytest.raises(UsageError, match=r"did you mean 'library\.timers\.all"):
+    with pytest.raises(UsageError, match=r"did you mean 'library\.timers\.allgathers'"):
         api.check("typo.toml")
 
 
 @pytest.mark.usefixtures("unbounded")
-def test_the_example_is_a_check_that_debians_nccl_can_run(user: User, top: Path) -> None:
+def test_debians_nccl_fails_no_gate_of_the_example(user: User, top: Path) -> None:
+    """With so few repeats, noise may leave gates on CPU open."""
     text = (CHECKOUT / "examples" / "nccl-check" / "premerge.toml").read_text()
-    script = f"#!/bin/sh\nmkdir -p build/lib && ln -s {debian_nccl()} build/lib\n"
-    # Two ranks on a host make the runs cheaper, and need no other gates.
-    cheaper = text.replace('real = "one"', 'real = "one"\nranks-per-host = 2')
-    write(top, {"checks/premerge.toml": cheaper, "ci/build-library.sh": script})
+    script = f"#!/bin/sh\nmkdir -p build/lib && cp {debian_nccl()} build/lib\n"
+    cheaper = text.replace('"1024..16384"', '"256..4096"\nranks-per-host = 2')
+    write(top, {"checks/premerge.toml": f"repeat = 4\n{cheaper}", "ci/build-library.sh": script})
     (top / "ci" / "build-library.sh").chmod(0o755)
-    assert user("check", "checks/premerge.toml", "--update").exit_code == 0
+    commit(top, {})
+    ended = user("check", "checks/premerge.toml", "--base", "HEAD", "--json")
+    assert ended.exit_code in (0, 4)
+    for (_, metric), gate in not_passed(ended).items():
+        assert metric.startswith(("library.cpu_s", "library.timers.")), gate
 
 
 @pytest.mark.usefixtures("unbounded")
@@ -231,6 +241,7 @@ def test_two_revisions_are_built_and_compared(user: User, top: Path) -> None:
     assert verdicts["ranks.messages"] == verdicts["library.channels"] == "same"
 
 
+@pytest.mark.usefixtures("unbounded")
 def test_a_sweep_of_two_libraries_resumes_only_with_the_same_builds(user: User, top: Path) -> None:
     shutil.copytree(build_in(top).parent, top / "old")
     change(top, GPU_BUFFER)
@@ -288,6 +299,22 @@ def test_a_sweep_repeats_failed_runs_and_ends_at_a_rebuild(top: Path) -> None:
     with pytest.raises(UsageError, match="another build"):
         api.sweep(specs, out=top / "out", repeat=2, resume=True, progress=rebuild)
     assert len(list(top.glob("out/runs/*/result.json"))) == 1
+
+
+@pytest.mark.usefixtures("unbounded")
+def test_the_history_has_the_librarys_commit_and_variables(user: User, top: Path) -> None:
+    """The runs start outside the library's repository."""
+    history = {"EMUCOLL_HISTORY": "on", "EMUCOLL_STATE": str(top.parent / "state")}
+    elsewhere = Commands(top.parent / "elsewhere")
+    for variables in ({}, {"NCCL_MAX_NCHANNELS": "2"}):
+        run = "run", "-np", 2, "--library", build_in(top)
+        assert elsewhere(*run, cwd=top.parent, env=history | variables).exit_code == 0
+    assert "libnccl.so real all" in user("runs", **history).out.decode()
+    assert "NCCL 2.22.3, 2 real ranks" in user("show", "last", **history).out.decode()
+    plain, limited = user("history", "library.channels", "--json", **history).document["series"]
+    assert plain["repository"] == str(top)
+    assert "NCCL_MAX_NCHANNELS=2" in limited["name"]
+    assert limited["points"][0]["value"] == 2
 
 
 @pytest.mark.usefixtures("unbounded")

@@ -73,9 +73,9 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
                 f"{spec.out} holds {len(stored_ids)} runs already: go on with --resume, which "
                 "keeps them, or choose another --out"
             )
-        # A point is one run of the sweep. It is in the library once its result is saved.
         to_repeat = _review_library_runs(spec, library, real_libraries)
         prepare_directory(spec.out)
+        # A point is one run of the sweep. It is in the library once its result is saved.
         _index_missing_runs(library, [point for point in list_points(spec) if point.id in library])
         missing = [
             point for point in shuffle_points(spec) if point.id not in library or point in to_repeat
@@ -268,10 +268,8 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
     each size. Raises UsageError if a run failed, if there is no such metric, or if the runs are
     not all of the same real library in the same mode.
     """
-    if (
-        len({(run.library.digest, run.spec.real) for run in results if run.library and run.spec})
-        > 1
-    ):
+    builds = {(run.library.digest, run.spec.real) for run in results if run.library and run.spec}
+    if len(builds) > 1:
         raise UsageError(
             "these runs are of several libraries, or some have all ranks real and others only "
             'one, so there is no law of growth: fit each library by itself, with real="one"'
