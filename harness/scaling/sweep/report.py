@@ -36,7 +36,7 @@ _LIBRARY_HEADING_BY_METRIC = {
     "library.timers.rest": "rest\n(s)",
     "library.peak_rss_bytes": "memory\n(MiB/rank)",
 }
-"""The same for the table of real libraries. NCCL's other timers do not depend on the size."""
+"""The same for the table of real libraries, with those of NCCL's timers that grow the most."""
 _DIVISORS = {"rss_bytes_per_rank": 1024, "library.peak_rss_bytes": 1024**2}
 """What a metric is divided by to be in the unit of its heading, where that is not 1."""
 
