@@ -275,7 +275,9 @@ def test_sweeps_across_the_switch_of_real_are_two_series(top: Path) -> None:
     assert sizes == {"libnccl.so real all": [4, 8], "libnccl.so real one": [128, 256]}
     with pytest.raises(UsageError, match="no law of growth"):
         api.law("ranks.messages", new.points)
-    rows = [row for row in api.compare(old, new).rows if row.metric == "library.gpu_calls"]
+    compared = api.compare(old, new)
+    assert "apart" not in {warning.code for warning in compared.warnings}  # only counts differ
+    rows = [row for row in compared.rows if row.metric == "library.gpu_calls"]
     assert {row.nranks: row.verdict for row in rows} == dict.fromkeys([4, 8, 128, 256], "worse")
 
 

@@ -221,7 +221,7 @@ def _measured_apart_warning(pair: Pair, rows: Sequence[Row]) -> list[RunWarning]
     """Return a warning (in a list, or none) if measured metrics differ although the two sides did
     not run at the same time, so that the machine may have caused the difference.
     """
-    noisy = [row for row in rows if row.low is not None]  # those with a confidence interval
+    noisy = [row for row in rows if row.odds is not None]  # counts need no test, and have none
     differing = sum(row.verdict in ("worse", "better") for row in noisy)
     if pair.in_pairs or not differing:
         return []
