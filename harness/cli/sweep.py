@@ -35,14 +35,16 @@ _OPTIONS = {
 def sweep(
     invocation: Invocation, file: str | None, repeat: int | None, resume: bool, **options: Any
 ) -> Output:
-    """Run every combination of sizes, formations, AllGathers, plans and records, each several
-    times, and see how their cost grows. Takes the options of run, or a FILE that contains them.
+    """Run every combination of sizes, formations, AllGathers, plans, records and real libraries,
+    each several times, and see how their cost grows. Takes the options of run, or a FILE that
+    contains them.
 
     Each run is kept as soon as it has ended, so an interrupted sweep can go on with --resume.
 
     Exit codes: 0 ok, 1 a run failed, 2 usage, 3 the harness failed, 130 interrupted.
     """
-    if options["world"] == "loopback":  # virtual time needs no worker processes
+    # Virtual time and a real library need no worker processes.
+    if options["world"] == "loopback" and options["library"] is None:
         start_fork_server()
     # Imported after the fork, so that workers do not inherit these modules.
     from emucoll.harness.results.storage import SWEEP_CHART_FILE, check_writable
@@ -54,13 +56,13 @@ def sweep(
     if file is None:
         specs = make_specs(options, repeat or 1)
     else:
-        # The file says what is run. The command line may still choose hosts and repeats, but the
-        # file's seed wins over --seed.
+        # The file says what is run. The command line may still choose hosts, repeats and the seed.
         _reject_run_options()
         specs, repeat, file_seed = read_sweep_file(file, repeat)
         hosts = launch.pop_launch(options)
         specs = [on_hosts(run_spec, hosts) for run_spec in specs]
-        seed = seed if file_seed is None else file_seed
+        if file_seed is not None and not _is_on_command_line("seed"):
+            seed = file_seed
     spec = SweepSpec(runs=tuple(specs), repeat=1 if repeat is None else repeat, seed=seed, out=out)
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     check_writable(out)
@@ -80,9 +82,12 @@ def sweep(
 
 def _reject_run_options() -> None:
     """Raise UsageError if the command line has an option that belongs into the sweep's file."""
-    context = click.get_current_context()
     allowed_beside_file = ("out", "seed", *launch.OPTIONS)
     for option in RUN_OPTIONS_BY_KEY.values():
-        is_given = context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
-        if is_given and option.key not in allowed_beside_file:
+        if _is_on_command_line(option.name) and option.key not in allowed_beside_file:
             raise UsageError(f"{option.flag} and a file: the file says what is run; give one")
+
+
+def _is_on_command_line(name: str) -> bool:
+    """Return whether the user has given an option, even if with its default value."""
+    return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE

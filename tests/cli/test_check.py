@@ -218,26 +218,56 @@ def test_a_base_that_cannot_run(check: Checking, repository: Path) -> None:
     git(repository, "rm", "-q", "--cached", "treeboot.py")
     git(repository, "commit", "-qm", "before there was one")
     told = check("--base", "HEAD", "--json")
-    assert (told.exit_code, told.document["verdict"]) == (0, "pass")
+    assert (told.exit_code, told.document["verdict"]) == (4, "inconclusive")
     assert {"new-runs", "dirty"} <= told.warnings.keys()
+
+
+def test_a_renamed_module_does_not_hide_a_regression(check: Checking, repository: Path) -> None:
+    changed(repository, *PUBLISHED_TWICE)
+    git(repository, "mv", "treeboot.py", "renamed.py")
+    runs = SMALL.replace("treeboot:", "renamed:").replace("[5, 40]", "5")
+    file = repository / "checks" / "small.toml"
+    file.write_text(runs)
+    undecided = check("--base", "HEAD", "--json")
+    assert (undecided.exit_code, undecided.document["verdict"]) == (4, "inconclusive")
+    assert "noise" not in str(undecided.error)
+    # Beside a run that both sides make, the same runs are only new.
+    file.write_text(runs + '[[runs]]\nnp = 2\nworld = "virtual"\ncluster = "ethernet-64"\n')
+    passed = check("--base", "HEAD", "--json")
+    assert (passed.exit_code, "new-runs" in passed.warnings) == (0, True)
+
+
+FORM_DOCSTRING = '        """Bring one rank into the ring."""\n'
+TIMED = '[[runs]]\nnp = 4\nformation = "treeboot:Tree"\nsteps = 1\n[[gates]]\ntime = "total_s"\n'
+
+
+def fails_second_time(folder: Path) -> str:
+    """Return a line for the formation that raises in every run but the first."""
+    return f"        rank.rank or open({str(folder / 'has-run')!r}, 'x').close()\n"
 
 
 def test_a_base_that_fails_in_a_later_repeat_is_rejected(
     check: Checking, repository: Path, tmp_path: Path
 ) -> None:
     """One pair of runs never decides a time gate, so the base is run a second time."""
-    (repository / "checks" / "timed.toml").write_text(
-        '[[runs]]\nnp = 4\nformation = "treeboot:Tree"\nsteps = 1\n[[gates]]\ntime = "total_s"\n'
-    )
-    docstring = '        """Bring one rank into the ring."""\n'
-    fails_second_time = f"        rank.rank or open({str(tmp_path / 'has-run')!r}, 'x').close()\n"
-    changed(repository, docstring, docstring + fails_second_time)
+    (repository / "checks" / "timed.toml").write_text(TIMED)
+    changed(repository, FORM_DOCSTRING, FORM_DOCSTRING + fails_second_time(tmp_path))
     git(repository, "commit", "-qam", "fails when it is run again")
-    changed(repository, fails_second_time, "")
+    changed(repository, fails_second_time(tmp_path), "")
     ended = check("--base", "HEAD", "--json", file="checks/timed.toml")
     assert ended.exit_code == 2
     assert "cannot make a run that the candidate makes" in ended.error["what"]
     assert "FileExistsError" in str(ended.error)
+
+
+@pytest.mark.broad
+def test_a_candidate_that_fails_in_a_later_repeat_fails(
+    check: Checking, repository: Path, tmp_path: Path
+) -> None:
+    (repository / "checks" / "timed.toml").write_text(TIMED)
+    changed(repository, FORM_DOCSTRING, FORM_DOCSTRING + fails_second_time(tmp_path))
+    ended = check("--base", "HEAD", "--json", file="checks/timed.toml")
+    assert (ended.exit_code, "FileExistsError" in ended.error["evidence"]) == (1, True)
 
 
 @pytest.mark.parametrize(

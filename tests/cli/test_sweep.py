@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import signal
 import subprocess
 import time
@@ -13,7 +14,7 @@ import pytest
 from emucoll.harness.results.schema import failure_result
 from emucoll.harness.scaling.sweep.store import RunLibrary
 from emucoll.harness.spec.run import Spec
-from tests.cli.command import Commands, Ended
+from tests.cli.command import CHECKOUT, Commands, Ended
 from tests.noise import least
 
 GRID = "-np", "2,5", "--formation", "tcpstore,nccl-root", "--allgather", "ring", "--repeat", 2
@@ -85,6 +86,16 @@ def test_a_file_says_the_same(emucoll: Commands, tmp_path: Path) -> None:
         (2, None, 1024),
         (4, "ncclx", None),
     ]
+
+
+@pytest.mark.parametrize(("flags", "seed"), [((), 7), (("--seed", 1), 1)])
+def test_the_command_lines_seed_replaces_the_files(
+    emucoll: Commands, tmp_path: Path, flags: tuple[object, ...], seed: int
+) -> None:
+    (tmp_path / "grid.toml").write_text(
+        'seed = 7\n[[runs]]\nnp = 2\nworld = "virtual"\ncluster = "ethernet-64"\n'
+    )
+    assert emucoll("sweep", "grid.toml", *flags, "--json", cwd=tmp_path).document["seed"] == seed
 
 
 @pytest.mark.parametrize("repeat", [3, pytest.param(15, marks=pytest.mark.broad)])
@@ -169,6 +180,16 @@ def test_what_cannot_be_swept_is_refused(
     assert says in refused.error["what"]
 
 
+def test_an_option_that_virtual_time_rejects_is_a_usage_error(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    simulated = "--world", "virtual", "--cluster", "ethernet-64"
+    refused = emucoll("sweep", "-np", "2,4", *simulated, "--workers", 2, "--json", cwd=tmp_path)
+    assert refused.exit_code == 2
+    assert "--workers needs real processes" in refused.error["what"]
+    assert kept(tmp_path / "out" / "sweep") == {}
+
+
 def test_what_is_there_is_not_written_over(emucoll: Commands, swept: tuple[Ended, Path]) -> None:
     _, out = swept
     before = kept(out)
@@ -177,6 +198,16 @@ def test_what_is_there_is_not_written_over(emucoll: Commands, swept: tuple[Ended
     assert "holds 8 runs already: go on with --resume" in refused.error["what"]
     assert kept(out) == before
     assert (out / "result.json").is_file()
+
+
+def test_an_index_of_an_earlier_release_takes_runs_of_a_library(tmp_path: Path) -> None:
+    shutil.copy(CHECKOUT / "tests" / "released" / "98e21c2" / "sweep" / "index.sqlite", tmp_path)
+    stored = RunLibrary(str(tmp_path))
+    before, count = stored.find({})
+    failed = failure_result("no", spec=Spec(nranks=8, library="lib.so", real="all"))
+    stored.add_to_index({"new": (1, failed)})
+    assert stored.find({"ok": [True]}) == (before, count + 1)
+    assert [run.library for run in stored.find({"ok": [False]})[0]] == ["lib.so"]
 
 
 def test_no_stored_runs(emucoll: Commands, tmp_path: Path) -> None:
