@@ -12,7 +12,7 @@ USE_INSTEAD = (
     "Use build/lib/libnccl_static.a of a NCCL build, or that of the package libnccl-dev, which "
     "`make nccl` fetches"
 )
-_ARCHIVE_MAGICS, _ELF_MAGIC = (b"!<arch>\n", b"!<thin>\n"), b"\x7fELF"
+_ARCHIVE_MAGIC, _THIN_ARCHIVE_MAGIC, _ELF_MAGIC = b"!<arch>\n", b"!<thin>\n", b"\x7fELF"
 _GPU_FUNCTION = re.compile(r"__cuda\w+|cuda[A-Z]\w+|cu[A-Z]\w+|nvml[A-Z]\w+")
 _MAX_NAMES_SHOWN = 20
 
@@ -31,9 +31,14 @@ def is_archive(path: str) -> bool:
         raise rejection(path, f"it cannot be read: {error.strerror}") from None
     if start[8:].startswith(b"debian-binary"):
         raise rejection(path, "it is a Debian package: unpack it with `dpkg -x`, and name its .a")
-    if not start.startswith((*_ARCHIVE_MAGICS, _ELF_MAGIC)):
+    if start.startswith(_THIN_ARCHIVE_MAGIC):
+        # Its digest may stay the same when its members are rebuilt, and a stale library would run.
+        raise rejection(
+            path, "it is a thin archive, which only names its members: use `ar` without T"
+        )
+    if not start.startswith((_ARCHIVE_MAGIC, _ELF_MAGIC)):
         raise rejection(path, f"it is neither a static archive nor a shared library. {USE_INSTEAD}")
-    return start.startswith(_ARCHIVE_MAGICS)
+    return start.startswith(_ARCHIVE_MAGIC)
 
 
 def rejection(path: str, reason: str) -> UsageError:

@@ -40,6 +40,7 @@ def test_the_stand_in_compiles_without_warnings() -> None:
         (b"!<arch>\ndebian-binary   1720", "it is a Debian package"),
         (b"\x7fELF and no more", "its symbols cannot be read"),
         (b"!<arch>\n", "it is no NCCL"),
+        (b"!<thin>\n", "it is a thin archive"),
     ],
 )
 def test_a_file_that_is_no_library(content: bytes | None, reason: str, tmp_path: Path) -> None:
