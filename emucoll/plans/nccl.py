@@ -3,8 +3,9 @@
 Each plan has the steps of its release in order, with the release's record sizes, loops and
 descriptors. Source: NCCL's tags v2.22.3-1 to v2.30.7-1, src/bootstrap.cc (bootstrapInit,
 ringAllInfo, bootstrapIntraNodeBarrier) and src/init.cc (initTransportsRank); from 2.31 on, record
-sizes as in the shipped libraries; for NCCLX arXiv 2510.20171 and `docs/plans.md`. Work on the GPU
-(kernels, topology search, transports) is not included.
+sizes as in the shipped libraries; for NCCLX arXiv 2510.20171 and `docs/plans.md`. What was measured
+in real builds is in `emucoll.plans.measured`. Work on the GPU (kernels, transports) and the search
+of graphs are not included.
 """
 
 from dataclasses import replace
@@ -23,6 +24,7 @@ from emucoll.plans.local import (
     duplicate_gpu,
     same_process,
 )
+from emucoll.plans.measured import NCCL_2_22_3, NCCL_2_29_7, Measured, nccl_channels
 from emucoll.plans.steps import RING, Barrier, Gather, Local, Plan, Published, Step
 from emucoll.wire.nccl import CHECK_IN_2_23, CHECK_IN_2_29
 
@@ -50,6 +52,7 @@ def _steps_after_bootstrap(
     bitmap: bool,
     duplicates: bool,
     barrier: Barrier,
+    measured: Measured,
     shared_processes: bool = True,
 ) -> tuple[Step, ...]:
     """Return the steps of initTransportsRank, in order. `peer_info` and `topology` are record sizes
@@ -63,9 +66,11 @@ def _steps_after_bootstrap(
     if shared_processes:
         steps.append(Local("rest.same_process", same_process(peer_info)))
     steps += [
+        measured.topology_exchange,
         Gather("allgathers.topology", schedule, topology),
         Local("allgathers.node_numbering", NODE_NUMBERING),
         Local("allgathers.ring_check", ring_check),
+        measured.channel_tables,
         barrier,
     ]
     return tuple(steps)
@@ -79,6 +84,7 @@ _NCCL_2_22_3 = Plan(
     formation=NcclRoot222(),
     listeners=(_PROXY,),
     p2p=RING,
+    channels=nccl_channels,
     steps=(
         Gather("bootstrap.ring", _UNIDIRECTIONAL, 28, (Published(RING, 0),)),
         Gather("bootstrap.proxy", _UNIDIRECTIONAL, 28, (Published(_PROXY, 0),)),
@@ -90,6 +96,7 @@ _NCCL_2_22_3 = Plan(
             bitmap=False,
             duplicates=False,
             barrier=Barrier("rest.barrier", tagged_apart=True),
+            measured=NCCL_2_22_3,
         ),
     ),
 )
@@ -103,6 +110,7 @@ def _plan_since_2_23(
     records: tuple[int, int, int],
     *,
     bitmap: bool,
+    measured: Measured,
     duplicates: bool = False,
     shared_processes: bool = True,
 ) -> Plan:
@@ -116,6 +124,7 @@ def _plan_since_2_23(
         formation=formation,
         listeners=(_PROXY, _P2P),
         p2p=_P2P,
+        channels=nccl_channels,
         steps=(
             _ring_info(schedule, ring),
             *_steps_after_bootstrap(
@@ -126,6 +135,7 @@ def _plan_since_2_23(
                 duplicates=duplicates,
                 shared_processes=shared_processes,
                 barrier=_BARRIER,
+                measured=measured,
             ),
         ),
     )
@@ -138,6 +148,7 @@ _NCCL_2_30_7 = _plan_since_2_23(
     _BIDIRECTIONAL,
     (120, 144, 2320),
     bitmap=True,
+    measured=NCCL_2_29_7,
     duplicates=True,
 )
 
@@ -151,11 +162,12 @@ def _plan_since_2_31(version: str, text: str, records: tuple[int, int, int]) -> 
         _BIDIRECTIONAL,
         records,
         bitmap=True,
+        measured=NCCL_2_29_7,
         duplicates=True,
     )
-    *steps, barrier = plan.steps
+    *steps, tables, barrier = plan.steps
     rank_map = Gather("allgathers.rank_map", _BIDIRECTIONAL, 4, needs_nvls=True)
-    return replace(plan, steps=(*steps, rank_map, barrier))
+    return replace(plan, steps=(*steps, rank_map, tables, barrier))
 
 
 _NCCLX = replace(
@@ -180,6 +192,7 @@ def _ncclx(
     records: tuple[int, int, int],
     of_ctran: tuple[int, ...],
     *,
+    measured: Measured,
     shared_processes: bool,
 ) -> Plan:
     """Return the plan of the NCCLX that torchcomms had in autumn 2025 or summer 2026, with CTran
@@ -189,7 +202,14 @@ def _ncclx(
     `of_ctran` those of the AllGathers that CTran adds.
     """
     bootstrapped = _plan_since_2_23(
-        "", text, TcpStoreRing(), schedule, records, bitmap=True, shared_processes=shared_processes
+        "",
+        text,
+        TcpStoreRing(),
+        schedule,
+        records,
+        bitmap=True,
+        measured=measured,
+        shared_processes=shared_processes,
     )
     return replace(
         bootstrapped,
@@ -211,6 +231,7 @@ _NCCLX_2025 = _ncclx(
     ALLGATHERS["ring-bidir-headerless"],
     (120, 248, 2288),
     (264, 36, 128),
+    measured=NCCL_2_22_3,
     shared_processes=False,
 )
 _NCCLX_2026 = _ncclx(
@@ -220,6 +241,7 @@ _NCCLX_2026 = _ncclx(
     _BIDIRECTIONAL,
     (120, 320, 2320),
     (264, 36, 128, 128),
+    measured=NCCL_2_29_7,
     shared_processes=True,
 )
 
@@ -232,6 +254,7 @@ NCCL_PLANS = (
         _UNIDIRECTIONAL,
         (64, 104, 1260),
         bitmap=False,
+        measured=NCCL_2_22_3,
     ),
     _plan_since_2_23(
         "2.27.7",
@@ -240,6 +263,7 @@ NCCL_PLANS = (
         _UNIDIRECTIONAL,
         (120, 120, 2288),
         bitmap=False,
+        measured=NCCL_2_22_3,
     ),
     _plan_since_2_23(
         "2.28.9",
@@ -248,6 +272,7 @@ NCCL_PLANS = (
         _BIDIRECTIONAL,
         (120, 120, 2292),
         bitmap=True,
+        measured=NCCL_2_22_3,
     ),
     _plan_since_2_23(
         "2.29.7",
@@ -256,6 +281,7 @@ NCCL_PLANS = (
         _BIDIRECTIONAL,
         (120, 128, 2300),
         bitmap=True,
+        measured=NCCL_2_29_7,
     ),
     _NCCL_2_30_7,
     _plan_since_2_31(

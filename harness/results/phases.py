@@ -10,6 +10,8 @@ EMUCOLL_ONLY_PHASES = ("bootstrap.barrier",)
 """The phases of a run that only emucoll has, and that have no counterpart in a job."""
 NCCL_INIT_PHASES = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "graphs", "connections")
 """The phases of NCCL's `Init timings` line, in its order. `rest` follows after all others."""
+GPU_PHASES = ("kernels", "alloc", "topo", "connections")
+"""Those in which a real rank also waits for its GPU, its NIC or their drivers."""
 
 
 def left_out_phases(phases: Collection[str]) -> list[str]:

@@ -312,9 +312,11 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     total_s: float | None = None
     mean_total_s: float | None = None
     charged_s: float | None = None
-    """The part of each rank's total that was charged, in seconds: local work that was timed on one
-    rank and added to the time of all ranks.
+    """The part of each rank's total that was charged, in seconds: work that the ranks did not run,
+    but whose time was measured beforehand or calculated.
     """
+    plan_revision: int | None = None
+    """The revision of emucoll's plans that ran. Results of the first one do not have it."""
     formation: Formation | None = None
     allgathers: list[AllGather] = []
     wrong: int | None = None

@@ -31,6 +31,11 @@ from emucoll.plans.steps import REST, Barrier, Gather, HostGather, MeasuredWork,
 from emucoll.sim.cost import LOOPBACK_COSTS
 
 _BOOTSTRAP, _ALLGATHERS, _TOPO = "bootstrap", "allgathers", "topo"
+_TAKEN_TIMERS = {
+    "total": "is the sum of the others: leave it out",
+    **dict.fromkeys(("loop", "run", "starting", "admission"), "is emucoll's own: rename it"),
+}
+"""Names that a result has for other things than a plan's timers."""
 _HEADER = """\
 # What a real NCCL was seen to do, for `--plan FILE`. You may edit it.
 # A curve is the CPU of one rank among n: constant_s + linear_s * n + quadratic_s * n^2.
@@ -76,7 +81,8 @@ def describe_library(
         based_on=base.name,
         channels=channels,
         ranks_per_host=ranks_per_host,
-        host_record_bytes=host_record_bytes,
+        # A rank that is alone on its host exchanges nothing: its largest message is another.
+        host_record_bytes=host_record_bytes if ranks_per_host > 1 else 0,
         cpu_model=cpu_model,
         sizes=tuple(sorted(set(sizes))),
         allgathers=gathers,
@@ -164,8 +170,8 @@ def _toml_pairs(table: Mapping[str, object]) -> Iterator[str]:
     for key, value in table.items():
         if isinstance(value, dict):
             yield f"{key} = {{ {', '.join(_toml_pairs(value))} }}"
-        else:  # JSON's strings, numbers, booleans and lists are valid TOML
-            yield f"{key} = {json.dumps(value, ensure_ascii=False)}"
+        else:  # JSON's strings, numbers, booleans and lists are valid TOML, but for a bare DEL
+            yield f"{key} = " + json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def is_plan_file(name: str) -> bool:
@@ -219,8 +225,10 @@ def build_plan(content: LibraryPlan, name: str) -> Plan:
     UsageError, which calls the plan `name`, if its parts do not fit together.
     """
     base = _base_plan(content, name)
-    if any(timer.name == "total" for timer in content.timers):
-        raise UsageError(f"plan {name}: the timer total is the sum of the others: leave it out")
+    used = {timer.name for timer in content.timers}
+    used.update(_timer_of(gather.phase) for gather in content.allgathers)
+    for timer in sorted(used & _TAKEN_TIMERS.keys()):
+        raise UsageError(f"plan {name}: the timer {timer} {_TAKEN_TIMERS[timer]}")
     steps: list[Step] = [
         *(_ring_gather(gather, base) for gather in content.allgathers),
         *_host_gathers(content),

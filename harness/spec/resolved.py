@@ -17,6 +17,7 @@ from emucoll.harness.spec.run import NO_ALLGATHER, Spec
 from emucoll.loading import find_formation, find_schedule
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
+from emucoll.plans.revisions import CURRENT_REVISION, FIRST_REVISION, first_revision
 from emucoll.plans.steps import Barrier, Local, Plan, one_allgather, without_nvls
 from emucoll.rank import Job
 from emucoll.sim.cost import Costs
@@ -146,6 +147,13 @@ def _find_or_build_plan(spec: Spec) -> Plan:
     if spec.plan is not None:
         content = spec.plan_file
         plan = load_plan(spec.plan) if content is None else build_plan(content, spec.plan)
+        if spec.plan_revision == FIRST_REVISION:
+            plan = first_revision(plan)
+        elif spec.plan_revision not in (None, CURRENT_REVISION):
+            raise UsageError(
+                f"--plan-revision is {spec.plan_revision}: this emucoll has {FIRST_REVISION} to "
+                f"{CURRENT_REVISION}"
+            )
         most_ranks_on_a_host = spec.host_map.most
         # NVLink multicast (NVLS) needs several ranks on a host.
         return plan if spec.nvls and most_ranks_on_a_host > 1 else without_nvls(plan)

@@ -166,6 +166,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """With a library, whether all ranks run it, or one among impersonated ranks."""
     plan_file: LibraryPlan | None = None
     """If `plan` is a file, its content when the spec was made. That is what runs."""
+    plan_revision: int | None = None
+    """The revision of emucoll's plans that runs; None: the current one."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its
@@ -189,6 +191,13 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
         if self.allgather == NO_ALLGATHER:
             return f"{self.formation} alone"
         return self.plan or f"{self.formation} {self.allgather}"
+
+    @property
+    def has_revised_plan(self) -> bool:
+        """Return whether what runs depends on the revision of emucoll's plans. A user's `Plan` may
+        be made of their parts.
+        """
+        return self.plan is not None and self.plan_file is None
 
     @property
     def is_recorded(self) -> bool:
@@ -233,6 +242,8 @@ def check(spec: Spec) -> None:
         raise UsageError("--groups: every group runs an AllGather; leave --allgather none out")
     if spec.channels is not None and spec.plan is None:
         raise UsageError("--channels applies to plans only; give --plan too, or leave it out")
+    if spec.plan_revision is not None and not spec.has_revised_plan:
+        raise UsageError("--plan-revision applies to a --plan that is no file; leave it out")
     if spec.plan_file is not None and spec.channels not in (None, spec.plan_file.channels):
         raise UsageError(
             f"--channels {spec.channels}: the CPU times of {spec.plan} were measured with "

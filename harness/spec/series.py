@@ -7,13 +7,14 @@ from emucoll.harness.spec.run import Spec
 
 def series_key(spec: Spec) -> Spec:
     """Return a spec that is the same for all runs of a series, which differ only in their number of
-    ranks. That number, the values that depend on it and the output folders are blanked.
+    ranks. That number, the values that depend on it and the output folders are blanked, and so is
+    the plan's revision, which only the later runs of a resumed sweep name.
     """
     # Groups that follow from a layout depend on the number of ranks, and so does the default
     # handshake timeout.
     groups = () if spec.group_layout else spec.groups
     return msgspec.structs.replace(
-        spec, groups=groups, nranks=0, handshake_s=0.0, out=None, leave=None
+        spec, groups=groups, nranks=0, handshake_s=0.0, out=None, leave=None, plan_revision=None
     )
 
 
@@ -28,7 +29,20 @@ def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:
         if field not in ("plan", "plan_file", "formation", "allgather")  # the label has these
         and len({repr(getattr(key, field)) for key in series}) > 1
     ]
-    return {key: " ".join([key.label, *_format_fields(key, differing_fields)]) for key in series}
+    return {
+        key: " ".join([_label(key, series), *_format_fields(key, differing_fields)])
+        for key in series
+    }
+
+
+def _label(spec: Spec, series: list[Spec]) -> str:
+    """Return what the spec runs. A plan file that has changed between series is told by its
+    content.
+    """
+    contents = {other.plan_file for other in series if other.plan == spec.plan}
+    if spec.plan_file is None or len(contents) == 1:
+        return spec.label
+    return f"{spec.label} (content {spec.plan_file.fingerprint})"
 
 
 def _format_fields(spec: Spec, fields: list[str]) -> list[str]:

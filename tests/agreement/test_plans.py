@@ -103,7 +103,7 @@ def check(result: RunResult, name: str, n: int, steps: int | None = None) -> Non
     assert result.descriptors.held_per_rank == plan.held_descriptors + (plan.front is not None)
     assert [gather.phase for gather in result.allgathers] == [each.phase for each in plan.gathers]
     means = {phase.name: phase.mean_s or 0.0 for phase in result.phases if phase.within is None}
-    timers = {"bootstrap", "allgathers", "rest"}
+    timers = {"bootstrap", "allgathers", "topo", "connections", "rest"}
     assert set(means) == (timers if plan.front is None else {*timers, plan.front.name})
     assert sum(means.values()) == pytest.approx(result.mean_total_s)
 
@@ -181,13 +181,15 @@ def test_local_work_is_charged_where_it_is_too_much() -> None:
     phases = {phase.name: phase for phase in result.phases}
     charged = {name for name, phase in phases.items() if phase.kind == "charged"}
     loops = {"allgathers.node_numbering", "allgathers.ring_check", "rest.same_process"}
-    assert charged == loops | {"allgathers", "rest"}
+    always = {"topo.exchange", "connections.tables"}
+    assert charged == loops | always | {"allgathers", "topo", "connections", "rest"}
     for name in loops:
         phase = phases[name]
         assert phase.mean_s == phase.max_s == pytest.approx(phase.p50_s), "all ranks alike"
         assert phase.mean_s is not None and 0 < phase.mean_s < 0.2
         assert phase.cpu_s is not None and phase.cpu_s >= 2048 * phase.mean_s / 2
-    assert result.charged_s == pytest.approx(sum(phases[name].mean_s or 0.0 for name in loops))
+    charged_s = sum(phases[name].mean_s or 0.0 for name in loops | always)
+    assert result.charged_s == pytest.approx(charged_s)
     assert sum(phases[name].cpu_s or 0.0 for name in loops) <= 1.5 * 2048 * result.charged_s
     spec = result.spec
     assert spec is not None

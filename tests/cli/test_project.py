@@ -10,9 +10,9 @@ PLAN = {"name", "n", "total_s", "low_s", "high_s", "held_out_error", "phases"}
 """CONTRACT.md, emucoll.project/1."""
 FEW = ("--plan", "ncclx,nccl-2.22.3", "-np", "16,32", "--cluster", "ethernet-64", "--draws", 9)
 CLUSTER = (CHECKOUT / "profiles" / "clusters" / "ethernet-64.toml").read_text()
-GPU_PHASES = ["kernels", "alloc", "topo", "graphs", "connections"]
-"""The timers of NCCL's `Init timings` line besides `bootstrap`, `allgathers` and `rest`."""
-LEFT_OUT = "Left out of ncclx, nccl-2.22.3: the phases kernels, alloc, topo, graphs, connections"
+GPU_PHASES = ["kernels", "alloc", "graphs"]
+"""The timers of NCCL's `Init timings` line under which the built-in plans have no step."""
+LEFT_OUT = "Left out of ncclx, nccl-2.22.3: the phases kernels, alloc, graphs"
 OWN_PLAN = """
 from dataclasses import replace
 from emucoll.collectives import ALLGATHERS
@@ -56,6 +56,7 @@ def test_the_document_and_what_is_kept(emucoll: Commands, tmp_path: Path) -> Non
     assert "<script src=" not in picture
     assert document["left_out"] == GPU_PHASES
     assert f"{LEFT_OUT} of a real initialization." in picture
+    assert "Left out of topo, connections: the work of GPUs" in picture
 
 
 def test_what_is_left_out_depends_on_the_plan(emucoll: Commands, tmp_path: Path) -> None:
@@ -66,7 +67,7 @@ def test_what_is_left_out_depends_on_the_plan(emucoll: Commands, tmp_path: Path)
         ["kernels", "alloc", "allgathers", "graphs", "connections"],
         GPU_PHASES,
     ]
-    assert document["left_out"] == [*GPU_PHASES[:2], "allgathers", *GPU_PHASES[2:]]
+    assert document["left_out"] == ["kernels", "alloc", "allgathers", "graphs", "connections"]
 
 
 def test_the_table(emucoll: Commands) -> None:

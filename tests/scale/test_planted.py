@@ -47,7 +47,7 @@ def formation(name: str, allgather: str = "ring") -> tuple[object, ...]:
 
 
 CASES = (
-    Case("nested-ring-check", LARGE, ("--plan", "bottlenecks:NestedRingCheck", "--channels", 8),
+    Case("nested-ring-check", LARGE, ("--plan", "bottlenecks:NestedRingCheck", "--channels", 32),
          "rank", "allgathers.ring_check", "cpu", {"n²"}, known="ring check by nested loops"),
     Case("slow-root", LARGE, ("--formation", "nccl-root", "--allgather", "ring"),
          "root", "serve", "wait", {"n"}, server="slow-root", known="one root serves"),
@@ -120,9 +120,9 @@ class Published(NamedTuple):
 @pytest.mark.parametrize(
     "known",
     [
-        Published("nccl-2.22.3", 2, "rank", "bootstrap.delay", "98.3 s", "allgathers.ring_check"),
-        Published("nccl-2.22.3", 32, "rank", "allgathers.ring_check", "nested loops", None),
-        Published("nccl-2.30.7", 2, "rank", "AllGathers", "step chain", "rest.same_process"),
+        Published("nccl-2.22.3", 16, "rank", "bootstrap.delay", "98.3 s", "allgathers.ring_check"),
+        Published("nccl-2.22.3", 64, "rank", "allgathers.ring_check", "nested loops", None),
+        Published("nccl-2.30.7", 16, "rank", "AllGathers", "step chain", "rest.same_process"),
     ],
     ids=lambda known: f"{known.plan}-{known.channels}",
 )

@@ -198,7 +198,7 @@ def test_the_first_steps_of_a_plan(plan: str, plan_ranks: int, bounded_scale: bo
         assert (gather.steps, gather.flow) == (steps, "lockstep")
         assert gather.transfers == plan_ranks * steps * (1 + both_ways)
     charged = {phase.name for phase in result.phases if phase.kind == "charged"}
-    assert bool(charged) is (plan_ranks == PLAN_RANKS)
+    assert ("allgathers.ring_check" in charged) is (plan_ranks == PLAN_RANKS)
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from emucoll.harness.runtime.result.assemble import (
 from emucoll.harness.runtime.result.snapshot import build_snapshot, ground_truth
 from emucoll.harness.runtime.result.warnings import collect_warnings
 from emucoll.harness.spec.resolved import Resolved
+from emucoll.plans.revisions import CURRENT_REVISION
 
 
 def finish_run(
@@ -48,6 +49,7 @@ def finish_run(
         workers=len(placement.shares),
         servers=describe_servers(resolved, outcome),
         start_window=placement.window,
+        plan_revision=(spec.plan_revision or CURRENT_REVISION) if spec.has_revised_plan else None,
     )
     times: Times = {}
     if outcome.trouble is None:

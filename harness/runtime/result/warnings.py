@@ -14,6 +14,7 @@ from emucoll.harness.spec.library_plan import LibraryPlan
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.plans.releases import substitution_text
+from emucoll.plans.revisions import CORRECTIONS, FIRST_REVISION
 from emucoll.wire.nccl import layout_of_size
 
 MAX_BUSY_SHARE = 0.5
@@ -74,6 +75,8 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
     obstacles = (report.engine_obstacle for report in outcome.finished.values())
     if gathers and (obstacle := next(filter(None, obstacles), None)):
         yield "python-driver", f"the AllGathers ran in the slower Python driver, as {obstacle}"
+    if spec.plan_revision == FIRST_REVISION:
+        yield "corrected-plan", f"the plan ran as it was before a correction: {CORRECTIONS}"
     if gathers and spec.serve == "in-ring-order":
         text = (
             "ranks were served in ring order and ran ahead, so the kernel merged their messages "

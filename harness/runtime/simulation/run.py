@@ -29,6 +29,7 @@ from emucoll.harness.spec.profiles.clusters import Setting, find_cluster, sequen
 from emucoll.harness.spec.profiles.loader import bundled_names
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.plans.revisions import FIRST_LOOP_COSTS_S, FIRST_REVISION
 
 MIN_BYTES_PER_RANK = 2048
 """Less than any simulated rank needs: its task and its state take more before it has started."""
@@ -61,6 +62,8 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
+    if spec.plan_revision == FIRST_REVISION and spec.cluster in FIRST_LOOP_COSTS_S:
+        cluster = cluster.with_loop_costs(FIRST_LOOP_COSTS_S[spec.cluster])
     _check_memory(spec.nranks)  # before anything is built for so many ranks; again with records
     resolved = resolve(spec)
     validate_run(resolved)

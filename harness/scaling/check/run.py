@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from operator import attrgetter
 
+import msgspec
+
 from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.results.analysis.growth import MIN_SIZES
@@ -41,6 +43,7 @@ from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
 from emucoll.loading import is_path
+from emucoll.plans.revisions import CORRECTIONS, CURRENT_REVISION
 
 RETRIES = 2
 """How often runs are repeated when a gate on values without noise fails."""
@@ -138,6 +141,7 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
         ok=True,
         warnings=checker.warnings(),
         revision=here.revision,
+        plan_revision=CURRENT_REVISION,
         compared=patterns,
         runs=runs,
     )
@@ -247,6 +251,9 @@ class _Checker:
                 raise UsageError(
                     f"the baseline has no run {' '.join(record.run.words)!r}: {advice}"
                 )
+            if self._has_corrected_plan(record.run):
+                words = (*record.run.words, "--plan-revision", str(baseline.plan_revision))
+                record.run = msgspec.structs.replace(record.run, words=words)
             if not self._force and not record.run.is_simulated:
                 # Keep only the counts. All repeats of a metric are of the same kind.
                 stored = {
@@ -258,6 +265,11 @@ class _Checker:
             for name, values in stored.items():
                 for repeat, value in zip(record.base, values, strict=False):
                     repeat[name] = value
+
+    def _has_corrected_plan(self, run: Run) -> bool:
+        """Return whether the run's plan has been corrected since the baseline was made."""
+        is_older = self._baseline is not None and self._baseline.plan_revision < CURRENT_REVISION
+        return is_older and run.spec.has_revised_plan
 
     # -- running
 
@@ -453,6 +465,11 @@ class _Checker:
             texts["other-machine"] = (
                 f"the baseline is another machine's ({', '.join(differences)}): what was measured "
                 "there is compared all the same, as --force wants it"
+            )
+        if any(map(self._has_corrected_plan, self._spec.runs)):
+            texts["corrected-plan"] = (
+                "the plan ran as it was when the baseline was made. It has been corrected since: "
+                f"{CORRECTIONS}. emucoll check {self._spec.file} --update takes the corrected one"
             )
         if self._unpaired_metrics:
             texts["needs-base"] = (

@@ -9,6 +9,7 @@ import msgspec
 from emucoll.harness.results.metrics import Metric
 from emucoll.harness.results.schema import Document
 from emucoll.harness.scaling.check.spec import CheckSpec, GateKind
+from emucoll.plans.revisions import FIRST_REVISION
 
 CheckVerdict: TypeAlias = Literal["pass", "fail", "inconclusive"]
 """A gate is inconclusive if noise hides whether it holds."""
@@ -90,6 +91,8 @@ class Baseline(Document, kw_only=True, tag="emucoll.baseline/1"):
 
     revision: str | None = None
     """The commit that was checked out when the baseline was made."""
+    plan_revision: int = FIRST_REVISION
+    """The revision of emucoll's plans at that time, with which later checks run them too."""
     compared: list[str] = msgspec.field(default_factory=list)
     """The patterns of the metrics that the baseline was made for. If none of its metrics matches
     one of these patterns, the code did not have such a metric at that time.

@@ -13,6 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
+from emucoll.harness.results.changed_plans import changed_plan_warnings
 from emucoll.harness.results.environment import Environment, environment_differences
 from emucoll.harness.results.forward_compatibility import NOT_KNOWN
 from emucoll.harness.results.metrics import Kind, Metric, extract_metrics
@@ -164,6 +165,7 @@ def _comparability_warnings(
     # Pass on, once each, the warnings about results that a newer emucoll has written.
     run_warnings = (warning for run in runs for warning in run.warnings)
     warnings += dict.fromkeys(warning for warning in run_warnings if warning.code == NOT_KNOWN)
+    warnings += changed_plan_warnings(runs)
     if any(run.saturated for run in runs):
         text = (
             "some runs were saturated: their seconds are the sum of all ranks' work; CPU seconds "

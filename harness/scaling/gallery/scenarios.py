@@ -22,10 +22,13 @@ from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.groups import Listed
 from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.hosts import HostMap
 from emucoll.plans.local import Extent, LocalWork
+from emucoll.plans.measured import nccl_channels
 from emucoll.sim.cost import Costs
 
 LOOP_REPEATS = 3
+RANKS_PER_HOST = 8
 
 
 class Timing(NamedTuple):
@@ -124,13 +127,16 @@ class Timed:
     work: LocalWork
 
     def __call__(self, spec: GallerySpec) -> Iterator[Timing]:
-        """Yield the median CPU time of the loop at each size, with an interval from its repeats."""
+        """Yield the median CPU time of the loop at each size, with an interval from its repeats.
+        One call is timed, and counted for all channels.
+        """
         for n in spec.n:
-            extent = Extent(nranks=n, ranks_per_host=1, channels=2)
-            run_as_rank = self.work.on(self.work.data(extent), extent)  # compiles the loop
+            extent = Extent(n, RANKS_PER_HOST, nccl_channels(HostMap(n, RANKS_PER_HOST)))
+            # This compiles the loop.
+            run_as_rank = self.work.on(self.work.data(extent), extent._replace(channels=1))
             times_s = []
             for _ in range(LOOP_REPEATS):
                 began_s = time.thread_time()
                 run_as_rank(0)
-                times_s.append(time.thread_time() - began_s)
+                times_s.append((time.thread_time() - began_s) * self.work.calls(extent))
             yield _with_interval(float(np.median(times_s)), times_s)

@@ -196,12 +196,12 @@ _RING_CHECK = Story(
         source="NVIDIA/nccl #1789",
         mechanism="Every rank searched each ring for each rank, n²/2 comparisons a ring. Since "
         "2.28.7 it walks the ring once and marks a bitmap.",
-        replay="Both loops run compiled on this machine, for two rings. The time grows with their "
-        "number; the report has 13 to 52 s, for more rings.",
+        replay="Both loops run compiled on this machine. One ring is timed, and counted for the "
+        "16 that NCCL takes on hosts of 8 GPUs. The report has 13 to 52 s, for 16 to 32 rings.",
         basis="reconstructed",
-        based_on="The loops are transcribed from NCCL's source. The replay and its two rings were "
-        "chosen with the published time known.",
-        command="emucoll run --plan nccl-2.27.7 -np 4096 --steps 8 --channels 16",
+        based_on="The loops are transcribed from NCCL's source, and the number of rings is the "
+        "real library's. The replay was written with the published time known.",
+        command="emucoll run --plan nccl-2.27.7 -np 4096 --steps 8 --channels 32",
         kind="measured",
         published=[Point(98304, 26)],
     ),

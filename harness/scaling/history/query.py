@@ -7,6 +7,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
+from emucoll.harness.results.changed_plans import changed_plan_warnings
 from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.schema import Repeat, RunResult, RunWarning
 from emucoll.harness.scaling.history.schema import HistoryResult, Point, Series
@@ -47,6 +48,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     entries = history.entries()
     # These runs have a stored result, but no readable entry in the list.
     unreadable = set(history.library.ids()) - {entry.id for entry in entries}
+    results: list[RunResult] = []
     for entry in filter_runs(entries, {**wanted, "ok": (True,)}):
         try:
             result = history.library.load(entry.id)
@@ -57,6 +59,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
         known_metrics.update(metrics)
         if metric in metrics:
             unit, key = metrics[metric].unit, _series_key(entry, result)
+            results.append(result)
             # A run with --repeat keeps a few times for each repeat. Other metrics have one value.
             repeats = result.repeats if metric in Repeat.__struct_fields__ else []
             values = [getattr(repeat, metric) for repeat in repeats] or [metrics[metric].value]
@@ -84,6 +87,7 @@ def metric_over_commits(metric: str, wanted: Mapping[str, Sequence[object]]) -> 
     ]
     text = f"runs that cannot be read are left out: {', '.join(sorted(unreadable)[:8])}"
     warnings = [RunWarning(code="damaged", text=text)] if unreadable else []
+    warnings += changed_plan_warnings(results)
     return HistoryResult(ok=True, warnings=warnings, metric=metric, unit=unit, series=series)
 
 

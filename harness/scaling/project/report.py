@@ -7,6 +7,7 @@ from emucoll.harness.report.common import saved_line, warning_notes
 from emucoll.harness.report.model import Line, Part, Row, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, NOT_ENOUGH_SIZES
+from emucoll.harness.results.phases import GPU_PHASES
 from emucoll.harness.results.storage import PROJECTION_FILE
 from emucoll.harness.scaling.project.schema import ProjectedPlan, ProjectResult, SpeedUp
 from emucoll.harness.spec.groups import NEW_GROUP_INITS
@@ -93,15 +94,16 @@ def describe_left_out_phases(result: ProjectResult) -> list[str]:
     for name, phases in dict.fromkeys((plan.name, tuple(plan.left_out)) for plan in result.plans):
         if phases:
             names_by_phases.setdefault(phases, []).append(name)
-    if not names_by_phases:
-        return []
     sentences = [
         f"Left out of {', '.join(names)}: the phases {', '.join(phases)} of a real initialization."
         for phases, names in names_by_phases.items()
     ]
-    if any(plan.groups for plan in result.plans):
+    if sentences and any(plan.groups for plan in result.plans):
         sentences.append("The communicators of the process groups lack these phases, too.")
-    return [*sentences, _NOTE_ON_SMALL_JOBS]
+    present = {phase.name for plan in result.plans for phase in plan.phases}
+    if partial := [name for name in GPU_PHASES if name in present]:
+        sentences.append(f"Left out of {', '.join(partial)}: the work of GPUs, NICs and drivers.")
+    return [*sentences, _NOTE_ON_SMALL_JOBS] if sentences else []
 
 
 def _phases_table(plan: ProjectedPlan) -> Part:

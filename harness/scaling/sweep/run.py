@@ -36,6 +36,7 @@ from emucoll.harness.scaling.sweep.spec import (
 from emucoll.harness.scaling.sweep.store import RunLibrary
 from emucoll.harness.spec.series import series_key, series_names
 from emucoll.harness.spec.suggestions import suggest_name
+from emucoll.plans.revisions import CORRECTIONS, CURRENT_REVISION
 
 _FITTED_METRICS = (
     *("total_s", "formation_s", "ranks.cpu_s", "root.cpu_s", "store.cpu_s"),
@@ -66,6 +67,7 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
                 "keeps them, or choose another --out"
             )
         prepare_directory(spec.out)
+        spec, notices = _with_stored_revision(spec, library)
         # A point is one run of the sweep. It is in the library once its result is saved.
         _index_missing_runs(library, [point for point in list_points(spec) if point.id in library])
         missing = [point for point in shuffle_points(spec) if point.id not in library]
@@ -84,10 +86,35 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
         seed=spec.seed,
         ok=error is None,
         error=error,
-        warnings=_warnings(results, unrelated_runs=len(unrelated_ids)),
+        warnings=[*notices, *_warnings(results, unrelated_runs=len(unrelated_ids))],
         points=list(results.values()),
         laws=_fit_all_metrics(spec, results),
     )
+
+
+def _with_stored_revision(
+    spec: SweepSpec, library: RunLibrary
+) -> tuple[SweepSpec, list[RunWarning]]:
+    """Return the sweep with its plans as they were for the stored runs, so that old and new runs
+    are comparable, and a notice if they have been corrected since.
+    """
+    has_plans = any(run_spec.has_revised_plan for run_spec in spec.runs)
+    stored = library.plan_revision() if has_plans else None
+    if stored is None:
+        return spec, []
+    revision = None if stored == CURRENT_REVISION else stored
+    runs = tuple(
+        msgspec.structs.replace(run_spec, plan_revision=revision)
+        if run_spec.has_revised_plan
+        else run_spec
+        for run_spec in spec.runs
+    )
+    text = (
+        f"the sweep goes on with its plan as it was when {spec.out} was begun. The plan has been "
+        f"corrected since: {CORRECTIONS}. A sweep with another --out has the corrected one"
+    )
+    notices = [RunWarning(code="corrected-plan", text=text)] if stored < CURRENT_REVISION else []
+    return msgspec.structs.replace(spec, runs=runs), notices
 
 
 def _index_missing_runs(library: RunLibrary, stored: Sequence[Point]) -> None:

@@ -5,8 +5,7 @@ validate the model:
 
 - The time by which a system's smallest total exceeds the model is fitted as a constant. It stands
   for GPU work, which no plan contains.
-- The plan that stands for NCCL was chosen with the totals known, and the cost of its ring check is
-  derived from a time that was published for the largest size.
+- The plan that stands for NCCL was chosen with the totals known.
 - NCCLX's plan and the store's cost of a read were added after the model had missed its totals.
 
 The phases of the one real timing line of 98,304 ranks are predicted, from the same cluster file and

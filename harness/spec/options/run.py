@@ -47,6 +47,7 @@ from emucoll.harness.spec.run import NO_ALLGATHER, Spec, check
 from emucoll.harness.spec.units import parse_hop_delay
 from emucoll.hosts import RanksPerHost, shortest_form
 from emucoll.loading import look_in_working_folder
+from emucoll.plans.revisions import CURRENT_REVISION
 
 DEFAULTS = Spec(nranks=1)
 """A spec with the default of every option."""
@@ -166,6 +167,13 @@ RUN_OPTIONS: OptionGroups = {
             list_type=NAMES,
         ),
         Option("--channels C", "Number of channels in a plan's ring check [the plan's].", COUNT),
+        Option(
+            "--plan-revision R",
+            f"Run the plan as it was before later corrections [{CURRENT_REVISION}, the current].",
+            COUNT,
+            in_sweep={"hidden": True},  # a resumed sweep takes that of its stored runs
+            in_sweep_id=False,
+        ),
         Option(
             "--restarts K",
             "Bring all ranks up K more times, each time under a new name [0].",

@@ -177,6 +177,16 @@ class Cluster:
             )
         return _BOOL_BY_WORD[word]
 
+    def with_loop_costs(self, loops_s: Mapping[str, float]) -> "Cluster":
+        """Return the cluster with these seconds of an iteration instead of its `[loops]`."""
+        values = self.profile.values
+        kept = {key: value for key, value in values.items() if not key.startswith(LOOPS_PREFIX)}
+        loops = {
+            LOOPS_PREFIX + name: values["cpu.iteration"]._replace(value=seconds)
+            for name, seconds in loops_s.items()
+        }
+        return Cluster(self.profile._replace(values=kept | loops))
+
     def check_room(self, nranks: int, ranks_per_host: RanksPerHost) -> None:
         """Raise UsageError if the cluster's hosts have too few GPUs for `ranks_per_host`, if it has
         too few hosts for `nranks` ranks, or if there are too many ranks to simulate.

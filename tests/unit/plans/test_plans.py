@@ -83,8 +83,17 @@ def test_pytorch_comes_before_nccl() -> None:
 
 def test_timers_cover_steps_in_their_order() -> None:
     timers = [timer for timer, _ in under_timers(PLANS["nccl-2.30.7"].steps)]
-    assert timers == ["bootstrap", "allgathers", "rest", "allgathers", "rest"]
-    assert [len(steps) for _, steps in under_timers(PLANS["nccl-2.22.3"].steps)] == [3, 1, 1, 3, 1]
+    assert timers == [
+        "bootstrap",
+        "allgathers",
+        "rest",
+        "topo",
+        "allgathers",
+        "connections",
+        "rest",
+    ]
+    counts = [len(steps) for _, steps in under_timers(PLANS["nccl-2.22.3"].steps)]
+    assert counts == [3, 1, 1, 1, 3, 1, 1]
 
 
 @pytest.mark.parametrize("name", sorted(EAGER))

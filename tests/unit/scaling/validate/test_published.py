@@ -119,7 +119,12 @@ def test_every_figure_says_what_it_is_based_on(compared: ValidateResult) -> None
     assert max(map(len, lines)) <= 100
     assert [line.split()[-1] for line in lines if not line.startswith("#")] == ["reconstructed"] * 6
     words = " ".join(line.lstrip("# ") for line in lines)
-    for origin in ("fitted to the total at 8,192", "#1789", "cpu.store_read", "#1791"):
+    for origin in (
+        "fitted to the total at 8,192",
+        "measured in the real library",
+        "cpu.store_read",
+        "#1791",
+    ):
         assert origin in words
 
 
@@ -156,14 +161,15 @@ def test_the_model_misses_nccls_largest_total_and_the_phases_of_the_timing_line(
     result = validate(ValidateSpec(published=True), Silent())
     n = 98304
     pairs = n * n / 2
-    stagger_s, ring_check_s, pair_loop_s = n * 1e-3, 2 * pairs * 2.7e-9, pairs * 1e-9
+    stagger_s, ring_check_s, pair_loop_s = n * 1e-3, 16 * pairs * 0.55e-9, pairs * 1.7e-9
+    tables_s = 16 * n * 1.54e-6
     # A step is a size and then a block. Seven of eight links are within a host.
     allgather_s = n * 2 * ((7 * 15e-6 + 50e-6) / 8 + 5e-6 + 5e-6)
     # After the last check-in the root dials every rank in turn, which takes a round trip at least.
     root_s = n * (2 * 50e-6 + 15e-6 + 5e-6)
     (largest,) = (row for row in result.published if (row.system, row.n) == ("nccl", n))
     assert largest.projected_s - largest.knob_value_s == pytest.approx(
-        stagger_s + root_s + 5 * allgather_s + ring_check_s + pair_loop_s, rel=0.03
+        stagger_s + root_s + 5 * allgather_s + ring_check_s + pair_loop_s + tables_s, rel=0.03
     )
     assert (largest.published_s, largest.inside) == (265, False)
     phases = {row.phase: row.projected_s for row in result.published_phases}

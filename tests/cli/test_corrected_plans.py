@@ -1,0 +1,65 @@
+"""A sweep and a baseline that were stored before the plans were corrected go on as they began."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from emucoll import api
+from emucoll.harness.results.storage import load
+from tests.cli.command import CHECKOUT, Commands
+
+SWEEP = "sweep --plan nccl-2.22.3 --world virtual --cluster h100-roce-16k --repeat 1 --json"
+
+
+@pytest.fixture
+def stored(tmp_path: Path) -> Path:
+    """A copy of what a release with the first revision of the plans has stored."""
+    return Path(shutil.copytree(CHECKOUT / "tests" / "released" / "de2dbb6", tmp_path / "stored"))
+
+
+def test_a_stored_sweep_resumes_with_its_own_plan(emucoll: Commands, stored: Path) -> None:
+    resume = (*SWEEP.split(), "-np", "16,32", "--out", "sweep-plan", "--resume")
+    (removed,) = stored.glob("sweep-plan/runs/*-32-*")
+    before = load(removed)[0]
+    shutil.rmtree(removed)
+    ended = emucoll(*resume, cwd=stored)
+    again = ended.document["points"][1]
+    assert (again["total_s"], again["trace_hash"]) == (before.total_s, before.trace_hash)
+    assert removed.is_dir()
+    assert "has been corrected since" in ended.warnings["corrected-plan"]
+
+
+@pytest.mark.broad
+def test_a_new_sweep_has_the_corrected_plan(emucoll: Commands, stored: Path) -> None:
+    for sizes in ("16", "16,32"):
+        ended = emucoll(*SWEEP.split(), "-np", sizes, "--out", "new", "--resume", cwd=stored)
+        assert "corrected-plan" not in ended.warnings
+        assert "topo" in [phase["name"] for phase in ended.document["points"][-1]["phases"]]
+    compared = emucoll("compare", "sweep-plan", "new", "--json", cwd=stored)
+    assert "corrected-plan" in compared.warnings
+
+
+def test_a_stored_baseline_is_checked_with_its_own_plan(emucoll: Commands, stored: Path) -> None:
+    ended = emucoll("check", "checks/plans.toml", "--json", cwd=stored)
+    assert ended.document["verdict"] == "pass"
+    totals = [gate for gate in ended.document["gates"] if gate["metric"] == "total_s"]
+    assert totals and all(gate["candidate"] == gate["base"] for gate in totals)
+    assert "--update takes the corrected one" in ended.warnings["corrected-plan"]
+
+
+@pytest.mark.broad
+def test_an_updated_baseline_has_the_corrected_plan(emucoll: Commands, stored: Path) -> None:
+    assert emucoll("check", "checks/plans.toml", "--update", cwd=stored).exit_code == 0
+    ended = emucoll("check", "checks/plans.toml", "--json", cwd=stored)
+    assert ended.document["verdict"] == "pass"
+    assert "corrected-plan" not in ended.warnings
+
+
+def test_the_first_revision_has_the_loop_costs_of_its_time() -> None:
+    """The cluster had 2.7 ns for the ring check, which walked two channels, and 1 ns for a pair."""
+    options = {"world": "virtual", "cluster": "h100-roce-98k", "plan_revision": 1}
+    result = api.run(api.spec(np=16, plan="nccl-2.22.3", **options))
+    phases = {phase.name: phase.mean_s for phase in result.phases}
+    assert phases["allgathers.ring_check"] == pytest.approx(2 * (16 * 17 / 2 + 16) * 2.7e-9)
+    assert phases["rest.same_process"] == pytest.approx((16 * 15 / 2 + 16) * 1e-9)
