@@ -42,6 +42,11 @@ class HostMap:
         """The number of ranks of the fullest host."""
         return max(len(self.ranks_of(host)) for host in range(len(self._sizes)))
 
+    @property
+    def fewest_places(self) -> int:
+        """The number of ranks for which the smallest host in use has room."""
+        return min(self._sizes[: self.count])
+
 
 def host_sizes(ranks_per_host: RanksPerHost) -> tuple[int, ...]:
     """Return the numbers that hosts repeat."""

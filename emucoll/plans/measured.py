@@ -34,14 +34,15 @@ def _measured(topology_bytes: int, entry_s: float) -> Measured:
 NCCL_2_22_3 = _measured(topology_bytes=2_562_056, entry_s=1.54e-6)
 NCCL_2_29_7 = _measured(topology_bytes=3_610_632, entry_s=2.04e-6)
 
-_CHANNELS_BY_RANKS_PER_HOST = {1: 4, 2: 8, 6: 24}
-_USUAL_CHANNELS = 16
+_CHANNELS_BY_RANKS_PER_HOST = {1: 4, 2: 8, 3: 16, 4: 16, 5: 20, 6: 24, 7: 28}
+_CHANNELS_OF_FULL_HOSTS = 16
 
 
 def nccl_channels(hosts: HostMap) -> int:
     """Return the number of channels that NCCL takes on hosts with H100s, NVSwitches and a NIC
-    beside each GPU. Of unequal hosts, which could not be measured, the fullest counts.
+    beside each GPU. Of unequal hosts the smallest decides, as in NCCL. Unlike there, a last host
+    that the ranks only happen not to fill does not count, so that times grow smoothly with n.
     """
     if hosts.count == 1:
         return 32 if hosts.most == 1 else 24
-    return _CHANNELS_BY_RANKS_PER_HOST.get(hosts.most, _USUAL_CHANNELS)
+    return _CHANNELS_BY_RANKS_PER_HOST.get(hosts.fewest_places, _CHANNELS_OF_FULL_HOSTS)

@@ -74,7 +74,7 @@ def _header(result: RunResult) -> list[str]:
         times = f"total {result.total_s:.3f} s from the start barrier to the last rank done"
         if result.mean_total_s is not None:
             times += f"; a rank's own total {result.mean_total_s:.3f} s in the mean"
-        # Charged work is timed on one rank, and that time is then added to every rank's.
+        # Charged work is not run: a time that is known beforehand is added to every rank's.
         if result.charged_s is not None:
             times += f"; of each, {result.charged_s:.3f} s of local work are charged, not run"
         lines.append(f"{times} ({result.kind})")

@@ -49,7 +49,7 @@ def test_a_projection_lays_it_beside_a_built_in_plan(emucoll: Commands, tmp_path
     "command",
     [
         "doctor -np 64",
-        f"ett -n 64 --profile h100-98k {CLUSTER} --draws 0",
+        f"ett -n 64 --profile h100-98k {CLUSTER}",
         "profile -np 8,16,32,64,128 --target 1024 --repeat 1 --steps 4 --no-sample",
         f"ft run --replicas 2 --ranks-per-replica 8 --steps 3 --world virtual {CLUSTER}",
     ],

@@ -5,28 +5,30 @@ import pytest
 from emucoll.harness.results.schema import Library
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
+from emucoll.hosts import RanksPerHost, host_sizes
 from emucoll.plans import PLANS
 from emucoll.plans.steps import HostGather
 from tests.agreement.commands import emucoll_run
 from tests.real_nccl import debian_nccl
 
 pytestmark = pytest.mark.interop
+HOSTS = [(64, 8), (8, 8), (2, 2), (9, (8, 1)), *((2 * size, size) for size in range(1, 9))]
+"""The number of ranks, and how many are on a host."""
 IN_CI = ("trixie", 16, 8)
 
 
-def run_library(suite: str, n: int, ranks_per_host: int) -> Library:
-    flags = ("--library", debian_nccl(suite), "--ranks-per-host", ranks_per_host)
+def run_library(suite: str, n: int, ranks_per_host: RanksPerHost) -> Library:
+    hosts = ",".join(map(str, host_sizes(ranks_per_host)))
+    flags = ("--library", debian_nccl(suite), "--ranks-per-host", hosts)
     result = emucoll_run("-np", n, *flags, "--real", "all" if n <= 16 else "one")
     assert result.library is not None, result.error
     return result.library
 
 
 @pytest.mark.parametrize("suite", ["trixie", "sid"])
-@pytest.mark.parametrize(
-    ("n", "ranks_per_host"), [(16, 8), (64, 8), (8, 8), (2, 2), (4, 1), (4, 2), (8, 4), (12, 6)]
-)
+@pytest.mark.parametrize(("n", "ranks_per_host"), HOSTS)
 def test_a_plan_does_what_its_release_does(
-    suite: str, n: int, ranks_per_host: int, bounded_scale: bool
+    suite: str, n: int, ranks_per_host: RanksPerHost, bounded_scale: bool
 ) -> None:
     if bounded_scale and (suite, n, ranks_per_host) != IN_CI:
         pytest.skip("not in CI")
@@ -44,7 +46,7 @@ def test_a_plan_does_what_its_release_does(
             "ring-bidir" if seen.two_way else "ring" for seen in library.allgathers
         ]
     assert resolved.extent.channels == library.channels
-    if ranks_per_host > 1:
+    if ranks_per_host != 1:
         (exchange,) = (step for step in resolved.plan.steps if isinstance(step, HostGather))
         assert exchange.record_bytes == library.largest_direct_bytes
 

@@ -4,6 +4,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
+from emucoll.hosts import HostMap, RanksPerHost
 from emucoll.loading import find_plan
 from emucoll.plans import PLANS
 from emucoll.plans.local import Extent
@@ -116,6 +117,14 @@ def test_where_there_cannot_be_several_roots(name: str, why: str) -> None:
 def test_releases_try_connections_as_they_do() -> None:
     tries = {name: len(PLANS[name].formation.backoff()) for name in CHECK_INS}  # type: ignore[attr-defined]
     assert tries == dict.fromkeys(CHECK_INS, 5) | {"nccl-2.22.3": 2, "nccl-2.23.4": 2}
+
+
+@pytest.mark.parametrize(
+    ("n", "ranks_per_host", "channels"),
+    [(98304, 8, 16), (8, 8, 24), (64, 1, 4), (23, (7, 8, 8), 28), (16, (8, 8, 1), 16), (17, 8, 16)],
+)
+def test_every_plan_has_nccls_channels(n: int, ranks_per_host: RanksPerHost, channels: int) -> None:
+    assert {plan.channels(HostMap(n, ranks_per_host)) for plan in PLANS.values()} == {channels}
 
 
 def test_the_ranks_of_a_host() -> None:
