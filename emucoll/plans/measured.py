@@ -1,7 +1,8 @@
-"""What the plans take from real builds of NCCL, which ran on a stand-in for CUDA.
+"""What the plans take from real builds of NCCL, which ran on a stand-in for CUDA, on hosts with
+H100s, NVSwitches and a NIC beside each GPU.
 
 Two releases could be measured. Any other has the values of the nearest one below it. The commands
-and their results are in `docs/plans.md`.
+are in `docs/plans.md`.
 """
 
 from typing import NamedTuple
@@ -11,38 +12,47 @@ from emucoll.plans.steps import HostGather, MeasuredWork
 
 
 class Measured(NamedTuple):
-    """The steps of a release that its source does not quantify."""
+    """What a release was seen to do, beyond what its source says."""
 
-    topology_exchange: HostGather
-    channel_tables: MeasuredWork
+    topology_bytes: int
+    """The size of a record in the AllGather within a host."""
+    table_entry_s: float
+    """The CPU under the timer `connections`, for each channel and rank."""
+    channels_by_host_size: tuple[int, ...]
+    """The channels on several hosts of 1, 2, 3 … ranks. The last holds for larger hosts, too."""
 
+    def channels(self, hosts: HostMap) -> int:
+        """Return the number of channels on these hosts.
 
-def _measured(topology_bytes: int, entry_s: float) -> Measured:
-    """`entry_s` is the CPU under the timer `connections` for each channel and rank."""
-    return Measured(
-        HostGather("topo.exchange", topology_bytes),
-        MeasuredWork(
+        Of unequal hosts the smallest decides, as in NCCL. Unlike there, a last host that the ranks
+        only happen not to fill does not count, so that times grow smoothly with their number.
+        """
+        if hosts.count == 1:
+            return 32 if hosts.most == 1 else 24
+        return self.channels_by_host_size[: hosts.fewest_places][-1]
+
+    def topology_exchange(self) -> HostGather:
+        """Return the step in which the ranks of a host exchange what each has found of it."""
+        return HostGather("topo.exchange", self.topology_bytes)
+
+    def channel_tables(self) -> MeasuredWork:
+        """Return the step of the work under `connections` that grows with the ranks."""
+        return MeasuredWork(
             "connections.tables",
             text="fills a table of peers for each channel, a copy to the GPU an entry: n a channel",
-            cpu_s=lambda extent: entry_s * extent.channels * extent.nranks,
-        ),
-    )
+            cpu_s=lambda extent: self.table_entry_s * extent.channels * extent.nranks,
+        )
 
 
-# Medians of three runs of one real rank among 98,304, with 16 channels, on an AMD EPYC: 2.42 s and
-# 3.20 s. A real driver takes longer over each copy than the stand-in.
-NCCL_2_22_3 = _measured(topology_bytes=2_562_056, entry_s=1.54e-6)
-NCCL_2_29_7 = _measured(topology_bytes=3_610_632, entry_s=2.04e-6)
-
-_CHANNELS_BY_RANKS_PER_HOST = {1: 4, 2: 8, 3: 16, 4: 16, 5: 20, 6: 24, 7: 28}
-_CHANNELS_OF_FULL_HOSTS = 16
-
-
-def nccl_channels(hosts: HostMap) -> int:
-    """Return the number of channels that NCCL takes on hosts with H100s, NVSwitches and a NIC
-    beside each GPU. Of unequal hosts the smallest decides, as in NCCL. Unlike there, a last host
-    that the ranks only happen not to fill does not count, so that times grow smoothly with n.
-    """
-    if hosts.count == 1:
-        return 32 if hosts.most == 1 else 24
-    return _CHANNELS_BY_RANKS_PER_HOST.get(hosts.fewest_places, _CHANNELS_OF_FULL_HOSTS)
+# The times are medians of three runs of one real rank among 98,304, with 16 channels, on an AMD
+# EPYC: 2.42 s and 3.20 s. A real driver takes longer over each copy than the stand-in.
+NCCL_2_22_3 = Measured(
+    topology_bytes=2_562_056,
+    table_entry_s=1.54e-6,
+    channels_by_host_size=(4, 8, 16, 16, 20, 24, 28, 16),
+)
+NCCL_2_29_7 = Measured(
+    topology_bytes=3_610_632,
+    table_entry_s=2.04e-6,
+    channels_by_host_size=(4, 8, 12, 16, 20, 24, 28, 16),
+)

@@ -24,7 +24,7 @@ from emucoll.plans.local import (
     duplicate_gpu,
     same_process,
 )
-from emucoll.plans.measured import NCCL_2_22_3, NCCL_2_29_7, Measured, nccl_channels
+from emucoll.plans.measured import NCCL_2_22_3, NCCL_2_29_7, Measured
 from emucoll.plans.steps import RING, Barrier, Gather, Local, Plan, Published, Step
 from emucoll.wire.nccl import CHECK_IN_2_23, CHECK_IN_2_29
 
@@ -66,11 +66,11 @@ def _steps_after_bootstrap(
     if shared_processes:
         steps.append(Local("rest.same_process", same_process(peer_info)))
     steps += [
-        measured.topology_exchange,
+        measured.topology_exchange(),
         Gather("allgathers.topology", schedule, topology),
         Local("allgathers.node_numbering", NODE_NUMBERING),
         Local("allgathers.ring_check", ring_check),
-        measured.channel_tables,
+        measured.channel_tables(),
         barrier,
     ]
     return tuple(steps)
@@ -84,7 +84,7 @@ _NCCL_2_22_3 = Plan(
     formation=NcclRoot222(),
     listeners=(_PROXY,),
     p2p=RING,
-    channels=nccl_channels,
+    channels=NCCL_2_22_3.channels,
     steps=(
         Gather("bootstrap.ring", _UNIDIRECTIONAL, 28, (Published(RING, 0),)),
         Gather("bootstrap.proxy", _UNIDIRECTIONAL, 28, (Published(_PROXY, 0),)),
@@ -124,7 +124,7 @@ def _plan_since_2_23(
         formation=formation,
         listeners=(_PROXY, _P2P),
         p2p=_P2P,
-        channels=nccl_channels,
+        channels=measured.channels,
         steps=(
             _ring_info(schedule, ring),
             *_steps_after_bootstrap(

@@ -24,7 +24,7 @@ from emucoll.harness.spec.layouts import Grouping
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.hosts import HostMap
 from emucoll.plans.local import Extent, LocalWork
-from emucoll.plans.measured import nccl_channels
+from emucoll.plans.measured import NCCL_2_22_3
 from emucoll.sim.cost import Costs
 
 LOOP_REPEATS = 3
@@ -131,7 +131,7 @@ class Timed:
         One call is timed, and counted for all channels.
         """
         for n in spec.n:
-            extent = Extent(n, RANKS_PER_HOST, nccl_channels(HostMap(n, RANKS_PER_HOST)))
+            extent = Extent(n, RANKS_PER_HOST, NCCL_2_22_3.channels(HostMap(n, RANKS_PER_HOST)))
             # This compiles the loop.
             run_as_rank = self.work.on(self.work.data(extent), extent._replace(channels=1))
             times_s = []
