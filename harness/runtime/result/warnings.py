@@ -202,7 +202,9 @@ def _root_mismatch_text(resolved: Resolved, outcome: Outcome) -> str | None:
     if outcome.check_in_bytes is None:  # no root has reported the size of its check-in message
         return None
     root_version = outcome.server_versions.get("root", "").removeprefix("NCCL ")
-    plan_release = re.fullmatch(r"nccl-(.*?)(?:\+multiroot)?", resolved.spec.plan or "")
+    content = resolved.spec.plan_file
+    plan_name = resolved.spec.plan if content is None else f"nccl-{content.version}"
+    plan_release = re.fullmatch(r"nccl-(.*?)(?:\+multiroot)?", plan_name or "")
     if root_version and plan_release is not None and plan_release[1] != root_version:
         return (
             f"the root is NCCL {root_version}, and the plan NCCL {plan_release[1]}'s: the "
