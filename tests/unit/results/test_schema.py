@@ -120,17 +120,22 @@ def of_info(info: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
         case inspect.DictType():
             return st.dictionaries(of_info(info.key_type), of_info(info.value_type), max_size=2)
         case inspect.VarTupleType():
-            return st.lists(of_info(info.item_type), max_size=2).map(tuple)
+            items = of_info(info.item_type)
+            return st.lists(items, min_size=info.min_length or 0, max_size=2).map(tuple)
         case inspect.TupleType():
             return st.tuples(*map(of_info, info.item_types))
         case inspect.NoneType():
             return st.none()
         case inspect.BoolType():
             return st.booleans()
+        case inspect.IntType(ge=int(low), le=int(high)):
+            return st.integers(low, high)
         case inspect.IntType():
             return st.integers(-(2**63), 2**63 - 1)
         case inspect.FloatType():
-            return st.floats(allow_nan=False, allow_infinity=False)
+            return st.floats(info.ge, info.le, allow_nan=False, allow_infinity=False)
+        case inspect.StrType(pattern=str(pattern)):
+            return st.from_regex(pattern)
         case inspect.StrType():
             return st.text(max_size=8)
     raise AssertionError(f"no strategy for {info}")
