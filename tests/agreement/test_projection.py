@@ -80,7 +80,7 @@ def test_parts_add_up_to_the_mean_of_the_totals() -> None:
 
 def test_a_seed_repeats_and_low_is_below_high(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "GROWTH_SIZES", (48, 80, 96))
-    spec = ProjectSpec(plan=("ncclx", "nccl-2.22.3"), n=(64, 128), cluster=CLUSTER, draws=2)
+    spec = ProjectSpec(plan=("ncclx", "nccl-2.22.3"), n=(64, 128), cluster=CLUSTER, draws=9)
     first, again = project(spec), project(spec)
     assert first.plans == again.plans
     assert first.speed_ups == again.speed_ups
