@@ -12,13 +12,14 @@ _IN_THE_LABEL = ("plan", "plan_file", "formation", "allgather", "library", "real
 
 def series_key(spec: Spec) -> Spec:
     """Return a spec that is the same for all runs of a series, which differ only in their number of
-    ranks. That number, the values that depend on it and the output folders are blanked.
+    ranks. That number, the values that depend on it and the output folders are blanked, and so is
+    the plan's revision, which only the later runs of a resumed sweep name.
     """
     # Groups that follow from a layout depend on the number of ranks, and so does the default
     # handshake timeout.
     groups = () if spec.group_layout else spec.groups
     return msgspec.structs.replace(
-        spec, groups=groups, nranks=0, handshake_s=0.0, out=None, leave=None
+        spec, groups=groups, nranks=0, handshake_s=0.0, out=None, leave=None, plan_revision=None
     )
 
 
@@ -35,7 +36,9 @@ def series_names(specs: tuple[Spec, ...]) -> dict[Spec, str]:
     libraries = library_names({key.library for key in series if key.library is not None})
     names = {}
     for key in series:
-        label = key.label if key.library is None else f"{libraries[key.library]} real {key.real}"
+        label = _label(key, series)
+        if key.library is not None:
+            label = f"{libraries[key.library]} real {key.real}"
         names[key] = " ".join([label, *_format_fields(key, differing_fields)])
     return names
 
@@ -76,6 +79,16 @@ def explain_real_switch(specs: Iterable[Spec]) -> str | None:
         "the latter count one rank's and time its CPU, so they are two series. --real one (in a "
         'file: real = "one") makes them one'
     )
+
+
+def _label(spec: Spec, series: list[Spec]) -> str:
+    """Return what the spec runs. A plan file that has changed between series is named with the
+    fingerprint of its content.
+    """
+    contents = {other.plan_file for other in series if other.plan == spec.plan}
+    if spec.plan_file is None or len(contents) == 1:
+        return spec.label
+    return f"{spec.label} (content {spec.plan_file.fingerprint})"
 
 
 def _format_fields(spec: Spec, fields: list[str]) -> list[str]:

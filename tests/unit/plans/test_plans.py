@@ -4,6 +4,7 @@ import pytest
 
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
+from emucoll.hosts import HostMap, RanksPerHost
 from emucoll.loading import find_plan
 from emucoll.plans import PLANS
 from emucoll.plans.local import Extent
@@ -83,8 +84,17 @@ def test_pytorch_comes_before_nccl() -> None:
 
 def test_timers_cover_steps_in_their_order() -> None:
     timers = [timer for timer, _ in under_timers(PLANS["nccl-2.30.7"].steps)]
-    assert timers == ["bootstrap", "allgathers", "rest", "allgathers", "rest"]
-    assert [len(steps) for _, steps in under_timers(PLANS["nccl-2.22.3"].steps)] == [3, 1, 1, 3, 1]
+    assert timers == [
+        "bootstrap",
+        "allgathers",
+        "rest",
+        "topo",
+        "allgathers",
+        "connections",
+        "rest",
+    ]
+    counts = [len(steps) for _, steps in under_timers(PLANS["nccl-2.22.3"].steps)]
+    assert counts == [3, 1, 1, 1, 3, 1, 1]
 
 
 @pytest.mark.parametrize("name", sorted(EAGER))
@@ -107,6 +117,14 @@ def test_where_there_cannot_be_several_roots(name: str, why: str) -> None:
 def test_releases_try_connections_as_they_do() -> None:
     tries = {name: len(PLANS[name].formation.backoff()) for name in CHECK_INS}  # type: ignore[attr-defined]
     assert tries == dict.fromkeys(CHECK_INS, 5) | {"nccl-2.22.3": 2, "nccl-2.23.4": 2}
+
+
+@pytest.mark.parametrize(
+    ("n", "ranks_per_host", "channels"),
+    [(98304, 8, 16), (8, 8, 24), (64, 1, 4), (23, (7, 8, 8), 28), (16, (8, 8, 1), 16), (17, 8, 16)],
+)
+def test_every_plan_has_nccls_channels(n: int, ranks_per_host: RanksPerHost, channels: int) -> None:
+    assert {plan.channels(HostMap(n, ranks_per_host)) for plan in PLANS.values()} == {channels}
 
 
 def test_the_ranks_of_a_host() -> None:
