@@ -95,7 +95,8 @@ def describe_left_out_phases(result: ProjectResult) -> list[str]:
         if phases:
             names_by_phases.setdefault(phases, []).append(name)
     sentences = [
-        f"Left out of {', '.join(names)}: the phases {', '.join(phases)} of a real initialization."
+        f"Left out of {', '.join(names)}: the {'phases' if len(phases) > 1 else 'phase'} "
+        f"{', '.join(phases)} of a real initialization."
         for phases, names in names_by_phases.items()
     ]
     if sentences and any(plan.groups for plan in result.plans):
