@@ -194,7 +194,8 @@ def test_an_unwritable_file_is_rejected_in_advance(tmp_path: Path, name: str) ->
 def test_process_ids_are_kept(tmp_path: Path) -> None:
     save_pids(Pids(controller=10, store=11, workers=[12, 13]), tmp_path)
     text = (tmp_path / "pids.json").read_text()
-    assert json.loads(text) == {"controller": 10, "root": None, "store": 11, "workers": [12, 13]}
+    expected = {"controller": 10, "root": None, "store": 11, "workers": [12, 13], "ranks": {}}
+    assert json.loads(text) == expected
     assert msgspec.json.decode(text, type=Pids).workers[1] == 13
     assert files(tmp_path) == ["pids.json"]
     with pytest.raises(UsageError, match=r"cannot write .*pids\.json"):
