@@ -64,10 +64,11 @@ class LibraryController:
         """What the processes do, the share of them that is done, and a detail."""
         if self._seen.trouble is not None:
             return "collecting the logs", 0.0, ""
-        done = len(self._answers) / max(1, len(self._answers) + len(self._awaited))
         if self.impersonator is not None and (begun := len(self.impersonator.allgathers)):
             is_between = self.impersonator.is_verified.is_set()
-            return self._seen.doing, done, f"{'after ' if is_between else ''}AllGather {begun}"
+            # How much the one real rank has left to do is not known.
+            return self._seen.doing, 0.0, f"{'after ' if is_between else ''}AllGather {begun}"
+        done = len(self._answers) / max(1, len(self._answers) + len(self._awaited))
         return self._seen.doing, done, f"waiting for {len(self._awaited)}"
 
     def on_event(self, name: str, event: events.Event) -> None:
