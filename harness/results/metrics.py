@@ -29,6 +29,11 @@ LIBRARY = "library."
 """What the metrics of a real library begin with."""
 TIMERS = "library.timers."
 """What precedes NCCL's own name for a timer. Which timers there are depends on its release."""
+_TIMERS = (
+    *("total", "kernels", "alloc", "bootstrap", "allgathers"),
+    *("topo", "graphs", "connections", "rest"),
+)
+"""The timers of the releases that are known."""
 LIBRARY_COUNTS = (
     *("library.channels", "library.allgathers", "library.record_bytes"),
     *("library.gpu_calls", "library.device_bytes"),
@@ -124,11 +129,15 @@ def expand_metric_name(name: str) -> list[str]:
     # A phase may have any name, but one that resembles a role's is taken for a typo.
     resembles_role = bool(get_close_matches(prefix, _ROLES, cutoff=0.8))
     is_phase_metric = name.endswith((".cpu_s", ".mean_s")) and not resembles_role
-    is_library_metric = name in LIBRARY_METRICS or name.startswith(TIMERS)
+    # So may a timer of a library. A typo that only its results reveal would cost two builds.
+    timer = name.removeprefix(TIMERS)
+    is_misspelled = timer not in _TIMERS and get_close_matches(timer, _TIMERS, cutoff=0.92)
+    is_library_metric = name in LIBRARY_METRICS or (name.startswith(TIMERS) and not is_misspelled)
     if is_common_metric(name) or is_phase_metric or is_library_metric or "*" in name:
         return [name]
     if name in (*COUNTS, "cpu_s"):
         return [f"{role}.{name}" for role in _ROLES]
-    known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS, *LIBRARY_METRICS, f"{TIMERS}total")
+    timers = (TIMERS + timer for timer in _TIMERS)
+    known = (*_RUN_METRICS, *COUNTS, *_ROLE_METRICS, *LIBRARY_METRICS, *timers)
     suggestion = suggest_name(name, known, suffix=".cpu_s")
     raise UsageError(f"no metric is called {quoted(name)}: {suggestion}")

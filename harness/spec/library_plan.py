@@ -14,6 +14,9 @@ _Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e6)]
 _Count = Annotated[int, msgspec.Meta(ge=1, le=2**31 - 1)]
 _Bytes = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
 
+MAX_REACH = 8
+"""By how many times a library's CPU is extrapolated beyond its largest size without a warning."""
+
 
 class Curve(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The CPU time of one rank among n: constant_s + linear_s × n + quadratic_s × n²."""

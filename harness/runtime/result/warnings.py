@@ -10,7 +10,7 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.rpc.messages import Finished, ServerReport
 from emucoll.harness.spec.groups import PYTORCH_INITS, Mesh
-from emucoll.harness.spec.library_plan import LibraryPlan
+from emucoll.harness.spec.library_plan import MAX_REACH, LibraryPlan
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.plans.releases import substitution_text
@@ -63,7 +63,11 @@ def collect_warnings(
         _step_warnings(resolved),
     )
     warnings = [RunWarning(code=code, text=text) for code, text in codes_and_texts]
-    return [*plan_warnings(spec.plan, spec.plan_file), *group_warnings(spec), *warnings]
+    return [
+        *plan_warnings(spec.plan, spec.plan_file, spec.nranks),
+        *group_warnings(spec),
+        *warnings,
+    ]
 
 
 def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcome) -> _Warnings:
@@ -158,9 +162,9 @@ def _step_warnings(resolved: Resolved) -> _Warnings:
         yield "no-barrier", f"the barrier was left out: {text}"
 
 
-def plan_warnings(plan: str | None, content: LibraryPlan | None) -> list[RunWarning]:
-    """Return a warning that says what a plan file's `content` rests on, or that the named release
-    has no plan, so that the nearest release's is used.
+def plan_warnings(plan: str | None, content: LibraryPlan | None, nranks: int) -> list[RunWarning]:
+    """Return warnings that say what a plan file's `content` rests on at `nranks` ranks, or that the
+    named release has no plan, so that the nearest release's is used.
     """
     if content is not None:
         measured = (
@@ -169,7 +173,15 @@ def plan_warnings(plan: str | None, content: LibraryPlan | None) -> list[RunWarn
             f"ranks with {content.ranks_per_host} on a host and {content.channels} channels; its "
             f"ring is assumed to form as in {content.based_on}"
         )
-        return [RunWarning(code="plan-file", text=printable(measured))]
+        warnings = [RunWarning(code="plan-file", text=printable(measured))]
+        if nranks > MAX_REACH * (largest := max(content.sizes)):
+            text = (
+                f"{nranks:,} ranks are {nranks / largest:,.0f} times the most that {plan} was "
+                "measured with. A loop that dominates there may be missing from it: profile larger "
+                "sizes"
+            )
+            warnings.append(RunWarning(code="far-target", text=printable(text)))
+        return warnings
     text = substitution_text(plan or "")
     return [] if text is None else [RunWarning(code="nearest-plan", text=text)]
 

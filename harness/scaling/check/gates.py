@@ -150,6 +150,11 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
                 result, verdict="fail" if fails else "pass", note=f"grows as {exact.text}"
             )
 
+    if result.metric == "library.peak_rss_bytes" and median_at_largest < 2 * np.median(values[0]):
+        # In small jobs the peak is that of the topologies, whatever the ranks. Where their memory
+        # begins to exceed it, the rise looks steeper than any law.
+        return replace(result, note="the memory has hardly grown at these sizes: use larger ones")
+
     growth = fit_growth(rank_counts, values)
     if growth.answer == "nothing":  # all values are 0
         return replace(result, verdict="pass", note="there is none")

@@ -63,7 +63,7 @@ _TYPICAL_REPEATS = 5
 """About how often the runs of a time gate are repeated. Only the progress depends on it."""
 ALL_RUNS_GATE = "every run ends well"
 """The name of the gate that every check has beside those in its file."""
-BUILD_GATE = "the candidate builds"
+BUILD_GATE = "build of the candidate"
 """The name of the only gate of a check whose `build` command fails in the working tree."""
 _NOT_AVAILABLE = re.compile(
     r"no (formation|AllGather|plan) is called|there is no module |has no (?!attribute)"

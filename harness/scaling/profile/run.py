@@ -402,7 +402,7 @@ def _projection_warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarni
         text += f", but for the real {' and '.join(sorted(spec.real_servers))}"
     warnings = [
         RunWarning(code="projected", text=text),
-        *plan_warnings(spec.plan, content_of(spec.plan)),
+        *plan_warnings(spec.plan, content_of(spec.plan), spec.target),
     ]
     if not is_simulated:
         text = (

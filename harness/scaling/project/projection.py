@@ -564,7 +564,11 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -
     """Return the warnings of a projection: of its plans and groups, of sizes beyond the validated
     ones, of few samples, and of assumed values.
     """
-    warnings = [warning for plan in spec.plan for warning in plan_warnings(plan, content_of(plan))]
+    warnings = [
+        warning
+        for plan in spec.plan
+        for warning in plan_warnings(plan, content_of(plan), max(spec.n))
+    ]
     warnings += validations.warnings
     if spec.groups:
         warnings += group_warnings(make_run_spec(spec.plan[0], max(spec.n), spec, cluster))

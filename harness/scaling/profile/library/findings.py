@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import short_seconds
 from emucoll.harness.results.analysis.growth import CONSTANT, Extrapolation, fit_growth
-from emucoll.harness.results.analysis.growth_terms import QUADRATIC, TermFit, fit_terms
+from emucoll.harness.results.analysis.growth_terms import LINEAR, QUADRATIC, TermFit, fit_terms
 from emucoll.harness.results.schema import RunError, RunWarning
 from emucoll.harness.scaling.profile.findings import MIN_FINDING_SHARE, exponent_fields
 from emucoll.harness.scaling.profile.library.measure import Runs
@@ -26,6 +26,7 @@ from emucoll.harness.scaling.profile.library.prediction import (
 )
 from emucoll.harness.scaling.profile.library.stacks import NO_CALLER, NO_SYMBOL, main_caller
 from emucoll.harness.scaling.profile.schema import Finding, GrowthFigure, ProfileResult
+from emucoll.harness.spec.library_plan import MAX_REACH
 
 _NO_FUNCTIONS = (OTHER_FUNCTIONS, UNSAMPLED_KERNEL, NO_CALLER, NO_SYMBOL)
 """How the parts of the samples begin that are not one function with a name."""
@@ -33,10 +34,9 @@ _SIZES_FOR_MEMORY = 3
 """Memory is fitted to this many of the largest sizes. In small jobs its peak is at another moment
 of the initialization, and GPU memory comes in steps.
 """
-_MAX_REACH = 8
-"""The ratio of the target to the largest size above which the prediction gets a warning."""
 _STEEP_EXPONENT = 2.1
 """The exponent above which a loop over pairs clearly gets slower per pair."""
+_BEYOND_LINEAR_EXPONENT = 1.2
 _MIN_SAMPLED_SHARE = 0.8
 
 
@@ -62,7 +62,7 @@ def analyse(result: ProfileResult, runs: Runs, target: int) -> None:
     result.warnings = [
         *result.warnings,
         *_sample_warnings(runs, of_functions),
-        *_extrapolation_warnings(runs, target, result.verdict),
+        *_extrapolation_warnings(runs, target, result.findings),
     ]
     result.ok = result.verdict is not None
     if not result.ok:
@@ -197,13 +197,13 @@ def _sampled_share(runs: Runs) -> float:
     return sampled_s / sum(run.library.cpu_s for run in repeats)
 
 
-def _extrapolation_warnings(runs: Runs, target: int, verdict: Finding | None) -> list[RunWarning]:
-    texts = {}
+def _extrapolation_warnings(runs: Runs, target: int, findings: list[Finding]) -> list[RunWarning]:
+    texts, verdict = {}, next(iter(findings), None)
     largest = max(runs)
-    if target > _MAX_REACH * largest:
+    if target > MAX_REACH * largest:
         texts["far-target"] = (
             f"the target is {target / largest:,.0f} times the largest size, at which a loop that "
-            f"dominates there may not show yet: add sizes up to {target // _MAX_REACH:,} or more"
+            f"dominates there may not show yet: add sizes up to {target // MAX_REACH:,} or more"
         )
     if verdict is not None and verdict.law == QUADRATIC and (verdict.low or 0.0) > _STEEP_EXPONENT:
         texts["steeper"] = (
@@ -211,6 +211,14 @@ def _extrapolation_warnings(runs: Runs, target: int, verdict: Finding | None) ->
             "sizes, as a loop over pairs does whose data outgrows a cache: the prediction by n² "
             "is probably too low"
         )
+    for finding in findings:
+        if finding.law == LINEAR and (finding.low or 0.0) > _BEYOND_LINEAR_EXPONENT:
+            texts.setdefault(
+                "steeper",
+                f"{finding.function or finding.phase} is extrapolated as n, but grows as "
+                f"n^{finding.exponent:.2f} at these sizes. A faster term may be too small to be "
+                "sure of, and its prediction and range far too low: add larger sizes or repeats",
+            )
     behaviour = {n: (run.library.channels, run.library.allgathers) for n, (run, *_) in runs.items()}
     if differing := [f"{n:,}" for n in runs if behaviour[n] != behaviour[largest]]:
         texts["below-threshold"] = (

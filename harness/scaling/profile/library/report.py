@@ -20,6 +20,7 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.storage import REPORT_FILE
 from emucoll.harness.runtime.short_report import UNKNOWN, render_short
 from emucoll.harness.scaling.profile.findings import MIN_FINDING_SHARE
+from emucoll.harness.scaling.profile.library.spec import gpus_per_host
 from emucoll.harness.scaling.profile.report import format_exponent, format_growth, largest_first
 from emucoll.harness.scaling.profile.schema import GrowthFigure, Prediction, ProfileResult
 from emucoll.harness.scaling.profile.spec import ProfileSpec
@@ -105,7 +106,8 @@ def next_steps(result: ProfileResult) -> list[str]:
     spec = result.spec
     assert spec is not None and spec.library is not None
     hosts = "" if spec.ranks_per_host is None else f" --ranks-per-host {spec.ranks_per_host}"
-    run = f"emucoll run -np {spec.target} --library {shlex.quote(spec.library)}{hosts}"
+    whole_hosts = spec.target - spec.target % gpus_per_host(spec)  # `run` takes nothing else
+    run = f"emucoll run -np {whole_hosts} --library {shlex.quote(spec.library)}{hosts}"
     steps = [f"To measure the target itself: {run}"]
     if spec.save_plan is not None and is_saved(result):
         plan = f"--plan {shlex.quote(spec.save_plan)} -np {spec.target} --cluster {spec.cluster}"

@@ -78,6 +78,13 @@ def test_growth(metric: str, power: int, allowed: str, verdict: str) -> None:
     assert result.bound == allowed
 
 
+def test_a_librarys_memory_that_just_leaves_its_floor_decides_nothing() -> None:
+    measured_mib = {32: 9.33, 64: 9.20, 128: 9.33, 256: 9.36, 512: 11.0}
+    sizes = {n: ([], [mib * 2**20] * 4) for n, mib in measured_mib.items()}
+    result = judged(gate("law", "library.peak_rss_bytes", grows="n log n"), sizes)
+    assert result.verdict == "inconclusive" and "larger" in result.note
+
+
 def test_a_zero_metric_passes_a_growth_gate() -> None:
     assert judged(gate("law", grows="constant"), {n: ([], [0.0]) for n in SIZES}).verdict == "pass"
     cpu = gate("law", "ranks.cpu_s", grows="constant")
