@@ -8,6 +8,7 @@ import pytest
 from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.results.changed_plans import changed_plan_warnings
+from emucoll.harness.runtime.result.warnings import plan_warnings
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_points
 from emucoll.harness.spec.plan_file import (
     Curve,
@@ -52,6 +53,12 @@ def test_a_written_plan_reads_back_equal(tmp_path: Path, timers: dict[str, Curve
     write_plan_file(described(timers=timers), path)
     assert read_plan_file(path) == described(timers=timers)
     assert api.spec(np=8, plan=path).formation == "nccl-root-2.22"
+
+
+@pytest.mark.parametrize(("nranks", "warns"), [(8 * 4096, False), (8 * 4096 + 8, True)])
+def test_a_size_far_beyond_the_measured_ones_is_a_warning(nranks: int, warns: bool) -> None:
+    codes = [warning.code for warning in plan_warnings("mine.toml", described(), nranks)]
+    assert ("far-target" in codes) is warns
 
 
 def test_socket_calls_are_not_charged_a_second_time() -> None:
