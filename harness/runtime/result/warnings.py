@@ -175,12 +175,12 @@ def plan_warnings(plan: str | None, content: LibraryPlan | None, nranks: int) ->
         )
         warnings = [RunWarning(code="plan-file", text=printable(measured))]
         if nranks > MAX_REACH * (largest := max(content.sizes)):
-            text = (
+            too_far = (
                 f"{nranks:,} ranks are {nranks / largest:,.0f} times the most that {plan} was "
                 "measured with. A loop that dominates there may be missing from it: profile larger "
                 "sizes"
             )
-            warnings.append(RunWarning(code="far-target", text=printable(text)))
+            warnings.append(RunWarning(code="far-target", text=printable(too_far)))
         return warnings
     text = substitution_text(plan or "")
     return [] if text is None else [RunWarning(code="nearest-plan", text=text)]
