@@ -1,4 +1,4 @@
-"""The host that a real NCCL library is told it runs on: the user's NCCL_TOPO_FILE, or a built-in
+"""The host that a real NCCL library sees: the user's NCCL_TOPO_FILE, or a built-in
 one with H100s, NVSwitches and a 400 Gb/s NIC beside each GPU.
 
 NCCL reads the XML, and the stand-in for CUDA lists the same GPUs and NICs. On real hardware NCCL

@@ -54,7 +54,7 @@ class Build(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def prepare(path: str, note: Callable[[str], None] = lambda _: None) -> Build:
-    """Return the user's library in a form that ranks can load. `note` is told what takes time.
+    """Return the user's library in a form that ranks can load. `note` reports the slow steps.
     Raises UsageError with the cause and a remedy.
     """
     is_archive = symbols.is_archive(path)

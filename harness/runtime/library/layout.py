@@ -1,4 +1,4 @@
-"""Which ranks are processes, and what each is told about the job."""
+"""Which ranks are processes, and with which job size each initializes."""
 
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ two, and the third shows whether that is right.
 class Layout(NamedTuple):
     """The real processes of a run.
 
-    With `--real one`, only the measured rank is told the job's size. The other ranks of the sample
+    With `--real one`, only the measured rank gets the job's size. The other ranks of the sample
     hosts take the job for those hosts alone, so they cost little. They supply real records, and do
     with the measured rank what the ranks of one host do among themselves.
     """
@@ -22,9 +22,9 @@ class Layout(NamedTuple):
     started: list[int]
     """The ranks that are processes."""
     measured: list[int]
-    """Those that are told the job's size, and that the result describes."""
+    """Those that initialize with the job's size, and that the result describes."""
     sample_ranks: int
-    """The size of the job that all other processes are told."""
+    """The job size with which all other processes initialize."""
 
 
 def lay_out(spec: Spec) -> Layout:

@@ -48,7 +48,7 @@ class Records:
         words = joined.reshape(len(sample), len(joined) // len(sample))
 
         # A field on which all agree but the measured rank depends on the job's size, which only
-        # that rank was told. Each side gets the value that it expects of its peers.
+        # that rank knows. Each side gets the value that it expects of its peers.
         others = np.delete(words, measured, axis=0)
         depends_on_size = (others == others[0]).all(axis=0) & (len(others) > 2)
         self._sample = np.where(depends_on_size, others[0], words)
