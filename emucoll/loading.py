@@ -27,6 +27,8 @@ from emucoll.plans.nccl import MULTIROOT, with_several_roots
 from emucoll.plans.releases import registered_name
 from emucoll.plans.sound import mistakes
 from emucoll.plans.steps import Gather, Local, Plan, Step
+from emucoll.programs.program import Program
+from emucoll.source_files import is_users_file
 from emucoll.wire.nccl import CheckInLayout
 
 
@@ -72,12 +74,6 @@ _REQUIREMENTS = {
 }
 """The attributes and methods that an object of each kind must have."""
 
-
-_PACKAGE = os.path.dirname(os.path.abspath(__file__))
-_OWN_FILES = ("<frozen", _PACKAGE + os.sep)
-"""The beginnings of the file names of emucoll's own modules and of Python's built-in ones."""
-_STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
-"""The folder of Python's standard library."""
 
 _folder = ""
 """The folder that `look_in` added to the search path; error messages name it."""
@@ -146,6 +142,22 @@ def find_policy(name: str) -> Policy:
         return POLICIES[name]
     found: Policy = _load(_POLICY, name)
     return found
+
+
+@lru_cache
+def find_program(path: str) -> Program:
+    """Return the user's program at a dotted path. Raises UsageError if it cannot be loaded or is no
+    program.
+    """
+    # Imported here, since runs without a program need no greenlets.
+    from emucoll.programs.emulation import emulate
+
+    module_name, _, attribute = path.partition(":")
+    if not module_name or not attribute:
+        raise UsageError(f"program {path!r}: expected package.module:function, as in mine:main")
+    with emulate():
+        module = _import_module("program", path, module_name)
+    return Program.of(path, _find_attribute("program", path, module, attribute))
 
 
 @lru_cache
@@ -250,11 +262,11 @@ def _import_module(kind: str, path: str, module_name: str) -> Any:
             f"{kind} {path}: there is no module {error.name!r} among what is installed nor in "
             f"{_folder or sys.path[-1]} (PYTHONPATH adds other folders)"
         ) from error
-    except Exception as error:
+    except (Exception, SystemExit) as error:  # a script may parse its arguments at import
         raise UsageError(f"{kind} {path}: {_describe_import_error(error)}") from error
 
 
-def _describe_import_error(error: Exception) -> str:
+def _describe_import_error(error: BaseException) -> str:
     """Return a message with the error of a failed import and the line of the user's code that
     caused it.
     """
@@ -271,15 +283,6 @@ def told(error: BaseException) -> str:
     if theirs and not where:
         where = f" at {theirs[-1].filename}:{theirs[-1].lineno}"
     return f"{where}: {type(error).__name__}: {error}"
-
-
-def is_users_file(file: str) -> bool:
-    """Return whether a file belongs to the user or to an installed package, rather than to emucoll
-    or Python. Errors are attributed to such files.
-    """
-    if file.startswith(_OWN_FILES):
-        return False
-    return not file.startswith(_STANDARD_LIBRARY) or "site-packages" in file
 
 
 def _find_attribute(kind: str, path: str, module: Any, attribute: str) -> Any:

@@ -133,7 +133,7 @@ class StoreClient:
 
     def __init__(self, channel: Channel, rank: Rank) -> None:
         """Use an established connection, on which the store has been greeted."""
-        self._channel = channel
+        self.channel = channel
         self._rank = rank
 
     @classmethod
@@ -165,13 +165,13 @@ class StoreClient:
     async def set(self, key: bytes, value: bytes) -> None:
         """Store a value under a key. The store does not answer."""
         self._rank.trace.requests += 1
-        await self._channel.send(set_request(key, value))
+        await self.channel.send(set_request(key, value))
 
     async def add(self, key: bytes, delta: int) -> int:
         """Add `delta` to the number under a key and return the new total."""
         self._rank.trace.requests += 1
-        await self._channel.send(add_request(key, delta))
-        return decode_number(await self._channel.recv(NUMBER_BYTES))
+        await self.channel.send(add_request(key, delta))
+        return decode_number(await self.channel.recv(NUMBER_BYTES))
 
     async def get(self, key: bytes, limit: int) -> bytes:
         """Wait until the key exists and return its value: two round trips. Raises
@@ -179,13 +179,13 @@ class StoreClient:
         """
         await self.wait((key,))
         self._rank.trace.requests += 1
-        await self._channel.send(get_request(key))
-        length = value_length(await self._channel.recv(LENGTH_BYTES))
+        await self.channel.send(get_request(key))
+        length = value_length(await self.channel.recv(LENGTH_BYTES))
         if not 0 <= length <= limit:
             raise RemoteProtocolError(
                 f"the store answered GET {key!r} with {length} bytes; at most {limit} were expected"
             )
-        return await self._channel.recv(length)
+        return await self.channel.recv(length)
 
     async def multi_get(self, keys: tuple[bytes, ...], value_bytes: int) -> bytes:
         """Wait until all keys exist, then return their values, one after another: two round trips.
@@ -194,9 +194,9 @@ class StoreClient:
         many, came = _prepare_multi_get(keys, value_bytes), b""
         await self.wait(many.keys)
         self._rank.trace.requests += 1
-        await self._channel.send(many.get)
+        await self.channel.send(many.get)
         while len(came) < many.answer_bytes:
-            piece = await self._channel.recv_some(min(many.answer_bytes - len(came), READ_BYTES))
+            piece = await self.channel.recv_some(min(many.answer_bytes - len(came), READ_BYTES))
             if not len(piece):
                 raise RemoteProtocolError(f"the store left after {len(came)} bytes of MULTI_GET")
             came = came + piece if came else bytes(piece)
@@ -206,11 +206,11 @@ class StoreClient:
         """Wait until all keys exist."""
         self._rank.trace.requests += 1
         is_encoded = keys is _last_multi_get.keys
-        await self._channel.send(_last_multi_get.wait if is_encoded else wait_request(keys))
-        answer = await self._channel.recv(1)
+        await self.channel.send(_last_multi_get.wait if is_encoded else wait_request(keys))
+        answer = await self.channel.recv(1)
         if answer[0] != STOP_WAITING:
             raise RemoteProtocolError(f"the store answered WAIT with {answer[0]}")
 
     def close(self) -> None:
         """Close the connection."""
-        self._channel.close()
+        self.channel.close()

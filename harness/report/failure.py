@@ -44,6 +44,7 @@ def failure_lines(result: Document) -> list[Line]:
         for label, text in details.items():
             if text is not None:
                 lines += _labelled_lines(f"  {label}", text)
+        lines += [f"  {line}" for line in error.traceback]
         lines += _waiting_lines(error.waiting)
     elif not result.ok:
         lines.append("FAILED")
@@ -110,6 +111,7 @@ def failure_blocks(result: Document) -> list[Block]:
     return [
         Text(f"FAILED: {error.what}", look="bad"),
         Table(("", ""), rows, text_columns=2).unless_empty(),
+        Text("\n".join(error.traceback), look="lines") if error.traceback else None,
         None if error.stacks is None else Text(render_stacks(error.stacks), look="lines"),
         _waiting_table(error.waiting).unless_empty(),
         Table(

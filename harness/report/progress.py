@@ -114,6 +114,10 @@ class Progress:
         else:
             self._out.write_line(text)
 
+    def show_output(self, line: str) -> None:
+        """Write a line that the user's program has printed, also where notes are dropped."""
+        Progress.note(self, line)
+
     def close(self) -> None:
         """Remove the bar and show nothing more. It may be called twice."""
         if self._bar is not None:

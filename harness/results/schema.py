@@ -13,6 +13,7 @@ import msgspec
 from emucoll.errors import EmucollError
 from emucoll.harness.exit_codes import USAGE
 from emucoll.harness.results.environment import Environment
+from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.work import Work
 from emucoll.harness.spec.run import Spec
@@ -61,6 +62,8 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     """With several hosts, the one that was lost, or that of the worker or server."""
     stacks: Stacks | None = None
     """Where the unfinished ranks were, if the run hung."""
+    traceback: list[str] = []
+    """The lines of the traceback, if the user's own code has raised an exception."""
 
 
 class Document(msgspec.Struct, kw_only=True, tag_field="schema"):
@@ -350,6 +353,8 @@ class RunResult(Document, kw_only=True, tag="emucoll.run/1"):
     """
     library: Library | None = None
     """With `--library`, unless the run has failed."""
+    program: ProgramResult | None = None
+    """With `--program`, unless the run has failed."""
 
 
 class RunFailed(Exception):

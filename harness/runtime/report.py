@@ -24,6 +24,7 @@ from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import AllGather, BringUp, Group, Phase, RunResult
 from emucoll.harness.results.storage import RANKS_FILE, RESULT_FILE
 from emucoll.harness.runtime.library import report as library_report
+from emucoll.harness.runtime.program_report import calls_table, describe_program
 from emucoll.harness.spec.groups import NEW_GROUP_INITS, format_groups
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import format_skew
@@ -50,6 +51,7 @@ def render_run(result: RunResult, kept_in: str | None = None) -> str:
         _deliveries_table(result.allgathers) if result.nranks and not is_library else None,
         None if has_one_real_rank else _phases_table(result),
         _work_table(result),
+        _program_parts(result),
         [_describe_memory(result), _describe_descriptors(result)],
         _describe_simulation(result),
         _groups_table(result.groups),
@@ -61,6 +63,13 @@ def render_run(result: RunResult, kept_in: str | None = None) -> str:
             library_report.logs_line(result),
         ],
     )
+
+
+def _program_parts(result: RunResult) -> Part:
+    """Return what a user's program has done, by the line of its source."""
+    if result.program is None or not result.nranks:
+        return None
+    return [calls_table(result.program), describe_program(result.program, result.nranks)]
 
 
 def _header(result: RunResult) -> list[str]:
@@ -97,7 +106,7 @@ def _spec_lines(spec: Spec, result: RunResult) -> list[str]:
     lines = [
         f"nranks {spec.nranks} workers {format_or_dash(result.workers)} "
         f"ranks-per-host {','.join(map(str, host_sizes(spec.ranks_per_host)))} {start}",
-        f"{_describe_algorithms(spec)} {_describe_servers(spec, result)}",
+        f"{_describe_algorithms(spec)} {_describe_servers(spec, result)}".rstrip(),
         f"world {'hosts' if spec.launch else spec.world} IPv{spec.ip} seed {spec.seed} "
         f"deadline {spec.deadline_s:g} s",
     ]
@@ -139,6 +148,8 @@ def _describe_servers(spec: Spec, result: RunResult) -> str:
 
 def _describe_algorithms(spec: Spec) -> str:
     """Return the plan, or the formation and AllGather, that the spec names."""
+    if spec.program is not None:
+        return f"program {printable(spec.program)}{' charge-cpu' if spec.charge_cpu else ''}"
     formation = f"formation {printable(spec.formation)}"
     if spec.plan is not None:  # a plan is a whole initialization, and brings its own AllGathers
         channels = "" if spec.channels is None else f" channels {spec.channels}"

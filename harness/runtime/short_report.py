@@ -22,6 +22,7 @@ from emucoll.harness.results.phases import largest_phase
 from emucoll.harness.results.saving import is_saved
 from emucoll.harness.results.schema import Document, RunResult, RunWarning
 from emucoll.harness.runtime.library.report import describe_caveat, describe_ranks
+from emucoll.harness.runtime.program_report import summarize_program
 from emucoll.harness.runtime.report import describe_spread
 from emucoll.plans.steps import REST
 
@@ -92,6 +93,8 @@ def render_short_run(result: RunResult, kept_as: str | None) -> str:
     ran = f"{pluralize(spec.nranks, 'rank')}, {spec.label}, {where}"
     if spec.library is not None:
         ran = f"{describe_ranks(spec)}, {spec.label}, {where}"
+    if result.program is not None:
+        worked = summarize_program(result.program)
     if (library := result.library) is not None:
         channels = format_or_dash(library.channels)
         worked = f"NCCL {library.version} has initialized with {channels} channels"

@@ -108,6 +108,7 @@ _RANK_WEIGHTS = {
     "silent": BlameWeight.NETWORK,
     "protocol": BlameWeight.RANK_RAISED,
     "raised": BlameWeight.RANK_RAISED,
+    "blocked": BlameWeight.RANK_RAISED,
 }
 
 

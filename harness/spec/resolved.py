@@ -14,11 +14,12 @@ from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.plan_file import build_plan, load_plan
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
-from emucoll.loading import find_formation, find_schedule
+from emucoll.loading import find_formation, find_program, find_schedule
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
 from emucoll.plans.revisions import CURRENT_REVISION, FIRST_REVISION, first_revision
 from emucoll.plans.steps import Barrier, Local, Plan, one_allgather, without_nvls
+from emucoll.programs.program import NO_SERVER, Program
 from emucoll.rank import Job
 from emucoll.sim.cost import Costs
 from emucoll.wire.nccl import CheckInLayout, UniqueId
@@ -38,6 +39,11 @@ class Resolved:
     nroots: int
     """The number of roots of the communicator of all ranks."""
 
+    @property
+    def program(self) -> Program | None:
+        """Return the user's program, if the ranks run one in place of the plan."""
+        return None if self.spec.program is None else find_program(self.spec.program)
+
     @cached_property
     def groups(self) -> GroupPlan:
         """Return what the process groups run."""
@@ -48,7 +54,8 @@ class Resolved:
         """Return the kinds of servers, "root" and "store", that the plan and the process groups
         need.
         """
-        return tuple(dict.fromkeys((*self.plan.servers, *self.groups.servers)))
+        servers = dict.fromkeys((*self.plan.servers, *self.groups.servers))
+        return tuple(server for server in servers if server != NO_SERVER)
 
     @cached_property
     def split_sorts(self) -> tuple[Local, ...]:
@@ -144,6 +151,8 @@ def resolve(spec: Spec) -> Resolved:
 
 def _find_or_build_plan(spec: Spec) -> Plan:
     """Return the plan that the spec names, or one made of its formation and its AllGather."""
+    if spec.program is not None:
+        return find_program(spec.program).plan
     if spec.plan is not None:
         content = spec.plan_file
         plan = load_plan(spec.plan) if content is None else build_plan(content, spec.plan)

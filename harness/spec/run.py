@@ -168,6 +168,12 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """If `plan` is a file, its content when the spec was made. That is what runs."""
     plan_revision: int | None = None
     """The revision of emucoll's plans that runs; None: the current one."""
+    program: str | None = None
+    """`module:function` of the user's own code that the ranks run. Then `formation` is "program",
+    and `plan`, `allgather` and `record_bytes` are None.
+    """
+    charge_cpu: bool = False
+    """Whether the CPU time of a program's own code passes as virtual time."""
 
     def __post_init__(self) -> None:
         # msgspec decodes a fault only into a base class such as RankFault. Convert each to its
@@ -188,6 +194,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
         """Return what runs, in a word or two, such as `nccl-2.27.7` or `tcpstore ring`."""
         if self.library is not None:
             return self.library
+        if self.program is not None:
+            return self.program
         if self.allgather == NO_ALLGATHER:
             return f"{self.formation} alone"
         return self.plan or f"{self.formation} {self.allgather}"
@@ -242,6 +250,8 @@ def check(spec: Spec) -> None:
         raise UsageError("--groups: every group runs an AllGather; leave --allgather none out")
     if spec.channels is not None and spec.plan is None:
         raise UsageError("--channels applies to plans only; give --plan too, or leave it out")
+    if spec.charge_cpu and spec.program is None:
+        raise UsageError("--charge-cpu applies to a --program; leave it out")
     if spec.plan_revision is not None and not spec.has_revised_plan:
         raise UsageError("--plan-revision applies to a --plan that is no file; leave it out")
     if spec.plan_file is not None and spec.channels not in (None, spec.plan_file.channels):

@@ -7,7 +7,7 @@ import msgspec
 from emucoll.harness.spec.library import MAX_ALL_REAL_BY_DEFAULT
 from emucoll.harness.spec.run import Spec
 
-_IN_THE_LABEL = ("plan", "plan_file", "formation", "allgather", "library", "real")
+_IN_THE_LABEL = ("plan", "plan_file", "formation", "allgather", "library", "real", "program")
 
 
 def series_key(spec: Spec) -> Spec:

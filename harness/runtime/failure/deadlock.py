@@ -128,6 +128,8 @@ def _do_stacks_explain_better(hang: Hang, stacks: Stacks, error: RunError) -> bo
     # These causes lie outside the user's code, and `error` names them.
     if hang.spec.inject or is_any_absent or stacks.silent or hang.is_root_blocked():
         return False
+    if hang.spec.program is not None:  # its spans name no rank
+        return True
     # Peers connect in any order, so the one that an accepting rank's span names may have come.
     accepting = {rank for report in hang.outcome.stacks.values() for rank in report.accepting}
     is_unsure = error.peer is None or error.rank in accepting or error.peer in accepting
@@ -142,7 +144,8 @@ def _explain_by_stacks(hang: Hang, stacks: Stacks) -> RunError:
     if places[0].blocks_worker:
         places, ranks = places[:1], places[0].ranks
         finding = "a worker is blocked by"
-        cause = "a long loop, or a call such as time.sleep: a worker's ranks share one thread"
+        call = "that blocks in C" if hang.spec.program else "such as time.sleep"
+        cause = f"a long loop, or a call {call}: a worker's ranks share one thread"
     elif stacks.cycle:
         ranks, in_cycle = stacks.cycle, set(stacks.cycle)
         # Keep only the ranks of the cycle, and the places at which they wait.

@@ -64,6 +64,11 @@ _CAUSE_AND_REMEDY_BY_KIND = {
         "every algorithm of its kind must do",
         "correct the algorithm; the evidence says what is wrong with it",
     ),
+    "blocked": (
+        "a loop that never waits, or a call that blocks in C: a worker's ranks share one thread, "
+        "and take turns only when one waits for the store, a lock, a stream or a sleep",
+        "look at that line; if it only needs more time, the limit is a tenth of --deadline",
+    ),
 }
 """The likely cause and the remedy, by `RankFailed.kind`."""
 
@@ -83,8 +88,9 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
         case HostLoss() as loss:
             return _explain_lost_host(outcome, loss), HARNESS
         case RankFailure() as failure:
-            # A refused connection or a timeout is not the algorithm's fault; other failures are.
-            exit_code = HARNESS if failure.report.kind in ("network", "silent") else WRONG
+            # A refused connection or a hang is no wrong result; other failures are.
+            is_hang = failure.report.kind in ("network", "silent", "blocked")
+            exit_code = HARNESS if is_hang else WRONG
             return _explain_failed_rank(spec, failure), exit_code
         case UsageMistake(what):
             remedy = "correct the command"
@@ -205,6 +211,8 @@ def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
             return _explain_injected_fault(spec, failure, faults)
     peer = PEER_NAMES.get(failed.peer, failed.peer)  # a name such as "root", or a rank
     cause, remedy = _CAUSE_AND_REMEDY_BY_KIND[failed.kind]
+    if failed.kind == "raised" and spec.program is not None:
+        cause, remedy = "the program has raised an exception", "look at its traceback"
     if failed.kind == "closed":  # the peer has closed the connection
         neighbours = {(failed.rank + 1) % spec.nranks, (failed.rank - 1) % spec.nranks}
         if external := neighbours.intersection(spec.external_ranks):
@@ -225,6 +233,7 @@ def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
         phase=failed.phase,
         peer=peer,
         worker=worker_index(failure.worker),
+        traceback=failed.traceback,
     )
 
 

@@ -21,7 +21,7 @@ import emucoll
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.external.endpoints import format_proc_ip
 from emucoll.harness.runtime.rpc.host_messages import HostFacts, Software
-from emucoll.loading import is_users_file
+from emucoll.source_files import is_users_file
 
 MAX_ADDRESSES = 16
 """The most addresses of one host that ranks use."""

@@ -11,8 +11,9 @@ from functools import cache
 from types import CoroutineType, FrameType, GeneratorType
 
 import emucoll
-from emucoll.loading import is_users_file
 from emucoll.net.waits import DirectTask, drive, drive_all, within
+from emucoll.programs.green import run_thread
+from emucoll.source_files import is_users_file
 from emucoll.trace import Metered
 
 MAX_TASK_DEPTH = 16
@@ -91,6 +92,17 @@ def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
             return
         if not frame.f_code.co_name.endswith("comp>"):  # Python 3.11 gives comprehensions a frame
             yield frame
+        if frame.f_code is run_thread.__code__:  # a program's thread has a stack of its own
+            yield from call_stack(frame.f_locals["thread"].gr_frame)
+
+
+def call_stack(frame: FrameType | None) -> list[FrameType]:
+    """Return a frame and its callers, the outermost first."""
+    frames = []
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back
+    return frames[::-1]
 
 
 def index_of_place(frames: Sequence[FrameType]) -> int:
@@ -107,8 +119,14 @@ def index_of_place(frames: Sequence[FrameType]) -> int:
 
 
 def short_file_name(frame: FrameType) -> str:
-    """Return the frame's file, relative to emucoll's package or the working folder if possible."""
-    file = frame.f_code.co_filename
+    """Return the frame's file as `short_path` does."""
+    return short_path(frame.f_code.co_filename)
+
+
+def short_path(file: str) -> str:
+    """Return a source file's path relative to emucoll's package or the working folder, if it is in
+    one of them.
+    """
     if file.startswith(_PACKAGE_FOLDER + os.sep):
         return f"emucoll{file.removeprefix(_PACKAGE_FOLDER)}"
     try:

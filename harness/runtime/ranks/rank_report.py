@@ -10,7 +10,7 @@ import msgspec
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.ranks.initialization import Initialization
 from emucoll.harness.runtime.ranks.state import EXTERNAL, NEVER_STARTED, START_SKEW
-from emucoll.harness.runtime.rpc.messages import Finished, Spans
+from emucoll.harness.runtime.rpc.messages import Finished, ProgramReport, Spans
 from emucoll.trace import IDLE, Trace
 
 _UNREPORTED_PHASES = frozenset({IDLE, "loop", NEVER_STARTED, EXTERNAL})
@@ -35,6 +35,7 @@ def report_ranks(
     writes: int = 0,
     series: dict[str, list[float]] | None = None,
     started_at: float = 0.0,
+    program: ProgramReport | None = None,
 ) -> Finished:
     """Return the report that a worker sends when all its ranks have finished.
 
@@ -74,4 +75,5 @@ def report_ranks(
         series=series or {},
         started_at=started_at,
         began=began,
+        program=program,
     )

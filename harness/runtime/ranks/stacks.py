@@ -16,6 +16,7 @@ from emucoll.formation.store_client import StoreClient
 from emucoll.harness.results.stacks import Place
 from emucoll.harness.runtime.ranks.frames import (
     call_name,
+    call_stack,
     index_of_place,
     is_users,
     short_file_name,
@@ -23,6 +24,7 @@ from emucoll.harness.runtime.ranks.frames import (
 )
 from emucoll.harness.runtime.rpc.messages import RankStacks
 from emucoll.net.tcp import TcpChannel, TcpListener
+from emucoll.programs.green import current_thread
 from emucoll.rank import Job, Rank
 from emucoll.sim.channel import VirtualChannel
 
@@ -48,15 +50,18 @@ def report_stacks(
     """
     report = RankStacks()
     places: dict[object, Place] = {}
-    running_frames = _call_stack(running)
+    running_frames, running_thread = call_stack(running), current_thread()
     for rank in ranks:
         if totals[rank.slot]:
             continue
         number, frames = first + rank.slot, waiting_frames(tasks.get(rank.slot))
         blocks_worker = False
-        if frames and frames[-1] in running_frames:
+        is_running_thread = running_thread is not None and running_thread.process.rank is rank
+        if is_running_thread or (frames and frames[-1] in running_frames):
             # This rank is not suspended but running: add the plain functions that it has called.
-            frames += running_frames[running_frames.index(frames[-1]) + 1 :]
+            # The stack of a program's thread has nothing else.
+            start = 0 if is_running_thread else running_frames.index(frames[-1]) + 1
+            frames += running_frames[start:]
             blocks_worker = any(map(is_users, frames))
             # Cut off what lies below the user's code, such as the signal's handler. If the rank is
             # in emucoll's own code, the signal has only caught it by chance, so no place is shown.
@@ -72,15 +77,6 @@ def report_stacks(
             _record_sockets_and_peer(report, number, rank, frames, job)
     report.places.extend(places.values())
     return report
-
-
-def _call_stack(frame: FrameType | None) -> list[FrameType]:
-    """Return a running frame and its callers, the outermost first."""
-    frames = []
-    while frame is not None:
-        frames.append(frame)
-        frame = frame.f_back
-    return frames[::-1]
 
 
 def _describe_place(frames: list[FrameType], phase: str, blocks_worker: bool) -> Place:

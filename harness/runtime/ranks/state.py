@@ -3,6 +3,7 @@ how it failed, and the phases outside of its initialization.
 """
 
 import heapq
+import os
 import traceback
 from array import array
 from collections import Counter
@@ -10,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from itertools import compress
 from operator import attrgetter, not_
 
+from emucoll import programs
 from emucoll.errors import (
     ConnectionClosed,
     DeadlineExceeded,
@@ -21,7 +23,9 @@ from emucoll.harness.results.vitals import MAX_SLOWEST, SlowMember
 from emucoll.harness.runtime.rpc.messages import RankFailed, WaitingRanks
 from emucoll.loading import told
 from emucoll.plans.steps import Front
+from emucoll.programs.watchdog import Blocked
 from emucoll.rank import Rank
+from emucoll.source_files import is_users_file
 from emucoll.spans import peer_number
 from emucoll.trace import IDLE, Trace
 
@@ -51,11 +55,14 @@ BEFORE_CHECK_IN = (
 """The phases of ranks that have not contacted a server of the formation yet. The phases of a
 framework's start-up are such phases too.
 """
+MAX_TRACEBACK_LINES = 100
+_PROGRAMS_FOLDER = os.path.dirname(programs.__file__) + os.sep
 _FAILURE_KINDS = (
     (ConnectionClosed, "closed"),  # before its base class, RemoteProtocolError
     (NetworkError, "network"),
     (DeadlineExceeded, "silent"),
     (RemoteProtocolError, "protocol"),
+    (Blocked, "blocked"),
 )
 
 
@@ -123,7 +130,22 @@ def rank_failure_report(rank: Rank, error: BaseException) -> RankFailed:
         peer=peer_number(rank.peer),
         kind=next(kinds, "raised"),  # the first that matches; "raised" for any other exception
         what=str(error) if isinstance(error, EmucollError) else _describe_exception(error),
+        traceback=users_traceback(error),
     )
+
+
+def users_traceback(error: BaseException) -> list[str]:
+    """Return the lines that Python would print for an exception and its causes, without the frames
+    of emucoll and of Python's own library. There are none if no frame is the user's.
+    """
+    summary = traceback.TracebackException.from_exception(error)
+    pending, has_frames = [summary], False
+    while pending:
+        part = pending.pop()
+        part.stack[:] = [frame for frame in part.stack if is_users_file(frame.filename)]
+        has_frames |= bool(part.stack)
+        pending += filter(None, (part.__cause__, part.__context__, *(part.exceptions or ())))
+    return "".join(summary.format()).splitlines()[-MAX_TRACEBACK_LINES:] if has_frames else []
 
 
 def _describe_exception(error: BaseException) -> str:
@@ -131,6 +153,8 @@ def _describe_exception(error: BaseException) -> str:
     the line of the user's code that led to it, if that is another one.
     """
     frames = traceback.extract_tb(error.__traceback__)
+    while frames and frames[-1].filename.startswith(_PROGRAMS_FOLDER):
+        frames.pop()  # these stand for C++ or the kernel, which a traceback would not show either
     raised_at = (
         f" at {frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""
     )

@@ -43,6 +43,7 @@ from emucoll.harness.runtime.rpc.messages import (
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.run import Spec
 from emucoll.plans.steps import REST, Plan
+from emucoll.programs.program import PROGRAM
 from emucoll.spans import PEER_STORE
 from emucoll.trace import IDLE
 
@@ -403,6 +404,8 @@ def _containing_phases(plan: Plan, times: Times) -> dict[str, str | None]:
     other phase was named freely by a formation, and so is within the bootstrap.
     """
     outermost = {BOOTSTRAP, "groups", *(step.phase.partition(".")[0] for step in plan.steps)}
+    if plan.formation.name == PROGRAM:
+        outermost.add(PROGRAM)
     if plan.front is not None:  # the framework's start-up, such as PyTorch's
         outermost.add(plan.front.name)
     containers: dict[str, str | None] = {}

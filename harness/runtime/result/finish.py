@@ -19,6 +19,7 @@ from emucoll.harness.runtime.result.assemble import (
     build_recording,
     describe_servers,
 )
+from emucoll.harness.runtime.result.program import add_program
 from emucoll.harness.runtime.result.snapshot import build_snapshot, ground_truth
 from emucoll.harness.runtime.result.warnings import collect_warnings
 from emucoll.harness.spec.resolved import Resolved
@@ -54,6 +55,8 @@ def finish_run(
     times: Times = {}
     if outcome.trouble is None:
         result, times = add_measurements(result, resolved, placement, outcome, measured)
+        if spec.program is not None:
+            add_program(result, resolved, outcome)
     else:
         result.error, result.exit_code = explain_failure(spec, outcome)
     adapt(result)

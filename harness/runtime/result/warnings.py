@@ -87,7 +87,7 @@ def _coverage_warnings(resolved: Resolved, placement: Placement, outcome: Outcom
             "into fewer segments: counts hold, but CPU seconds do not carry over to a cluster"
         )
         yield "in-ring-order", text
-    if not gathers and outcome.trouble is None:
+    if not gathers and outcome.trouble is None and spec.program is None:
         text = "no AllGather ran, so nothing has checked that each rank has the right neighbours"
         yield "not-verified", text
     if placement.window is not None:

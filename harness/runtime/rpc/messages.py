@@ -13,6 +13,7 @@ from typing import TypeAlias
 import msgspec
 
 from emucoll.faulttolerance.attempt import Attempt
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.stacks import Place
 from emucoll.harness.results.vitals import Vitals
 from emucoll.harness.results.work import Work
@@ -20,7 +21,7 @@ from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
 from emucoll.wrong import Wrong
 
-PROTOCOL = 10
+PROTOCOL = 11
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """
@@ -56,7 +57,7 @@ class Broken(Message, frozen=True, kw_only=True, tag="broken"):
 class RankFailed(Message, frozen=True, kw_only=True, tag="rank-failed"):
     """A rank ended with an exception. `kind` is "raised", "closed" (a peer or server closed the
     connection), "silent" (a peer did not answer in time), "protocol" (a peer sent something
-    unexpected) or "network".
+    unexpected), "network", or "blocked" (a program did not let other ranks run).
     """
 
     rank: int
@@ -64,6 +65,14 @@ class RankFailed(Message, frozen=True, kw_only=True, tag="rank-failed"):
     peer: int
     kind: str
     what: str
+    traceback: list[str] = []
+    """The frames of the user's own code, as Python prints them."""
+
+
+class Printed(Message, frozen=True, kw_only=True, tag="printed"):
+    """A rank of a program has printed a line."""
+
+    line: str
 
 
 # -- to and from servers
@@ -273,6 +282,21 @@ class Collect(Message, frozen=True, kw_only=True, tag="collect"):
     """All workers are `Done`, and may send their results."""
 
 
+class ProgramReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What the ranks of one worker have done in a user's program."""
+
+    calls: list[ProgramCall]
+    cpu_s: float
+    greetings: int
+    pings: int
+    """emucoll's own traffic with the store (see `emucoll.programs.process.Shared`)."""
+    exits: dict[str, int]
+    """The number of ranks that have exited with status 0, by `file:line`."""
+    assigned_globals: list[str]
+    hidden_lines: int
+    """The number of printed lines that were not passed on."""
+
+
 class Finished(Message, frozen=True, kw_only=True, tag="finished"):
     """All ranks of the worker have finished: what they did, and how long each of them was in each
     phase.
@@ -304,6 +328,7 @@ class Finished(Message, frozen=True, kw_only=True, tag="finished"):
     dropped: list[str]
     """Why connections of unexpected clients were rejected: the first few of `dropped_count`."""
     dropped_count: int
+    program: ProgramReport | None = None
     spans: "Spans | None" = None
     series: dict[str, list[float]] = {}
     """If the run is recorded: what the worker did over time, as in `ServerReport`."""

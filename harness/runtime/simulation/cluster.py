@@ -63,7 +63,9 @@ class SimulatedCluster:
         self.spec = spec = resolved.spec
         self.resolved, self.plan, self.setting = resolved, resolved.plan, setting
         # Timeouts of `weak_s` or more count as deadlines: if only those remain, the run has hung.
-        self.loop = VirtualLoop(weak_s=min(60.0, spec.deadline_s))
+        # A program may expect its timeouts, so all of those expire.
+        weak_s = spec.deadline_s if spec.program else min(60.0, spec.deadline_s)
+        self.loop = VirtualLoop(weak_s=weak_s)
         self._id_rng = random.Random(f"virtual {spec.seed}")
         jitter_rng, loss_rng = (
             random.Random(f"jitter {spec.seed}"),
@@ -101,7 +103,7 @@ class SimulatedCluster:
         self.store_network: VirtualNetwork | None = None
         self._server_tasks: list[DirectTask] = []
         # The progress so far.
-        self.outcome = Outcome(stage=Stage.FORMING)
+        self.outcome = Outcome(stage=Stage.FORMING, runs_program=spec.program is not None)
         self.totals = array("d", [0.0]) * spec.nranks
         """The total time of each rank in seconds; 0 until it has finished."""
         self.formed = 0
@@ -216,7 +218,7 @@ class SimulatedCluster:
         if not self._failed.done():
             self._failed.set_result(None)
 
-    def rank_failed(self, rank: Rank, error: Exception) -> None:
+    def rank_failed(self, rank: Rank, error: BaseException) -> None:
         """End the run with the exception that a rank raised, unless the run has failed already."""
         if self.outcome.trouble is None:
             # The logs and dumps that --leave writes show how far every rank had come.

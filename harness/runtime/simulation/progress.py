@@ -18,6 +18,7 @@ from emucoll.harness.runtime.ranks.state import count_checked_in, count_phases, 
 from emucoll.harness.runtime.simulation.plan import is_vectorized
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.state_machine import Stage
+from emucoll.programs.program import PROGRAM
 
 UPDATE_INTERVAL_S = 1.0
 """The seconds between two updates, approximately. One update takes 10 ms with 98,304 ranks."""
@@ -91,15 +92,19 @@ class SimulatedProgress:
         run, n = self._run, self._run.spec.nranks
         phases: Counter[str] = count_phases(run.ranks, run.totals, run.trace.names)
         stage = run.outcome.stage
-        if stage is Stage.FORMING:
+        if run.spec.program is not None:  # how far a rank has come in its program is not known
+            share = run.done / n
+        elif stage is Stage.FORMING:
             checked_in = count_checked_in(phases, run.plan.front)
             # In a simulation all ranks start together: there is no start window.
             share = formed_share(n, phases, checked_in, run.formed, together=True)
         else:
             gathered = self._gathered_share()
             share = share_with_groups(gathered, run.done, n, has_groups=bool(run.spec.groups))
-        left_s = self._time_left.left_s(stage, share, now)
-        self._progress.update(phases, n, stage.value, share, left_s)
+        left_s = None if run.spec.program else self._time_left.left_s(stage, share, now)
+        self._progress.update(
+            phases, n, PROGRAM if run.spec.program else stage.value, share, left_s
+        )
         if self._live_page is not None:
             self._post_vitals(self._live_page)
 

@@ -122,6 +122,7 @@ def _simulate(resolved: Resolved, setting: Setting, progress: Progress | None) -
         simulator = VirtualRun(resolved, setting)
         if progress is not None:
             SimulatedProgress(simulator, progress)  # attaches itself to the simulator
+            simulator.on_output = progress.show_output
         with abandon_on_interrupt(simulator):
             return _run_and_collect(simulator)
 

@@ -8,7 +8,8 @@ in the same form as in a measured run.
 import asyncio
 import hashlib
 import inspect
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import msgspec
@@ -20,6 +21,7 @@ from emucoll.harness.runtime.failure.deadlock import join_stacks
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.signals import interrupt_between_events
 from emucoll.harness.runtime.processes.skip_cleanup import abandon, may_abandon, pause_gc
+from emucoll.harness.runtime.ranks.program import ProgramRanks
 from emucoll.harness.runtime.ranks.rank_report import report_ranks
 from emucoll.harness.runtime.ranks.server_report import report_servers
 from emucoll.harness.runtime.ranks.stack_dump import offer_stacks
@@ -44,6 +46,7 @@ from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.net.waits import DirectTask
+from emucoll.programs.process import Stopped
 from emucoll.rank import Job, Rank
 from emucoll.sim.naps import until
 from emucoll.sim.network import VirtualNetwork
@@ -67,6 +70,10 @@ class VirtualRun(SimulatedCluster):
         self._tasks: dict[int, DirectTask] = {}
         """The task of each rank that was started, in the order of their start."""
         self._job: Job | None = None
+        self._program: ProgramRanks | None = None
+        self._cleanup = ExitStack()
+        self.on_output: Callable[[str], None] = lambda line: None
+        """Gets each line that the ranks of a user's program print."""
 
     def run(self) -> Outcome:
         """Simulate the run until it is completed or fails, and return its outcome. Ctrl-C and
@@ -74,6 +81,7 @@ class VirtualRun(SimulatedCluster):
         """
         with (
             pause_gc(),
+            self._cleanup,
             report_missing_awaits(self._fail_forgotten_await),
             interrupt_between_events(self.loop, self._interrupt),
             # This answers `emucoll stacks` and SIGQUIT.
@@ -99,6 +107,8 @@ class VirtualRun(SimulatedCluster):
         try:
             await self._run_all()
         finally:
+            if self._program is not None:
+                await self._program.stop()
             tasks = [*self._tasks.values(), *self._server_tasks]
             for task in tasks:
                 task.cancel()
@@ -110,6 +120,8 @@ class VirtualRun(SimulatedCluster):
         self._create_ranks()
         self._job = self._start_servers()
         initialization = VectorizedInitialization(self, self._job)
+        if self.spec.program is not None:
+            self._prepare_program(self._job)
         if initialization.formed_s is None:  # the ring formation could not be computed beforehand
             all_ranks = self._start_ranks(initialization)
         else:
@@ -120,8 +132,23 @@ class VirtualRun(SimulatedCluster):
         await asyncio.wait({all_ranks, self._failed}, return_when=asyncio.FIRST_COMPLETED)
         if self.done < self.spec.nranks:
             await self._failed  # a rank is missing: wait for the deadlock or the deadline
-        if not self._failed.done():
-            self.outcome.finished[WORKER] = self._report_ranks(initialization)
+        if self._failed.done():
+            return
+        ended_s = self.loop.time()
+        if self._program is not None:
+            await self._program.finish()
+        self.outcome.finished[WORKER] = self._report_ranks(initialization, ended_s)
+
+    def _prepare_program(self, job: Job) -> None:
+        """Patch this process for the user's program, until the simulation has ended."""
+        occupy_cpu = self._occupy_cpu if self.spec.charge_cpu else None
+        self._program = ProgramRanks(
+            self.resolved, job, self.faults, self.rank_failed, self.on_output, occupy_cpu
+        )
+        self._cleanup.callback(self._program.close)
+
+    def _occupy_cpu(self, rank: Rank, seconds: float) -> Awaitable[None]:
+        return until(self.loop, self.networks[rank.slot].cpu.spend(self.loop.time(), seconds))
 
     def _start_ranks(self, initialization: VectorizedInitialization) -> asyncio.Future[Any]:
         """Start a task for each rank, and return a future that is done when all are. Injected
@@ -158,8 +185,8 @@ class VirtualRun(SimulatedCluster):
         rank.phase = self.trace.phase(IDLE)
         began = self.loop.time()
         try:
-            await initialization.run(rank)
-        except Exception as error:
+            await (initialization.run if self._program is None else self._program.start)(rank)
+        except (Exception, SystemExit, Stopped) as error:  # a user's code may call sys.exit
             self.rank_failed(rank, error)
             return
         self.totals[rank.slot] = self.loop.time() - began
@@ -235,7 +262,7 @@ class VirtualRun(SimulatedCluster):
         report = report_stacks(self.ranks, first_rank, self._tasks, self.totals, self._job, running)
         return {WORKER: report}
 
-    def _report_ranks(self, initialization: VectorizedInitialization) -> Finished:
+    def _report_ranks(self, initialization: VectorizedInitialization, ended_s: float) -> Finished:
         """Return the report of all ranks, in the form of a worker's."""
         # The networks have not seen the traffic of vectorized AllGathers, so it is added below.
         work = _total_work(self.networks)
@@ -251,7 +278,8 @@ class VirtualRun(SimulatedCluster):
             ranks=self.spec.nranks,
             skewed=self.spec.start_skew is not None,
             began=0.0,
-            ended=self.loop.time(),
+            ended=ended_s,
+            program=None if self._program is None else self._program.report(),
             cpu_s={},
             peak_descriptors=max(network.peak_descriptors for network in self.networks),
             held_descriptors=sum(network.held_descriptors for network in self.networks),

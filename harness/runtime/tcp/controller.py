@@ -81,6 +81,7 @@ class Controller(Supervisor):
         on_rendezvous: Callable[[Rendezvous], None] = lambda _: None,
         charges: dict[str, float] | None = None,
         keep_store: bool = True,
+        on_output: Callable[[str], None] = lambda _: None,
     ) -> None:
         """`on_progress` is called at every progress message, and every PROGRESS_REPEAT_S seconds
         without one. `on_pids` is called when all processes run. `on_rendezvous` is called when the
@@ -88,16 +89,17 @@ class Controller(Supervisor):
 
         `charges` are the seconds of local work by phase that each rank waits instead of doing the
         work. `keep_store` is True if ranks may keep the connection to the store that the
-        framework's start-up has opened.
+        framework's start-up has opened. `on_output` gets each line that a program prints.
         """
         super().__init__()
+        self._on_output = on_output
         self._keep_store = keep_store
         self._charges = charges or {}
         self._resolved = resolved
         self._formation = resolved.plan.formation
         self.spec = spec = resolved.spec
         self.placement = placement
-        self.outcome = Outcome(pids=self._pids)
+        self.outcome = Outcome(pids=self._pids, runs_program=spec.program is not None)
 
         # Servers that the user has started already get no process of this run.
         self._external_store, self._external_root = external_store(spec), external_root(spec)
@@ -293,6 +295,8 @@ class Controller(Supervisor):
             case messages.WaitingRanks():
                 self.outcome.waiting[name] = message
                 self._handle_event(Reported(name))
+            case messages.Printed():
+                self._on_output(message.line)
             case messages.RankFailed():
                 self._handle_event(RankFailure(name, message))
             case messages.Broken():
@@ -415,6 +419,8 @@ class Controller(Supervisor):
         check_ins = spec.nranks + (self._resolved.nroots if self._resolved.nroots > 1 else 0)
         # The controller kills libnccl's root and PyTorch's store; emucoll's own kill themselves.
         kills_itself = is_killed and not self._is_third_party(server)
+        # The store's compiled loop knows only the requests of a formation.
+        is_compiled = spec.driver != "python" and spec.program is None
         return messages.ServerSetup(
             kind=self._server_kind(server),
             nranks=spec.nranks,
@@ -430,7 +436,7 @@ class Controller(Supervisor):
             handshake_s=spec.handshake_s,
             deadline_s=spec.deadline_s,
             hop_delay_s=spec.hop_delay_s,
-            compiled_keys=0 if spec.driver == "python" else spec.nranks * keys_per_rank,
+            compiled_keys=spec.nranks * keys_per_rank if is_compiled else 0,
             record=spec.is_recorded,
             kill_at=(check_ins + 1) // 2 if kills_itself else None,  # halfway through
             workers=self._site.address_owners(self._workers),

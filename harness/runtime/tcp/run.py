@@ -44,6 +44,7 @@ from emucoll.harness.runtime.tcp.layout import (
 )
 from emucoll.harness.runtime.tcp.local_work import is_charged, measure_charges
 from emucoll.harness.spec.resolved import Resolved
+from emucoll.programs.program import PROGRAM
 
 PROGRESS_PAUSE_S_PER_WORKER = 2e-4
 """The least seconds between two updates of the progress, for each worker: an update reads the
@@ -124,6 +125,7 @@ class TcpRun:
             on_rendezvous=self._report_rendezvous,
             charges=self._charges,
             keep_store=keep_store,
+            on_output=self._progress.show_output,
         )
         loop = asyncio.get_running_loop()
         # `emucoll stacks` may ask at any time where the ranks wait.
@@ -219,6 +221,10 @@ class TcpRun:
         for report in reports:
             ranks_by_phase.update(report.phases)
         nranks = self._spec.nranks
+        if self._spec.program is not None:  # how far a rank has come in its program is not known
+            returned = sum(report.gathered for report in reports)
+            self._progress.update(ranks_by_phase, nranks, PROGRAM, returned / nranks, None)
+            return
         if stage is Stage.FORMING:
             checked_in = sum(report.checked_in for report in reports)
             formed = sum(report.formed for report in reports)

@@ -28,6 +28,7 @@ from emucoll.harness.runtime.processes.compiled_loops import load_engine
 from emucoll.harness.runtime.processes.usage import core_wait_s, cpu_s, rss_bytes
 from emucoll.harness.runtime.ranks.fault_injection import RankFaults
 from emucoll.harness.runtime.ranks.initialization import Initialization
+from emucoll.harness.runtime.ranks.program import ProgramRanks
 from emucoll.harness.runtime.ranks.rank_report import report_ranks
 from emucoll.harness.runtime.ranks.stacks import report_stacks
 from emucoll.harness.runtime.ranks.state import (
@@ -52,6 +53,7 @@ from emucoll.net.base import Channel
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
 from emucoll.net.waits import DirectTask, Gate
+from emucoll.programs.process import Stopped
 from emucoll.rank import Rank
 from emucoll.spans import SpanLog
 from emucoll.trace import IDLE, Metered, Trace, current_rank
@@ -129,6 +131,9 @@ class Worker:
             engine,
         )
 
+        self._program: ProgramRanks | None = None
+        """The run of a user's program, which the ranks run in place of the initialization."""
+
         # External ranks are other programs. They keep their slots, but never run here.
         external = set(self._spec.external_ranks)
         self._start_order = [rank.slot for rank in self._ranks if rank.rank not in external]
@@ -157,6 +162,9 @@ class Worker:
         self._idle_rss_bytes: int | None = None
         self._results: messages.Finished
         self._progress_task: asyncio.Task[None] | None = None
+        self._finishing_task: asyncio.Task[None] | None = None
+        self._returned_at: float | None = None
+        """When the last rank returned from a user's program."""
         # The CPU time of tasks that a rank creates is to count as that rank's.
         asyncio.get_running_loop().set_task_factory(_metered_task)
 
@@ -164,7 +172,7 @@ class Worker:
         """Return the compiled engine, which runs ring AllGathers in machine code. Return None if
         the spec or this machine rules it out; Python runs them then.
         """
-        if self._spec.driver == "python" or self._spec.hop_delay_s:
+        if self._spec.driver == "python" or self._spec.hop_delay_s or self._spec.program:
             return None
         compiled, self._engine_obstacle = load_engine("worker")
         if compiled is None:
@@ -215,6 +223,14 @@ class Worker:
             attempt=self._setup.attempt,
         )
         self._initialization.start(job, unpack_unique_ids(start.group_ids))
+        if self._spec.program is not None:
+            self._program = ProgramRanks(
+                self._resolved,
+                job,
+                self._faults,
+                on_failure=self._report_rank_failure,
+                on_output=lambda line: self._rpc.send(messages.Printed(line=line)),
+            )
 
         # Memory, CPU and time are measured from here.
         self._idle_rss_bytes = rss_bytes()
@@ -237,8 +253,14 @@ class Worker:
         self._reads_before, self._writes_before = counters.reads, counters.writes
         self._bytes_sent_before = counters.bytes_sent
         self._all_formed.open()
-        if not self._own_rank_count:  # all are external, so no rank will finish here
+        if self._program is not None:  # the ranks of all workers have returned from it
+            self._finishing_task = asyncio.create_task(self._finish_program(self._program))
+        elif not self._own_rank_count:  # all are external, so no rank will finish here
             self._finish()
+
+    async def _finish_program(self, program: ProgramRanks) -> None:
+        await program.finish()
+        self._finish()
 
     def _put_leaders_first(self, nroots: int) -> int:
         """Order the ranks for their start: first the leaders, then the rest in ascending order.
@@ -313,8 +335,8 @@ class Worker:
             + wall[self._skew_phase][rank.slot]
         )
         try:
-            await self._initialization.run(rank)
-        except (Exception, SystemExit) as error:  # a user's code may call sys.exit
+            await (self._initialization.run if self._program is None else self._program.start)(rank)
+        except (Exception, SystemExit, Stopped) as error:  # a user's code may call sys.exit
             self._report_rank_failure(rank, error)
             return
         finally:
@@ -322,8 +344,13 @@ class Worker:
         # `excused_s` is how much too late this busy process woke the rank from an intended sleep.
         self._totals_s[rank.slot] = self._clock.now() - began - rank.excused_s
         self._finished_count += 1
-        if self._finished_count == self._own_rank_count:
+        if self._finished_count < self._own_rank_count:
+            return
+        if self._program is None:
             self._finish()
+        else:  # ranks of other workers may still need the threads and servers of these
+            self._returned_at = self._clock.now()
+            self._rpc.send(self._formed_message())
 
     def _since_start_s(self) -> float:
         """Return the seconds since the ranks were started."""
@@ -472,7 +499,7 @@ class Worker:
     def _finished_message(self) -> messages.Finished:
         """Return the results of all ranks."""
         trace, counters = self._trace, self._network.counters
-        now = self._clock.now()
+        now = self._returned_at or self._clock.now()
         trace.to_loop()  # book the running rank's CPU time; what follows belongs to no rank
         if self._setup.record:
             self._series.sample()
@@ -505,6 +532,7 @@ class Worker:
             writes=counters.writes - self._writes_before,
             series=self._series.columns,
             started_at=self._began_time_of_day,
+            program=None if self._program is None else self._program.report(),
         )
 
     def _series_columns(self) -> dict[str, float]:
@@ -532,6 +560,8 @@ class Worker:
             task.cancel()
         if self._progress_task is not None:
             self._progress_task.cancel()
+        if self._program is not None:
+            self._program.close()
         self._network.close()
 
 

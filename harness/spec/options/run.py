@@ -42,12 +42,14 @@ from emucoll.harness.spec.options.option import (
 )
 from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.program import UNSUPPORTED_FIELDS, check_program
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec, check
 from emucoll.harness.spec.units import parse_hop_delay
 from emucoll.hosts import RanksPerHost, shortest_form
 from emucoll.loading import look_in_working_folder
 from emucoll.plans.revisions import CURRENT_REVISION
+from emucoll.programs.program import PROGRAM
 
 DEFAULTS = Spec(nranks=1)
 """A spec with the default of every option."""
@@ -56,7 +58,7 @@ HANDSHAKE_S_PER_RANK = 0.001
 between a rank's connect and its hello.
 """
 PROCESS_GROUPS, SEVERAL_HOSTS, OUTPUT = "Process groups", "Several hosts", "Output"
-REAL_LIBRARY = "Real library"
+REAL_LIBRARY, OWN_CODE = "Real library", "Your own code"
 """The headings that the help of other commands has, too."""
 
 
@@ -188,6 +190,20 @@ RUN_OPTIONS: OptionGroups = {
                 "help": "Seed of the records that ranks contribute, and of the order of the runs "
                 "[1]."
             },
+        ),
+    ],
+    OWN_CODE: [
+        Option(
+            "--program MODULE:FUNCTION",
+            "Run unchanged Python on every rank, instead of an initialization: "
+            "def f(store, rank, world_size) or async def f(rank, world_size).",
+            list_type=NAMES,
+        ),
+        Option(
+            "--charge-cpu/--no-charge-cpu",
+            "Let the program's measured CPU time pass as virtual time, so that races show; the "
+            "run then does not replay exactly [no].",
+            only_in="virtual",
         ),
     ],
     REAL_LIBRARY: [
@@ -392,7 +408,10 @@ def make_spec(options: dict[str, Any]) -> Spec:
     # --hop-delay is parsed into two values: between hosts, and within one.
     fields["hop_delay_s"], fields["intra_host_delay_s"] = options["hop_delay_s"]
     look_in_working_folder()  # lets the user's own module:name be imported from there
-    if fields["library"] is not None:
+    if fields["program"] is not None:
+        _reject_options_beside_program(options)
+        fields["formation"] = PROGRAM
+    elif fields["library"] is not None:
         _reject_options_beside_library(options)
         fill_in_library(fields)
     elif fields["real"] is not None:
@@ -414,16 +433,36 @@ def make_spec(options: dict[str, Any]) -> Spec:
     check(spec)
     if spec.library is not None:
         check_library(spec)
+    elif spec.program is not None:
+        check_program(spec)
     else:
         resolve(spec)  # raises if a plan, formation or AllGather cannot be loaded
     return spec
 
 
+def _given_options(options: dict[str, Any]) -> list[Option]:
+    """Return the options whose values differ from their defaults."""
+    return [
+        option
+        for option in RUN_OPTIONS_BY_KEY.values()
+        if options.get(option.name) not in (None, option.default_for(Spec))
+    ]
+
+
+def _reject_options_beside_program(options: dict[str, Any]) -> None:
+    """Raise UsageError for an option that configures what a program replaces."""
+    for option in _given_options(options):
+        if option.name in UNSUPPORTED_FIELDS:
+            raise UsageError(
+                f"--program and {option.flag}: the ranks run only the program, with no ring, root "
+                "or AllGather; leave one of the two out"
+            )
+
+
 def _reject_options_beside_library(options: dict[str, Any]) -> None:
     """Raise UsageError for an option that configures emucoll's own ranks or servers."""
-    for option in RUN_OPTIONS_BY_KEY.values():
-        is_given = options.get(option.name) not in (None, option.default_for(Spec))
-        if is_given and option.name not in (*SUPPORTED_FIELDS, *LAUNCH_OPTIONS):
+    for option in _given_options(options):
+        if option.name not in (*SUPPORTED_FIELDS, *LAUNCH_OPTIONS):
             instead = INSTEAD.get(option.name, "it is for emulated ranks; leave one of the two out")
             raise UsageError(f"--library and {option.flag}: {instead}")
 

@@ -1,0 +1,89 @@
+"""Sleeping and clocks within a rank. Over sockets the clocks are the machine's own."""
+
+import ctypes
+import datetime
+import gc
+import time
+from collections.abc import Callable
+from typing import Any
+
+from emucoll.net.base import Clock
+from emucoll.programs.green import block
+from emucoll.programs.patching import Patches, Redirect
+from emucoll.programs.process import CURRENT, EmulatedProcess
+
+EPOCH_S, UPTIME_S = 1.8e9, 1000.0
+"""What `time.time` and `time.monotonic` show when virtual time begins. They are constants, so that
+a run replays exactly.
+"""
+MIN_SLEEP_S = 50e-6
+"""Linux's timer slack. Without it, a loop around `sleep(0)` would never let virtual time pass."""
+
+
+def patch_clocks(patches: Patches) -> None:
+    """Let sleeping suspend only its rank, and let clocks show virtual time where there is one."""
+    clocks = {"time": EPOCH_S, "monotonic": UPTIME_S, "perf_counter": UPTIME_S}
+    redirects = [Redirect(time.sleep, _sleep)]
+    for name, zero_s in clocks.items():
+        redirects.append(_clock(getattr(time, name), zero_s, float))
+        redirects.append(_clock(getattr(time, f"{name}_ns"), zero_s, lambda s: round(s * 1e9)))
+    patches.rebind(redirects)
+    _patch_datetime(patches)
+
+
+def _sleep(process: EmulatedProcess, seconds: float) -> None:
+    if seconds < 0:
+        raise ValueError("sleep length must be non-negative")
+    site = process.shared.calls.count("sleep")
+    block(_sleep_at_least(process.rank.clock, max(seconds, MIN_SLEEP_S)), site)
+
+
+async def _sleep_at_least(clock: Clock, seconds: float) -> None:
+    """Sleep, and go on sleeping if a timer that is rounded to milliseconds has come early."""
+    end_s = clock.now() + seconds
+    await clock.sleep(seconds)
+    while clock.now() < end_s:
+        await clock.sleep(1e-3)
+
+
+def _virtual_now_s(process: EmulatedProcess) -> float:
+    """Return the virtual time. If CPU time passes as time, that of the present turn has, too."""
+    shared, now_s = process.shared, process.rank.clock.now()
+    if shared.occupy_cpu is None:
+        return now_s
+    return now_s + time.thread_time() - shared.turn_began_cpu_s
+
+
+def _clock(real: Callable[[], Any], zero_s: float, convert: Callable[[float], Any]) -> Redirect:
+    def read(process: EmulatedProcess) -> Any:
+        return convert(zero_s + _virtual_now_s(process)) if process.shared.is_virtual else real()
+
+    return Redirect(real, read)
+
+
+def _patch_datetime(patches: Patches) -> None:
+    """Let `datetime.now` and `utcnow` show virtual time.
+
+    The class is changed itself, although it is written in C. With another class in its place, dates
+    could not be pickled, and torchrun's rendezvous pickles them.
+    """
+    (methods,) = gc.get_referents(vars(datetime.datetime))
+    real_now, real_utcnow = methods["now"], methods["utcnow"]
+
+    def now(cls: type[datetime.datetime], tz: datetime.tzinfo | None = None) -> Any:
+        process = CURRENT.get()
+        if process is None or not process.shared.is_virtual:
+            return real_now(cls, tz)
+        return cls.fromtimestamp(EPOCH_S + _virtual_now_s(process), tz)
+
+    def utcnow(cls: type[datetime.datetime]) -> Any:
+        if CURRENT.get() is None:
+            return real_utcnow(cls)
+        return now(cls, datetime.UTC).replace(tzinfo=None)
+
+    def install(**replacements: object) -> None:
+        methods.update(replacements)
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime.datetime))
+
+    install(now=classmethod(now), utcnow=classmethod(utcnow))
+    patches.callback(install, now=real_now, utcnow=real_utcnow)

@@ -1,0 +1,23 @@
+"""Puts all emulations in place, while a program is imported and while it runs."""
+
+from emucoll.programs.clocks import patch_clocks
+from emucoll.programs.environment import patch_environment
+from emucoll.programs.patching import Patches
+from emucoll.programs.pytorch import patch_pytorch
+from emucoll.programs.threads import patch_threads, separate_global_locks
+
+
+def emulate() -> Patches:
+    """Patch the standard library and PyTorch until the result is closed. Code that no rank runs
+    behaves as before.
+
+    A program is also imported in this state, so that default arguments, class attributes and base
+    classes that it binds at import lead to the emulation.
+    """
+    patches = Patches()
+    patch_clocks(patches)
+    patch_threads(patches)
+    separate_global_locks(patches)
+    patch_environment(patches)
+    patch_pytorch(patches)
+    return patches

@@ -1,0 +1,207 @@
+"""What tells a process who and where it is: variables, host name, signals, exit and output."""
+
+import os
+import platform
+import signal
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn, TextIO
+
+from emucoll.programs.patching import Patches, Redirect, refuse
+from emucoll.programs.process import CURRENT, EmulatedProcess
+
+MASTER_PORT = 29500
+"""The port at which ranks believe the store to be, on the first host: PyTorch's default."""
+MAX_PRINTED_LINES = 200
+"""How many lines the ranks of one worker may print. Further ones are only counted."""
+MAX_LINE_LENGTH = 10_000
+_HOST_PREFIX = "host-"
+
+_VARIABLES: dict[str, Callable[[EmulatedProcess], object]] = {
+    "RANK": lambda process: process.rank.rank,
+    "WORLD_SIZE": lambda process: process.shared.job.nranks,
+    "LOCAL_RANK": lambda process: process.rank.rank - _ranks_on_host(process).start,
+    "LOCAL_WORLD_SIZE": lambda process: len(_ranks_on_host(process)),
+    "GROUP_RANK": lambda process: process.host,
+    "GROUP_WORLD_SIZE": lambda process: process.shared.hosts.count,
+    "MASTER_ADDR": lambda _process: host_name(0),
+    "MASTER_PORT": lambda _process: MASTER_PORT,
+}
+"""The variables that torchrun sets. They are computed when asked for, so they take no memory."""
+
+
+def _ranks_on_host(process: EmulatedProcess) -> range:
+    return process.shared.hosts.ranks_of(process.host)
+
+
+def host_name(host: int) -> str:
+    """Return the name of an emulated host."""
+    return f"{_HOST_PREFIX}{host:05}"
+
+
+def host_address(host: int) -> str:
+    """Return the IP address of an emulated host. It is on loopback, so nothing that a program does
+    with it leaves this machine.
+    """
+    number = host + 1
+    return f"127.{128 + (number >> 16)}.{number >> 8 & 255}.{number & 255}"
+
+
+def host_named(name: object, process: EmulatedProcess) -> int | None:
+    """Return the emulated host that has this name; None if there is none."""
+    if not isinstance(name, str) or not name.startswith(_HOST_PREFIX):
+        return None
+    number = name.removeprefix(_HOST_PREFIX)
+    return int(number) if number.isdecimal() and int(number) < process.shared.hosts.count else None
+
+
+class _RankEnvironment(os._Environ[str]):
+    """The class of `os.environ` while a program runs: a rank's changes are its own."""
+
+    def __getitem__(self, key: str) -> str:
+        process = CURRENT.get()
+        if process is not None and key in (process.environment or ()):
+            assert process.environment is not None
+            if (value := process.environment[key]) is None:
+                raise KeyError(key)
+            return value
+        if process is not None and key in _VARIABLES:
+            return str(_VARIABLES[key](process))
+        return super().__getitem__(key)
+
+    def __setitem__(self, key: str, value: str) -> None:
+        process = CURRENT.get()
+        if process is None:
+            super().__setitem__(key, value)
+            return
+        self.encodekey(key), self.encodevalue(value)  # these raise for what is no str
+        process.environment = {**(process.environment or {}), key: value}
+
+    def __delitem__(self, key: str) -> None:
+        process = CURRENT.get()
+        if process is None:
+            super().__delitem__(key)
+        elif key in self:
+            process.environment = {**(process.environment or {}), key: None}
+        else:
+            raise KeyError(key)
+
+    def __iter__(self) -> Iterator[str]:
+        process = CURRENT.get()
+        if process is None:
+            return super().__iter__()
+        names = dict.fromkeys([*super().__iter__(), *_VARIABLES, *(process.environment or ())])
+        return (name for name in names if name in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+class _RankOutput:
+    """Stands in for stdout or stderr: what ranks print is shown line by line, with their number."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def write(self, text: str) -> int:
+        process = CURRENT.get()
+        if process is None:
+            return self._stream.write(text)
+        *lines, rest = (process.partial_line + text).split("\n")
+        process.partial_line = rest[:MAX_LINE_LENGTH]
+        for line in lines:
+            show_line(process, line)
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+def show_line(process: EmulatedProcess, line: str) -> None:
+    """Show a line that a rank has printed, unless too many have been shown."""
+    shared = process.shared
+    if shared.is_ending:
+        return
+    shared.printed_lines += 1
+    if shared.printed_lines <= MAX_PRINTED_LINES:
+        shared.on_output(f"[rank {process.rank.rank}] {line[:MAX_LINE_LENGTH]}")
+
+
+def patch_environment(patches: Patches) -> None:
+    """Give each rank its own variables, host name and output, and keep it from changing or ending
+    the process that it shares with others.
+    """
+    patches.callback(setattr, os.environ, "__class__", type(os.environ))
+    os.environ.__class__ = _RankEnvironment
+    for name in ("stdout", "stderr"):
+        if (stream := getattr(sys, name)) is not None:
+            patches.set(sys, name, _RankOutput(stream))
+    patches.rebind([*_host_name_redirects(), *_process_redirects()])
+    for name in ("connect", "connect_ex", "listen", "sendto"):
+        patches.method(socket.socket, name, _use_real_socket)
+
+
+def _host_name_redirects() -> list[Redirect]:
+    real_uname, real_getfqdn = os.uname, socket.getfqdn
+
+    def own_name(process: EmulatedProcess) -> str:
+        return host_name(process.host)
+
+    def uname(process: EmulatedProcess) -> os.uname_result:
+        system, _, *rest = real_uname()
+        return os.uname_result((system, own_name(process), *rest))
+
+    def getfqdn(process: EmulatedProcess, name: str = "") -> str:
+        if not name:
+            return own_name(process)
+        return real_getfqdn(name) if host_named(name, process) is None else name
+
+    def resolver(real: Callable[..., Any]) -> Redirect:
+        def resolve(process: EmulatedProcess, host: Any, *arguments: Any, **keywords: Any) -> Any:
+            number = host_named(host, process)
+            return real(host if number is None else host_address(number), *arguments, **keywords)
+
+        return Redirect(real, resolve)
+
+    return [
+        Redirect(socket.gethostname, own_name),
+        Redirect(platform.node, own_name),
+        Redirect(real_uname, uname),
+        Redirect(real_getfqdn, getfqdn),
+        resolver(socket.gethostbyname),
+        resolver(socket.getaddrinfo),
+    ]
+
+
+def _process_redirects() -> list[Redirect]:
+    def exit_rank(_process: EmulatedProcess, status: int) -> NoReturn:
+        raise SystemExit(status)
+
+    def set_handler(process: EmulatedProcess, number: int, handler: object) -> object:
+        """Remember a handler, which is never called: no signal is sent to a single rank."""
+        handlers = process.own(signal, dict)
+        previous, handlers[number] = handlers.get(number, signal.SIG_DFL), handler
+        return previous
+
+    real_kill = os.kill
+    shared = "thousands of ranks share this process"
+
+    def kill(_process: EmulatedProcess, pid: int, number: int) -> None:
+        if pid == os.getpid() and number:
+            refuse("os.kill of a rank's own process", f"{shared}; use sys.exit")()
+        real_kill(pid, number)
+
+    return [
+        Redirect(os._exit, exit_rank),
+        Redirect(signal.signal, set_handler),
+        Redirect(real_kill, kill),
+        Redirect(os.abort, refuse("os.abort", f"{shared}; use sys.exit")),
+        Redirect(os.fork, refuse("os.fork", f"{shared}; use a thread")),
+    ]
+
+
+def _use_real_socket(process: EmulatedProcess, original: Any, *arguments: Any) -> Any:
+    """Let a rank use a socket of its own, and note where, since its traffic is not counted."""
+    process.shared.calls.count("socket")
+    return original(*arguments)

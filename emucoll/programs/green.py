@@ -1,0 +1,121 @@
+"""Runs blocking code in greenlets, so that thousands of its threads share one event loop.
+
+Each greenlet is driven by a coroutine. When the code blocks, it hands an awaitable to that
+coroutine, which awaits it outside of the greenlet. So the network is only ever used from the event
+loop's own stack.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from greenlet import getcurrent, greenlet
+
+from emucoll.programs.calls import CallSite
+from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
+from emucoll.programs.program import PROGRAM
+
+T = TypeVar("T")
+
+MIN_CHARGED_S = 20e-6
+"""CPU time is collected until there is this much, since letting it pass costs an event."""
+MAX_KILLS = 100
+"""How often a thread is interrupted at the end. Each `finally` that blocks takes one more."""
+_survivors: list[greenlet] = []
+"""Threads that catch every exception. Freeing one would resume it again."""
+
+
+class GreenThread(greenlet):
+    """One thread of a rank."""
+
+    __slots__ = ("handle", "is_main", "process")
+
+    def __init__(self, process: EmulatedProcess, handle: object = None) -> None:
+        """`handle` is the program's `threading.Thread`; None for the rank's main thread."""
+        super().__init__()
+        self.process, self.handle, self.is_main = process, handle, handle is None
+
+    def run(self, function: Callable[..., object], *arguments: object) -> object:
+        """Call the thread's function."""
+        CURRENT.set(self.process)
+        return function(*arguments)
+
+    def kill(self) -> None:
+        """End the thread where it waits."""
+        for _ in range(MAX_KILLS):
+            if self.dead:
+                return
+            try:
+                _discard(self.throw())
+            except (Exception, SystemExit):  # the run is over, and its outcome stands
+                return
+        _survivors.append(self)
+
+
+def _discard(awaitable: object) -> None:
+    """Close a coroutine that will not be awaited, so that Python does not warn of it."""
+    if asyncio.iscoroutine(awaitable):
+        awaitable.close()
+
+
+async def run_thread(thread: GreenThread, function: Callable[..., Any], *arguments: object) -> Any:
+    """Run `function` in `thread` and return its result. Raises what it raises."""
+    rank, shared = thread.process.rank, thread.process.shared
+    resume: Callable[..., Any] = thread.switch
+    arguments = (function, *arguments)
+    uncharged_s = 0.0
+    try:
+        while True:
+            shared.begin_turn()
+            try:
+                awaited = resume(*arguments)
+            finally:
+                uncharged_s += shared.end_turn()
+            if shared.occupy_cpu is not None and uncharged_s > MIN_CHARGED_S:
+                try:
+                    await shared.occupy_cpu(rank, uncharged_s)
+                except asyncio.CancelledError:
+                    _discard(awaited)
+                    raise
+                uncharged_s = 0.0
+            if thread.dead:
+                return awaited
+            try:
+                resume, arguments = thread.switch, (await awaited,)
+            except Exception as error:
+                resume, arguments = thread.throw, (error,)
+    finally:
+        thread.kill()
+
+
+def current_thread() -> GreenThread | None:
+    """Return the running thread of a rank; None in a coroutine and outside of ranks."""
+    running = getcurrent()
+    return running if isinstance(running, GreenThread) else None
+
+
+def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T:
+    """Suspend the running thread until `awaitable` is done, and return its result. The time counts
+    for `site`, and in a rank's main thread for the phase of its operation.
+    """
+    thread = getcurrent()
+    if not isinstance(thread, GreenThread):
+        _discard(awaitable)
+        raise NotEmulated(
+            f"a blocking `{site.operation}` in a coroutine",
+            "it would stop all ranks of the worker; use asyncio's counterpart",
+        )
+    assert thread.parent is not None
+    rank = thread.process.rank
+    began_s = rank.clock.now()
+    # The phases of a rank add up to its total time, so other threads' waits are in none.
+    span = rank.span(f"{PROGRAM}.{site.operation}", peer) if thread.is_main else None
+    if span is not None:
+        span.__enter__()
+    try:
+        result: T = thread.parent.switch(awaitable)
+        return result
+    finally:
+        site.wait_s += rank.clock.now() - began_s
+        if span is not None:
+            span.__exit__(None)  # also after an exception, which the program may well expect

@@ -1,0 +1,122 @@
+"""Replaces functions and classes wherever modules have bound them, and puts them back."""
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from types import ModuleType
+from typing import Any
+
+from emucoll.programs.process import CURRENT, NotEmulated
+
+_UNPATCHED_MODULES = ("emucoll", "_thread", "_queue", "_socket", "_signal", "posix")
+"""emucoll itself, and the modules in C, through which Python's imports reach the originals."""
+_ABSENT = object()
+
+
+class Redirect:
+    """Stands in for a function or a class. A rank that calls it gets `emulated`, with its
+    EmulatedProcess as the first argument. For everything else it behaves as the original.
+
+    Unlike a function, it does not become a method where a class keeps it as an attribute.
+    """
+
+    def __init__(self, original: Any, emulated: Callable[..., Any], base: type | None = None):
+        """`base` is what subclasses inherit from in place of the original class."""
+        self.__wrapped__, self._emulated, self._base = original, emulated, base or original
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        """Call the emulation within a rank, and else the original."""
+        process = CURRENT.get()
+        if process is None:
+            return self.__wrapped__(*arguments, **keywords)
+        return self._emulated(process, *arguments, **keywords)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)
+
+    def __mro_entries__(self, _bases: object) -> tuple[type]:
+        return (self._base,)
+
+    def __instancecheck__(self, instance: object) -> bool:
+        return isinstance(instance, (self.__wrapped__, self._base))
+
+    def __subclasscheck__(self, subclass: type) -> bool:
+        return issubclass(subclass, (self.__wrapped__, self._base))
+
+    # Annotations such as `TCPStore | None` and `SimpleQueue[int]` are evaluated at import.
+    def __or__(self, other: object) -> Any:
+        return self.__wrapped__ | getattr(other, "__wrapped__", other)
+
+    def __ror__(self, other: object) -> Any:
+        return other | self.__wrapped__
+
+    def __getitem__(self, item: object) -> Any:
+        return self.__wrapped__[item]
+
+
+def refuse(name: str, advice: str) -> Callable[..., None]:
+    """Return an emulation that stops the rank, because `name` has none."""
+
+    def stop(*_arguments: object, **_keywords: object) -> None:
+        raise NotEmulated(name, advice)
+
+    return stop
+
+
+class Patches(ExitStack):
+    """Changes to modules and classes, which are undone when this is closed."""
+
+    def rebind(self, redirects: Iterable[Redirect]) -> None:
+        """Put each redirect in its original's place in every module, also where that has said
+        `from time import sleep`. Modules that are imported meanwhile are restored, too.
+        """
+        redirects = list(redirects)
+        _rebind({id(redirect.__wrapped__): redirect for redirect in redirects})
+        self.callback(_rebind, {id(redirect): redirect.__wrapped__ for redirect in redirects})
+
+    def set(self, owner: object, name: str, value: object) -> None:
+        """Replace one attribute of a module or a class."""
+        previous = vars(owner).get(name, _ABSENT)
+        setattr(owner, name, value)
+        if previous is _ABSENT:
+            self.callback(delattr, owner, name)
+        else:
+            self.callback(setattr, owner, name, previous)
+
+    def method(self, owner: type, name: str, emulated: Callable[..., Any]) -> None:
+        """Replace a method within ranks. `emulated` gets the EmulatedProcess, the original method,
+        and then the instance and the arguments.
+        """
+        original = getattr(owner, name)
+
+        def dispatch(*arguments: Any, **keywords: Any) -> Any:
+            process = CURRENT.get()
+            if process is None:
+                return original(*arguments, **keywords)
+            return emulated(process, original, *arguments, **keywords)
+
+        self.set(owner, name, dispatch)
+
+
+def patchable_modules() -> Iterator[ModuleType]:
+    """Yield the loaded modules in which names are replaced."""
+    for name, module in list(sys.modules.items()):
+        # `isinstance` would ask a lazy module for its class, and so import it.
+        is_module = issubclass(type(module), ModuleType)
+        if is_module and name.partition(".")[0] not in _UNPATCHED_MODULES:
+            yield module
+
+
+def namespace(module: ModuleType) -> dict[str, Any]:
+    """Return a module's globals, without waking a module that is loaded on first use."""
+    names: dict[str, Any] = object.__getattribute__(module, "__dict__")
+    return names
+
+
+def _rebind(replacements: dict[int, Any]) -> None:
+    """Replace every global whose `id` is a key of `replacements`."""
+    for module in patchable_modules():
+        names = namespace(module)
+        if not replacements.keys().isdisjoint(map(id, names.values())):
+            for name, value in list(names.items()):
+                names[name] = replacements.get(id(value), value)

@@ -1,0 +1,125 @@
+"""What a rank of a program has in place of an operating system's process."""
+
+import asyncio
+import gc
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from emucoll.hosts import HostMap
+from emucoll.net.waits import DirectTask
+from emucoll.programs.calls import CallLog
+from emucoll.rank import Job, Rank
+from emucoll.trace import Metered
+
+CURRENT: "ContextVar[EmulatedProcess | None]" = ContextVar("emulated process", default=None)
+"""The rank whose code is running. Greenlets, tasks and callbacks each have their own value."""
+COLLECT_AFTER_OBJECTS = 200_000
+"""The number of new objects after which those in cycles are freed. The automatic collector is off
+in emucoll's processes, but a user's code may leave cycles at every step.
+"""
+
+
+class Stopped(BaseException):
+    """emucoll has stopped a rank. A program's `except Exception` must not hide that."""
+
+
+class NotEmulated(Stopped):
+    """A program has called something that cannot work among ranks that share a process."""
+
+    def __init__(self, name: str, advice: str) -> None:
+        super().__init__(f"{name} cannot be emulated: {advice}")
+
+
+class Connection(Protocol):
+    """Something that a rank holds open until all ranks have returned."""
+
+    async def settle(self) -> None:
+        """Wait until the other side has counted all that was sent."""
+
+
+@dataclass(kw_only=True, eq=False)
+class Shared:
+    """What the ranks of one worker, or of one simulation, have in common."""
+
+    job: Job
+    hosts: HostMap
+    is_virtual: bool
+    on_failure: Callable[[Rank, BaseException], None]
+    """Ends the run because of an exception in any thread or task of a rank."""
+    on_output: Callable[[str], None]
+    """Shows a line that a rank has printed."""
+    occupy_cpu: Callable[[Rank, float], Awaitable[None]] | None = None
+    """Lets the CPU seconds of a rank's own code pass as virtual time; None if they do not."""
+    calls: CallLog = field(default_factory=CallLog)
+    connections: list[Connection] = field(default_factory=list)
+    tasks: set[asyncio.Future[Any]] = field(default_factory=set)
+    """The threads and tasks that ranks have started, and that have not ended."""
+    is_ending: bool = False
+    cpu_s: float = 0.0
+    """The measured CPU time of the ranks' own code."""
+    turns: int = 0
+    """How often a rank has begun or ended to run. While this stands still, one may be stuck."""
+    turn_began_cpu_s: float = 0.0
+    greetings: int = 0
+    pings: int = 0
+    """How many connections to the store were opened, and how many PINGs were sent after the
+    program's end. That traffic is emucoll's, and is taken out of the counts.
+    """
+    printed_lines: int = 0
+
+    def begin_turn(self) -> None:
+        """Note that a rank's own code is about to run."""
+        self.turns += 1
+        if gc.get_count()[0] > COLLECT_AFTER_OBJECTS:
+            gc.collect(0)  # the youngest generation alone: its cost does not grow with the ranks
+        self.turn_began_cpu_s = time.thread_time()
+
+    def end_turn(self) -> float:
+        """Note that the rank has begun to wait, and return the CPU seconds of its turn."""
+        self.turns += 1
+        used_s = time.thread_time() - self.turn_began_cpu_s
+        self.cpu_s += used_s
+        return used_s
+
+
+class EmulatedProcess:
+    """One rank of a program."""
+
+    __slots__ = ("environment", "main_thread", "partial_line", "private", "rank", "shared")
+
+    def __init__(self, rank: Rank, shared: Shared) -> None:
+        self.rank, self.shared = rank, shared
+        self.environment: dict[str, str | None] | None = None
+        """The variables that the rank has set, or deleted (None)."""
+        self.main_thread: Any = None
+        """What `threading.main_thread` returns, once it has been asked for."""
+        self.partial_line = ""
+        """What the rank has printed since its last line break."""
+        self.private: dict[object, Any] | None = None
+
+    @property
+    def host(self) -> int:
+        """The number of the rank's emulated host."""
+        return self.shared.hosts.host_of(self.rank.rank)
+
+    def own(self, key: object, make: Callable[[], Any]) -> Any:
+        """Return this rank's own instance of something that is global in a real process."""
+        if self.private is None:
+            self.private = {}
+        if key not in self.private:
+            self.private[key] = make()
+        return self.private[key]
+
+    def start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine of emucoll's for this rank, until all ranks have returned."""
+        task = DirectTask(Metered(coroutine, self.rank))
+        self.shared.tasks.add(task)
+        task.add_done_callback(self.shared.tasks.discard)
+
+    def fail(self, error: BaseException) -> None:
+        """End the run because of an exception in this rank, unless it is ending already."""
+        if not self.shared.is_ending:
+            self.shared.on_failure(self.rank, error)

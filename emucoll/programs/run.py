@@ -1,0 +1,110 @@
+"""Runs a program on the ranks of one worker, or of one simulation."""
+
+import asyncio
+import inspect
+import random
+import traceback
+from contextlib import suppress
+
+from emucoll.errors import EmucollError, UsageError
+from emucoll.programs.emulation import emulate
+from emucoll.programs.environment import show_line
+from emucoll.programs.green import GreenThread, run_thread
+from emucoll.programs.process import EmulatedProcess, Shared
+from emucoll.programs.program import PROGRAM, Program
+from emucoll.programs.store import TCPStore
+from emucoll.programs.store_connection import StoreConnection
+from emucoll.programs.watchdog import watch
+from emucoll.rank import Rank
+from emucoll.source_files import is_users_file
+
+
+class ProgramRun:
+    """One run of a program. Until it is closed, this process is patched for its ranks."""
+
+    def __init__(self, program: Program, shared: Shared, seed: int) -> None:
+        """`seed` seeds the module `random` in virtual time, so that the run replays."""
+        self.program, self.shared = program, shared
+        self.exits: dict[str, int] = {}
+        """The number of ranks that have exited with status 0 instead of returning, by line."""
+        self._patches = emulate()
+        self._patches.enter_context(watch(shared))
+        if shared.is_virtual:
+            self._patches.callback(random.setstate, random.getstate())
+            random.seed(seed)
+        self._globals = getattr(inspect.unwrap(program.function), "__globals__", {})
+        self._globals_before = dict(self._globals)
+
+    async def run(self, rank: Rank) -> None:
+        """Call the program on one rank, and raise what it raises. The threads, tasks and servers
+        that it starts go on until `finish`, as they would in a process that goes on to train.
+        """
+        process = EmulatedProcess(rank, self.shared)
+        arguments = rank.rank, self.shared.job.nranks
+        try:
+            with rank.span(PROGRAM):
+                try:
+                    if self.program.is_async:
+                        raise UsageError("asyncio programs cannot run yet")
+                    with rank.span(f"{PROGRAM}.connect", peer="store"):
+                        store = TCPStore(await StoreConnection.open(process))
+                    main = self.program.function
+                    result = await run_thread(GreenThread(process), main, store, *arguments)
+                    _check_result(self.program, result)
+                except SystemExit as exit_request:
+                    self._note_exit(exit_request)
+        finally:
+            if process.partial_line:
+                show_line(process, process.partial_line)
+
+    def _note_exit(self, request: SystemExit) -> None:
+        """Count a rank that has exited successfully. Raises `request` for any other status."""
+        if request.code not in (None, 0):
+            raise request
+        frames = traceback.extract_tb(request.__traceback__)
+        frame = next((frame for frame in frames[::-1] if is_users_file(frame.filename)), frames[-1])
+        place = f"{frame.filename}:{frame.lineno}"
+        self.exits[place] = self.exits.get(place, 0) + 1
+
+    def assigned_globals(self) -> list[str]:
+        """Return the globals of the program's module to which ranks have assigned."""
+        return [
+            name
+            for name, value in self._globals.items()
+            if not name.startswith("__")
+            and not inspect.ismodule(value)
+            and (name not in self._globals_before or self._globals_before[name] is not value)
+        ]
+
+    async def finish(self) -> None:
+        """End what the ranks have left running, once all ranks of the run have returned, and wait
+        until the store has counted all their requests.
+        """
+        await self.stop()
+        for connection in self.shared.connections:
+            with suppress(EmucollError):  # the program has broken this connection
+                await connection.settle()
+
+    async def stop(self) -> None:
+        """End the threads and tasks that the ranks have started."""
+        self.shared.is_ending = True
+        while tasks := list(self.shared.tasks):
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            self.shared.tasks.difference_update(tasks)
+
+    def close(self) -> None:
+        """Undo the patches."""
+        self.shared.is_ending = True
+        self._patches.close()
+
+
+def _check_result(program: Program, result: object) -> None:
+    """Raise UsageError if a plain function has only made a coroutine, which would never run."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise UsageError(
+            f"program {program.path} has returned a coroutine: write it as `async def` with the "
+            "arguments (rank, world_size), and await that"
+        )

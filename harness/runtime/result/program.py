@@ -1,0 +1,143 @@
+"""Adds what a user's program has done to the result of its run, with the warnings about it."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from emucoll.harness.formatting import pluralize, printable, short_seconds
+from emucoll.harness.results.program import ProgramCall, ProgramResult
+from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.results.work import Work
+from emucoll.harness.runtime.outcome import Outcome
+from emucoll.harness.runtime.rpc.messages import ProgramReport
+from emucoll.harness.spec.resolved import Resolved
+from emucoll.harness.spec.run import Spec
+from emucoll.wire.tcpstore import NONCE_BYTES, ping, validate
+
+_COUNTS = ("calls", "requests", "connections", "sent_bytes", "received_bytes", "wait_s", "retries")
+NOTABLE_CPU_SHARE = 0.5
+"""The ratio of a rank's own CPU time to its simulated time above which its absence is pointed out.
+"""
+MIN_NOTABLE_CPU_S = 5e-3
+
+
+def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None:
+    """Complete the result of a run whose ranks have all returned from the program."""
+    assert resolved.program is not None
+    reports = [worker.program for worker in outcome.finished.values() if worker.program]
+    result.formation = None
+    result.program = program = ProgramResult(
+        name=resolved.program.path,
+        kind="asyncio" if resolved.program.is_async else "store",
+        cpu_s=sum(report.cpu_s for report in reports),
+        calls=_merge_calls(reports),
+    )
+    _remove_own_traffic(result, reports)
+    warnings = [
+        *_timing_warnings(resolved.spec, result, program),
+        *_code_warnings(program, reports),
+    ]
+    result.warnings += [RunWarning(code=code, text=printable(text)) for code, text in warnings]
+
+
+def _merge_calls(reports: list[ProgramReport]) -> list[ProgramCall]:
+    """Add up the calls of all workers by line and operation."""
+    merged: dict[tuple[str, int, str], ProgramCall] = {}
+    for call in (call for report in reports for call in report.calls):
+        key = call.file, call.line, call.operation
+        if (earlier := merged.get(key)) is not None:
+            sums = {name: getattr(earlier, name) + getattr(call, name) for name in _COUNTS}
+            call = replace(call, **sums)
+        merged[key] = call
+    return sorted(merged.values(), key=lambda call: (-call.calls, call.file, call.line))
+
+
+def _remove_own_traffic(result: RunResult, reports: list[ProgramReport]) -> None:
+    """Leave only the program's requests in the counts. A connection opens with VALIDATE and PING,
+    and may get another PING at the end.
+    """
+    validates = sum(report.greetings for report in reports)
+    pings = validates + sum(report.pings for report in reports)
+    requests = validates + pings
+    sent_bytes = validates * len(validate()) + pings * len(ping(0))
+    result.work = replace(
+        result.work,
+        ranks=_less(result.work.ranks, requests=requests, messages=requests, bytes=sent_bytes),
+        store=_less(
+            result.work.store, requests=requests, messages=pings, bytes=pings * NONCE_BYTES
+        ),
+    )
+
+
+def _less(work: Work | None, **amounts: int) -> Work | None:
+    if work is None:
+        return None
+    counted = (name for name in amounts if getattr(work, name) is not None)
+    return replace(work, **{name: getattr(work, name) - amounts[name] for name in counted})
+
+
+def _timing_warnings(
+    spec: Spec, result: RunResult, program: ProgramResult
+) -> Iterator[tuple[str, str]]:
+    """Yield the code and text of a warning where the world's timing may have changed the counts."""
+    most_retried = max(program.calls, key=lambda call: call.retries, default=None)
+    retried = None
+    if most_retried is not None and most_retried.retries:
+        retried = (
+            f"{most_retried.retries:,} of {most_retried.calls:,} calls of {most_retried.operation} "
+            f"at {most_retried.location} came too early or lost a race"
+        )
+    if spec.world != "virtual":
+        if retried is not None:
+            text = (
+                f"{retried}. All ranks share this machine's cores, so each is slower than on a "
+                "cluster, and that can make a storm of retries which a cluster would not have. "
+                "--world virtual --charge-cpu gives each rank a core"
+            )
+            yield "shared-cores", text
+    elif spec.charge_cpu:
+        text = (
+            "the ranks' own CPU time was measured on this machine and has passed as virtual time, "
+            "so this run does not replay exactly"
+        )
+        yield "not-replayable", text
+    else:
+        cpu_s = program.cpu_s / spec.nranks
+        has_races = any(call.operation == "compare_set" for call in program.calls)
+        if has_races or cpu_s > max(MIN_NOTABLE_CPU_S, NOTABLE_CPU_SHARE * (result.total_s or 0)):
+            races = ", so races between reading a key and writing it are rarer than on a cluster"
+            text = (
+                f"a rank's own code took {short_seconds(cpu_s)} of CPU, but no virtual time"
+                f"{races if has_races else ''}; --charge-cpu lets it pass as time"
+            )
+            yield "cpu-not-charged", text
+
+
+def _code_warnings(
+    program: ProgramResult, reports: list[ProgramReport]
+) -> Iterator[tuple[str, str]]:
+    """Yield the code and text of a warning where the program did what ranks cannot quite do."""
+    if sockets := [call for call in program.calls if call.operation == "socket"]:
+        places = ", ".join(dict.fromkeys(call.location for call in sockets[:3]))
+        text = (
+            f"the program uses real sockets at {places}: their connections and bytes are not "
+            "counted, and while one blocks, all ranks of its worker stand still"
+        )
+        yield "uncounted-sockets", text
+    if names := dict.fromkeys(name for report in reports for name in report.assigned_globals):
+        text = (
+            f"ranks have assigned to the module's globals ({', '.join(list(names)[:5])}). All "
+            "ranks of a worker share these, unlike real processes; keep a rank's state in its "
+            "function"
+        )
+        yield "shared-globals", text
+    if exits := sum((Counter(report.exits) for report in reports), Counter[str]()):
+        [(place, _)] = exits.most_common(1)
+        text = (
+            f"{pluralize(exits.total(), 'rank')} exited with status 0 at {place}, which counts as "
+            "having returned"
+        )
+        yield "program-exited", text
+    if hidden := sum(report.hidden_lines for report in reports):
+        yield "output-cut", f"{pluralize(hidden, 'further line')} that ranks printed went unshown"
