@@ -79,12 +79,21 @@ _folder = ""
 """The folder that `look_in` added to the search path; error messages name it."""
 
 
-def look_in(folder: str) -> None:
-    """Make the user's own modules in `folder` importable, after everything that is installed."""
+def look_in(folder: str, *more_folders: str) -> None:
+    """Make the user's own modules in these folders importable, after all that is installed."""
     global _folder
     _folder = folder
-    if folder not in sys.path:
-        sys.path.append(folder)
+    sys.path += [entry for entry in dict.fromkeys((folder, *more_folders)) if entry not in sys.path]
+
+
+def own_search_path() -> list[str]:
+    """Return the folders of `sys.path` that are not Python's or pip's, such as a script's folder
+    and those that pytest has added.
+    """
+    folders = (os.path.abspath(entry) for entry in sys.path if os.path.isdir(entry))
+    return [
+        folder for folder in folders if is_users_file(folder + os.sep) and "-packages" not in folder
+    ]
 
 
 def look_in_working_folder() -> None:

@@ -14,7 +14,7 @@ and whose `error` says why. Where an event loop is running already, as in a note
 
 import asyncio
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -33,6 +33,7 @@ from emucoll.harness.scaling.profile.schema import ProfileResult
 from emucoll.harness.scaling.sweep.schema import Law, SweepResult
 from emucoll.harness.spec import launch
 from emucoll.harness.spec.options.grids import expand_options
+from emucoll.harness.spec.program_names import name_programs
 from emucoll.harness.spec.run import Spec
 
 if TYPE_CHECKING:
@@ -61,7 +62,8 @@ __all__ = [
     "sweep",
 ]
 
-Option = str | Path | int | float | bool | Sequence[str | Path | int]
+Function = Callable[..., object]
+Option = str | Path | int | float | bool | Function | Sequence[str | Path | int | Function]
 Operand = str | Path | RunResult | SweepResult
 Progress = Callable[[str, float, str], None]
 """A function that receives the current stage, the share of it that is done (0 to 1), and a text
@@ -71,12 +73,19 @@ that says what is being done.
 
 def specs(**options: Option) -> list[Spec]:
     """Return a spec for every combination of `np`, `plan`, `formation`, `allgather`,
-    `record_bytes` and `library`, each of which may be one value or several. Raises UsageError.
+    `record_bytes`, `library` and `program`, each of which may be one value or several. A program is
+    a function at the top level of a module, or its name `module:function`. Raises UsageError.
 
         grid = specs(np=[64, 128], allgather=["ring", "bruck"], steps=2)
         assert len(grid) == 4
     """
-    return expand_options(options)
+    return expand_options(_with_named_programs(options))
+
+
+def _with_named_programs(options: Mapping[str, object]) -> dict[str, object]:
+    return {
+        key: name_programs(value) if key == "program" else value for key, value in options.items()
+    }
 
 
 def spec(out: str | Path | None = None, **options: Option) -> Spec:
@@ -188,7 +197,7 @@ def profile(
     from emucoll.harness.scaling.profile.options import parse_profile_spec
     from emucoll.harness.scaling.profile.run import profile as run_profile
 
-    profile_spec = parse_profile_spec({"np": np, "target": target, **options})
+    profile_spec = parse_profile_spec({"np": np, "target": target, **_with_named_programs(options)})
     profile_spec = msgspec.structs.replace(profile_spec, out=None if out is None else str(out))
     reporter, result = Callback(progress), ProfileResult(ok=False)
 

@@ -82,6 +82,20 @@ def _document_type() -> type[Document]:
     return command.document if isinstance(command, Command) else RunResult
 
 
+_INSTEAD_OF_PROGRAM = {
+    "project": "a program has no model to calculate with; emucoll run --program … --world virtual "
+    "--cluster … simulates it, and emucoll profile --program … --target N extrapolates it",
+    "validate": "it checks the models of emucoll's own algorithms; run the program with and without "
+    "--world virtual, and give both results to emucoll compare",
+    "check": 'write program = "module:function" under [[runs]] in the check file',
+    "compare": "compare two results of emucoll run --program … --out DIR, or two revisions with "
+    '--runs FILE, which has program = "module:function"',
+    "report": "emucoll run --program … --out DIR, then emucoll report DIR",
+    "export": "emucoll run --program … --out DIR, then emucoll export --perfetto FILE --from DIR",
+}
+"""What to do instead, by the command that was given `--program`."""
+
+
 def run_command() -> socket.socket:
     """Run the command in `sys.argv`.
 
@@ -98,6 +112,10 @@ def run_command() -> socket.socket:
     except click.Abort:  # what click makes of a KeyboardInterrupt
         raise KeyboardInterrupt from None
     except click.ClickException as error:
+        if isinstance(error, click.NoSuchOption) and error.option_name == "--program" and error.ctx:
+            name = error.ctx.command_path.partition(" ")[2]
+            advice = _INSTEAD_OF_PROGRAM.get(name, "run, sweep, profile and doctor take --program")
+            fail(f"{error.ctx.command_path} takes no --program", USAGE, advice)
         if "--json" in sys.argv:
             fail(error.format_message(), USAGE, advice="see emucoll --help")
         # click would block on a stderr that nobody reads, which write_stderr does not.

@@ -7,6 +7,7 @@ from typing import Any
 from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import Invocation, Output, command
 from emucoll.harness.exit_codes import OK, USAGE
+from emucoll.harness.formatting import format_bytes
 from emucoll.harness.report.terminal import join_blocks, render_text, wrap_comment
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.schema import DoctorResult, Estimate, Limit, RunWarning
@@ -27,6 +28,8 @@ def doctor(invocation: Invocation, **options: Any) -> Output:
     invocation.known_fields = {"spec": spec}  # for the JSON of a failure
     if spec.library is not None:
         return _examine_library(spec, spec.library)
+    if spec.world == "virtual":
+        return _examine_simulation(spec)
     resolved = resolve(spec)
     validate_run(resolved)
     return _examine_this_machine(resolved) if spec.launch is None else _examine_hosts(resolved)
@@ -55,7 +58,35 @@ def _examine_this_machine(resolved: Resolved) -> Output:
         f"AllGather {estimates.allgather_s:.1f} s; between {estimates.low_s:.0f} and "
         f"{estimates.high_s:.0f} s",
     )
+    if spec.program is not None:  # only running it tells how long it takes and what it sends
+        result.estimate = Estimate(
+            workers=layout.workers,
+            memory_bytes=estimates.memory_bytes,
+            because="emucoll's own memory; the program's modules and data come on top",
+        )
     return Output(result, render_doctor(result, layout), OK if layout.fits else USAGE)
+
+
+def _examine_simulation(spec: Spec) -> Output:
+    """Make the checks of a run in virtual time, whose only limit is memory. Raises UsageError if
+    it is impossible.
+    """
+    from emucoll.harness.runtime.simulation.run import MIN_BYTES_PER_RANK, prepare
+
+    prepare(spec)
+    have, need = read_environment(LOOP).memory_bytes, spec.nranks * MIN_BYTES_PER_RANK
+    because = f"{spec.nranks:,} ranks × at least {format_bytes(MIN_BYTES_PER_RANK)}"
+    fits = None if have is None else True
+    limit = Limit(
+        name="memory", have=have, need=need, because=because, fits=fits, severity="refuse"
+    )
+    text = render_text(
+        f"{spec.nranks} ranks in virtual time: one process without sockets, limited by memory alone",
+        f"It would start. It needs more than {format_bytes(need)} ({because}), and this machine "
+        f"has {format_bytes(have)}. How much more depends on what the ranks run: a smaller run "
+        "reports its memory.",
+    )
+    return Output(_make_result(spec, fits=True, limits=[limit], warnings=[]), text)
 
 
 def _examine_hosts(resolved: Resolved) -> Output:

@@ -28,6 +28,7 @@ _FILTERS = [
     Option("--plan P,…", "Only runs of these plans.", NAMES),
     Option("--formation F,…", "Only runs of these formations.", NAMES),
     Option("--allgather A,…", "Only runs of these AllGathers.", NAMES),
+    Option("--program P,…", "Only runs of these programs.", NAMES),
 ]
 _RUNS_OPTIONS = [_DIRECTORY, *_FILTERS, Option("--failed", "List only runs that failed.")]
 _SHOW_OPTIONS = [

@@ -35,9 +35,9 @@ _OPTIONS = {
 def sweep(
     invocation: Invocation, file: str | None, repeat: int | None, resume: bool, **options: Any
 ) -> Output:
-    """Run every combination of sizes, formations, AllGathers, plans, records and real libraries,
-    each several times, and see how their cost grows. Takes the options of run, or a FILE that
-    contains them.
+    """Run every combination of sizes, programs, formations, AllGathers, plans, records and real
+    libraries, each several times, and see how their cost grows. Takes the options of run, or a FILE
+    that contains them.
 
     Each run is kept as soon as it has ended, so an interrupted sweep can go on with --resume.
 

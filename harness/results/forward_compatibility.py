@@ -14,6 +14,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.schema import Document, RunWarning
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.run import NO_ALLGATHER
+from emucoll.programs.program import PROGRAM
 
 NOT_KNOWN = "not-known"
 """The code of the warning that a result has values which this release does not know."""
@@ -64,6 +65,8 @@ def unknown_names(spec: AlgorithmNames) -> list[str]:
     """Return the plan, or the formation and the AllGather, that `spec` names and this release does
     not have, each as text such as `plan 'nccl-3.0'`.
     """
+    if spec.formation == PROGRAM:
+        return []
     names: dict[Literal["plan", "formation", "AllGather"], str | None] = {"plan": spec.plan}
     if spec.plan is None:  # a plan brings its own formation and AllGathers
         allgather = None if spec.allgather in ("", NO_ALLGATHER) else spec.allgather

@@ -25,6 +25,8 @@ _RUN_METRICS = (
 """Metrics of the whole run, for all its roles together."""
 _ROLE_METRICS = tuple(f"{role}.{name}" for role in _ROLES for name in (*COUNTS, "cpu_s"))
 """Metrics of one role, such as `store.requests`."""
+NOT_OF_PROGRAMS = ("formation_s", "transfers", "rounds", "wrong")
+"""The metrics of ring formation and AllGathers, which a program does not have."""
 LIBRARY = "library."
 """What the metrics of a real library begin with."""
 TIMERS = "library.timers."
@@ -55,19 +57,22 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
     is: counts are "exact", while "time", "cpu" and "memory" are measured.
     """
     is_simulated = result.kind == "simulated"
+    # Simulated values have no noise, unless measured CPU time has passed as virtual time.
+    is_exact = is_simulated and not (result.spec is not None and result.spec.charge_cpu)
     metrics: dict[str, Metric] = {}
 
     def add(name: str, value: float | None, unit: str = "", kind: Kind = "exact") -> None:
         """Add a metric to `metrics`, unless the run has no value for it."""
         if value is not None:
-            # Simulated values have no noise.
-            metrics[name] = Metric(float(value), unit, "exact" if is_simulated else kind)
+            metrics[name] = Metric(float(value), unit, "exact" if is_exact else kind)
 
     add("total_s", result.total_s, "s", "time")
-    add("formation_s", None if result.formation is None else result.formation.seconds, "s", "time")
-    add("transfers", sum_known(allgather.transfers for allgather in result.allgathers))
-    add("rounds", sum_known(allgather.steps for allgather in result.allgathers))
-    add("wrong", result.wrong)
+    if result.program is None:
+        formation_s = None if result.formation is None else result.formation.seconds
+        add("formation_s", formation_s, "s", "time")
+        add("transfers", sum_known(allgather.transfers for allgather in result.allgathers))
+        add("rounds", sum_known(allgather.steps for allgather in result.allgathers))
+        add("wrong", result.wrong)
     add("rss_bytes_per_rank", result.memory.rss_bytes_per_rank, "B", "memory")
     add("peak_rss_bytes", result.memory.peak_rss_bytes, "B", "memory")
     add("descriptors_per_rank", result.descriptors.held_per_rank)

@@ -45,10 +45,18 @@ def _conclusion(result: DoctorResult, layout: Layout) -> Part:
     if not layout.base.demand.has_groups:  # process groups are given for one number of ranks
         largest = layout.largest_that_fits
         verdict = f"It fits; with the same flags -np {largest} is the most that would."
+    memory = f"{(estimate.memory_bytes or 0) / 2**30:.1f} GiB"
+    if result.spec is not None and result.spec.program is not None:
+        return [
+            f"projected, not measured: {memory} of {estimate.because}. Only a run can tell its "
+            "time and traffic, and whether it holds more connections than are assumed here.",
+            verdict,
+            warning_notes(result),
+        ]
     traffic = f"{estimate.transfers:,} blocks delivered, {estimate.bytes:,} bytes moved"
     return [
         Line(f"projected, not measured: {estimate.because}"),
-        Line(f"{traffic}, {(estimate.memory_bytes or 0) / 2**30:.1f} GiB of memory"),
+        Line(f"{traffic}, {memory} of memory"),
         verdict,
         warning_notes(result),
     ]

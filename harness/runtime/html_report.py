@@ -10,8 +10,10 @@ from emucoll.harness.report.common import work_table
 from emucoll.harness.report.failure import failure_blocks
 from emucoll.harness.report.model import Block, Chart, Missing, Row, Section, Table, Text
 from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES, largest_phase
+from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.schema import AllGather, BringUp, Group, Phase, RunResult
 from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
+from emucoll.harness.runtime.program_report import summarize_program
 from emucoll.harness.runtime.report import describe_flow
 
 NO_LARGEST_RUN = "there is no run of the profile's largest size"
@@ -62,7 +64,9 @@ def _verdict_text(result: RunResult) -> str:
             text += f", {largest.mean_s / result.mean_total_s:.0%} of a rank's own total"
         # emucoll's own barrier is never the largest phase, but is mentioned if it took longer.
         text += _note_longer_barrier(result.phases, largest.mean_s)
-    if result.wrong is not None:  # None if the AllGathers' blocks were not verified
+    if result.program is not None:
+        text += f"; {summarize_program(result.program)}"
+    elif result.wrong is not None:  # None if the AllGathers' blocks were not verified
         text += f"; {format_count(result.wrong)} blocks were wrong"
     return f"{text}. {'All is well.' if result.ok else 'It failed.'}"
 
@@ -155,6 +159,28 @@ def _phases_table(result: RunResult) -> Table:
         caption += f", {format_seconds(result.mean_total_s)} in the mean"
     head = ("phase", "within", "kind", "mean", "p50", "p99", "max", "CPU, all ranks")
     return Table(head, rows, text_columns=3, caption=caption)
+
+
+def program_section(program: ProgramResult) -> Section:
+    """Return a table of everything that a user's program has called, by the line of its source."""
+    rows = []
+    for call in program.calls:
+        counts = (call.calls, call.retries, call.requests, call.connections)
+        rows.append(
+            (
+                f"{call.location.rpartition('site-packages/')[2]} in {call.function}",
+                call.code,
+                call.operation,
+                *map(format_count, counts),
+                *map(format_bytes, (call.sent_bytes, call.received_bytes)),
+                format_seconds(call.wait_s / call.calls),
+            )
+        )
+    head = ("line", "code", "operation", "calls", "retries", "requests", "connections")
+    caption = "Summed over all ranks. Retries are calls that came too early or lost a race"
+    table = Table((*head, "sent", "received", "mean wait"), rows, text_columns=3, caption=caption)
+    cpu = f"The program's own code took {format_seconds(program.cpu_s)} of CPU in all (measured)."
+    return Section("program", "Calls by line", [table.unless_empty(), Text(cpu, look="quiet")])
 
 
 def counts_section(result: RunResult | None, command: str) -> Section | Missing:

@@ -63,7 +63,8 @@ def servers_section(recording: Recording | None) -> Section | Missing:
     # The counts of ranks are summed over all workers, and share one chart.
     progress: list[str] = [name for name in ("ranks formed", "ranks done") if name in counters]
     if sums := {name: _sum_counters(list(counters[name].values())) for name in progress}:
-        blocks.append(_step_chart("progress", "Ranks formed and done", sums, until_s))
+        caption = "Ranks formed and done" if "ranks formed" in sums else "Ranks done"
+        blocks.append(_step_chart("progress", caption, sums, until_s))
     if recording.served is not None:
         blocks.append(_activity_table(recording.served, recording.names))
     return Section("servers", "Servers and workers over time", blocks)

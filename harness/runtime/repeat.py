@@ -45,9 +45,9 @@ def run_repeatedly(spec: Spec, repeat: int, warmup: int, progress: Progress) -> 
         result = run(spec, progress)
         if not result.ok:
             return result
-        assert result.total_s is not None and result.formation is not None
+        assert result.total_s is not None
         cpu_s = None if result.library is None else result.library.cpu_s
-        formation_s = result.formation.seconds
+        formation_s = None if result.formation is None else result.formation.seconds
         repeats.append(Repeat(total_s=result.total_s, formation_s=formation_s, library_cpu_s=cpu_s))
     result.repeats = repeats[warmup:]
     # The last run has saved its result already, but without the repeats.

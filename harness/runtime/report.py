@@ -201,7 +201,7 @@ def _repeat_lines(result: RunResult) -> list[str]:
         )
     return [
         f"total {median(totals):.4g} s, {describe_spread(totals)}",
-        f"{name} {median(times):.4g} s, {describe_spread(times)}",
+        *([] if result.program else [f"{name} {median(times):.4g} s, {describe_spread(times)}"]),
         "all else describes the last run",
     ]
 

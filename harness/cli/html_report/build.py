@@ -34,7 +34,12 @@ from emucoll.harness.results.storage import (
 )
 from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
 from emucoll.harness.runtime.html_ranks import ranks_section
-from emucoll.harness.runtime.html_report import counts_section, phases_section, verdict_section
+from emucoll.harness.runtime.html_report import (
+    counts_section,
+    phases_section,
+    program_section,
+    verdict_section,
+)
 from emucoll.harness.runtime.html_servers import servers_section
 from emucoll.harness.runtime.library.report import describe_ranks, library_section, library_verdict
 from emucoll.harness.runtime.report import describe_caveat
@@ -194,6 +199,8 @@ def _run_or_profile_page(
     flames = flames_section(result, saved.samples, command)
     critical_path = path if isinstance(path, Missing) else critical_path_section(result, path)
     sections = [verdict, timing, flames, ranks, critical_path, servers, counts, environment]
+    if isinstance(result, RunResult) and result.program is not None:
+        sections.insert(1, program_section(result.program))
     return Page("emucoll" if result.spec is None else f"{result.spec.label}: {size}", sections)
 
 

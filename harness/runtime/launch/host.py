@@ -156,7 +156,7 @@ class Host:
         """
         with suppress(OSError):  # hosts need not share the folder
             await asyncio.to_thread(os.chdir, request.folder)  # an automount takes seconds
-        look_in(request.folder)  # for the user's own modules
+        look_in(request.folder, *request.search_path)  # for the user's own modules
         machine = read_machine()
         addresses = probe.rank_addresses(request.network, request.ipv6, self._token.controller)
         self._source_address = next(iter(addresses), "")

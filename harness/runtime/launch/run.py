@@ -35,7 +35,7 @@ from emucoll.harness.runtime.validation import check_killed_workers, validate_ru
 from emucoll.harness.spec.options.remarks import has_remark, remark
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
-from emucoll.loading import is_path
+from emucoll.loading import own_search_path
 
 MAX_PORT_WAIT_S, PROBE_PAUSE_S = 65.0, 5.0
 """The seconds that a run waits for the ports of the run before it, and between two probes."""
@@ -138,13 +138,13 @@ async def probe_hosts(
     """Return each host's software, resources and addresses. Raises UsageError if they cannot
     work together.
     """
-    # An algorithm of the user's is named `module:name`. All hosts must have the same code for it.
-    algorithms = (spec.plan, spec.formation, spec.allgather)
-    modules = probe.with_user_imports(
-        [name.partition(":")[0] for name in algorithms if name and is_path(name)]
-    )
+    modules = probe.with_user_imports(spec.user_modules)  # all hosts must have the same code
     request = host_messages.ProbeHost(
-        folder=os.getcwd(), modules=modules, network=network, ipv6=spec.ip == "6"
+        folder=os.getcwd(),
+        modules=modules,
+        network=network,
+        ipv6=spec.ip == "6",
+        search_path=own_search_path() if spec.program else [],
     )
     answers = await asyncio.gather(
         *(site.ask(name, request, host_messages.HostFacts) for name in names)

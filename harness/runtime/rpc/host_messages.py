@@ -16,6 +16,8 @@ class ProbeHost(msgspec.Struct, frozen=True, kw_only=True, tag="survey"):
     """The modules of the user's algorithms."""
     network: str | None
     ipv6: bool
+    search_path: list[str] = []
+    """Further folders in which the controller finds a program and its modules."""
 
 
 class Software(msgspec.Struct, frozen=True, kw_only=True):

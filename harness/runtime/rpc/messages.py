@@ -170,6 +170,8 @@ class Setup(Message, frozen=True, kw_only=True, tag="setup"):
     kill_at_first_block: bool
     folder: str
     """The folder that holds the user's own modules, which are found there beside installed ones."""
+    search_path: list[str] = []
+    """Further folders in which the controller finds a program and its modules."""
     keep_store: bool
     """True if ranks may keep the store connection that the framework's start-up has opened."""
     attempt: int

@@ -113,6 +113,8 @@ class SimulatedProgress:
         run, now_s = self._run, self._run.loop.time()
         messages = sum(network.counters.messages for network in run.networks)
         totals: dict[str, float] = {"ranks formed": run.formed, "messages": messages}
+        if run.spec.program is not None:
+            del totals["ranks formed"]
         slowest = slowest_ranks(run.ranks, first=0, trace=run.trace)
         board.post_vitals("workers", Vitals(at_s=now_s, totals=totals, slowest=slowest))
         stores = [] if run.store_network is None else [run.store_network]

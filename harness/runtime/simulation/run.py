@@ -59,6 +59,11 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     """Run the spec on its simulated cluster and return the result. Raises UsageError if the run is
     impossible; every other failure is described in the result.
     """
+    return _simulate_without_gc(*prepare(spec), progress)
+
+
+def prepare(spec: Spec) -> tuple[Resolved, Setting]:
+    """Return what is simulated, and on which cluster. Raises UsageError if that is impossible."""
     check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
@@ -74,7 +79,7 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     )
     largest_record = max((gather.record_bytes for gather in by_events), default=0)
     _check_memory(spec.nranks, record_bytes=largest_record)
-    return _simulate_without_gc(resolved, setting, progress)
+    return resolved, setting
 
 
 def _check_memory(nranks: int, record_bytes: int = 0) -> None:

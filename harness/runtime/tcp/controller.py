@@ -53,6 +53,7 @@ from emucoll.harness.runtime.state_machine import (
 from emucoll.harness.runtime.tcp.stack_poll import StackPoll
 from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
+from emucoll.loading import own_search_path
 from emucoll.wire.address import pack_address, unpack_address
 from emucoll.wire.nccl import UNIQUE_ID_BYTES, unpack_unique_ids
 
@@ -396,6 +397,7 @@ class Controller(Supervisor):
                 report_check_ins=self._kill_at_check_ins is not None,
                 kill_at_first_block=index in workers_to_kill,
                 folder=os.getcwd(),
+                search_path=own_search_path() if spec.program else [],
                 keep_store=self._keep_store,
                 attempt=self._attempt,
                 charges=self._charges,

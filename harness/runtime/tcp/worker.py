@@ -86,7 +86,7 @@ class Worker:
         self._rpc = rpc
         self._setup = setup
         self._spec = setup.spec
-        look_in(setup.folder)  # the spec may name modules of the user's that lie there
+        look_in(setup.folder, *setup.search_path)  # the spec may name the user's modules
         self._resolved = resolved = resolve(self._spec)
         self._plan = resolved.plan
         self._faults = RankFaults(self._spec, self._plan)
@@ -413,7 +413,11 @@ class Worker:
         return Vitals(
             at_s=self._clock.now(),
             totals={
-                "ranks formed": self._formed_count,
+                **(
+                    {"ranks formed": self._formed_count}
+                    if self._spec.program is None
+                    else {"ranks done": self._finished_count}
+                ),
                 "connections": counters.connects,
                 "messages": counters.messages,
                 "bytes": counters.bytes_sent,
@@ -538,7 +542,7 @@ class Worker:
     def _series_columns(self) -> dict[str, float]:
         """Return the worker's columns for its time series."""
         return {
-            "formed": float(self._formed_count),
+            **({} if self._spec.program else {"formed": float(self._formed_count)}),
             "done": float(self._finished_count),
             "descriptors": float(self._network.held_descriptors),
         }

@@ -37,7 +37,7 @@ class ImportAudit:
         user_modules: Collection[str] = (),
     ) -> None:
         """`name` is the checkout's name in messages. `user_modules` are the modules that the runs
-        name for their formations, AllGathers and plans.
+        name for their programs, formations, AllGathers and plans.
         """
         self._name = name
         self._repository = repository

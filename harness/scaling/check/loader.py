@@ -12,7 +12,13 @@ from msgspec.structs import replace
 from emucoll.errors import UsageError
 from emucoll.harness.results.analysis.growth import MIN_SIZES, TERMS
 from emucoll.harness.results.codec import decode
-from emucoll.harness.results.metrics import LIBRARY, TIMERS, expand_metric_name, is_count
+from emucoll.harness.results.metrics import (
+    LIBRARY,
+    NOT_OF_PROGRAMS,
+    TIMERS,
+    expand_metric_name,
+    is_count,
+)
 from emucoll.harness.scaling.check.schema import Baseline
 from emucoll.harness.scaling.check.spec import DEFAULT_REPEAT, KINDS, CheckSpec, Gate, GateKind, Run
 from emucoll.harness.spec.numbers import parse_number, parse_share
@@ -175,7 +181,18 @@ def _parse_percentage(given: object) -> float:
 
 def _check_gate_fits_runs(gate: Gate, runs: Sequence[Run]) -> None:
     """Raise UsageError if none of the gate's `runs` can yield the values that it needs."""
+    of_rings = [name for name in gate.metrics if name in NOT_OF_PROGRAMS]
+    if of_rings and all(run.spec.program for run in runs):
+        raise UsageError(
+            f"a program has no {of_rings[0]}: its counts are requests, messages, bytes and "
+            "connections, and its time is total_s"
+        )
     if gate.kind == "projection" and not any(run.is_simulated for run in runs):
+        if any(run.spec.charge_cpu for run in runs):
+            raise UsageError(
+                "with charge-cpu the times include measured CPU, and vary from run to run: put "
+                "them in a time gate, or leave charge-cpu out"
+            )
         raise UsageError('a projection needs runs with world = "virtual" and a cluster')
     if gate.kind == "time" and all(run.is_simulated for run in runs):
         raise UsageError("a time gate needs runs that are measured: without world")

@@ -6,6 +6,7 @@ retry adds to a count now and then. So if a gate on counts fails, its runs are r
 lowest value counts. The runs of time gates are repeated until their confidence intervals decide.
 """
 
+import os
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,12 +29,14 @@ from emucoll.harness.results.metrics import (
     is_count,
     is_zero_if_absent,
 )
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunResult, RunWarning
 from emucoll.harness.runtime.library.environment import users_variables
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.scaling.check.builds import BuildFailed
 from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.libraries import Libraries
+from emucoll.harness.scaling.check.programs import Calls, blame_line, remove_timing
 from emucoll.harness.scaling.check.schema import (
     COMPARISON_GATE,
     Baseline,
@@ -59,6 +62,8 @@ RETRIES = 2
 """How often runs are repeated when a gate on values without noise fails."""
 BASELINE_REPEATS = 6
 """How often a baseline repeats a run for its measured values."""
+TIMING_REPEATS = 6
+"""How often a program whose counts depend on timing is run, before a count is held to be steady."""
 _TYPICAL_REPEATS = 5
 """About how often the runs of a time gate are repeated. Only the progress depends on it."""
 ALL_RUNS_GATE = "every run ends well"
@@ -138,6 +143,10 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
             # Only the runs of time gates have noise, and need several samples.
             for _ in range(BASELINE_REPEATS if record in checker.timed_records else 1):
                 checker.run_once(record)
+            while (
+                record.has_retries and not record.failure and len(record.candidate) < TIMING_REPEATS
+            ):
+                checker.run_once(record)
             if record.failure is not None:
                 reason = _failure_text(record.failure)
                 raise UsageError(f"a baseline needs runs that end well\n{reason}")
@@ -147,7 +156,11 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
                 for name in record.candidate[0]
                 if any(fnmatchcase(name, pattern) for pattern in patterns)
             }
-            runs.append(BaselineRun(words=record.run.words, metrics=metrics))
+            calls = [
+                [_for_baseline(call, record.run) for call in repeat]
+                for repeat in record.calls.candidate
+            ]
+            runs.append(BaselineRun(words=record.run.words, metrics=metrics, calls=calls))
     return Baseline(
         kind="measured",
         environment=read_environment(LOOP),
@@ -160,6 +173,12 @@ def make_baseline(spec: CheckSpec, progress: Progress = lambda *_: None) -> Base
         libraries=checker.libraries.digests[here],
         variables=users_variables() if checker.libraries.digests[here] else {},
     )
+
+
+def _for_baseline(call: ProgramCall, run: Run) -> ProgramCall:
+    """Return a call without this machine's folders and measured times."""
+    file = os.path.basename(call.file) if os.path.isabs(call.file) else call.file
+    return msgspec.structs.replace(call, file=file, wait_s=call.wait_s if run.is_simulated else 0.0)
 
 
 def _compared_metrics(spec: CheckSpec) -> list[str]:
@@ -183,6 +202,14 @@ class _RunRecord:
     """The candidate's first result that did not end well."""
     base_failure: RunResult | None = None
     """The base's first result that did not end well."""
+    calls: Calls = field(default_factory=lambda: Calls([], []))
+    """A program's calls by line, which belong to the metrics of `base` and `candidate`."""
+
+    @property
+    def has_retries(self) -> bool:
+        """Whether a program has polled or lost races, in a run that does not replay exactly."""
+        calls = (call for side in self.calls for repeat in side for call in repeat)
+        return not self.run.is_simulated and any(call.retries for call in calls)
 
     def add(self, base: RunResult | None, candidate: RunResult) -> None:
         """Record one repeat: each side's metrics, or its failure if that is its first. If the
@@ -193,6 +220,9 @@ class _RunRecord:
             self.failure = self.failure or candidate
             return
         self.candidate.append(extract_metrics(candidate))
+        for side, result in zip(self.calls, (base, candidate), strict=True):
+            if result is not None and result.program is not None:
+                side.append(result.program.calls)
         if base is not None and base.ok:
             self.base.append(extract_metrics(base))
         elif base is not None:
@@ -233,6 +263,8 @@ class _Checker:
         """The measured metrics that are not compared, since a baseline's values would mislead."""
         self._missing_in_base: list[str] = []
         """The metrics that the base does not have."""
+        self._timing_dependent: dict[str, None] = {}
+        """The operations and lines of programs whose counts are left out, in whole or in part."""
         self.left_out = 0
         """The number of comparisons that were left out because the base lacks their metric."""
         if baseline is not None:
@@ -248,13 +280,15 @@ class _Checker:
         for name in _compared_metrics(self._spec):
             if name not in baseline.compared:
                 raise UsageError(f"the baseline has no metric {name}: {advice}")
-        stored_runs = {run.words: run.metrics for run in baseline.runs}
+        stored_runs = {run.words: run for run in baseline.runs}
         for record in self.records:
-            stored = stored_runs.get(record.run.words)
-            if stored is None:
+            stored_run = stored_runs.get(record.run.words)
+            if stored_run is None:
                 raise UsageError(
                     f"the baseline has no run {' '.join(record.run.words)!r}: {advice}"
                 )
+            stored = stored_run.metrics
+            record.calls.base.extend(stored_run.calls)
             if self._has_corrected_plan(record.run):
                 words = (*record.run.words, "--plan-revision", str(baseline.plan_revision))
                 record.run = msgspec.structs.replace(record.run, words=words)
@@ -444,13 +478,26 @@ class _Checker:
         }
         # A simulated run would give the same values again.
         measured = [record for record in group if not record.run.is_simulated]
+        calls = {record.run.spec.nranks: record.calls for record in group if record.calls.candidate}
         while True:
-            result = judge(gate, self._collect_values(metric, group))
+            series, counted_calls, left_out = (
+                self._collect_values(metric, group),
+                calls,
+                list[str](),
+            )
+            if calls and measured:
+                series, counted_calls, left_out = remove_timing(gate, series, calls)
+            result = judge(gate, series)
             has_failed = any(record.failure is not None for record in group)
             limit = max_repeats[result.verdict]
+            may_vary = left_out or any(record.has_retries for record in group)
+            if may_vary and result.verdict != "pass" and is_count(metric):
+                limit = max(limit, TIMING_REPEATS)
             due = [record for record in measured if len(record.candidate) < limit]
             if has_failed or not due:
-                return result
+                self._timing_dependent |= dict.fromkeys(left_out)
+                is_to_blame = calls and result.verdict == "fail"
+                return blame_line(gate, result, counted_calls) if is_to_blame else result
             for record in due:
                 self.run_once(record)
             # A base that fails only now would leave the candidate's last repeat without its pair.
@@ -506,6 +553,12 @@ class _Checker:
             texts["needs-base"] = (
                 f"left out: {', '.join(self._unpaired_metrics)}: measured values need a base that "
                 "runs at the same time; give --base REF, or --force to compare them all the same"
+            )
+        if self._timing_dependent:
+            texts["timing-dependent"] = (
+                f"the counts of {', '.join(self._timing_dependent)} depend on timing, so gates "
+                'leave out their retries and what varies; runs with world = "virtual" and without '
+                "charge-cpu repeat exactly, and are gated in full"
             )
         if missing := ", ".join(self._missing_in_base):
             texts["new-metrics"] = f"left out: {missing}: the base does not have it"

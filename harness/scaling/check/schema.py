@@ -7,6 +7,7 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.results.metrics import Metric
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import Document
 from emucoll.harness.scaling.check.spec import CheckSpec, GateKind
 from emucoll.plans.revisions import FIRST_REVISION
@@ -48,6 +49,8 @@ class GateResult(msgspec.Struct, frozen=True, kw_only=True):
     note: str | None = None
     output: str | None = None
     """The last lines that a failed `build` command has printed."""
+    location: str | None = None
+    """If the gate fails for a program, `file:line` of the line that has added most."""
 
 
 class LoadedFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,12 +83,14 @@ class CheckResult(Document, kw_only=True, tag="emucoll.check/1"):
     seconds: float | None = None
 
 
-class BaselineRun(msgspec.Struct, frozen=True, kw_only=True):
+class BaselineRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The metrics of one run, with one value for each time it was made."""
 
     words: tuple[str, ...]
     """The run's options on the command line of `emucoll run`."""
     metrics: dict[str, list[Metric]]
+    calls: list[list[ProgramCall]] = []
+    """A program's calls by line, for each time it was run."""
 
 
 class Baseline(Document, kw_only=True, tag="emucoll.baseline/1"):

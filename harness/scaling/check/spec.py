@@ -36,8 +36,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_simulated(self) -> bool:
-        """True if the run is in virtual time, so that its values have no noise."""
-        return self.spec.world == "virtual"
+        """True if all of the run's time is simulated, so that its values have no noise."""
+        return self.spec.replays_exactly
 
 
 class Gate(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ import os
 import re
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -29,7 +30,6 @@ from emucoll.harness.scaling.check.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.sources import Checkout, Repository
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
-from emucoll.loading import is_path
 
 _PRELOADED = (
     "emucoll.harness.cli.commands",
@@ -44,6 +44,7 @@ _PRELOADED = (
 """Modules that nearly every run imports. They are imported once for all runs."""
 _PRELOADED_FOR_LIBRARIES = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")
 """The same where all runs are of real libraries, which need none of emucoll's own ranks."""
+_PYTORCH = "torch.distributed"
 _SOURCE_ENDINGS = (".py", ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".cuh")
 _OWN_WORKTREE = re.compile(r"worktree (?P<parent>.*/emucoll-(?P<pid>\d+)-\w+)/[^/]+")
 """Matches a worktree that this module made, as `git worktree list` prints it, with its path and the
@@ -144,8 +145,13 @@ class SideBySide:
         """
         self.trees = list(trees)
         only_libraries = bool(runs) and all(run.spec.library for run in runs)
-        self._preloaded = _PRELOADED_FOR_LIBRARIES if only_libraries else _PRELOADED
-        modules = _list_user_modules(runs)
+        self._preloaded: tuple[str, ...] = (
+            _PRELOADED_FOR_LIBRARIES if only_libraries else _PRELOADED
+        )
+        # Reading the runs has imported their programs, so it is known whether these need PyTorch.
+        if any(run.spec.program for run in runs) and _PYTORCH in sys.modules:
+            self._preloaded += (_PYTORCH,)
+        modules = {module for run in runs for module in run.spec.user_modules}
         # The working tree is examined even if it does not run, since installed copies of the
         # repository come from it.
         checkouts = {tree: tree.checkout() for tree in dict.fromkeys([here, *trees])}
@@ -251,18 +257,6 @@ class SideBySide:
                     )
             chosen.append(servers[already_chosen])
         return chosen
-
-
-def _list_user_modules(runs: Sequence[Run]) -> list[str]:
-    """Return the modules of the user's own formations, AllGathers and plans."""
-    # A user's own algorithm is named by an import path, `module:attribute`.
-    import_paths = [
-        name
-        for run in runs
-        for name in (run.spec.formation, run.spec.allgather, run.spec.plan)
-        if name is not None and is_path(name)
-    ]
-    return list(dict.fromkeys(name.partition(":")[0] for name in import_paths))
 
 
 def working_tree() -> Tree:

@@ -16,8 +16,10 @@ from emucoll.harness.results.metrics import (
     extract_metrics,
     is_common_metric,
 )
+from emucoll.harness.results.program_lines import TRAFFIC, changed_lines, depends_on_timing
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.html_report import verdict_section
+from emucoll.harness.scaling.compare.report import lines_table
 
 _COLOURS = charts.assign_colours(("A", "B"))
 
@@ -112,7 +114,19 @@ def _metrics_section(a: RunResult, b: RunResult) -> Section:
     ]
     table = _ratio_table("metric", names, metrics_a, metrics_b)
     note = "Counts are exact. Measured seconds vary: emucoll compare judges sweeps with repeats."
-    return Section("counts", "Totals and work", [table, Text(note, look="quiet")])
+    blocks: list[Block] = [table, Text(note, look="quiet")]
+    if a.program is not None and b.program is not None:
+        if depends_on_timing(a) or depends_on_timing(b):
+            blocks[1] = Text(
+                "A program has polled or lost races, so its counts vary.", look="quiet"
+            )
+        changes = [
+            change
+            for quantity in TRAFFIC
+            for change in changed_lines(quantity, a.program.calls, b.program.calls)
+        ]
+        blocks.append(lines_table(changes, "Lines that differ; A is the base").unless_empty())
+    return Section("counts", "Totals and work", blocks)
 
 
 def _ratio_table(

@@ -11,6 +11,7 @@ from emucoll.harness.report.failure import failure_lines
 from emucoll.harness.report.markdown import render_summary
 from emucoll.harness.report.model import Table
 from emucoll.harness.report.terminal import render_text
+from emucoll.harness.results.program_lines import LineChange
 from emucoll.harness.scaling.compare.schema import CompareResult, Row
 
 _MARKS = {"worse": "+", "better": "-", "noise": "~", "same": " "}
@@ -22,6 +23,7 @@ _WHOLE_RUN_METRICS = (
     *("library.cpu_s", "library.peak_"),
 )
 """Prefixes of the metrics that describe a whole run and not one of its phases."""
+_MAX_LINES_SHOWN = 4
 _HEADINGS = ("metric", "what", "ranks", "base", "candidate", "ratio", "95 %", "verdict")
 
 
@@ -35,6 +37,7 @@ def render_differences(result: CompareResult) -> str:
         # The mark, the metric and what was run are words, and are aligned to the left.
         Table(("", *_HEADINGS), rows, text_columns=3).unless_empty(),
         f"{_count_verdicts(result.rows)} (--json lists all)" if result.rows else None,
+        *_lines_tables(result),
         warning_notes(result),
         failure_lines(result),
     )
@@ -46,7 +49,33 @@ def render_markdown(result: CompareResult) -> str:
     """
     rows = [_cells(row) for row in result.rows if row.verdict in _SIGNIFICANT_VERDICTS]
     table = Table(_HEADINGS, rows).unless_empty()
-    return render_summary(f"**{_count_verdicts(result.rows)}**", table, warning_notes(result))
+    return render_summary(
+        f"**{_count_verdicts(result.rows)}**", table, *_lines_tables(result), warning_notes(result)
+    )
+
+
+def _lines_tables(result: CompareResult) -> list[Table]:
+    """Return a table of the lines that differ for each pair of programs."""
+    return [
+        lines_table([line for line in result.lines if line.of == of], f"{of}, {nranks} ranks")
+        for of, nranks in dict.fromkeys((line.of, line.nranks) for line in result.lines)
+    ]
+
+
+def lines_table(changes: Sequence[LineChange], caption: str) -> Table:
+    """Return the largest differences between the lines of two programs, for each quantity."""
+    rows = []
+    for quantity in dict.fromkeys(change.quantity for change in changes):
+        own = [change for change in changes if change.quantity == quantity]
+        own.sort(key=lambda change: -abs(change.candidate - change.base))
+        for change in own[:_MAX_LINES_SHOWN]:
+            line = printable(
+                f"{change.location.rpartition('site-packages/')[2]} in {change.function}"
+            )
+            values = f"{change.base:,.0f}", f"{change.candidate:,.0f}"
+            rows.append((change.operation, quantity, *values, line))
+    head = ("operation", "metric", "base", "candidate", "line")
+    return Table(head, rows, text_columns=2, caption=caption, extra_text_columns=("line",))
 
 
 def _count_verdicts(rows: Sequence[Row]) -> str:

@@ -11,6 +11,7 @@ from dataclasses import asdict
 from typing import Literal
 
 import numpy as np
+from msgspec import structs
 from msgspec.structs import replace
 
 from emucoll.errors import UsageError
@@ -23,9 +24,15 @@ from emucoll.harness.results.environment import (
 )
 from emucoll.harness.results.forward_compatibility import NOT_KNOWN
 from emucoll.harness.results.metrics import Kind, Metric, extract_metrics
+from emucoll.harness.results.program_lines import (
+    QUANTITY_BY_COUNT,
+    TRAFFIC,
+    changed_lines,
+    depends_on_timing,
+)
 from emucoll.harness.results.schema import RunError, RunResult, RunWarning
 from emucoll.harness.scaling.compare.operands import Pair, Runs
-from emucoll.harness.scaling.compare.schema import CompareResult, Operand, Row
+from emucoll.harness.scaling.compare.schema import CompareResult, LineRow, Operand, Row
 from emucoll.harness.scaling.compare.significance import MIN_PAIRS, MIN_RUNS, compare_samples
 from emucoll.harness.spec.series import series_key, series_names
 
@@ -34,10 +41,8 @@ _VERDICT_ORDER = {"worse": 0, "better": 1, "noise": 2, "same": 3}
 SEED = 1
 """The seed of the random samples that confidence intervals are calculated from."""
 
-_Metrics = Mapping[str, list[Metric]]
-"""The values of one configuration by metric, with one entry for each repeat."""
-_Side = Mapping[tuple[str, int], _Metrics]
-"""The metrics of one side by configuration: the label of what was run, and the number of ranks."""
+_Side = Mapping[tuple[str, int], Sequence[RunResult]]
+"""The repeats of one side by configuration: the label of what was run, and the number of ranks."""
 
 
 def compare_runs(pair: Pair, force: bool) -> CompareResult:
@@ -45,15 +50,13 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
     even if the sides were measured on different machines. Raises UsageError if a side has no run
     that ended well.
     """
-    # Each side maps (label of what was run, number of ranks) to the metrics of those runs.
-    original_sides = [_metrics_by_configuration(runs) for runs in _with_common_library(pair)]
+    # Each side maps (label of what was run, number of ranks) to those runs.
+    original_sides = [_runs_by_configuration(runs) for runs in _with_common_library(pair)]
     sides = original_sides
     if all(len({label for label, _ in side}) == 1 for side in sides):
         # Each side runs only one thing, so compare the two under a common label.
         name = " → ".join(dict.fromkeys(label for side in sides for label, _ in side))
-        sides = [
-            {(name, nranks): metrics for (_, nranks), metrics in side.items()} for side in sides
-        ]
+        sides = [{(name, nranks): runs for (_, nranks), runs in side.items()} for side in sides]
     base, candidate = sides
     common = [key for key in base if key in candidate]
     candidate_machine = _environment(pair.candidate)
@@ -90,6 +93,11 @@ def compare_runs(pair: Pair, force: bool) -> CompareResult:
             _operand("candidate", pair.candidate, is_revision=pair.in_pairs),
         ],
         rows=rows,
+        lines=[
+            row
+            for key in {label: (label, nranks) for label, nranks in sorted(common)}.values()
+            for row in _compare_lines(key, base[key][-1], candidate[key][-1])
+        ],
         saturated=any(bool(run.saturated) for run in pair.candidate.points),
     )
 
@@ -130,8 +138,8 @@ def _library_warnings(pair: Pair) -> Iterator[RunWarning]:
         yield RunWarning(code="other-real", text=text)
 
 
-def _metrics_by_configuration(runs: Runs) -> _Side:
-    """Return the metrics of all runs that ended well, by what was run and by number of ranks.
+def _runs_by_configuration(runs: Runs) -> _Side:
+    """Return all runs that ended well, by what was run and by number of ranks.
     Raises UsageError if there are none.
     """
     succeeded = [(run.spec, run) for run in runs.points if run.ok and run.spec is not None]
@@ -139,32 +147,58 @@ def _metrics_by_configuration(runs: Runs) -> _Side:
         raise UsageError(f"{runs.name!r} has no run that ended well: there is nothing to compare")
     # Runs that differ only in their number of ranks are a series, and share a name.
     names = series_names(tuple(spec for spec, _ in succeeded))
-    side: dict[tuple[str, int], dict[str, list[Metric]]] = {}
+    side: dict[tuple[str, int], list[RunResult]] = {}
     for spec, result in succeeded:
-        metrics = side.setdefault((names[series_key(spec)], spec.nranks), {})
-        for name, metric in extract_metrics(result).items():
-            metrics.setdefault(name, []).append(metric)
+        side.setdefault((names[series_key(spec)], spec.nranks), []).append(result)
     return side
 
 
+def _collect_metrics(runs: Sequence[RunResult]) -> dict[str, list[Metric]]:
+    """Return the values of one configuration by metric, with one entry for each repeat."""
+    metrics: dict[str, list[Metric]] = {}
+    for result in runs:
+        for name, metric in extract_metrics(result).items():
+            metrics.setdefault(name, []).append(metric)
+    return metrics
+
+
+def _compare_lines(key: tuple[str, int], base: RunResult, candidate: RunResult) -> list[LineRow]:
+    """Return where the traffic of two programs differs; nothing unless both runs are of one."""
+    if base.program is None or candidate.program is None:
+        return []
+    label, nranks = key
+    return [
+        LineRow(**structs.asdict(change), of=label, nranks=nranks)
+        for quantity in TRAFFIC
+        for change in changed_lines(quantity, base.program.calls, candidate.program.calls)
+    ]
+
+
 def _compare_configuration(
-    key: tuple[str, int], base: _Metrics, candidate: _Metrics, kinds: set[Kind], in_pairs: bool
+    key: tuple[str, int],
+    base_runs: Sequence[RunResult],
+    candidate_runs: Sequence[RunResult],
+    kinds: set[Kind],
+    in_pairs: bool,
 ) -> Iterator[Row]:
     """Yield a row for each metric of one configuration whose kind is in `kinds`. `in_pairs` means
     that the repeats of both sides ran at the same time.
     """
     label, nranks = key
+    base, candidate = _collect_metrics(base_runs), _collect_metrics(candidate_runs)
+    counts_vary = any(map(depends_on_timing, (*base_runs, *candidate_runs)))
     rng = np.random.default_rng(SEED)
     # `repeats` are the candidate's, or the base's for a metric that only the base has.
     for name, repeats in {**base, **candidate}.items():
         first = base.get(name, repeats)[0]  # all repeats have the same kind and unit
-        if first.kind not in kinds:
+        kind = "time" if counts_vary and name in QUANTITY_BY_COUNT else first.kind
+        if kind not in kinds:
             continue
         row = Row(metric=name, of=label, nranks=nranks, unit=first.unit)
         values = [metric.value for metric in repeats]
         if name in base and name in candidate:
             base_values = [metric.value for metric in base[name]]
-            difference = compare_samples(base_values, values, first.kind, rng, in_pairs)
+            difference = compare_samples(base_values, values, kind, rng, in_pairs)
             yield replace(row, **asdict(difference))
         else:
             side = "base" if name in base else "candidate"
@@ -184,7 +218,7 @@ def _comparability_warnings(
     results of a newer emucoll, and runs that the machine's CPU limited.
 
     `machine_differences` describes how the machines differ, and `force` compares their times all
-    the same. `sides` are the metrics of base and candidate by configuration.
+    the same. `sides` are the runs of base and candidate by configuration.
     """
     warnings = []
     if machine_differences:
@@ -195,8 +229,8 @@ def _comparability_warnings(
     repeat_counts = (
         len(values)
         for side in sides
-        for metrics in side.values()
-        for values in metrics.values()
+        for repeats in side.values()
+        for values in _collect_metrics(repeats).values()
         if values[0].kind != "exact"  # counts need no repeats
     )
     if (fewest := min(repeat_counts, default=min_repeats)) < min_repeats:
@@ -210,6 +244,12 @@ def _comparability_warnings(
     run_warnings = (warning for run in runs for warning in run.warnings)
     warnings += dict.fromkeys(warning for warning in run_warnings if warning.code == NOT_KNOWN)
     warnings += changed_plan_warnings(runs)
+    if any(map(depends_on_timing, runs)):
+        text = (
+            "a program has polled or lost races, so its counts depend on timing and are judged "
+            "like times; --world virtual without --charge-cpu repeats them exactly"
+        )
+        warnings.append(RunWarning(code="timing-dependent", text=text))
     if any(run.saturated for run in runs):
         text = (
             "some runs were saturated: their seconds are the sum of all ranks' work; CPU seconds "

@@ -7,6 +7,7 @@ from typing import ClassVar, Literal, TypeAlias
 import msgspec
 
 from emucoll.harness.diagnosis.init_analysis.schema import LogCommunicator, LogFile, Trouble
+from emucoll.harness.results.program_lines import LineChange
 from emucoll.harness.results.schema import Document, Kind
 
 Verdict: TypeAlias = Literal["same", "better", "worse", "noise"]
@@ -57,6 +58,13 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     """The probability of a difference at least this large by chance alone (p-value)."""
 
 
+class LineRow(LineChange, frozen=True, kw_only=True):
+    """A difference between the lines of two programs, at the largest size that both have run."""
+
+    of: str
+    nranks: int
+
+
 class RankRow(msgspec.Struct, frozen=True, kw_only=True):
     """One rank of two real jobs: the seconds of all its initializations."""
 
@@ -86,6 +94,8 @@ class CompareResult(Document, kw_only=True, tag="emucoll.compare/1"):
     troubles: list[Trouble] = msgspec.field(default_factory=list)
     """The problems that the logs show, the worst first."""
     rows: list[Row] = msgspec.field(default_factory=list)
+    lines: list[LineRow] = msgspec.field(default_factory=list)
+    """Where two programs differ in requests, bytes and connections, the largest rise first."""
     ranks: list[RankRow] = msgspec.field(default_factory=list)
     """Each rank, if the logs of two jobs are compared. The first is then the base of `rows`."""
     saturated: bool | None = None

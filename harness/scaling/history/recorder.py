@@ -11,7 +11,6 @@ from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.history.store import History, runs_to_keep
 from emucoll.harness.scaling.sweep.schema import Commit
 from emucoll.harness.spec.run import Spec
-from emucoll.loading import is_path
 
 
 class HistoryRecorder:
@@ -55,9 +54,7 @@ def find_commit(spec: Spec) -> Commit | None:
     """
     if spec.library and (commit := _read_commit(Path(spec.library).parent, algorithm_file=None)):
         return commit
-    for name in (spec.plan, spec.formation, spec.allgather):
-        # A user's own algorithm is named by an import path, `module:attribute`.
-        module = sys.modules.get(name.partition(":")[0]) if name and is_path(name) else None
+    for module in map(sys.modules.get, spec.user_modules):
         if module is not None and module.__file__ is not None:
             file = Path(module.__file__).resolve()
             if (commit := _read_commit(file.parent, file.name)) is not None:

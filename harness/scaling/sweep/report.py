@@ -15,7 +15,14 @@ from emucoll.harness.results.analysis.growth import CONSTANT, MIN_SIZES, TERMS
 from emucoll.harness.results.metrics import extract_metrics
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import SWEEP_CHART_FILE
-from emucoll.harness.scaling.sweep.schema import Law, PastRun, RunsResult, StoredRun, SweepResult
+from emucoll.harness.scaling.sweep.schema import (
+    Law,
+    LineLaw,
+    PastRun,
+    RunsResult,
+    StoredRun,
+    SweepResult,
+)
 from emucoll.harness.scaling.sweep.spec import SweepSpec, list_points
 from emucoll.harness.spec.series import library_names, series_key, series_names
 
@@ -37,6 +44,18 @@ _LIBRARY_HEADING_BY_METRIC = {
     "library.peak_rss_bytes": "memory\n(MiB/rank)",
 }
 """The same for the table of real libraries, with those of NCCL's timers that grow the most."""
+_PROGRAM_HEADING_BY_METRIC = {
+    "total_s": "total\n(s)",
+    "ranks.requests": "requests\n",
+    "ranks.connections": "conns\n",
+    "ranks.bytes": "sent\n(B)",
+    "store.bytes": "store sent\n(B)",
+    **{name: _HEADING_BY_METRIC[name] for name in ("ranks.cpu_s", "store.cpu_s")},
+    "rss_bytes_per_rank": _HEADING_BY_METRIC["rss_bytes_per_rank"],
+}
+"""The same for the table of programs."""
+_MAX_LINES_SHOWN = 6
+"""The most rows about the lines of one program."""
 _DIVISORS = {"rss_bytes_per_rank": 1024, "library.peak_rss_bytes": 1024**2}
 """What a metric is divided by to be in the unit of its heading, where that is not 1."""
 
@@ -53,6 +72,7 @@ def render_sweep(result: SweepResult) -> str:
         _library_lines(result.points),
         *_points_tables(spec, result.points),
         _growth_table(result.laws, by_metric=any(run.library for run in spec.runs)),
+        *(_lines_part(result.lines, of) for of in dict.fromkeys(line.of for line in result.lines)),
         warning_notes(result),
         failure_lines(result),
         [saved_line(result, out, picture=SWEEP_CHART_FILE), Line(hint)],
@@ -71,18 +91,20 @@ def _library_lines(results: Sequence[RunResult]) -> list[Line]:
 
 
 def _points_tables(spec: SweepSpec, results: Sequence[RunResult]) -> list[Table | None]:
-    """Return a table of the emulated runs and one of the real libraries; None if there are no such
-    runs. `results` are in the order of `list_points`.
+    """Return a table each of the emulated runs, the programs and the real libraries; None if there
+    are no such runs. `results` are in the order of `list_points`.
     """
     names = series_names(spec.runs)
     emulated: dict[tuple[str, int], list[RunResult]] = {}
     real: dict[tuple[str, int], list[RunResult]] = {}
+    programs: dict[tuple[str, int], list[RunResult]] = {}
     for point, result in zip(list_points(spec), results, strict=True):
-        repeats = emulated if point.spec.library is None else real
+        repeats = real if point.spec.library else programs if point.spec.program else emulated
         repeats.setdefault((names[series_key(point.spec)], point.spec.nranks), []).append(result)
     by_size = sorted(real, key=lambda series_and_size: series_and_size[1])  # libraries side by side
     return [
         _points_table(dict(sorted(emulated.items())), _HEADING_BY_METRIC).unless_empty(),
+        _points_table(dict(sorted(programs.items())), _PROGRAM_HEADING_BY_METRIC).unless_empty(),
         _points_table(
             {key: real[key] for key in by_size}, _LIBRARY_HEADING_BY_METRIC
         ).unless_empty(),
@@ -118,7 +140,7 @@ def _median_and_spread(values: Sequence[float]) -> str | None:
         return None
     middle = median(values)
     deviation = max(abs(value - middle) for value in values)
-    return f"{middle:.4g} ±{deviation / middle:.0%}" if deviation else f"{middle:.4g}"
+    return f"{middle:.4g} ±{deviation / middle:.0%}" if deviation and middle else f"{middle:.4g}"
 
 
 def _growth_table(fits: Sequence[Law], by_metric: bool) -> Part:
@@ -141,6 +163,26 @@ def _growth_table(fits: Sequence[Law], by_metric: bool) -> Part:
         rows.append((fit.of, fit.metric, _format_growth(fit), exponent, *ends))
     # The first three columns hold words, and are aligned to the left.
     return Table(("of", "metric", "law", "exponent", "smallest", "largest"), rows, text_columns=3)
+
+
+def _lines_part(lines: Sequence[LineLaw], series: str) -> Part:
+    """Return the lines of one program whose traffic grows fastest, and the code of the first."""
+    shown = [line for line in lines if line.of == series][:_MAX_LINES_SHOWN]
+    fastest = shown[0]
+    if len(fastest.sizes) < MIN_SIZES:
+        return None
+    rows = [
+        (
+            *(line.operation, line.metric, _format_growth(line)),
+            *(f"{value:,.0f}" for value in (line.values[0], line.values[-1])),
+            printable(f"{line.location.rpartition('site-packages/')[2]} in {line.function}"),
+        )
+        for line in shown
+    ]
+    head = ("operation", "metric", "law", "smallest", "largest", "line")
+    verdict = f"{series} grows fastest at {fastest.location}: {fastest.code or fastest.operation}"
+    table = Table(head, rows, text_columns=3, extra_text_columns=("line",))
+    return [Line(printable(verdict)), table]
 
 
 def _format_growth(fit: Law) -> str:
@@ -168,7 +210,7 @@ def render_runs(result: RunsResult) -> str:
         parts.append(Line(f"{len(result.runs)} of {result.of} runs in {result.directory or ''}"))
     if result.history or not has_sweep:  # an empty table is better than no output
         rows = [_history_row(run) for run in result.history]
-        parts.append(Table((*head, "commit", "kind", "what"), rows, is_data=True))
+        parts.append(_runs_table((*head, "commit", "kind", "what"), rows, result.history))
         parts.append(f"{pluralize(len(rows), 'run')} from the history")
     return render_text(parts)
 
@@ -176,15 +218,24 @@ def render_runs(result: RunsResult) -> str:
 def _stored_runs_table(head: tuple[str, ...], runs: Sequence[StoredRun]) -> Table:
     """Return a sweep's runs. Real libraries get a column, since ids do not tell them apart."""
     if not any(run.library for run in runs):
-        return Table(head, [_run_row(run) for run in runs], is_data=True)
+        return _runs_table(head, [_run_row(run) for run in runs], runs)
     rows = [(*_run_row(run), _describe_run(run)) for run in runs]
-    return Table((*head, "what"), rows, is_data=True)
+    return _runs_table((*head, "what"), rows, runs)
+
+
+def _runs_table(head: tuple[str, ...], rows: Sequence[Row], runs: Sequence[StoredRun]) -> Table:
+    """Return a table of runs, without the time of ring formation if all are of programs."""
+    if runs and all(run.program for run in runs):
+        column = head.index("formation")
+        head = (*head[:column], *head[column + 1 :])
+        rows = [(*row[:column], *row[column + 1 :]) for row in rows]
+    return Table(head, rows, is_data=True)
 
 
 def _describe_run(run: StoredRun) -> str:
     if run.library is not None:
         return f"{run.library} real {run.real}"
-    return run.plan or f"{run.formation} {run.allgather}"
+    return run.program or run.plan or f"{run.formation} {run.allgather}"
 
 
 def _history_row(run: PastRun) -> Row:

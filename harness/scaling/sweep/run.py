@@ -11,7 +11,14 @@ from emucoll.errors import HarnessError, PreflightRefused, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED, exit_code_for_error
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.metrics import TIMERS, Metric, extract_metrics, is_common_metric
+from emucoll.harness.results.metrics import (
+    NOT_OF_PROGRAMS,
+    TIMERS,
+    Metric,
+    extract_metrics,
+    is_common_metric,
+)
+from emucoll.harness.results.program_lines import depends_on_timing
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import (
     RunError,
@@ -26,7 +33,8 @@ from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.run import run
 from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.libraries import SweptLibraries
-from emucoll.harness.scaling.sweep.schema import Law, SweepResult
+from emucoll.harness.scaling.sweep.lines import fit_lines
+from emucoll.harness.scaling.sweep.schema import Law, LineLaw, SweepResult
 from emucoll.harness.scaling.sweep.spec import (
     Point,
     SweepSpec,
@@ -50,6 +58,13 @@ _FITTED_LIBRARY_METRICS = (
     *("ranks.messages", "ranks.bytes", "ranks.connections"),
 )
 """The same for a real library, after its CPU and its timers."""
+_FITTED_PROGRAM_METRICS = (
+    *("total_s", "ranks.cpu_s", "store.cpu_s", "ranks.requests", "ranks.messages", "ranks.bytes"),
+    *("ranks.connections", "store.requests", "store.bytes", "rss_bytes_per_rank", "peak_rss_bytes"),
+)
+"""The same for a program."""
+_PROGRAM_WARNINGS = ("uncounted-sockets", "shared-globals", "cpu-not-charged")
+"""The warnings of a run that change how a program's growth is read."""
 
 OnProgress = Callable[[str, float, float | None], None]
 """A function that receives the name of the current run, the share of the sweep that is done (0 to
@@ -100,6 +115,7 @@ def sweep(spec: SweepSpec, resume: bool, progress: OnProgress = lambda *_: None)
         warnings=[*notices, *_warnings(results, unrelated_runs=len(unrelated_ids))],
         points=list(results.values()),
         laws=_fit_all_metrics(spec, results),
+        lines=_fit_all_lines(spec, results),
     )
 
 
@@ -253,6 +269,20 @@ def _warnings(results: Mapping[Point, RunResult], unrelated_runs: int) -> list[R
             "seconds are the sum of all ranks' work; compare CPU seconds and counts"
         )
         warnings.append(RunWarning(code="saturated", text=text))
+    if unsteady := sum(map(depends_on_timing, results.values())):
+        text = (
+            f"in {unsteady} of {len(results)} runs the program has polled or lost races, so its "
+            "counts depend on this machine's timing; --world virtual without --charge-cpu repeats "
+            "them exactly"
+        )
+        warnings.append(RunWarning(code="timing-dependent", text=text))
+    # What the code does wrong, it does in every run, so the last run's warning stands for all.
+    warnings += {
+        warning.code: warning
+        for result in results.values()
+        for warning in result.warnings
+        if warning.code in _PROGRAM_WARNINGS
+    }.values()
     if switch := explain_real_switch(point.spec for point in results):
         warnings.append(RunWarning(code="real-switch", text=switch))
     if unrelated_runs:
@@ -277,7 +307,8 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
         metrics = extract_metrics(result)
         timers = [name for name in metrics if name.startswith(TIMERS)]
         of_library = ("library.cpu_s", *timers, *_FITTED_LIBRARY_METRICS)
-        for name in _FITTED_METRICS if result.library is None else of_library:
+        of_ranks = _FITTED_METRICS if result.program is None else _FITTED_PROGRAM_METRICS
+        for name in of_ranks if result.library is None else of_library:
             if name in metrics:
                 series = names[series_key(point.spec)]
                 by_size = values_by_series_and_metric.setdefault((series, name), {})
@@ -288,6 +319,16 @@ def _fit_all_metrics(spec: SweepSpec, results: Mapping[Point, RunResult]) -> lis
         for (series, metric), by_size in values_by_series_and_metric.items()
         if len(by_size) > 1
     ]
+
+
+def _fit_all_lines(spec: SweepSpec, results: Mapping[Point, RunResult]) -> list[LineLaw]:
+    """Fit the growth of the lines of each series that runs a program."""
+    lines = []
+    for key, name in series_names(spec.runs).items():
+        if key.program is not None:
+            runs = [result for point, result in results.items() if series_key(point.spec) == key]
+            lines += fit_lines(name, runs)
+    return lines
 
 
 def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
@@ -306,6 +347,8 @@ def fit_growth_of_runs(metric: str, results: Sequence[RunResult]) -> Law:
     for result in results:
         if result.error is not None:
             raise UsageError(f"a run failed, so there is no law of growth: {result.error.what}")
+        if result.program is not None and metric in NOT_OF_PROGRAMS:
+            raise UsageError(f"a program has no {metric}: its time is total_s")
         metrics = extract_metrics(result)
         # A run may lack a known metric, such as the store's requests if it has no store. That
         # counts as 0.

@@ -33,6 +33,16 @@ class Law(msgspec.Struct, frozen=True, kw_only=True):
     """The metric's median over the repeats, for each of `sizes`."""
 
 
+class LineLaw(Law, frozen=True, kw_only=True):
+    """The growth of the requests, bytes or connections of one line of a program."""
+
+    location: str
+    """`file:line`."""
+    function: str
+    operation: str
+    code: str | None = None
+
+
 class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
     """The result of a sweep."""
 
@@ -45,6 +55,8 @@ class SweepResult(Document, kw_only=True, tag="emucoll.sweep/1"):
     those of the second, and so on.
     """
     laws: list[Law] = msgspec.field(default_factory=list)
+    lines: list[LineLaw] = msgspec.field(default_factory=list)
+    """The busiest lines of each program, those that grow fastest first."""
 
 
 class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +81,7 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
     """The path of the real library that was run, if one was."""
     real: str | None = None
     """With a library, `all` or `one`."""
+    program: str | None = None
 
 
 class Commit(msgspec.Struct, frozen=True, kw_only=True):

@@ -125,14 +125,18 @@ class RunLibrary:
         ended, and the number of all runs in the index.
         """
         assert wanted.keys() <= set(_COLUMNS)  # column names go into the SQL unescaped
-        conditions = [f"{name} IN ({', '.join('?' * len(wanted[name]))})" for name in wanted]
-        where = f"WHERE {' AND '.join(conditions)}" if conditions else ""
         parameters = [value for values in wanted.values() for value in values]
         with self._open_index(create=False) as index:
             # The columns are named, since an index of a newer release may have more.
             missing = _missing_columns(index)
-            columns = ", ".join("NULL" if name in missing else name for name in _COLUMNS)
-            query = f"SELECT {columns} FROM runs {where} ORDER BY finished_at, id"
+            columns = {name: "NULL" if name in missing else name for name in _COLUMNS}
+            conditions = [
+                f"{columns[name]} IN ({', '.join('?' * len(wanted[name]))})" for name in wanted
+            ]
+            where = f"WHERE {' AND '.join(conditions)}" if conditions else ""
+            query = (
+                f"SELECT {', '.join(columns.values())} FROM runs {where} ORDER BY finished_at, id"
+            )
             runs = [_from_row(row) for row in index.execute(query, parameters)]
             (count,) = index.execute("SELECT COUNT(*) FROM runs").fetchone()
         return runs, count
@@ -190,6 +194,7 @@ def index_entry(run_id: str, repeat: int, result: RunResult) -> StoredRun:
         wrong=result.wrong,
         library=spec.library,
         real=spec.real,
+        program=spec.program,
     )
 
 
