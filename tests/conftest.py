@@ -97,6 +97,7 @@ BROAD = (
     "scale/test_scale.py::test_groups_of_4096[[]new]",
     "scale/test_scale.py::test_the_first_steps_of_a_plan[[]ncclx]",
     "scale/test_scale.py::test_three_restarts_in_a_row[[]tcpstore]",
+    "unit/programs/test_programs.py::test_locks_pass_cpythons_own_tests",
     "unit/scaling/compare/test_significance.py::test_how_often_chance_is_taken_for_a_difference",
     "unit/results/analysis/test_growth.py::test_the_predicted_range_covers_the_truth[[]3*",
     "unit/scaling/check/test_trees.py::test_each_run_sees_its_own_cores_alone",

@@ -11,8 +11,8 @@ def emulate() -> Patches:
     """Patch the standard library and PyTorch until the result is closed. Code that no rank runs
     behaves as before.
 
-    A program is also imported in this state, so that default arguments, class attributes and base
-    classes that it binds at import lead to the emulation.
+    A program is also imported in this state, so that whatever it binds at import, such as a base
+    class or a `functools.partial`, leads to the emulation.
     """
     patches = Patches()
     patch_clocks(patches)

@@ -61,6 +61,7 @@ def _discard(awaitable: object) -> None:
 async def run_thread(thread: GreenThread, function: Callable[..., Any], *arguments: object) -> Any:
     """Run `function` in `thread` and return its result. Raises what it raises."""
     rank, shared = thread.process.rank, thread.process.shared
+    thread.parent = getcurrent()  # and not the thread that has started it
     resume: Callable[..., Any] = thread.switch
     arguments = (function, *arguments)
     uncharged_s = 0.0

@@ -3,10 +3,11 @@
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from emucoll.programs.process import CURRENT, NotEmulated
+from emucoll.source_files import is_users_file
 
 _UNPATCHED_MODULES = ("emucoll", "_thread", "_queue", "_socket", "_signal", "posix")
 """emucoll itself, and the modules in C, through which Python's imports reach the originals."""
@@ -120,3 +121,27 @@ def _rebind(replacements: dict[int, Any]) -> None:
         if not replacements.keys().isdisjoint(map(id, names.values())):
             for name, value in list(names.items()):
                 names[name] = replacements.get(id(value), value)
+        # Searching the functions of all installed packages would take seconds with PyTorch.
+        file = str(names.get("__file__") or "<frozen>")
+        if is_users_file(file) and not _is_installed(file, names):
+            for value in list(names.values()):
+                _rebind_within(value, names.get("__name__"), replacements)
+
+
+def _is_installed(file: str, names: dict[str, Any]) -> bool:
+    return "site-packages" in file or str(names.get("__name__")).partition(".")[0] == "torch"
+
+
+def _rebind_within(value: Any, module_name: object, replacements: dict[int, Any]) -> None:
+    """Replace default arguments and class attributes, such as in `def retry(sleep=time.sleep)`."""
+    if type(value) is FunctionType and value.__module__ == module_name:
+        if value.__defaults__:
+            value.__defaults__ = tuple(replacements.get(id(old), old) for old in value.__defaults__)
+        for name, old in (value.__kwdefaults__ or {}).items():
+            value.__kwdefaults__[name] = replacements.get(id(old), old)  # type: ignore[index]
+    elif issubclass(type(value), type) and vars(value).get("__module__") == module_name:
+        for name, old in list(vars(value).items()):
+            if id(old) in replacements:
+                setattr(value, name, replacements[id(old)])
+            elif type(old) is FunctionType:
+                _rebind_within(old, module_name, replacements)

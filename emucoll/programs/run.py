@@ -33,7 +33,7 @@ class ProgramRun:
             self._patches.callback(random.setstate, random.getstate())
             random.seed(seed)
         self._globals = getattr(inspect.unwrap(program.function), "__globals__", {})
-        self._globals_before = dict(self._globals)
+        self._globals_before = {name: _state(value) for name, value in self._globals.items()}
 
     async def run(self, rank: Rank) -> None:
         """Call the program on one rank, and raise what it raises. The threads, tasks and servers
@@ -67,13 +67,13 @@ class ProgramRun:
         self.exits[place] = self.exits.get(place, 0) + 1
 
     def assigned_globals(self) -> list[str]:
-        """Return the globals of the program's module to which ranks have assigned."""
+        """Return the globals of the program's module that ranks have assigned to or resized."""
         return [
             name
             for name, value in self._globals.items()
             if not name.startswith("__")
             and not inspect.ismodule(value)
-            and (name not in self._globals_before or self._globals_before[name] is not value)
+            and self._globals_before.get(name) != _state(value)
         ]
 
     async def finish(self) -> None:
@@ -98,6 +98,11 @@ class ProgramRun:
         """Undo the patches."""
         self.shared.is_ending = True
         self._patches.close()
+
+
+def _state(value: object) -> tuple[int, int]:
+    """Return what shows cheaply that a global has changed."""
+    return id(value), len(value) if type(value) in (list, dict, set) else 0  # type: ignore[arg-type]
 
 
 def _check_result(program: Program, result: object) -> None:

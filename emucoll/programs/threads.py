@@ -4,6 +4,7 @@ Only the primitives are emulated. `Event`, `Condition`, `Semaphore`, `Barrier`, 
 `ThreadPoolExecutor` are built on them in Python, and run as they are.
 """
 
+import _thread
 import _threading_local
 import asyncio
 import queue
@@ -29,6 +30,7 @@ _REAL_LOCK, _REAL_RLOCK, _REAL_LOCAL = (
     type(threading.RLock()),
     threading.local,
 )
+_REAL_ALLOCATE_LOCK = _thread.allocate_lock
 _real_get_ident = threading.get_ident
 
 
@@ -43,6 +45,8 @@ class Lock:
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         """See `threading.Lock`."""
+        if timeout != -1 and (not blocking or not 0 <= timeout <= threading.TIMEOUT_MAX):
+            _REAL_ALLOCATE_LOCK().acquire(blocking, timeout)  # raises Python's own error
         if not self._is_locked:
             self._is_locked = True
             return True
@@ -92,6 +96,9 @@ class Lock:
         """See `threading.Lock`."""
         return self._is_locked
 
+    def __repr__(self) -> str:
+        return f"<{'locked' if self._is_locked else 'unlocked'} lock object at {id(self):#x}>"
+
     __enter__ = acquire
 
     def __exit__(self, *_exception: object) -> None:
@@ -135,9 +142,12 @@ def patch_threads(patches: Patches) -> None:
         id(real): Redirect(real, lambda _process: Lock())
         for real in (threading.Lock, vars(threading)["_allocate_lock"])  # the same until 3.12
     }
+    start_new_thread = Redirect(_thread.start_new_thread, _start_new_thread)
+    patches.set(_thread, "start_new_thread", start_new_thread)
     patches.rebind(
         [
             *factories.values(),
+            start_new_thread,
             Redirect(threading.RLock, lambda _process: _PythonRLock()),
             Redirect(threading.local, lambda _process: _threading_local.local()),
             Redirect(queue.SimpleQueue, lambda _process: _PythonSimpleQueue()),
@@ -202,24 +212,35 @@ def _start(process: EmulatedProcess, _original: object, handle: threading.Thread
     state["join"] = lambda *arguments, **keywords: (
         None if CURRENT.get() is None else handle_type.join(handle, *arguments, **keywords)
     )
-    process.start_task(_run(process, handle, running, users_line()))
+    thread = GreenThread(process, handle)
+    state["_ident"] = id(thread)
+    process.start_task(_run(thread, handle, running, users_line()))
+
+
+def _start_new_thread(
+    _process: EmulatedProcess,
+    function: Callable[..., object],
+    arguments: tuple[object, ...],
+    keywords: dict[str, object] | None = None,
+) -> int | None:
+    handle = threading.Thread(target=function, args=arguments, kwargs=keywords, daemon=True)
+    handle.start()
+    return handle.ident
 
 
 async def _run(
-    process: EmulatedProcess, handle: threading.Thread, running: Lock, line: tuple[CodeType, int]
+    thread: GreenThread, handle: threading.Thread, running: Lock, line: tuple[CodeType, int]
 ) -> None:
     def run() -> None:
         STARTED_AT.set(line)
         handle.run()
 
-    thread = GreenThread(process, handle)
-    vars(handle)["_ident"] = id(thread)
     try:
         await run_thread(thread, run)
     except SystemExit:  # this ends only its thread, as in a real process
         pass
     except (Exception, Stopped) as error:
-        process.fail(error)
+        thread.process.fail(error)
     finally:
         running.release()
 

@@ -24,6 +24,7 @@ from emucoll.harness.runtime.failure.injected_faults import (
     find_blamed_faults,
     injected_cause,
 )
+from emucoll.harness.runtime.failure.program import explain_program_error
 from emucoll.harness.runtime.outcome import Outcome, Placement
 from emucoll.harness.runtime.processes.children import FORK_SERVER_NAME, describe_exit
 from emucoll.harness.runtime.rpc.client import EXIT_CONTROLLER_LOST
@@ -91,7 +92,11 @@ def explain_failure(spec: Spec, outcome: Outcome) -> tuple[RunError, int]:
             # A refused connection or a hang is no wrong result; other failures are.
             is_hang = failure.report.kind in ("network", "silent", "blocked")
             exit_code = HARNESS if is_hang else WRONG
-            return _explain_failed_rank(spec, failure), exit_code
+            error = _explain_failed_rank(spec, failure)
+            is_injected = error.next == REMOVE_FAULTS or cluster_faults_cause(spec)
+            if spec.program is not None and failure.report.kind == "raised" and not is_injected:
+                error = explain_program_error(spec, outcome, failure.report, error)
+            return error, exit_code
         case UsageMistake(what):
             remedy = "correct the command"
             return _explain_reported_problem(outcome, what, cause=None, remedy=remedy), USAGE
@@ -211,8 +216,6 @@ def _explain_failed_rank(spec: Spec, failure: RankFailure) -> RunError:
             return _explain_injected_fault(spec, failure, faults)
     peer = PEER_NAMES.get(failed.peer, failed.peer)  # a name such as "root", or a rank
     cause, remedy = _CAUSE_AND_REMEDY_BY_KIND[failed.kind]
-    if failed.kind == "raised" and spec.program is not None:
-        cause, remedy = "the program has raised an exception", "look at its traceback"
     if failed.kind == "closed":  # the peer has closed the connection
         neighbours = {(failed.rank + 1) % spec.nranks, (failed.rank - 1) % spec.nranks}
         if external := neighbours.intersection(spec.external_ranks):

@@ -127,7 +127,7 @@ def _code_warnings(
         yield "uncounted-sockets", text
     if names := dict.fromkeys(name for report in reports for name in report.assigned_globals):
         text = (
-            f"ranks have assigned to the module's globals ({', '.join(list(names)[:5])}). All "
+            f"ranks have changed the module's globals ({', '.join(list(names)[:5])}). All "
             "ranks of a worker share these, unlike real processes; keep a rank's state in its "
             "function"
         )

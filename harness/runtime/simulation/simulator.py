@@ -18,6 +18,7 @@ import numpy as np
 from emucoll.errors import Deadlock, UsageError
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.failure.deadlock import join_stacks
+from emucoll.harness.runtime.failure.program import is_timeout
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.processes.signals import interrupt_between_events
 from emucoll.harness.runtime.processes.skip_cleanup import abandon, may_abandon, pause_gc
@@ -39,6 +40,7 @@ from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
     Interruption,
+    RankFailure,
     Standstill,
 )
 from emucoll.harness.spec.faults import RankCrash
@@ -192,6 +194,16 @@ class VirtualRun(SimulatedCluster):
         self.totals[rank.slot] = self.loop.time() - began
         self.done += 1
         self.last_done = rank.rank
+
+    def rank_failed(self, rank: Rank, error: BaseException) -> None:
+        """End the run with a rank's exception. If a program has timed out, record where the other
+        ranks wait.
+        """
+        is_first = self.outcome.trouble is None
+        super().rank_failed(rank, error)
+        trouble = self.outcome.trouble
+        if is_first and isinstance(trouble, RankFailure) and self._program is not None:
+            self.outcome.stacks = self._collect_stacks() if is_timeout(trouble.report) else {}
 
     def _crash(self, rank: Rank) -> None:
         """End the process of a rank that has not finished: the kernel resets its connections."""

@@ -22,6 +22,7 @@ from emucoll.harness.runtime.external.endpoints import (
     external_servers,
     external_store,
 )
+from emucoll.harness.runtime.failure.program import is_timeout
 from emucoll.harness.runtime.outcome import BringUp, Outcome, Placement
 from emucoll.harness.runtime.processes.children import Process
 from emucoll.harness.runtime.processes.forkserver import RUN_MODULES
@@ -298,6 +299,8 @@ class Controller(Supervisor):
             case messages.Printed():
                 self._on_output(message.line)
             case messages.RankFailed():
+                if self.outcome.runs_program and is_timeout(message) and not self.state.trouble:
+                    self.stack_poll.start()  # the answers come while further failures are awaited
                 self._handle_event(RankFailure(name, message))
             case messages.Broken():
                 failure = UsageMistake if message.kind == "usage" else HarnessFailure
