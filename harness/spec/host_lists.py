@@ -83,8 +83,10 @@ def _within_limit(names: Iterable[str]) -> Iterator[str]:
     distinct: set[str] = set()
     for count, name in enumerate(names):
         distinct.add(name)
-        if len(distinct) > MAX_HOSTS or count >= MAX_LISTED:
+        if len(distinct) > MAX_HOSTS:
             raise UsageError(f"there are more than {MAX_HOSTS} hosts: name fewer with --hosts")
+        if count >= MAX_LISTED:
+            raise UsageError(f"there are more than {MAX_LISTED:,} names: name each host once")
         yield name
 
 
@@ -95,7 +97,7 @@ def _expand_ranges(ranges: str, error_prefix: str) -> list[str]:
         first, _, last = part.partition("-")
         span = range(int(first), int(last or first) + 1)
         if not span or len(numbers) + len(span) > MAX_LISTED:
-            raise UsageError(f"{error_prefix}: [{part}] is no range of 1 to {MAX_HOSTS} hosts")
+            raise UsageError(f"{error_prefix}: [{part}] is no range of 1 to {MAX_LISTED:,} names")
         numbers += [str(number).zfill(len(first)) for number in span]
     return numbers
 
