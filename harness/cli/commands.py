@@ -85,8 +85,8 @@ def _document_type() -> type[Document]:
 _INSTEAD_OF_PROGRAM = {
     "project": "a program has no model to calculate with; emucoll run --program … --world virtual "
     "--cluster … simulates it, and emucoll profile --program … --target N extrapolates it",
-    "validate": "it checks the models of emucoll's own algorithms; run the program with and without "
-    "--world virtual, and give both results to emucoll compare",
+    "validate": "it checks the models of emucoll's own algorithms; run the program with and "
+    "without --world virtual, and give both results to emucoll compare",
     "check": 'write program = "module:function" under [[runs]] in the check file',
     "compare": "compare two results of emucoll run --program … --out DIR, or two revisions with "
     '--runs FILE, which has program = "module:function"',

@@ -81,7 +81,7 @@ def _examine_simulation(spec: Spec) -> Output:
         name="memory", have=have, need=need, because=because, fits=fits, severity="refuse"
     )
     text = render_text(
-        f"{spec.nranks} ranks in virtual time: one process without sockets, limited by memory alone",
+        f"{spec.nranks} ranks in virtual time: one process without sockets, limited by memory",
         f"It would start. It needs more than {format_bytes(need)} ({because}), and this machine "
         f"has {format_bytes(have)}. How much more depends on what the ranks run: a smaller run "
         "reports its memory.",

@@ -64,6 +64,11 @@ def depends_on_timing(result: RunResult) -> bool:
     return any(call.retries for call in result.program.calls)
 
 
+def name_line(location: str, function: str) -> str:
+    """Return a line's name for a table: an installed package's file starts at the package."""
+    return printable(f"{location.rpartition('site-packages/')[2]} in {function}")
+
+
 class LineChange(msgspec.Struct, frozen=True, kw_only=True):
     """One quantity of one operation within one function, in two runs."""
 
@@ -110,7 +115,7 @@ def changed_lines(
     # A renamed function has risen from nothing. An operation that has risen as a whole goes first.
     for of_operation in sorted(_group(_Sides(base, candidate), "operation"), key=rise)[::-1]:
         for sides in sorted(_group(of_operation, "function"), key=rise)[::-1]:
-            if not rise(sides):
+            if not (rise(sides) and rise(of_operation)):  # unchanged, or only moved
                 continue
             line = (max if rise(sides) > 0 else min)(_group(sides, "code"), key=rise)
             call = max(line.candidate or line.base, key=quantity.of)

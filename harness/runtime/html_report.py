@@ -11,6 +11,7 @@ from emucoll.harness.report.failure import failure_blocks
 from emucoll.harness.report.model import Block, Chart, Missing, Row, Section, Table, Text
 from emucoll.harness.results.phases import EMUCOLL_ONLY_PHASES, largest_phase
 from emucoll.harness.results.program import ProgramResult
+from emucoll.harness.results.program_lines import name_line
 from emucoll.harness.results.schema import AllGather, BringUp, Group, Phase, RunResult
 from emucoll.harness.runtime.failure.accept_queues import QUEUE_WARNING
 from emucoll.harness.runtime.program_report import summarize_program
@@ -168,7 +169,7 @@ def program_section(program: ProgramResult) -> Section:
         counts = (call.calls, call.retries, call.requests, call.connections)
         rows.append(
             (
-                f"{call.location.rpartition('site-packages/')[2]} in {call.function}",
+                name_line(call.location, call.function),
                 call.code,
                 call.operation,
                 *map(format_count, counts),

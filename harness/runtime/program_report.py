@@ -1,8 +1,9 @@
 """Shows what a user's program has done, line by line."""
 
-from emucoll.harness.formatting import pluralize, printable, short_seconds
+from emucoll.harness.formatting import pluralize, short_seconds
 from emucoll.harness.report.model import Table
 from emucoll.harness.results.program import ProgramResult
+from emucoll.harness.results.program_lines import name_line
 
 MAX_CALLS_SHOWN = 12
 
@@ -15,7 +16,7 @@ def calls_table(program: ProgramResult) -> Table | None:
             call.operation,
             *(call.calls, call.retries, call.requests, call.connections),
             *(call.sent_bytes, call.received_bytes, f"{call.wait_s / call.calls:.6f}"),
-            printable(f"{call.location.rpartition('site-packages/')[2]} in {call.function}"),
+            name_line(call.location, call.function),
         )
         for call in program.calls[:MAX_CALLS_SHOWN]
     ]

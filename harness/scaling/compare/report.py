@@ -11,7 +11,7 @@ from emucoll.harness.report.failure import failure_lines
 from emucoll.harness.report.markdown import render_summary
 from emucoll.harness.report.model import Table
 from emucoll.harness.report.terminal import render_text
-from emucoll.harness.results.program_lines import LineChange
+from emucoll.harness.results.program_lines import LineChange, name_line
 from emucoll.harness.scaling.compare.schema import CompareResult, Row
 
 _MARKS = {"worse": "+", "better": "-", "noise": "~", "same": " "}
@@ -69,9 +69,7 @@ def lines_table(changes: Sequence[LineChange], caption: str) -> Table:
         own = [change for change in changes if change.quantity == quantity]
         own.sort(key=lambda change: -abs(change.candidate - change.base))
         for change in own[:_MAX_LINES_SHOWN]:
-            line = printable(
-                f"{change.location.rpartition('site-packages/')[2]} in {change.function}"
-            )
+            line = name_line(change.location, change.function)
             values = f"{change.base:,.0f}", f"{change.candidate:,.0f}"
             rows.append((change.operation, quantity, *values, line))
     head = ("operation", "metric", "base", "candidate", "line")

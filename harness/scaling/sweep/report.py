@@ -13,6 +13,7 @@ from emucoll.harness.report.model import Line, Part, Row, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.analysis.growth import CONSTANT, MIN_SIZES, TERMS
 from emucoll.harness.results.metrics import extract_metrics
+from emucoll.harness.results.program_lines import name_line
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.results.storage import SWEEP_CHART_FILE
 from emucoll.harness.scaling.sweep.schema import (
@@ -175,12 +176,13 @@ def _lines_part(lines: Sequence[LineLaw], series: str) -> Part:
         (
             *(line.operation, line.metric, _format_growth(line)),
             *(f"{value:,.0f}" for value in (line.values[0], line.values[-1])),
-            printable(f"{line.location.rpartition('site-packages/')[2]} in {line.function}"),
+            name_line(line.location, line.function),
         )
         for line in shown
     ]
     head = ("operation", "metric", "law", "smallest", "largest", "line")
-    verdict = f"{series} grows fastest at {fastest.location}: {fastest.code or fastest.operation}"
+    growth = f"{fastest.metric} as {_format_growth(fastest)}" if fastest.laws else fastest.metric
+    verdict = f"{series} grows fastest at {fastest.location} ({growth}): {fastest.code or ''}"
     table = Table(head, rows, text_columns=3, extra_text_columns=("line",))
     return [Line(printable(verdict)), table]
 
