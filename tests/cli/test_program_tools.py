@@ -66,7 +66,7 @@ def test_counts_that_depend_on_timing_are_not_compared_as_exact() -> None:
 
 
 def test_the_page_of_a_repeated_run_has_the_calls(tmp_path: Path) -> None:
-    spec = api.spec(np=4, program=startups.neighbour, out=tmp_path, **VIRTUAL)
+    spec = api.spec(np=4, program=startups.neighbour, out=tmp_path, record=True, **VIRTUAL)
     result = run_repeatedly(spec, repeat=2, warmup=0, progress=Silent())
     assert len(result.repeats) == 2
     assert_no_word_of_rings(render_run(result))

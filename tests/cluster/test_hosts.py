@@ -218,6 +218,28 @@ def test_what_is_refused(emucoll: Commands, lab: Lab, flags: str, says: str) -> 
 
 
 @unbounded
+def test_a_program_must_be_the_same_on_all_hosts(
+    emucoll: Commands, lab: Lab, tmp_path: Path
+) -> None:
+    (tmp_path / "mine.py").write_text("from steps import neighbour as main\n")
+    shutil.copy(CHECKOUT / "tests/planted/startups.py", tmp_path / "steps.py")
+    command = (*SMALL, "--program", "mine:main", *lab.flags, "--json")
+    document = emucoll(*command, prefix=lab.enter(HEAD), cwd=tmp_path).document
+    assert (len(document["hosts"]), document["work"]["store"]["requests"]) == (3, 3 * 48)
+
+    # The hosts find another version of the module that the program imports.
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old/steps.py").write_text("def neighbour(store, rank, world_size): pass\n")
+    python = tmp_path / "python"
+    python.write_text(
+        f'#!/bin/sh\nPYTHONPATH={tmp_path}/old:$PYTHONPATH exec {sys.executable} "$@"\n'
+    )
+    python.chmod(0o755)
+    refused = emucoll(*command, "--remote-python", python, prefix=lab.enter(HEAD), cwd=tmp_path)
+    assert "another version of your module steps" in refused.error["what"]
+
+
+@unbounded
 def test_another_version(emucoll: Commands, lab: Lab, tmp_path: Path) -> None:
     shutil.copytree(CHECKOUT / "emucoll", tmp_path / "emucoll")
     with (tmp_path / "emucoll/__init__.py").open("a") as source:

@@ -42,6 +42,9 @@ def critical_path_of_run(
     """Return the critical path of a recorded run, real or simulated. `full_queues` names those of
     "root" and "store" whose accept queue overflowed.
     """
+    if spec.program is not None:  # it has no collectives, so it need not be imported
+        path = find_critical_path(recording, {}, lambda *_: None, full_queues)
+        return merge_short_segments([PathSegment(**segment._asdict()) for segment in path])
     resolved = resolve(spec)
     plan = resolved.plan
     barriers = {step.phase for step in plan.steps if isinstance(step, Barrier)}
