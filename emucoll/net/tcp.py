@@ -22,6 +22,7 @@ import sys
 import termios
 import types
 from collections.abc import Awaitable, Callable, Generator, Iterable
+from contextlib import suppress
 
 from emucoll.errors import ConnectFailed, ConnectionClosed, DeadlineExceeded, ListenFailed
 from emucoll.net.base import LISTEN_BACKLOG, Address, Buffer, Channel
@@ -121,6 +122,16 @@ class TcpChannel(Pollable):
             self._queue = bytearray(memoryview(data)[sent:])
             self._await_writable()
         return READY if len(self._queue) <= self.bound else self._drained(self.bound)
+
+    @property
+    def queued_bytes(self) -> int:
+        """The bytes that were sent, and that the kernel has not taken yet."""
+        return len(self._queue or b"")
+
+    def shutdown(self) -> None:
+        """End the stream in the sending direction. Nothing may be queued."""
+        with suppress(OSError):  # the connection is lost, which the next read shows
+            self._sock.shutdown(socket.SHUT_WR)
 
     def flush(self) -> Awaitable[None]:
         """See Channel.flush."""

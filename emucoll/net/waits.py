@@ -214,9 +214,11 @@ class DirectTask(asyncio.Future[Any]):
     __slots__ = ("_cancels", "_coroutine", "_error", "_waits_for")
     waits_for = _CHANNEL_WAIT
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Start the coroutine in the event loop's next turn."""
-        super().__init__()
+    def __init__(
+        self, coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop | None = None
+    ) -> None:
+        """Start the coroutine in the next turn of `loop`, by default the running one."""
+        super().__init__(loop=loop)
         self._coroutine = coroutine
         self._waits_for: asyncio.Future[Any] | None = None
         """The Future that the coroutine awaits; None while it runs or waits for the network."""

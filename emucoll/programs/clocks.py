@@ -48,10 +48,7 @@ async def _sleep_at_least(clock: Clock, seconds: float) -> None:
 
 def _virtual_now_s(process: EmulatedProcess) -> float:
     """Return the virtual time. If CPU time passes as time, that of the present turn has, too."""
-    shared, now_s = process.shared, process.rank.clock.now()
-    if shared.occupy_cpu is None:
-        return now_s
-    return now_s + time.thread_time() - shared.turn_began_cpu_s
+    return process.rank.clock.now() + process.shared.ahead_s()
 
 
 def _clock(real: Callable[[], Any], zero_s: float, convert: Callable[[float], Any]) -> Redirect:

@@ -1,6 +1,7 @@
 """Puts all emulations in place, while a program is imported and while it runs."""
 
 from emucoll.programs.clocks import patch_clocks
+from emucoll.programs.coroutines import patch_asyncio
 from emucoll.programs.environment import patch_environment
 from emucoll.programs.patching import Patches
 from emucoll.programs.pytorch import patch_pytorch
@@ -19,5 +20,6 @@ def emulate() -> Patches:
     patch_threads(patches)
     separate_global_locks(patches)
     patch_environment(patches)
+    patch_asyncio(patches)
     patch_pytorch(patches)
     return patches

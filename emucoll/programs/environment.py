@@ -56,6 +56,16 @@ def host_named(name: object, process: EmulatedProcess) -> int | None:
     return int(number) if number.isdecimal() and int(number) < process.shared.hosts.count else None
 
 
+def host_at(address: object, process: EmulatedProcess) -> int | None:
+    """Return the emulated host that has this IP address; None if there is none."""
+    octets = address.split(".") if isinstance(address, str) else []
+    if len(octets) != 4 or not all(map(str.isdecimal, octets)):
+        return None
+    host = ((int(octets[1]) - 128) << 16) + (int(octets[2]) << 8) + int(octets[3]) - 1
+    is_host = 0 <= host < process.shared.hosts.count and host_address(host) == address
+    return host if is_host else None
+
+
 class _RankEnvironment(os._Environ[str]):
     """The class of `os.environ` while a program runs: a rank's changes are its own."""
 

@@ -7,7 +7,7 @@ loop's own stack.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from greenlet import getcurrent, greenlet
 
@@ -25,15 +25,27 @@ _survivors: list[greenlet] = []
 """Threads that catch every exception. Freeing one would resume it again."""
 
 
+class ThreadsLoop(Protocol):
+    """An event loop that runs in a thread of a rank (`emucoll.programs.rank_loop`)."""
+
+    @property
+    def idle_main(self) -> object:
+        """The task that the loop waits for, if it is idle."""
+
+    def swap(self) -> None:
+        """Make the worker's loop the running one in place of this, or the other way round."""
+
+
 class GreenThread(greenlet):
     """One thread of a rank."""
 
-    __slots__ = ("handle", "is_main", "process")
+    __slots__ = ("handle", "is_main", "loop", "process")
 
     def __init__(self, process: EmulatedProcess, handle: object = None) -> None:
         """`handle` is the program's `threading.Thread`; None for the rank's main thread."""
         super().__init__()
         self.process, self.handle, self.is_main = process, handle, handle is None
+        self.loop: ThreadsLoop | None = None
 
     def run(self, function: Callable[..., object], *arguments: object) -> object:
         """Call the thread's function."""
@@ -90,23 +102,36 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
 
 
 def current_thread() -> GreenThread | None:
-    """Return the running thread of a rank; None in a coroutine and outside of ranks."""
+    """Return the running thread of a rank; None outside of ranks."""
     running = getcurrent()
     return running if isinstance(running, GreenThread) else None
 
 
+def suspend(awaitable: Awaitable[T]) -> T:
+    """Suspend the running thread until `awaitable` is done, and return its result."""
+    thread = current_thread()
+    assert thread is not None and thread.parent is not None
+    if thread.loop is not None:
+        thread.loop.swap()
+    try:
+        result: T = thread.parent.switch(awaitable)
+        return result
+    finally:
+        if thread.loop is not None:
+            thread.loop.swap()
+
+
 def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T:
-    """Suspend the running thread until `awaitable` is done, and return its result. The time counts
-    for `site`, and in a rank's main thread for the phase of its operation.
+    """Suspend the running thread as `suspend` does. The time counts for `site`, and in a rank's
+    main thread for the phase of its operation.
     """
     thread = getcurrent()
     if not isinstance(thread, GreenThread):
         _discard(awaitable)
         raise NotEmulated(
-            f"a blocking `{site.operation}` in a coroutine",
-            "it would stop all ranks of the worker; use asyncio's counterpart",
+            f"a blocking `{site.operation}` outside of a rank's threads",
+            "it would stop all ranks of the worker; run coroutines with asyncio.run",
         )
-    assert thread.parent is not None
     rank = thread.process.rank
     began_s = rank.clock.now()
     # The phases of a rank add up to its total time, so other threads' waits are in none.
@@ -114,8 +139,7 @@ def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T
     if span is not None:
         span.__enter__()
     try:
-        result: T = thread.parent.switch(awaitable)
-        return result
+        return suspend(awaitable)
     finally:
         site.wait_s += rank.clock.now() - began_s
         if span is not None:

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from emucoll.hosts import HostMap
 from emucoll.net.waits import DirectTask
 from emucoll.programs.calls import CallLog
+from emucoll.programs.ports import PortTable
 from emucoll.rank import Job, Rank
 from emucoll.trace import Metered
 
@@ -53,6 +54,13 @@ class Shared:
     """Shows a line that a rank has printed."""
     occupy_cpu: Callable[[Rank, float], Awaitable[None]] | None = None
     """Lets the CPU seconds of a rank's own code pass as virtual time; None if they do not."""
+    ports: PortTable | None = None
+    """Where the servers of asyncio code are; None on several hosts."""
+    intra_host_delay_s: float | None = None
+    loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+    """The worker's event loop. While a rank runs one of its own, that is the running one."""
+    before_end: list[Callable[[], None]] = field(default_factory=list)
+    """What is to be called once all ranks have returned."""
     calls: CallLog = field(default_factory=CallLog)
     connections: list[Connection] = field(default_factory=list)
     tasks: set[asyncio.Future[Any]] = field(default_factory=set)
@@ -76,6 +84,10 @@ class Shared:
         if gc.get_count()[0] > COLLECT_AFTER_OBJECTS:
             gc.collect(0)  # the youngest generation alone: its cost does not grow with the ranks
         self.turn_began_cpu_s = time.thread_time()
+
+    def ahead_s(self) -> float:
+        """Return the CPU time of the present turn, if that is yet to pass as virtual time."""
+        return 0.0 if self.occupy_cpu is None else time.thread_time() - self.turn_began_cpu_s
 
     def end_turn(self) -> float:
         """Note that the rank has begun to wait, and return the CPU seconds of its turn."""
@@ -113,11 +125,12 @@ class EmulatedProcess:
             self.private[key] = make()
         return self.private[key]
 
-    def start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def start_task(self, coroutine: Coroutine[Any, Any, None]) -> DirectTask:
         """Run a coroutine of emucoll's for this rank, until all ranks have returned."""
-        task = DirectTask(Metered(coroutine, self.rank))
+        task = DirectTask(Metered(coroutine, self.rank), self.shared.loop)
         self.shared.tasks.add(task)
         task.add_done_callback(self.shared.tasks.discard)
+        return task
 
     def fail(self, error: BaseException) -> None:
         """End the run because of an exception in this rank, unless it is ending already."""

@@ -4,9 +4,12 @@ import asyncio
 import inspect
 import random
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 from emucoll.errors import EmucollError, UsageError
+from emucoll.programs.coroutines import run_main
 from emucoll.programs.emulation import emulate
 from emucoll.programs.environment import show_line
 from emucoll.programs.green import GreenThread, run_thread
@@ -41,15 +44,17 @@ class ProgramRun:
         """
         process = EmulatedProcess(rank, self.shared)
         arguments = rank.rank, self.shared.job.nranks
+        call: tuple[Any, ...]
         try:
             with rank.span(PROGRAM):
                 try:
-                    if self.program.is_async:
-                        raise UsageError("asyncio programs cannot run yet")
-                    with rank.span(f"{PROGRAM}.connect", peer="store"):
-                        store = TCPStore(await StoreConnection.open(process))
                     main = self.program.function
-                    result = await run_thread(GreenThread(process), main, store, *arguments)
+                    if self.program.is_async:
+                        call = run_main, process, main
+                    else:
+                        with rank.span(f"{PROGRAM}.connect", peer="store"):
+                            call = main, TCPStore(await StoreConnection.open(process))
+                    result = await run_thread(GreenThread(process), _call, *call, *arguments)
                     _check_result(self.program, result)
                 except SystemExit as exit_request:
                     self._note_exit(exit_request)
@@ -80,10 +85,18 @@ class ProgramRun:
         """End what the ranks have left running, once all ranks of the run have returned, and wait
         until the store has counted all their requests.
         """
+        for callback in self.shared.before_end:
+            callback()
         await self.stop()
         for connection in self.shared.connections:
             with suppress(EmucollError):  # the program has broken this connection
                 await connection.settle()
+
+    def crash(self, rank: Rank) -> None:
+        """End the threads, tasks and servers that a rank has started."""
+        for task in self.shared.tasks:
+            if task.get_coro().rank is rank:  # type: ignore[attr-defined]
+                task.cancel()
 
     async def stop(self) -> None:
         """End the threads and tasks that the ranks have started."""
@@ -98,6 +111,13 @@ class ProgramRun:
         """Undo the patches."""
         self.shared.is_ending = True
         self._patches.close()
+
+
+def _call(main: Callable[..., object], *arguments: object) -> object:
+    try:
+        return main(*arguments)
+    except asyncio.CancelledError as error:  # this would pass for emucoll's own cancellation
+        raise RuntimeError("the program's main task was cancelled") from error
 
 
 def _state(value: object) -> tuple[int, int]:

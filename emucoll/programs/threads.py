@@ -55,7 +55,7 @@ class Lock:
         process = CURRENT.get()
         if process is None:
             return self._acquire_outside_of_ranks(timeout)
-        loop = asyncio.get_running_loop()
+        loop = process.shared.loop
         waiter: asyncio.Future[bool] = loop.create_future()
         if self._waiters is None:
             self._waiters = deque()

@@ -20,6 +20,11 @@ class Blocked(Stopped):
     """A rank has kept its worker to itself for too long."""
 
 
+def limit_s(shared: Shared) -> float:
+    """Return how long a rank is given the benefit of the doubt."""
+    return max(MIN_LIMIT_S, SHARE_OF_DEADLINE * shared.job.deadline_s)
+
+
 @contextmanager
 def paused() -> Iterator[None]:
     """Let the running rank take as long as it needs within the block."""
@@ -42,21 +47,19 @@ def watch(shared: Shared) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():  # no other receives signals
         yield
         return
-    limit_s = max(MIN_LIMIT_S, SHARE_OF_DEADLINE * shared.job.deadline_s)
+    most_s = limit_s(shared)
     is_over, watched = threading.Event(), threading.get_ident()
     stuck_at = -1
 
     def interrupt(_number: int, _frame: FrameType | None) -> None:
         # Outside of a rank, the worker has been idle and not stuck.
         if CURRENT.get() is not None and shared.turns == stuck_at and not _is_paused:
-            raise Blocked(
-                f"it has run or blocked for {limit_s:g} s without letting other ranks run"
-            )
+            raise Blocked(f"it has run or blocked for {most_s:g} s without letting other ranks run")
 
     def look() -> None:
         nonlocal stuck_at
         turns, unchanged = shared.turns, 0
-        while not is_over.wait(limit_s / CHECKS_PER_LIMIT):
+        while not is_over.wait(most_s / CHECKS_PER_LIMIT):
             unchanged = unchanged + 1 if turns == shared.turns else 0
             turns = shared.turns
             if unchanged >= CHECKS_PER_LIMIT:

@@ -165,6 +165,11 @@ class VirtualChannel(Pollable):
         if self._queue is not None:
             self._transmit_queue()
 
+    @property
+    def queued_bytes(self) -> int:
+        """The bytes that were sent, and that do not fit into the window yet."""
+        return self._queued_bytes
+
     def flush(self) -> Awaitable[None]:
         """See Channel.flush."""
         return self._drained(0) if self._queue or self._broken else READY
@@ -345,15 +350,23 @@ class VirtualChannel(Pollable):
         if peer._closed:
             del peer.peer, self.peer  # no event follows; this avoids a reference cycle
         else:
-            loop = self.network.loop
-            when = max(self._last_arrival_s, loop.time() + self.latency_s + self._end_delay_s())
-            self._last_arrival_s = when
-            if when < math.inf:
-                end = VirtualChannel._on_reset if reset else VirtualChannel._on_peer_closed
-                loop.at(when, end, peer)
+            self._send_end(reset)
         for waits in (self.writer, self.reader):
             if waits is not None:
                 waits.step()
+
+    def shutdown(self) -> None:
+        """End the stream in the sending direction. Nothing may be queued."""
+        if not self._closed:
+            self._send_end(reset=False)
+
+    def _send_end(self, reset: bool) -> None:
+        loop = self.network.loop
+        when = max(self._last_arrival_s, loop.time() + self.latency_s + self._end_delay_s())
+        self._last_arrival_s = when
+        if when < math.inf:
+            end = VirtualChannel._on_reset if reset else VirtualChannel._on_peer_closed
+            loop.at(when, end, self.peer)
 
     def _end_delay_s(self) -> float:
         """Return how many seconds later than usual the peer learns that this end closed; infinity

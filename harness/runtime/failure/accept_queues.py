@@ -28,7 +28,7 @@ def add_full_queues(result: RunResult, queues: list[FullQueue]) -> None:
     """Add the full queues to their run's result, with a warning about the first (the worst)."""
     result.full_queues = queues
     if queues:
-        cause, remedy = _explain_queue(queues[0], result.nranks or 0)
+        cause, remedy = _explain_queue(queues[0], result)
         others = f"; {len(queues) - 1} other queues were full, too" if len(queues) > 1 else ""
         warning = RunWarning(code=QUEUE_WARNING, text=f"{cause}{others}; {remedy}")
         result.warnings = [*result.warnings, warning]
@@ -45,15 +45,19 @@ def blame_full_queue(result: RunResult) -> None:
         return
     for queue in result.full_queues:
         if error.peer in queue.who.split():  # such as "root" in "root 0" or "group root 3"
-            cause, remedy = _explain_queue(queue, result.nranks or 0)
+            cause, remedy = _explain_queue(queue, result)
             result.error = msgspec.structs.replace(error, cause=cause, next=remedy)
             return
 
 
-def _explain_queue(queue: FullQueue, nranks: int) -> tuple[str, str]:
-    """Return what happened at a queue, and what helps in a run of `nranks` ranks."""
+def _explain_queue(queue: FullQueue, result: RunResult) -> tuple[str, str]:
+    """Return what happened at a queue, and what helps in this run."""
+    nranks = result.nranks or 0
     owner = queue.who if queue.who[-1].isdigit() else f"the {queue.who}"  # "root 0", "the store"
-    if queue.backlog < LISTEN_BACKLOG:  # the kernel granted less than listen() asked for
+    if result.spec is not None and result.spec.program and queue.who != "store":
+        limited_by = "its `backlog`, which is 100 by default, or net.core.somaxconn"
+        remedy = "raise `backlog` of start_server, and net.core.somaxconn on its host with it"
+    elif queue.backlog < LISTEN_BACKLOG:  # the kernel granted less than listen() asked for
         limited_by = "net.core.somaxconn"
         # Advise room for all ranks, but no more than listen() asks for, and more than there is now.
         enough = max(queue.backlog + 1, min(nranks, LISTEN_BACKLOG))

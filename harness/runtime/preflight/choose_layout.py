@@ -21,6 +21,9 @@ from emucoll.harness.runtime.preflight.machine import Machine
 from emucoll.harness.runtime.preflight.resource_usage import Costs, Demand, ResourceUsage, ceil_div
 from emucoll.harness.spec.run import INT_MAX, MIN_START_WINDOW
 
+MAX_WORKERS_FOR_COORDINATOR = 64
+"""Close to the limit of descriptors, ever more workers would be needed to free the last few."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estimates:
@@ -191,11 +194,25 @@ def _worker_counts(base: ResourceUsage, window: int | None, wanted: int = 1) -> 
         return [min(base.demand.workers, base.nranks)]
     fewest = max(base.min_workers_for_fds(window), _min_workers_for_ports(base))
     cores = max(1, math.ceil(base.cores))
-    useful = max(fewest, wanted, cores)
+    useful = max(fewest, wanted, cores, _workers_for_coordinator(base))
     if useful > cores:  # round up, so that each core has the same number of workers
         useful = ceil_div(useful, cores) * cores
     useful = max(fewest, min(useful, _max_workers_for_memory(base)))
     return [min(useful, base.nranks), min(fewest, base.nranks)]
+
+
+def _workers_for_coordinator(base: ResourceUsage) -> int:
+    """Return the fewest workers that leave a coordinating rank a descriptor for every rank. If no
+    number of workers can, the program will have to do without such a rank, and 1 is returned.
+    """
+    if not base.demand.has_coordinating_rank or base.free_descriptors is None:
+        return 1
+    left = base.free_descriptors - base.nranks
+    ranks_per_worker = left // base.demand.formed_descriptors
+    if ranks_per_worker < 1:
+        return 1
+    workers = ceil_div(base.nranks, ranks_per_worker)
+    return workers if workers <= MAX_WORKERS_FOR_COORDINATOR else 1
 
 
 def _min_workers_for_ports(base: ResourceUsage) -> int:

@@ -75,6 +75,10 @@ class Demand:
     store_descriptors_per_unformed_rank: int = 0
     store_descriptors_per_rank: int = 0
     """The connections to the store that all ranks have at once for their process groups."""
+    has_coordinating_rank: bool = False
+    """True if one rank may hold a connection from every other. It need not, so this can ask for
+    more workers, but never blocks a run.
+    """
     windowable: bool
     """True if ranks may be admitted one window at a time. That is impossible where no rank gets an
     answer before all ranks have checked in.

@@ -12,6 +12,7 @@ from types import CoroutineType, FrameType, GeneratorType
 
 import emucoll
 from emucoll.net.waits import DirectTask, drive, drive_all, within
+from emucoll.programs.coroutines import counted_call
 from emucoll.programs.green import run_thread
 from emucoll.source_files import is_users_file
 from emucoll.trace import Metered
@@ -90,10 +91,14 @@ def _follow_awaits(coroutine: object) -> Iterator[FrameType]:
             chains = (list(_follow_awaits(inner)) for inner in stepped)
             yield from next(filter(None, chains), ())
             return
-        if not frame.f_code.co_name.endswith("comp>"):  # Python 3.11 gives comprehensions a frame
+        # Python 3.11 gives comprehensions a frame.
+        if not frame.f_code.co_name.endswith("comp>") and frame.f_code is not counted_call.__code__:
             yield frame
         if frame.f_code is run_thread.__code__:  # a program's thread has a stack of its own
-            yield from call_stack(frame.f_locals["thread"].gr_frame)
+            thread = frame.f_locals["thread"]
+            yield from call_stack(thread.gr_frame)
+            if thread.loop is not None:
+                yield from waiting_frames(thread.loop.idle_main)
 
 
 def call_stack(frame: FrameType | None) -> list[FrameType]:

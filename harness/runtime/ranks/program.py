@@ -12,6 +12,7 @@ from emucoll.harness.runtime.rpc.messages import ProgramReport
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.programs.calls import CallSite
 from emucoll.programs.environment import MAX_PRINTED_LINES
+from emucoll.programs.ports import PortTable
 from emucoll.programs.process import Shared
 from emucoll.programs.run import ProgramRun
 from emucoll.rank import Job, Rank
@@ -27,6 +28,7 @@ class ProgramRanks(ProgramRun):
         faults: RankFaults,
         on_failure: Callable[[Rank, BaseException], None],
         on_output: Callable[[str], None],
+        ports: PortTable | None,
         occupy_cpu: Callable[[Rank, float], Awaitable[None]] | None = None,
     ) -> None:
         """See `emucoll.programs.process.Shared` for the callbacks."""
@@ -39,6 +41,8 @@ class ProgramRanks(ProgramRun):
             on_failure=on_failure,
             on_output=on_output,
             occupy_cpu=occupy_cpu,
+            ports=ports,
+            intra_host_delay_s=spec.intra_host_delay_s,
         )
         super().__init__(resolved.program, shared, spec.seed)
         self._faults = faults

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from emucoll.errors import UsageError
+from emucoll.programs.process import CURRENT
 
 _WARNING_TEXT = "was never awaited"
 
@@ -34,11 +35,13 @@ def report_missing_awaits(report: Callable[[UsageError], None]) -> Iterator[None
         """Stand in for `warnings.showwarning`: report a missing await, and show other warnings."""
         if issubclass(category, RuntimeWarning) and _WARNING_TEXT in str(message):
             first_line = str(message).partition("\n")[0]
-            report(
-                UsageError(
-                    f"{first_line}: put await in front of it, at {filename}:{lineno} or before"
-                )
+            error = UsageError(
+                f"{first_line}: put await in front of it, at {filename}:{lineno} or before"
             )
+            if (process := CURRENT.get()) is None:
+                report(error)
+            else:  # a program's tasks are none of the worker's
+                process.fail(error)
         else:
             original_show(message, category, filename, lineno, file, line)
 

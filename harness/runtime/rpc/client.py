@@ -66,6 +66,7 @@ class RpcClient:
         self._is_encrypted, self._partial_message = bool(keys), bytearray()
         self.process_name = process
 
+        self._loop = asyncio.get_running_loop()
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.DEALER)
         self._socket.linger = 1000  # milliseconds
@@ -97,8 +98,14 @@ class RpcClient:
         """Hand a message to ZeroMQ, whose own thread sends it however busy the event loop is."""
         data = encode(message)
         # ZeroMQ encrypts a frame in one go, so a large one would hold up the heartbeats.
-        for frame in zmq_auth.split(data) if self._is_encrypted else [data]:
-            self._latest_send = self._socket.send(frame)
+        # pyzmq would move the socket to the running loop, which may be one of a program's ranks.
+        running = asyncio._get_running_loop()
+        asyncio._set_running_loop(self._loop)
+        try:
+            for frame in zmq_auth.split(data) if self._is_encrypted else [data]:
+                self._latest_send = self._socket.send(frame)
+        finally:
+            asyncio._set_running_loop(running)
 
     async def receive(self) -> AnyMessage:
         """Return the controller's next message.

@@ -184,6 +184,8 @@ class Setup(Message, frozen=True, kw_only=True, tag="setup"):
     """True if the worker sends its `Vitals`, for a live page."""
     workers: int = 1
     """The number of all workers. The more there are, the less often each reports its progress."""
+    ports_folder: str | None = None
+    """Where the workers of a program enter its servers (`emucoll.programs.ports`)."""
 
 
 class Prepared(Message, frozen=True, kw_only=True, tag="prepared"):

@@ -48,6 +48,7 @@ from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.net.waits import DirectTask
+from emucoll.programs.ports import SimulatedPorts
 from emucoll.programs.process import Stopped
 from emucoll.rank import Job, Rank
 from emucoll.sim.naps import until
@@ -145,7 +146,13 @@ class VirtualRun(SimulatedCluster):
         """Patch this process for the user's program, until the simulation has ended."""
         occupy_cpu = self._occupy_cpu if self.spec.charge_cpu else None
         self._program = ProgramRanks(
-            self.resolved, job, self.faults, self.rank_failed, self.on_output, occupy_cpu
+            self.resolved,
+            job,
+            self.faults,
+            self.rank_failed,
+            self.on_output,
+            SimulatedPorts(),
+            occupy_cpu,
         )
         self._cleanup.callback(self._program.close)
 
@@ -208,9 +215,12 @@ class VirtualRun(SimulatedCluster):
     def _crash(self, rank: Rank) -> None:
         """End the process of a rank that has not finished: the kernel resets its connections."""
         task = self._tasks[rank.slot]
+        if self._program is not None:  # what it has started lives on after it has returned
+            self._program.crash(rank)
         if not task.done():
             task.cancel()
             rank.phase, rank.peer = self.trace.phase(CRASHED), None
+        if not task.done() or self._program is not None:
             self.networks[rank.slot].close()
 
     def _fail_forgotten_await(self, error: UsageError) -> None:

@@ -10,6 +10,7 @@ import secrets
 import signal
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from tempfile import TemporaryDirectory
 
 import zmq.asyncio
 
@@ -94,6 +95,7 @@ class Controller(Supervisor):
         """
         super().__init__()
         self._on_output = on_output
+        self._ports_folder: str | None = None
         self._keep_store = keep_store
         self._charges = charges or {}
         self._resolved = resolved
@@ -156,6 +158,10 @@ class Controller(Supervisor):
         Raises HarnessError if the run cannot begin.
         """
         with self._catch_signals() as signals, ExitStack() as stack:
+            if site is None and self.spec.program is not None:
+                self._ports_folder = stack.enter_context(
+                    TemporaryDirectory(prefix="emucoll-ports-")
+                )
             if site is None:
                 context = stack.enter_context(zmq.asyncio.Context())
                 local = LocalSite(context, self.spec.bind, self.spec.ip, RUN_MODULES)
@@ -404,6 +410,7 @@ class Controller(Supervisor):
                 charges=self._charges,
                 record=spec.is_recorded,
                 live=self._live_board is not None,
+                ports_folder=self._ports_folder,
             )
             self._site.rpc.send(name, setup)
 

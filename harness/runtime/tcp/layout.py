@@ -85,6 +85,7 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
         threads_per_root=int(spec.root.startswith("libnccl")),
         store_descriptors_per_unformed_rank=int("store" in resolved.servers),
         store_descriptors_per_rank=int(groups.calls_new_group) + int(has_second_connection),
+        has_coordinating_rank=resolved.program is not None and resolved.program.is_async,
         windowable=formation.windowable,
         local_s=estimate_s(resolved, machine.cores_allowed or machine.cores_online or 1),
         bring_ups=spec.restarts + 1,

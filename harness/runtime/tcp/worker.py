@@ -53,6 +53,8 @@ from emucoll.net.base import Channel
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
 from emucoll.net.waits import DirectTask, Gate
+from emucoll.programs.green import current_thread
+from emucoll.programs.ports import FolderPorts
 from emucoll.programs.process import Stopped
 from emucoll.rank import Rank
 from emucoll.spans import SpanLog
@@ -224,12 +226,14 @@ class Worker:
         )
         self._initialization.start(job, unpack_unique_ids(start.group_ids))
         if self._spec.program is not None:
+            ports_folder = self._setup.ports_folder
             self._program = ProgramRanks(
                 self._resolved,
                 job,
                 self._faults,
                 on_failure=self._report_rank_failure,
                 on_output=lambda line: self._rpc.send(messages.Printed(line=line)),
+                ports=None if ports_folder is None else FolderPorts(ports_folder, job.magic),
             )
 
         # Memory, CPU and time are measured from here.
@@ -586,7 +590,8 @@ async def _serve(rpc: RpcClient, setup: messages.Setup) -> None:
     def report_blocking_rank(_number: int, frame: FrameType | None) -> None:
         """Send the stacks from a signal handler, if a rank is blocking the event loop."""
         # If no rank is running, the loop will answer by itself, and may be using the socket now.
-        if worker is not None and current_rank(asyncio.get_running_loop()) is not None:
+        is_rank_running = current_thread() is not None or current_rank() is not None
+        if worker is not None and is_rank_running:
             worker.send_stacks(frame)
 
     # The controller sends SIGURG to a worker that does not answer a request for stacks.

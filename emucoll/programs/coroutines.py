@@ -1,0 +1,145 @@
+"""Runs a rank's `async def main`, and gives the asyncio code of any program a loop of its rank."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from emucoll.programs.calls import CallSite
+from emucoll.programs.green import GreenThread, current_thread, run_thread
+from emucoll.programs.network_loop import NetworkLoop
+from emucoll.programs.patching import Patches, Redirect
+from emucoll.programs.process import EmulatedProcess, Stopped
+from emucoll.programs.rank_loop import RankLoop
+
+_READS = ("read", "readline", "readuntil", "readexactly")
+_IS_COUNTING = "_emucoll_is_counting"
+"""The attribute of a stream that is set while a call is counted, since its methods call others."""
+_real_sleep, _real_all_tasks = asyncio.sleep, asyncio.all_tasks
+
+
+def run_main(process: EmulatedProcess, main: Callable[..., Any], *arguments: int) -> None:
+    """Run a coroutine function as `asyncio.run` does. The servers and tasks that it leaves go on
+    in another thread, until all ranks have returned.
+    """
+    loop = NetworkLoop(process)
+    try:
+        loop.run_until_complete(main(*arguments))
+    except BaseException as error:
+        # The tasks get to run when they are cancelled, and must not change what is reported.
+        if isinstance(error, Exception | Stopped):
+            process.fail(error)
+        loop.end()
+        raise
+    if loop.has_work:
+        process.shared.before_end.append(loop.report_unseen_exceptions)
+        process.start_task(_keep_running(loop))
+    else:
+        loop.close()
+
+
+async def _keep_running(loop: RankLoop) -> None:
+    def run() -> None:
+        try:
+            loop.run_forever()
+        finally:
+            loop.end()
+
+    try:
+        await run_thread(GreenThread(loop.process, threading.main_thread()), run)
+    except SystemExit as request:
+        if request.code not in (None, 0):
+            loop.process.fail(request)
+    except (Exception, Stopped) as error:
+        loop.process.fail(error)
+
+
+def patch_asyncio(patches: Patches) -> None:
+    """Let the loops that a rank makes be its own, and count what its coroutines wait for."""
+    patches.rebind(
+        [
+            Redirect(asyncio.new_event_loop, NetworkLoop),
+            Redirect(asyncio.set_event_loop, _set_event_loop),
+            Redirect(asyncio.get_event_loop, _get_event_loop),
+            Redirect(_real_all_tasks, _all_tasks),
+            Redirect(_real_sleep, _sleep),
+        ]
+    )
+    # `asyncio.run` asks this whether a loop is running, and must not see the worker's.
+    patches.set(asyncio.events, "_get_running_loop", _running_loop)
+    for name in _READS:
+        patches.method(asyncio.StreamReader, name, partial(_call_stream, "read"))
+    patches.method(asyncio.StreamWriter, "drain", partial(_call_stream, "drain"))
+
+
+def _running_loop() -> Any:
+    thread = current_thread()
+    return asyncio._get_running_loop() if thread is None else thread.loop
+
+
+def _set_event_loop(process: EmulatedProcess, loop: RankLoop | None) -> None:
+    process.own(_set_event_loop, dict)[current_thread()] = loop
+
+
+def _get_event_loop(process: EmulatedProcess) -> Any:
+    if (running := _running_loop()) is not None:
+        return running
+    loops, thread = process.own(_set_event_loop, dict), current_thread()
+    if loops.get(thread) is None:
+        loops[thread] = NetworkLoop(process)
+    return loops[thread]
+
+
+def _all_tasks(_process: EmulatedProcess, loop: Any = None) -> set["asyncio.Task[Any]"]:
+    """Return a loop's tasks. asyncio would look through those of all ranks."""
+    loop = loop or asyncio.get_running_loop()
+    if isinstance(loop, RankLoop):
+        return {task for task in loop.tasks if not task.done()}
+    return _real_all_tasks(loop)
+
+
+def _sleep(process: EmulatedProcess, delay: float, result: object = None) -> Any:
+    # emucoll's own coroutines sleep, too, and asyncio's sleep for no time.
+    if delay <= 0 or not isinstance(_running_loop(), RankLoop):
+        return _real_sleep(delay, result)
+    return _count(process, "sleep", _real_sleep, delay, result)
+
+
+def _call_stream(
+    operation: str, process: EmulatedProcess, method: Any, stream: Any, *arguments: Any, **keys: Any
+) -> Any:
+    if operation == "read" and vars(stream).get(_IS_COUNTING) is asyncio.current_task():
+        return method(stream, *arguments, **keys)
+    return _count(process, operation, method, stream, *arguments, **keys)
+
+
+def _count(
+    process: EmulatedProcess, operation: str, function: Any, *arguments: Any, **keywords: Any
+) -> Coroutine[Any, Any, Any]:
+    """Return a coroutine that calls `function`. The call is counted now, since a task of `wait_for`
+    would not have the program's line on its stack.
+    """
+    site = process.shared.calls.count(operation)
+    coroutine: Any = counted_call(process, site, function, arguments, keywords)
+    coroutine.__qualname__ = function.__qualname__  # for the report of a forgotten await
+    return coroutine  # type: ignore[no-any-return]
+
+
+async def counted_call(
+    process: EmulatedProcess, site: CallSite, function: Any, arguments: Any, keywords: Any
+) -> Any:
+    """Await a call, and add its time and the bytes that it has read to `site`."""
+    clock = process.rank.clock
+    began_s, reader = clock.now(), vars(arguments[0]) if site.operation == "read" else None
+    if reader is not None:
+        reader[_IS_COUNTING] = asyncio.current_task()
+    try:
+        result = await function(*arguments, **keywords)
+    finally:
+        site.wait_s += clock.now() - began_s
+        if reader is not None:
+            reader.pop(_IS_COUNTING, None)
+    if reader is not None:
+        site.received_bytes += len(result)
+    return result

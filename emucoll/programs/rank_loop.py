@@ -1,0 +1,258 @@
+"""The event loop of one rank.
+
+It is asyncio's own loop, and runs in a thread of the rank. Where a real one would wait in epoll, it
+suspends that thread. So a rank's tasks, timers and exception handler are its own, a call that
+blocks stops this rank alone, and whatever holds for a rank's threads holds for its coroutines: how
+CPU time is counted, the watchdog, and the clock.
+"""
+
+import asyncio
+import math
+import sys
+import threading
+import weakref
+from asyncio.tasks import _enter_task, _leave_task
+from collections.abc import Coroutine
+from contextlib import suppress
+from contextvars import Context, copy_context
+from typing import Any, Protocol
+
+from greenlet import GreenletExit
+
+from emucoll.net.waits import READY
+from emucoll.programs.calls import STARTED_AT, users_line
+from emucoll.programs.green import MAX_KILLS, current_thread, suspend
+from emucoll.programs.process import CURRENT, EmulatedProcess, Stopped
+from emucoll.programs.watchdog import limit_s
+
+MAX_BUSY_ITERATIONS, BUSY_PAUSE_S = 100, 1e-3
+"""A loop that is never idle, such as one around `sleep(0)`, pauses after so many iterations, for
+about the time that they take. Other ranks run meanwhile, and virtual time passes.
+"""
+_survivors: list["asyncio.Task[Any]"] = []
+"""Tasks that catch every cancellation. Freeing one would resume it again."""
+
+
+class Resource(Protocol):
+    """A connection or a server."""
+
+    def end(self, closes: bool) -> None:
+        """Stop calling the program, and close the socket if `closes` is True."""
+
+
+class RankLoop(asyncio.BaseEventLoop):
+    """An event loop without sockets; `emucoll.programs.network_loop` adds them."""
+
+    _ready: Any
+    _scheduled: list[asyncio.TimerHandle]
+
+    def __init__(self, process: EmulatedProcess) -> None:
+        super().__init__()
+        self.process = process
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        """The unfinished tasks, in the order of their creation."""
+        self.resources: dict[Resource, None] = {}
+        self.is_ending = False
+        self._selector: RankLoop | None = self
+        self._main: asyncio.Future[Any] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
+        self._busy_iterations = 0
+        self._failed_tasks: list[weakref.ref[asyncio.Task[Any]]] = []
+        self._other_state: tuple[Any, Any, Any] = self, None, ()
+
+    # -- running
+
+    def run_forever(self) -> None:
+        """See asyncio."""
+        thread, loop = current_thread(), self._as_private()
+        if thread is None:
+            raise RuntimeError("a rank's event loop can only run in a thread of that rank")
+        loop._check_closed()
+        loop._check_running()
+        hooks = loop._asyncgen_firstiter_hook, loop._asyncgen_finalizer_hook
+        self._thread_id: int | None = threading.get_ident()
+        self._other_state, thread.loop = (self, None, hooks), self
+        self.swap()
+        try:
+            loop._run_once()
+            while not loop._stopping:
+                loop._run_once()
+        finally:
+            self.swap()
+            loop._stopping, self._thread_id, thread.loop = False, None, None
+            self._other_state = None, None, ()
+
+    def _as_private(self) -> Any:
+        """Return this loop, for the attributes of asyncio's that have no declared type."""
+        return self
+
+    def swap(self) -> None:
+        """Exchange the state that Python keeps for each real thread, the running loop and task and
+        the hooks of asynchronous generators, between this loop and the worker's.
+        """
+        loop, task, hooks = self._other_state
+        running = asyncio.get_running_loop()
+        running_task = asyncio.current_task(running)
+        self._other_state = running, running_task, sys.get_asyncgen_hooks()
+        if running_task is not None:
+            _leave_task(running, running_task)
+        asyncio._set_running_loop(loop)
+        if task is not None:
+            _enter_task(loop, task)
+        sys.set_asyncgen_hooks(*hooks)
+
+    def run_until_complete(self, future: Any) -> Any:
+        """See asyncio."""
+        self._as_private()._check_running()
+        self._main = asyncio.ensure_future(future, loop=self)
+        try:
+            return super().run_until_complete(self._main)
+        finally:
+            if self._main.done() and not self._main.cancelled():
+                self._main.exception()  # it has been raised here, and is not to be reported again
+            self._main = None
+
+    @property
+    def idle_main(self) -> object:
+        """The task that the loop is run for, unless its thread is in one of the callbacks."""
+        return self._main if self._wakeup is not None else None
+
+    @property
+    def has_work(self) -> bool:
+        """Whether anything is left that could call the program."""
+        return bool(self.tasks or self.resources or self._ready or self._scheduled)
+
+    def select(self, timeout: float | None) -> tuple[()]:
+        """Wait until `call_soon_threadsafe` is called or `timeout` seconds have passed."""
+        shared = self.process.shared
+        if self.is_ending:
+            return ()
+        if timeout == 0:
+            shared.turns += 1
+            self._busy_iterations += 1
+            if self._busy_iterations < MAX_BUSY_ITERATIONS:
+                return ()
+            timeout = BUSY_PAUSE_S
+        self._busy_iterations = 0
+        self._wakeup, timer = shared.loop.create_future(), None
+        if timeout is not None:
+            if not shared.is_virtual:  # as in epoll; the worker's loop would round down, and spin
+                timeout = math.ceil(timeout * 1e3) * 1e-3
+            # The timeout counts from this rank's clock, which its CPU time may have put ahead.
+            timer = shared.loop.call_later(timeout + shared.ahead_s(), self._write_to_self)
+        try:
+            suspend(self._wakeup)
+        finally:
+            self._wakeup = None
+            if timer is not None:
+                timer.cancel()
+        return ()
+
+    def _write_to_self(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
+
+    def _process_events(self, _events: object) -> None:
+        """Do nothing: what has happened on the network comes as callbacks."""
+
+    def catch_up(self) -> None:
+        """Let the CPU time that the rank has used pass as virtual time, if it is charged, before
+        the rank does something that others see.
+        """
+        if self.process.shared.occupy_cpu is not None and not self.is_ending and current_thread():
+            suspend(READY)
+
+    # -- tasks and their exceptions
+
+    def create_task(  # type: ignore[override]
+        self, coro: Coroutine[Any, Any, Any], *, context: Context | None = None, **keywords: Any
+    ) -> "asyncio.Task[Any]":
+        """See asyncio."""
+        if context is None:
+            context = copy_context()
+            context.run(STARTED_AT.set, users_line())
+        elif context.get(CURRENT) is None:
+            context.run(CURRENT.set, self.process)
+        task = super().create_task(coro, context=context, **keywords)
+        self.tasks[task] = None
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: Any) -> None:
+        """Look at a task's exception without marking it as retrieved."""
+        del self.tasks[task]
+        if isinstance(task._exception, Stopped):  # `return_exceptions` must not hide this
+            self.fail(task._exception)
+        elif task._exception is not None and task is not self._main:
+            # asyncio reports it only when the task is freed, and others may wait for it in vain.
+            self._failed_tasks.append(reference := weakref.ref(task))
+            self.call_later(limit_s(self.process.shared), self._report_if_unseen, reference)
+
+    def _report_if_unseen(self, reference: "weakref.ref[Any]") -> None:
+        task = reference()
+        if task is not None and task._log_traceback:
+            message = "Task exception was never retrieved"
+            context = {"message": message, "exception": task.exception(), "future": task}
+            self.call_exception_handler(context)
+
+    def report_unseen_exceptions(self) -> None:
+        """Pass on the exceptions of tasks that nobody has awaited."""
+        for reference in self._failed_tasks:
+            self._report_if_unseen(reference)
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        """End the run with an exception that asyncio would only log. Those of plain futures are
+        left out: asyncio's streams leave some behind.
+        """
+        error, future = context.get("exception"), context.get("future")
+        if error is not None and (future is None or isinstance(future, asyncio.Task)):
+            self.fail(error)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """See asyncio. A handler of the program's does not get what emucoll has raised."""
+        error = context.get("exception")
+        if isinstance(error, Stopped):
+            self.fail(error)
+        elif not self.is_ending and not isinstance(error, GreenletExit | asyncio.CancelledError):
+            super().call_exception_handler(context)
+
+    def fail(self, error: BaseException) -> None:
+        """End the run with an exception of this rank."""
+        if not self.is_ending:
+            self.process.fail(error)
+
+    # -- the end
+
+    def end(self) -> None:
+        """Cancel the tasks that are left, and close the loop. Sockets stay open until the run is
+        over, since ranks of other workers would take their end for a failure.
+        """
+        if self.is_closed():
+            return
+        self.is_ending = True
+        self._end_resources(closes=False)
+        for _ in range(MAX_KILLS):
+            if not self.tasks:
+                break
+            for task in self.tasks:
+                task.cancel()
+            self.stop()  # after one iteration
+            with suppress(SystemExit, GreenletExit):
+                self.run_forever()
+        _survivors.extend(self.tasks)
+        self.close()
+
+    def _end_resources(self, closes: bool) -> None:
+        for resource in list(self.resources):
+            resource.end(closes)
+        self.resources.clear()
+
+    def close(self) -> None:
+        """See asyncio."""
+        self.report_unseen_exceptions()
+        super().close()
+        self.is_ending, self._selector = True, None
+        self._end_resources(closes=not self.process.shared.is_ending)
+
+    def __del__(self) -> None:
+        """Do nothing: a rank that is stopped cannot close its loops."""
