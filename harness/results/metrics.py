@@ -81,6 +81,8 @@ def extract_metrics(result: RunResult) -> dict[str, Metric]:
         for count in COUNTS:
             add(f"{role}.{count}", getattr(work, count))
         add(f"{role}.cpu_s", work.cpu_s, "s", "cpu")
+    if result.program is not None and result.program.kind == "asyncio":
+        metrics.pop("ranks.requests", None)  # it has no store, and a 0 would pass every gate
     if result.library is not None:  # its phases are its timers
         return metrics | _library_metrics(result.library)
     for phase in result.phases:

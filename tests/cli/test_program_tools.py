@@ -12,8 +12,11 @@ from emucoll.harness.cli.html_report.build import write_report
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.runtime.repeat import run_repeatedly
 from emucoll.harness.runtime.report import render_run
+from emucoll.harness.scaling.check.gates import MetricSeries, Values, judge
 from emucoll.harness.scaling.check.loader import read_check
+from emucoll.harness.scaling.check.spec import Gate
 from emucoll.harness.scaling.compare.report import render_differences
+from emucoll.harness.scaling.sweep.growth import fit_metric
 from emucoll.harness.scaling.sweep.report import render_sweep
 from tests.cli.command import Commands
 from tests.planted import startups
@@ -75,6 +78,15 @@ def test_the_page_of_a_repeated_run_has_the_calls(tmp_path: Path) -> None:
     page = Path(report.file).read_text()
     assert f"{line_of(startups.neighbour, 'store.get')} in neighbour" in page
     assert "blocks were wrong" not in page
+
+
+def test_a_count_of_all_ranks_but_one_is_linear() -> None:
+    sizes = (4, 8, 16, 32, 64)
+    assert fit_metric("", "connections", "", {n: [n - 1] for n in sizes}).law == "n"
+    gate = Gate(kind="law", metrics=("ranks.connections",), grows="n")
+    for count, verdict in ((lambda n: n - 1, "pass"), (lambda n: n * (n - 1), "fail")):
+        values = {n: Values([], [count(n)]) for n in sizes}
+        assert judge(gate, MetricSeries("ranks.connections", "", "", values)).verdict == verdict
 
 
 class Job:

@@ -4,14 +4,15 @@ import inspect
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.cli.command import Commands
+from tests.cli.command import CHECKOUT, Commands, Ended
 from tests.planted import startups
 from tests.repositories import commit, write
 
-pytestmark = [pytest.mark.scale, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.scale, pytest.mark.timeout(900)]
 
 CHECK = """
 [[runs]]
@@ -25,9 +26,17 @@ exact = ["messages", "requests", "bytes", "connections"]
 SOURCE = inspect.getsource(startups)
 
 
+class PatientCommands(Commands):
+    """A check that repeats its runs takes longer than other commands may."""
+
+    def __call__(self, *arguments: object, **popen: Any) -> Ended:
+        with self.start(*arguments, **popen) as running:
+            return running.end(within_s=300)
+
+
 @pytest.fixture
 def emucoll(tmp_path: Path) -> Commands:
-    return Commands(tmp_path)
+    return PatientCommands(tmp_path)
 
 
 @pytest.fixture
@@ -76,6 +85,28 @@ def test_two_revisions_are_compared_by_line(emucoll: Commands, top: Path) -> Non
     ).document
     worst = document["lines"][0]
     assert (worst["function"], worst["operation"], worst["candidate"]) == ("everybody", "get", 128)
+
+
+def test_an_asyncio_program_is_gated_over_sockets(emucoll: Commands, top: Path) -> None:
+    source = (CHECKOUT / "examples/asyncio_rendezvous.py").read_text()
+    runs = '[[runs]]\nnp = 8\nworkers = 2\nprogram = "rendezvous:main"\n'
+    gates = '[[gates]]\nexact = ["connections", "messages"]\n'
+    commit(top, {"rendezvous.py": source, "check.toml": runs + gates})
+    extra = """
+once = main
+
+
+async def main(rank, world_size):
+    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
+    _, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+    writer.close()
+    await once(rank, world_size)
+"""
+    write(top, {"rendezvous.py": source + extra})
+    document = emucoll("check", "check.toml", "--base", "main", "--json", cwd=top).document
+    [failed] = [gate for gate in document["gates"] if gate["verdict"] == "fail"]
+    assert (failed["metric"], failed["candidate"] - failed["base"]) == ("ranks.connections", 8)
+    assert "open_connection(*server.sockets" in failed["note"]
 
 
 def test_workers_find_a_function_of_a_test_or_a_script(top: Path) -> None:

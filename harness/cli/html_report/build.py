@@ -107,6 +107,9 @@ def write_report(directory: str, out: str | None = None) -> ReportResult:
         page = library_profile_page(result, saved.samples, saved.run, saved.command)
     elif isinstance(result, RunResult | ProfileResult):
         critical_path = critical_path_to_show(result, saved.recording, saved.command)
+        if isinstance(result, RunResult) and result.program and result.program.kind == "asyncio":
+            why = "the waits of an asyncio program's tasks are not recorded"
+            critical_path = Missing("path", why, "the calls by line have their mean times")
         page = _run_or_profile_page(result, saved, critical_path)
     elif isinstance(result, FtResult):
         page = job_page(result, saved.command)

@@ -14,6 +14,7 @@ import emucoll
 from emucoll.net.waits import DirectTask, drive, drive_all, within
 from emucoll.programs.coroutines import counted_call
 from emucoll.programs.green import run_thread
+from emucoll.programs.patching import Redirect
 from emucoll.source_files import is_users_file
 from emucoll.trace import Metered
 
@@ -145,6 +146,8 @@ def call_name(frame: FrameType) -> str:
     `TcpChannel.recv`, `VirtualChannel.recv` and `LateChannel.recv` all become `Channel.recv`.
     """
     name = frame.f_code.co_qualname
+    if frame.f_code is Redirect.__call__.__code__:  # it stands in for `sleep` or the like
+        name = getattr(frame.f_locals["self"].__wrapped__, "__qualname__", name)
     for prefix in ("Tcp", "Virtual", "Late"):
         name = name.removeprefix(prefix)
     return name

@@ -141,7 +141,11 @@ def _judge_growth(gate: Gate, sizes: Mapping[int, Values], result: GateResult) -
     is_count = result.metric.rpartition(".")[2] in COUNTS  # such as `ranks.messages`
     if is_count or result.metric in LIBRARY_COUNTS:
         # Retries only add to a count, so the lowest repeat is the true one.
-        exact = fit_exact_growth(rank_counts, [min(repeats) for repeats in values])
+        counts = [min(repeats) for repeats in values]
+        exact = fit_exact_growth(rank_counts, counts)
+        if not exact.shares and rank_counts[0] > 2:
+            # A count of all ranks but one, such as a server's clients, is no sum with factors >= 0.
+            exact = fit_exact_growth([n - 1 for n in rank_counts], counts)
         # `shares` has the terms of the fitted sum, such as n² and n. If no sum fits, the counts are
         # treated like measured values.
         if exact.shares or exact.text == ALL_ZERO:
