@@ -64,6 +64,7 @@ BROAD = (
     "agreement/test_three_ways.py::test_all_three_send_the_same[[]257-28-ring-bidir*",
     "agreement/test_three_ways.py::test_all_three_send_the_same[[]257-28-ring]",
     "cli/test_calibrate.py::test_few_ranks_are_calibrated_too",
+    "cli/test_program_tools.py::test_check_names_the_line_in_an_imported_module",
     "cli/test_check.py::test_a_base_that_cannot_run",
     "cli/test_check.py::test_work_that_there_was_not[[]baseline]",
     "cli/test_corrupt.py::test_a_flipped_byte_goes_the_way_of_dissemination[[]f*",

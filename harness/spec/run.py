@@ -34,7 +34,6 @@ from emucoll.harness.spec.skew import LateRanks, StartSkew
 from emucoll.harness.spec.suggestions import suggest_name
 from emucoll.harness.spec.user_text import quoted
 from emucoll.hosts import HostMap, RanksPerHost, host_sizes
-from emucoll.loading import is_path
 
 MIN_START_WINDOW = 3
 """The smallest start window, in ranks per worker. Rank r waits for rank r + 1 while it forms, so a
@@ -194,12 +193,6 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     def replays_exactly(self) -> bool:
         """Return whether every run of this spec has the same times and counts."""
         return self.world == "virtual" and not self.charge_cpu
-
-    @property
-    def user_modules(self) -> list[str]:
-        """Return the modules that the spec names for the user's own code, as in `module:name`."""
-        names = (self.program, self.plan, self.formation, self.allgather)
-        return [name.partition(":")[0] for name in names if name and is_path(name)]
 
     @property
     def label(self) -> str:

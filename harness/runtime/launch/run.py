@@ -33,7 +33,7 @@ from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.runtime.validation import check_killed_workers, validate_run
 from emucoll.harness.spec.options.remarks import has_remark, remark
-from emucoll.harness.spec.resolved import Resolved, resolve
+from emucoll.harness.spec.resolved import Resolved, resolve, user_modules
 from emucoll.harness.spec.run import Spec
 from emucoll.loading import own_search_path
 
@@ -138,7 +138,7 @@ async def probe_hosts(
     """Return each host's software, resources and addresses. Raises UsageError if they cannot
     work together.
     """
-    modules = probe.with_user_imports(spec.user_modules)  # all hosts must have the same code
+    modules = probe.with_user_imports(user_modules(spec))  # all hosts must have the same code
     request = host_messages.ProbeHost(
         folder=os.getcwd(),
         modules=modules,

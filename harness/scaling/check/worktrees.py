@@ -30,6 +30,7 @@ from emucoll.harness.scaling.check.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.sources import Checkout, Repository
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
+from emucoll.harness.spec.resolved import user_modules
 
 _PRELOADED = (
     "emucoll.harness.cli.commands",
@@ -151,7 +152,7 @@ class SideBySide:
         # Reading the runs has imported their programs, so it is known whether these need PyTorch.
         if any(run.spec.program for run in runs) and _PYTORCH in sys.modules:
             self._preloaded += (_PYTORCH,)
-        modules = {module for run in runs for module in run.spec.user_modules}
+        modules = {module for run in runs for module in user_modules(run.spec)}
         # The working tree is examined even if it does not run, since installed copies of the
         # repository come from it.
         checkouts = {tree: tree.checkout() for tree in dict.fromkeys([here, *trees])}

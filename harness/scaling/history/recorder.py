@@ -10,6 +10,7 @@ from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.history.store import History, runs_to_keep
 from emucoll.harness.scaling.sweep.schema import Commit
+from emucoll.harness.spec.resolved import user_modules
 from emucoll.harness.spec.run import Spec
 
 
@@ -54,7 +55,7 @@ def find_commit(spec: Spec) -> Commit | None:
     """
     if spec.library and (commit := _read_commit(Path(spec.library).parent, algorithm_file=None)):
         return commit
-    for module in map(sys.modules.get, spec.user_modules):
+    for module in map(sys.modules.get, user_modules(spec)):
         if module is not None and module.__file__ is not None:
             file = Path(module.__file__).resolve()
             if (commit := _read_commit(file.parent, file.name)) is not None:
