@@ -6,6 +6,7 @@ from emucoll.collectives import ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.spec.plan_file import is_plan_file
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.loading import is_path
 from emucoll.plans import PLANS
@@ -30,3 +31,9 @@ def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str)
             return
         error = unknown_name_error(kind, name, registry)
     raise UsageError(f"{error}; module:name is your own")
+
+
+def user_modules(spec: Spec) -> list[str]:
+    """Return the modules that a spec names for the user's own code, as in `module:name`."""
+    names = (spec.program, spec.plan, spec.formation, spec.allgather)
+    return [name.partition(":")[0] for name in names if name and is_path(name)]

@@ -14,7 +14,7 @@ from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.plan_file import build_plan, load_plan
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
-from emucoll.loading import find_formation, find_program, find_schedule, is_path
+from emucoll.loading import find_formation, find_program, find_schedule
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
 from emucoll.plans.revisions import CURRENT_REVISION, FIRST_REVISION, first_revision
@@ -197,9 +197,3 @@ def split_colors(kind: GroupKind, nranks: int) -> npt.NDArray[np.int32]:
         for position, rank in enumerate(kind.members(index)):
             colors[rank] = index, position
     return colors
-
-
-def user_modules(spec: Spec) -> list[str]:
-    """Return the modules that a spec names for the user's own code, as in `module:name`."""
-    names = (spec.program, spec.plan, spec.formation, spec.allgather)
-    return [name.partition(":")[0] for name in names if name and is_path(name)]

@@ -32,8 +32,9 @@ from emucoll.harness.runtime.state_machine import DeadlineMissed, Interruption, 
 from emucoll.harness.runtime.tcp.layout import resource_demand
 from emucoll.harness.runtime.tcp.run import TcpRun
 from emucoll.harness.runtime.validation import check_killed_workers, validate_run
+from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.options.remarks import has_remark, remark
-from emucoll.harness.spec.resolved import Resolved, resolve, user_modules
+from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.loading import own_search_path
 

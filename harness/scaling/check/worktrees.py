@@ -30,7 +30,7 @@ from emucoll.harness.scaling.check.loaded_files import ImportAudit
 from emucoll.harness.scaling.check.sources import Checkout, Repository
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
-from emucoll.harness.spec.resolved import user_modules
+from emucoll.harness.spec.names import user_modules
 
 _PRELOADED = (
     "emucoll.harness.cli.commands",

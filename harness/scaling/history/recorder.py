@@ -10,7 +10,7 @@ from emucoll.harness.formatting import printable
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.scaling.history.store import History, runs_to_keep
 from emucoll.harness.scaling.sweep.schema import Commit
-from emucoll.harness.spec.resolved import user_modules
+from emucoll.harness.spec.names import user_modules
 from emucoll.harness.spec.run import Spec
 
 
