@@ -61,6 +61,7 @@ GONE = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 _DONT_WAIT = socket.MSG_DONTWAIT
 _STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 _BACKLOG_END = 28  # struct tcp_info up to tcpi_unacked: a listener's unaccepted connections
+_SO_MEMINFO, _DROPS_END = 55, 36  # from <asm-generic/socket.h>; its array up to SK_MEMINFO_DROPS
 _RESET_ERRNOS = (errno.ECONNRESET, errno.EPIPE, errno.ETIMEDOUT, errno.ENOTCONN)
 
 
@@ -444,6 +445,18 @@ class TcpListener(Pollable):
             return 0
         info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_END)
         return int.from_bytes(info[_BACKLOG_END - 4 :], sys.byteorder) if info else 0
+
+    def overflow(self) -> tuple[int, int]:
+        """Return the length of the accept queue, and how many packets the kernel has dropped at
+        this listener because that was full; zeros if the kernel does not say.
+        """
+        try:
+            info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_END + 4)
+            memory = self._sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _DROPS_END)
+        except OSError:
+            return 0, 0
+        backlog, dropped = info[_BACKLOG_END:], memory[_DROPS_END - 4 :]
+        return int.from_bytes(backlog, sys.byteorder), int.from_bytes(dropped, sys.byteorder)
 
     def _watch(self) -> None:
         """Ask epoll to report new peers."""

@@ -59,7 +59,8 @@ def ephemeral_port(process: EmulatedProcess) -> int:
     """Return the rank's next port. Those of different ranks differ as long as there are enough,
     and are the same in every run.
     """
-    step = next(process.own(ephemeral_port, itertools.count)) * process.shared.job.nranks
+    taken: int = next(process.own(ephemeral_port, itertools.count))
+    step = taken * process.shared.job.nranks
     count = _PORTS_END - _FIRST_PORT
     offset = _FIRST_EPHEMERAL_PORT - _FIRST_PORT + process.rank.rank + step + step // count
     return _FIRST_PORT + offset % count

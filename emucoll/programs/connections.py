@@ -9,6 +9,7 @@ from typing import Any, cast
 from emucoll.errors import ConnectFailed, ConnectionClosed, ListenFailed, NetworkError
 from emucoll.net.base import Address, Listener, begin_drive
 from emucoll.net.counters import Counters
+from emucoll.net.tcp import TcpListener
 from emucoll.programs.addresses import (
     ANY,
     address_text,
@@ -39,7 +40,7 @@ def _fail_for_lack(loop: RankLoop, error: NetworkError) -> None:
     loop.fail(NetworkError(f"{error}; {remedy}"))
 
 
-def _client_socket(process: EmulatedProcess, greeting: Greeting) -> tuple[str, int]:
+def _client_name(process: EmulatedProcess, greeting: Greeting) -> tuple[str, int]:
     host = LOOPBACK if greeting.is_loopback else process.shared.hosts.host_of(greeting.rank)
     return address_text(host), greeting.port
 
@@ -69,13 +70,17 @@ async def connect(loop: RankLoop, target: Endpoint, site: CallSite) -> tuple[Str
     task, began_s = process.start_task(attempt()), rank.clock.now()
     try:
         outcome = await connected
+    except asyncio.CancelledError:
+        if not connected.cancelled():  # the connection has come in the same iteration
+            hand_over(connected.result())
+        raise
     finally:
         task.cancel()
         site.wait_s += rank.clock.now() - began_s
     peer_name = address_text(target.host), target.port
     if isinstance(outcome, int):
         raise os_error(outcome, f"Connect call failed {peer_name}")
-    return outcome, Socket(_client_socket(process, greeting), peer_name)
+    return outcome, Socket(_client_name(process, greeting), peer_name)
 
 
 async def _connect_once(
@@ -171,7 +176,7 @@ class ServerSocket(Socket):
         if greeting is not None and self.on_connection is not None:
             _set_delay(process, channel, greeting.rank)
             own = address_text(LOOPBACK if greeting.is_loopback else process.host), self._name[1]
-            self.on_connection(channel, Socket(own, _client_socket(process, greeting)))
+            self.on_connection(channel, Socket(own, _client_name(process, greeting)))
         elif greeting is None or not self._loop.is_ending:
             channel.abort()
 
@@ -179,9 +184,19 @@ class ServerSocket(Socket):
         """See `Resource`."""
         self.on_connection = None
         self._loop.resources.pop(self, None)
+        self._note_overflow()
         is_needed = not closes and self._loop.process.shared.is_ending
         if self._endpoint is not None and not is_needed:  # a crashed rank's port is free again
             port_table(self._loop.process).release(self._endpoint)
             self._endpoint = None
         if closes and self._listener is not None:
             self._listener.close()
+        self._listener = None
+
+    def _note_overflow(self) -> None:
+        """Note whether the kernel has found the accept queue full. A simulation knows by itself."""
+        if isinstance(self._listener, TcpListener):
+            backlog, dropped = self._listener.overflow()
+            if dropped:
+                process = self._loop.process
+                process.shared.full_queues.append((process.rank.rank, backlog, dropped))

@@ -1,6 +1,7 @@
 """Runs a rank's `async def main`, and gives the asyncio code of any program a loop of its rank."""
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -30,7 +31,7 @@ def run_main(process: EmulatedProcess, main: Callable[..., Any], *arguments: int
         # The tasks get to run when they are cancelled, and must not change what is reported.
         if isinstance(error, Exception | Stopped):
             process.fail(error)
-        loop.end()
+        loop.end(error)
         raise
     if loop.has_work:
         process.shared.before_end.append(loop.report_unseen_exceptions)
@@ -44,7 +45,7 @@ async def _keep_running(loop: RankLoop) -> None:
         try:
             loop.run_forever()
         finally:
-            loop.end()
+            loop.end(sys.exception())
 
     try:
         await run_thread(GreenThread(loop.process, threading.main_thread()), run)

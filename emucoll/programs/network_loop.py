@@ -67,7 +67,7 @@ class NetworkLoop(RankLoop):
         transport.start(protocol := protocol_factory())
         return transport, protocol
 
-    async def create_server(  # type: ignore[override]
+    async def create_server(
         self,
         protocol_factory: ProtocolFactory,
         host: Any = None,
@@ -101,9 +101,12 @@ class NetworkLoop(RankLoop):
         """Pass the socket's connections to the program. `asyncio.Server` calls this."""
         site, context = self.process.shared.calls.count("listen"), copy_context()
         context.run(STARTED_AT.set, (site.code, site.line))
-        sock.on_connection = partial(
-            self.call_soon_threadsafe, self._serve, factory, server, site, context=context
-        )  # type: ignore[assignment]
+        serve = partial(self._serve, factory, server, site)
+
+        def on_connection(channel: Stream, accepted: Socket) -> None:
+            self.call_soon_threadsafe(serve, channel, accepted, context=context)
+
+        sock.on_connection = on_connection
 
     def _stop_serving(self, sock: ServerSocket) -> None:
         sock.end(closes=not self.is_ending)
@@ -120,7 +123,7 @@ class NetworkLoop(RankLoop):
         _tell(server._attach, transport)
         transport.start(factory())
 
-    async def getaddrinfo(  # type: ignore[override]
+    async def getaddrinfo(
         self, host: Any, port: Any, *, flags: int = 0, **_keywords: int
     ) -> list[tuple[Any, ...]]:
         """See asyncio. Only the job's own names are known, and no name server is asked."""
@@ -129,7 +132,7 @@ class NetworkLoop(RankLoop):
         name = address_text(number), resolve_port(port)
         return [(Socket.family, Socket.type, Socket.proto, "", name)]
 
-    def add_signal_handler(self, sig: int, callback: Callable[..., object], *_: Any) -> None:
+    def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:
         """Remember a handler, which is never called: no signal is sent to a single rank."""
         self.process.own(signal, dict)[sig] = callback
 

@@ -154,5 +154,11 @@ class FolderPorts:
 
     async def greeting(self, channel: Stream) -> Greeting | None:
         """See PortTable."""
-        magic, *fields = self._GREETING.unpack(await channel.recv(self._GREETING.size))
+        data = b""
+        # `recv` reads a byte ahead, which would cut the program's first message in two.
+        while missing := self._GREETING.size - len(data):
+            if not (piece := await channel.recv_some(missing)):
+                return None
+            data += piece
+        magic, *fields = self._GREETING.unpack(data)
         return Greeting(*fields) if magic == self._magic else None

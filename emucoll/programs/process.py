@@ -61,6 +61,8 @@ class Shared:
     """The worker's event loop. While a rank runs one of its own, that is the running one."""
     before_end: list[Callable[[], None]] = field(default_factory=list)
     """What is to be called once all ranks have returned."""
+    full_queues: list[tuple[int, int, int]] = field(default_factory=list)
+    """The rank, backlog and dropped requests of each real listener whose queue was full."""
     calls: CallLog = field(default_factory=CallLog)
     connections: list[Connection] = field(default_factory=list)
     tasks: set[asyncio.Future[Any]] = field(default_factory=set)

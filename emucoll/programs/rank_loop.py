@@ -10,18 +10,18 @@ import asyncio
 import math
 import sys
 import threading
-import weakref
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import Context, copy_context
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 from greenlet import GreenletExit
 
 from emucoll.net.waits import READY
 from emucoll.programs.calls import STARTED_AT, users_line
-from emucoll.programs.green import MAX_KILLS, current_thread, suspend
+from emucoll.programs.green import MAX_KILLS, GreenThread, current_thread, suspend
 from emucoll.programs.process import CURRENT, EmulatedProcess, Stopped
 from emucoll.programs.watchdog import limit_s
 
@@ -57,18 +57,16 @@ class RankLoop(asyncio.BaseEventLoop):
         self._main: asyncio.Future[Any] | None = None
         self._wakeup: asyncio.Future[None] | None = None
         self._busy_iterations = 0
-        self._failed_tasks: list[weakref.ref[asyncio.Task[Any]]] = []
+        self._failed_at: WeakKeyDictionary[Any, float] | None = None
+        """When tasks have raised exceptions, which the program may yet retrieve."""
         self._other_state: tuple[Any, Any, Any] = self, None, ()
 
     # -- running
 
     def run_forever(self) -> None:
         """See asyncio."""
-        thread, loop = current_thread(), self._as_private()
-        if thread is None:
-            raise RuntimeError("a rank's event loop can only run in a thread of that rank")
+        thread, loop = self._check_running(), self._as_private()
         loop._check_closed()
-        loop._check_running()
         hooks = loop._asyncgen_firstiter_hook, loop._asyncgen_finalizer_hook
         self._thread_id: int | None = threading.get_ident()
         self._other_state, thread.loop = (self, None, hooks), self
@@ -81,6 +79,15 @@ class RankLoop(asyncio.BaseEventLoop):
             self.swap()
             loop._stopping, self._thread_id, thread.loop = False, None, None
             self._other_state = None, None, ()
+
+    def _check_running(self) -> GreenThread:
+        """Return the running thread, or raise RuntimeError if this loop cannot start in it."""
+        thread = current_thread()
+        if self.is_running():
+            raise RuntimeError("This event loop is already running")
+        if thread is None or thread.loop is not None:
+            raise RuntimeError("Cannot run the event loop while another loop is running")
+        return thread
 
     def _as_private(self) -> Any:
         """Return this loop, for the attributes of asyncio's that have no declared type."""
@@ -103,7 +110,7 @@ class RankLoop(asyncio.BaseEventLoop):
 
     def run_until_complete(self, future: Any) -> Any:
         """See asyncio."""
-        self._as_private()._check_running()
+        self._check_running()
         self._main = asyncio.ensure_future(future, loop=self)
         try:
             return super().run_until_complete(self._main)
@@ -185,20 +192,25 @@ class RankLoop(asyncio.BaseEventLoop):
             self.fail(task._exception)
         elif task._exception is not None and task is not self._main:
             # asyncio reports it only when the task is freed, and others may wait for it in vain.
-            self._failed_tasks.append(reference := weakref.ref(task))
-            self.call_later(limit_s(self.process.shared), self._report_if_unseen, reference)
+            self._watch_failed(task, self.time())
 
-    def _report_if_unseen(self, reference: "weakref.ref[Any]") -> None:
-        task = reference()
-        if task is not None and task._log_traceback:
-            message = "Task exception was never retrieved"
-            context = {"message": message, "exception": task.exception(), "future": task}
-            self.call_exception_handler(context)
+    def _watch_failed(self, task: object, failed_at: float) -> None:
+        if self._failed_at is None:
+            self._failed_at = WeakKeyDictionary()
+            due_at = failed_at + limit_s(self.process.shared)
+            self.call_at(due_at, self.report_unseen_exceptions, failed_at)
+        self._failed_at[task] = failed_at
 
-    def report_unseen_exceptions(self) -> None:
-        """Pass on the exceptions of tasks that nobody has awaited."""
-        for reference in self._failed_tasks:
-            self._report_if_unseen(reference)
+    def report_unseen_exceptions(self, until: float = math.inf) -> None:
+        """Pass on the exceptions that tasks have raised up to a time, if nobody has seen them."""
+        failed, self._failed_at = self._failed_at or {}, None
+        for task, failed_at in list(failed.items()):
+            if task._log_traceback and failed_at > until:
+                self._watch_failed(task, failed_at)
+            elif task._log_traceback:
+                message = "Task exception was never retrieved"
+                context = {"message": message, "exception": task.exception(), "future": task}
+                self.call_exception_handler(context)
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         """End the run with an exception that asyncio would only log. Those of plain futures are
@@ -223,14 +235,14 @@ class RankLoop(asyncio.BaseEventLoop):
 
     # -- the end
 
-    def end(self) -> None:
-        """Cancel the tasks that are left, and close the loop. Sockets stay open until the run is
-        over, since ranks of other workers would take their end for a failure.
+    def end(self, cause: BaseException | None) -> None:
+        """Cancel the tasks that are left, and close the loop. Unless the program has exited, its
+        sockets stay open until the run is over: other ranks would take their end for a failure.
         """
         if self.is_closed():
             return
         self.is_ending = True
-        self._end_resources(closes=False)
+        self._end_resources(closes=isinstance(cause, SystemExit) and not cause.code)
         for _ in range(MAX_KILLS):
             if not self.tasks:
                 break

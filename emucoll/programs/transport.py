@@ -5,9 +5,10 @@ import errno
 import os
 import socket
 from asyncio.transports import _FlowControlMixin
+from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
-from typing import Any
+from typing import Any, cast
 
 from emucoll.errors import EmucollError
 from emucoll.net.base import begin_drive
@@ -90,7 +91,7 @@ class Transport(_FlowControlMixin):
         receives; those of streams count for the line that reads them.
         """
         names = {"sockname": sock.getsockname(), "peername": sock.getpeername()}
-        super().__init__({"socket": asyncio.trsock.TransportSocket(sock), **names}, loop)  # type: ignore[arg-type]
+        super().__init__({"socket": TransportSocket(cast(Any, sock)), **names}, loop)
         self._rank_loop, self._channel, self._socket, self._site = loop, channel, sock, site
         self._on_lost, self._context = on_lost, copy_context()
         self._protocol: Any = None

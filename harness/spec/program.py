@@ -25,8 +25,8 @@ def check_program(spec: Spec) -> None:
     is_async = find_program(spec.program).is_async
     if is_async and spec.launch is not None:
         raise UsageError(
-            f"--launcher: {spec.program} is a coroutine, whose ranks find each other's servers in a "
-            "folder of one machine; run it there, or with --world virtual"
+            f"--launcher: {spec.program} is a coroutine, whose ranks find each other's servers in "
+            "a folder of one machine; run it there, or with --world virtual"
         )
     if is_async and spec.store != "builtin":
         raise UsageError(f"--store {spec.store}: {spec.program} is a coroutine, and gets no store")

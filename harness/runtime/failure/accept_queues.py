@@ -26,7 +26,7 @@ def fullest_queues(queues: Iterable[FullQueue]) -> list[FullQueue]:
 
 def add_full_queues(result: RunResult, queues: list[FullQueue]) -> None:
     """Add the full queues to their run's result, with a warning about the first (the worst)."""
-    result.full_queues = queues
+    result.full_queues = queues = fullest_queues([*result.full_queues, *queues])
     if queues:
         cause, remedy = _explain_queue(queues[0], result)
         others = f"; {len(queues) - 1} other queues were full, too" if len(queues) > 1 else ""

@@ -64,6 +64,7 @@ class ProgramRanks(ProgramRun):
             exits=self.exits,
             assigned_globals=self.assigned_globals(),
             hidden_lines=max(0, shared.printed_lines - MAX_PRINTED_LINES),
+            full_queues=shared.full_queues,
         )
 
 

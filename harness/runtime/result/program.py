@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import pluralize, printable, short_seconds
 from emucoll.harness.results.program import ProgramCall, ProgramResult
-from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.results.schema import FullQueue, RunResult, RunWarning
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.rpc.messages import ProgramReport
@@ -34,6 +34,11 @@ def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None
         calls=_merge_calls(reports),
     )
     _remove_own_traffic(result, reports)
+    result.full_queues = [
+        FullQueue(who=f"rank {rank}", backlog=backlog, dropped_syns=dropped)
+        for report in reports
+        for rank, backlog, dropped in report.full_queues
+    ]
     warnings = [
         *_timing_warnings(resolved.spec, result, program),
         *_code_warnings(program, reports),

@@ -297,6 +297,8 @@ class ProgramReport(msgspec.Struct, frozen=True, kw_only=True):
     assigned_globals: list[str]
     hidden_lines: int
     """The number of printed lines that were not passed on."""
+    full_queues: list[tuple[int, int, int]] = []
+    """See `emucoll.programs.process.Shared`."""
 
 
 class Finished(Message, frozen=True, kw_only=True, tag="finished"):
