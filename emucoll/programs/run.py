@@ -58,6 +58,7 @@ class ProgramRun:
                     _check_result(self.program, result)
                 except SystemExit as exit_request:
                     self._note_exit(exit_request)
+            rank.phase = rank.trace.phase(PROGRAM)  # for what it has left running
         finally:
             if process.partial_line:
                 show_line(process, process.partial_line)

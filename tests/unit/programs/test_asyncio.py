@@ -187,7 +187,7 @@ def test_a_hang_is_reported_with_the_ranks_lines(world) -> None:
 )
 def test_an_exception_ends_the_run_with_rank_and_traceback(program, world) -> None:
     result = run(program, **world)
-    assert (result.exit_code, result.error.rank) == (1, 2)
+    assert (result.exit_code, result.error.rank, result.error.phase) == (1, 2, "program")
     assert result.error.traceback[-1] == "KeyError: 'planted'"
     line = line_of(samples.raise_in_rank_2, "planted")
     assert any(f"line {line}, in raise_in_rank_2" in text for text in result.error.traceback)
