@@ -20,6 +20,7 @@ from emucoll.programs.addresses import (
     port_table,
 )
 from emucoll.programs.calls import CallSite
+from emucoll.programs.green import call_in_workers_loop
 from emucoll.programs.ports import LOOPBACK, Binding, Endpoint, Greeting, Stream
 from emucoll.programs.process import EmulatedProcess
 from emucoll.programs.rank_loop import RankLoop
@@ -190,7 +191,7 @@ class ServerSocket(Socket):
             port_table(self._loop.process).release(self._endpoint)
             self._endpoint = None
         if closes and self._listener is not None:
-            self._listener.close()
+            call_in_workers_loop(self._listener.close)
         self._listener = None
 
     def _note_overflow(self) -> None:

@@ -121,6 +121,19 @@ def suspend(awaitable: Awaitable[T]) -> T:
             thread.loop.swap()
 
 
+def call_in_workers_loop(function: Callable[[], None]) -> None:
+    """Call a function that may resume tasks of the worker, for which its loop must be running."""
+    thread = current_thread()
+    if thread is None or thread.loop is None:
+        function()
+        return
+    thread.loop.swap()
+    try:
+        function()
+    finally:
+        thread.loop.swap()
+
+
 def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T:
     """Suspend the running thread as `suspend` does. The time counts for `site`, and in a rank's
     main thread for the phase of its operation.

@@ -132,7 +132,7 @@ class NetworkLoop(RankLoop):
         name = address_text(number), resolve_port(port)
         return [(Socket.family, Socket.type, Socket.proto, "", name)]
 
-    def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:
+    def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:  # type: ignore[override]
         """Remember a handler, which is never called: no signal is sent to a single rank."""
         self.process.own(signal, dict)[sig] = callback
 

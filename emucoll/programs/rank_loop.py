@@ -203,8 +203,8 @@ class RankLoop(asyncio.BaseEventLoop):
 
     def report_unseen_exceptions(self, until: float = math.inf) -> None:
         """Pass on the exceptions that tasks have raised up to a time, if nobody has seen them."""
-        failed, self._failed_at = self._failed_at or {}, None
-        for task, failed_at in list(failed.items()):
+        failed, self._failed_at = self._failed_at, None
+        for task, failed_at in list(failed.items() if failed else ()):
             if task._log_traceback and failed_at > until:
                 self._watch_failed(task, failed_at)
             elif task._log_traceback:
