@@ -16,7 +16,7 @@ from emucoll.harness.runtime.tcp.layout import lay_out
 from emucoll.harness.spec.resolved import resolve
 from emucoll.programs import watchdog
 from tests.unit.programs import asyncio_samples as samples
-from tests.unit.programs.test_programs import VIRTUAL, in_both_worlds, line_of, warnings_of
+from tests.unit.programs.test_programs import VIRTUAL, line_of, warnings_of
 
 # Ranks leave connections open, as processes do that go on to train.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
@@ -74,7 +74,7 @@ def test_traffic_is_counted_by_line_and_refusals_are_retries(world) -> None:
     assert calls["listen", line_of(samples.late_echo, "start_server")].calls == 1
 
 
-@in_both_worlds
+@pytest.mark.parametrize("world", [VIRTUAL, pytest.param(SOCKETS, marks=pytest.mark.broad)])
 def test_each_host_has_its_own_ports(world) -> None:
     assert_ok(run(samples.a_port_on_each_host, np=6, ranks_per_host=2, **world))
 
