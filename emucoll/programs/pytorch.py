@@ -9,14 +9,26 @@ import time
 from collections.abc import Callable
 from contextvars import Context
 from datetime import timedelta
+from functools import partial
 from importlib.machinery import ModuleSpec
-from typing import Any, NoReturn
+from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
+from typing import Any, NoReturn, cast
 
 from emucoll.programs.environment import MASTER_PORT, host_address, host_name
-from emucoll.programs.green import block
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess, NotEmulated
-from emucoll.programs.store import DEFAULT_TIMEOUT, PrefixStore, TCPStore
+from emucoll.programs.store import (
+    DEFAULT_TIMEOUT,
+    DistStoreError,
+    PrefixStore,
+    Store,
+    TCPStore,
+    add,
+    builtin_class,
+    get,
+    pytorch_class,
+)
+from emucoll.programs.store_arguments import as_bytes, as_integer, as_timeout
 from emucoll.programs.store_connection import StoreConnection
 from emucoll.programs.watchdog import paused
 
@@ -25,10 +37,12 @@ _NO_GROUPS = (
     "process groups are C++ and global to a process; end the program before that. "
     "`emucoll run --plan pytorch` models their start-up"
 )
-_WORKERS_KEY, _WORKERS_POLL_S = "init/", 0.01
+_WORKERS_KEY, _WORKERS_POLL_S = b"init/", 0.01
 """Where a TCPStore's clients count themselves, and how often its master looks."""
 _UNUSED_PORT = 29501
 _STORE_ADDRESSES = (host_name(0), host_address(0))
+_STORAGE_DESCRIPTORS = (GetSetDescriptorType, MemberDescriptorType)
+"""A class's `__dict__`, `__weakref__` and slots, which work only on its own instances."""
 
 
 def patch_pytorch(patches: Patches) -> None:
@@ -45,27 +59,99 @@ def _patch(patches: Patches) -> None:
     distributed = sys.modules["torch.distributed"]
     if not distributed.is_available():
         return
-    prefix_store, tcp_store = distributed.PrefixStore, distributed.TCPStore
-    # The constructors in C++ are reached through the other classes, and through subclasses.
-    for name in ("TCPStore", "PrefixStore", "HashStore", "FileStore"):
-        refusal = refuse(f"torch.distributed.{name}, a C++ store,", _USE_THE_STORE)
-        patches.method(getattr(distributed, name), "__init__", refusal)
+    _patch_stores(patches, distributed)
     for name in ("ProcessGroup", "ProcessGroupGloo", "ProcessGroupNCCL"):
         if hasattr(distributed, name):
             refusal = refuse(f"torch.distributed.{name}", _NO_GROUPS)
             patches.method(getattr(distributed, name), "__init__", refusal)
-    redirects = [
-        Redirect(prefix_store, lambda _, prefix, store: PrefixStore(prefix, store), PrefixStore),
-        Redirect(tcp_store, _open_tcp_store),
-    ]
-    for name in ("init_process_group", "new_group"):
-        refusal = refuse(f"torch.distributed.{name}", _NO_GROUPS)
-        redirects.append(Redirect(getattr(distributed, name), refusal))
-    patches.rebind(redirects)
+    patches.rebind(
+        Redirect(getattr(distributed, name), refuse(f"torch.distributed.{name}", _NO_GROUPS))
+        for name in ("init_process_group", "new_group")
+    )
 
 
-def _open_tcp_store(
+def _patch_stores(patches: Patches, distributed: ModuleType) -> None:
+    """Let ranks get emucoll's stores from PyTorch's classes and from their subclasses.
+
+    The classes stay in their places. So it does not matter when a module that names or extends one
+    was imported, and that module works with real stores after the run.
+    """
+    stand_ins: dict[type, type] = {
+        distributed.Store: Store,
+        distributed.TCPStore: TCPStore,
+        distributed.PrefixStore: PrefixStore,
+    }
+    # `super()` and calls such as `Store.get(self, key)` lead to the methods of PyTorch's classes.
+    for real, own in stand_ins.items():
+        for name, member in list(vars(real).items()):
+            if isinstance(member, property) and hasattr(own, name):
+                patches.set(real, name, property(partial(_read_property, name, member)))
+            elif not name.startswith("_") and hasattr(own, name):
+                patches.method(real, name, partial(_call_method, name))
+    patches.method(distributed.Store, "__init__", lambda _, __, store: Store.__init__(store))
+    patches.method(distributed.TCPStore, "__init__", _init_tcp_store)
+    patches.method(distributed.PrefixStore, "__init__", _init_prefix_store)
+    real_new = distributed.Store.__new__
+
+    def new(cls: type, /, *arguments: Any, **keywords: Any) -> object:
+        if CURRENT.get() is None:
+            return real_new(cls)
+        store: Any = object.__new__(_stand_in(cls, stand_ins))
+        cls.__init__(store, *arguments, **keywords)  # type: ignore[misc]
+        return store
+
+    patches.set(distributed.Store, "__new__", staticmethod(new))
+
+
+def _stand_in(cls: type, stand_ins: dict[type, type]) -> type:
+    """Return a copy of a store's class that extends emucoll's classes instead of PyTorch's. Its
+    instances claim to be of `cls`, which `super()` and `isinstance` accept.
+    """
+    if cls in stand_ins or not issubclass(cls, tuple(stand_ins)):
+        return stand_ins.get(cls, cls)
+    if type(vars(cls).get("__init__")).__name__ == "instancemethod":  # a constructor in C++
+        raise NotEmulated(f"torch.distributed.{cls.__name__}, a C++ store,", _USE_THE_STORE)
+    bases = tuple(_stand_in(base, stand_ins) for base in cls.__bases__)
+    members = {
+        name: member
+        for name, member in vars(cls).items()
+        if name != "__slots__" and not isinstance(member, _STORAGE_DESCRIPTORS)
+    }
+    stand_ins[cls] = type(cls.__name__, bases, members | {"__class__": property(lambda _: cls)})
+    return stand_ins[cls]
+
+
+def _call_method(
+    name: str, _process: object, _original: object, store: Any, /, *arguments: Any, **keywords: Any
+) -> Any:
+    return getattr(builtin_class(_emulated(store)), name)(store, *arguments, **keywords)
+
+
+def _read_property(name: str, original: property, store: Any) -> Any:
+    if not issubclass(type(store), Store):
+        return original.__get__(store)
+    return getattr(builtin_class(store), name).__get__(store)
+
+
+def _emulated(store: Any) -> Any:
+    """Return `store`, unless it is one of C++ that was made at import or before the run."""
+    if isinstance(store, pytorch_class(Store)) and not issubclass(type(store), Store):
+        name = f"the {type(store).__name__} that was made outside of the ranks, a C++ store,"
+        raise NotEmulated(name, _USE_THE_STORE)
+    return store
+
+
+def _init_prefix_store(
+    _process: object, _original: object, self: PrefixStore, /, prefix: str, store: Store
+) -> None:
+    PrefixStore.__init__(self, prefix, _emulated(store))
+
+
+def _init_tcp_store(
     process: EmulatedProcess,
+    _original: object,
+    self: TCPStore,
+    /,
     host_name: str,
     port: int,
     world_size: int | None = None,
@@ -75,38 +161,45 @@ def _open_tcp_store(
     multi_tenant: bool = False,
     master_listen_fd: int | None = None,
     use_libuv: bool = True,
-) -> object:
+) -> None:
     """Emulate `TCPStore(...)`: at MASTER_ADDR and MASTER_PORT it is a client of the run's store."""
+    host_name, port = as_bytes(host_name).decode(), as_integer(port, 0, 65_535)
+    world_size, timeout = -1 if world_size is None else as_integer(world_size), as_timeout(timeout)
+    if world_size == 0:
+        raise ValueError("TCPStore world size cannot be 0")
     if is_master and multi_tenant and port == 0:
-        return _UnusedServer(host_name)
+        no_connection = cast("StoreConnection", _NoConnection())
+        TCPStore.__init__(self, no_connection, timeout, (host_name, _UNUSED_PORT))
+        return
     if host_name not in _STORE_ADDRESSES or port != MASTER_PORT or not process.shared.job.store:
         raise NotEmulated(
             f"torch.distributed.TCPStore({host_name!r}, {port}), a C++ store,",
             f"{_USE_THE_STORE}, or connect to it at the rank's MASTER_ADDR and MASTER_PORT",
         )
-    site = process.shared.calls.count("connect")
-    site.connections += 1
-    store = TCPStore(block(StoreConnection.open(process), site, peer="store"), timeout)
-    if wait_for_workers and world_size is not None and world_size > 0:
-        store.add(_WORKERS_KEY, 1)
-        end_s = time.monotonic() + store.timeout.total_seconds()
-        while is_master and (count := int(store.get(_WORKERS_KEY))) < world_size:
-            if time.monotonic() > end_s:
-                text = f"Timed out waiting for clients. {count}/{world_size} clients joined."
-                raise sys.modules["torch.distributed"].DistStoreError(text)
-            time.sleep(_WORKERS_POLL_S)
-    return store
+    TCPStore.__init__(self, StoreConnection.open_for(self, process), timeout, (host_name, port))
+    if wait_for_workers and world_size > 0:
+        add(self, _WORKERS_KEY, 1)
+        if is_master:
+            _wait_for_workers(self, world_size, timeout.total_seconds())
 
 
-class _UnusedServer:
-    """The store that torchrun's rendezvous opens for the trainers, and only asks for its port."""
+def _wait_for_workers(store: TCPStore, world_size: int, timeout_s: float) -> None:
+    began_s = time.monotonic()
+    while (count := int(get(store, _WORKERS_KEY))) < world_size:
+        store._emucoll_connection.site.retries += 1
+        elapsed_s = int(time.monotonic() - began_s)  # PyTorch compares whole seconds
+        if timeout_s and elapsed_s > timeout_s:
+            raise pytorch_class(DistStoreError)(
+                f"Timed out after {elapsed_s} seconds waiting for clients. "
+                f"{count}/{world_size} clients joined."
+            )
+        time.sleep(_WORKERS_POLL_S)
 
-    def __init__(self, host: str) -> None:
-        self.host, self.port = host, _UNUSED_PORT
+
+class _NoConnection:
+    """That of the store that torchrun opens for the trainers, and only asks for its port."""
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("_"):
-            raise AttributeError(name)
         raise NotEmulated("a second torch.distributed.TCPStore, a C++ store,", _USE_THE_STORE)
 
 

@@ -1,26 +1,38 @@
-"""The `torch.distributed.Store` that a program gets: TCPStore's and PrefixStore's operations,
-timeouts and exceptions. It needs no PyTorch.
+"""The `torch.distributed.Store` that a program gets: the operations, timeouts and exceptions of
+TCPStore and PrefixStore in PyTorch 2.13. It needs no PyTorch.
 
 These classes do not inherit from PyTorch's. C++ would accept such a subclass and call back into
 Python, and a greenlet that is suspended there aborts the process. They only claim PyTorch's class
-in `__class__`, which satisfies `isinstance`, while C++ refuses them with a TypeError.
+in `__class__`, which satisfies `isinstance`.
+
+A program's subclasses keep attributes of their own on these objects, so the private ones here have
+names that no program would choose.
 """
 
-import operator
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, NoReturn, TypeVar
 
 from emucoll.errors import LocalProtocolError, NetworkError, RemoteProtocolError
 from emucoll.programs.environment import MASTER_PORT, host_name
 from emucoll.programs.green import block
+from emucoll.programs.process import NotEmulated
+from emucoll.programs.store_arguments import (
+    MILLISECOND,
+    Text,
+    as_bytes,
+    as_integer,
+    as_list,
+    as_timeout,
+)
 from emucoll.programs.store_connection import StoreConnection
-from emucoll.programs.threads import Lock
 from emucoll.wire import tcpstore
 
 T = TypeVar("T")
 DEFAULT_TIMEOUT = timedelta(seconds=300)
+_MASTER = host_name(0), MASTER_PORT
 
 
 class DistStoreError(RuntimeError):
@@ -35,286 +47,382 @@ class DistNetworkError(RuntimeError):
     """In place of PyTorch's exception, likewise."""
 
 
-def _pytorch_class(name: str, fallback: type[T]) -> type[T]:
-    """Return the class of this name in `torch.distributed`, if that is imported."""
-    found = getattr(sys.modules.get("torch.distributed"), name, fallback)
-    return getattr(found, "__wrapped__", found)
+def pytorch_class(own: type[T]) -> type[T]:
+    """Return the class of the same name in `torch.distributed` if that is imported, else `own`."""
+    found: type[T] = getattr(sys.modules.get("torch.distributed"), own.__name__, own)
+    return found
 
 
-def _error(own: type[Exception], text: str) -> Exception:
-    return _pytorch_class(own.__name__, own)(text)
+def _lacking(operation: str, error: type[Exception] = RuntimeError) -> Callable[..., Any]:
+    def method(self: object, *_arguments: object, **_keywords: object) -> NoReturn:
+        raise error(f"{type(self).__name__} does not implement {operation}")
+
+    return method
 
 
-def _as_bytes(text: object) -> bytes:
-    if isinstance(text, str):
-        return text.encode()
-    if isinstance(text, bytes | bytearray):
-        return bytes(text)
-    raise TypeError(f"a store takes keys and values as str or bytes, not {type(text).__name__}")
+class Store:
+    """The base class, with the operations that PyTorch builds from the others."""
 
+    __slots__ = ("__weakref__", "_emucoll_timeout")
 
-def _as_list(texts: Sequence[str | bytes]) -> Sequence[str | bytes]:
-    if isinstance(texts, str | bytes):
-        raise TypeError(f"expected a list, not the {type(texts).__name__} {texts[:40]!r}")
-    return texts
-
-
-def _as_timeout(timeout: timedelta | float) -> timedelta:
-    if isinstance(timeout, float):
-        return timedelta(seconds=timeout)
-    if not isinstance(timeout, timedelta):
-        raise TypeError(f"a timeout is a timedelta or a float, not {type(timeout).__name__}")
-    return timeout
-
-
-class TCPStore:
-    """A client of the run's store."""
-
-    host, port, libuvBackend = host_name(0), MASTER_PORT, True  # noqa: N815
-
-    def __init__(self, connection: StoreConnection, timeout: timedelta = DEFAULT_TIMEOUT) -> None:
-        self._connection, self._timeout = connection, _as_timeout(timeout)
-        self._lock = Lock()  # as in PyTorch, a call that waits keeps other threads' calls waiting
+    def __init__(self) -> None:
+        self._emucoll_timeout = DEFAULT_TIMEOUT
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        return _pytorch_class("TCPStore", TCPStore)
+        return pytorch_class(type(self))
 
-    def _call(
-        self,
-        operation: str,
-        request: bytes | None = None,
-        read_reply: Callable[[StoreConnection], Awaitable[Any]] | None = None,
-        wait_for: Sequence[bytes] | None = None,
-        timeout: timedelta | float | None = None,
-        wait: bytes | None = None,
-    ) -> Any:
-        """Wait for the keys `wait_for`, by the request `wait` if it is not a plain WAIT. Then send
-        `request` and return its reply.
-        """
-        connection = self._connection
-        timeout = self._timeout if timeout is None else _as_timeout(timeout)
-        if wait is None and wait_for is not None:
-            wait = tcpstore.wait_request(wait_for)
-        with self._lock:
-            site = connection.site = connection.process.shared.calls.count(operation)
-            exchange = connection.exchange(wait, timeout.total_seconds(), request, read_reply)
-            try:
-                return block(exchange, site, peer="store")
-            except TimeoutError:
-                site.retries += 1
-                keys = ", ".join(key.decode(errors="replace") for key in wait_for or ())
-                milliseconds = timeout // timedelta(milliseconds=1)
-                text = f"wait timeout after {milliseconds}ms, keys: {keys}"
-                raise _error(DistStoreError, text) from None
-            except (NetworkError, RemoteProtocolError, LocalProtocolError) as error:
-                raise _error(DistNetworkError, str(error)) from None
+    def _pybind11_conduit_v1_(self, *_arguments: object) -> NoReturn:
+        """pybind11 calls this on an argument whose type it does not know."""
+        raise NotEmulated(
+            "handing a store to a C++ function",
+            "C++ would block all ranks of the worker while it waits; call the store from Python",
+        )
 
-    @staticmethod
-    def _key(key: str | bytes) -> bytes:
-        return b"/" + _as_bytes(key)
+    def __reduce_ex__(self, _protocol: object) -> NoReturn:
+        raise TypeError(f"cannot pickle {type(self).__name__!r} object")
 
-    def _keys(self, keys: Sequence[str | bytes]) -> list[bytes]:
-        return [b"/" + _as_bytes(key) for key in _as_list(keys)]
+    set, get, add = _lacking("set"), _lacking("get"), _lacking("add")
+    compare_set, delete_key = _lacking("compare_set"), _lacking("delete_key")
+    check, wait = _lacking("check"), _lacking("wait")
+    num_keys, clone = _lacking("num_keys"), _lacking("clone")
+    list_keys = _lacking("list_keys", NotImplementedError)
+    queue_push = _lacking("queue_push", NotImplementedError)
+    queue_pop = _lacking("queue_pop", NotImplementedError)
+    queue_len = _lacking("queue_len", NotImplementedError)
 
-    def set(self, key: str, value: str | bytes) -> None:
-        """Store a value. The store does not answer."""
-        self._call("set", tcpstore.set_request(self._key(key), _as_bytes(value)))
-
-    def append(self, key: str, value: str | bytes) -> None:
+    def append(self, key: Text, value: Text, /) -> None:
         """Extend a value."""
-        self._call("append", tcpstore.append_request(self._key(key), _as_bytes(value)))
+        compare_set, more = _virtual(self, "compare_set"), as_bytes(value)
+        present, desired = b"", more
+        while (present := compare_set(key, present, desired)) != desired:
+            desired = present + more
 
-    def multi_set(self, keys: Sequence[str], values: Sequence[str | bytes]) -> None:
-        """Store several values in one request."""
-        if len(keys) != len(values):
-            raise RuntimeError("multiSet keys and values vectors must be of same size")
-        items = list(zip(self._keys(keys), map(_as_bytes, _as_list(values)), strict=True))
-        self._call("multi_set", tcpstore.multi_set_request(items))
-
-    def get(self, key: str) -> bytes:
-        """Wait for a key and return its value."""
-        name = self._key(key)
-        value: bytes = self._call(
-            "get", tcpstore.get_request(name), StoreConnection.read_value, (name,)
-        )
-        return value
-
-    def multi_get(self, keys: Sequence[str]) -> list[bytes]:
+    def multi_get(self, keys: Iterable[Text], /) -> list[bytes]:
         """Wait for several keys and return their values."""
-        names = self._keys(keys)
-        request = tcpstore.multi_get_request(names)
-        values: list[bytes] = self._call(
-            "multi_get", request, lambda connection: connection.read_values(names), names
-        )
-        return values
+        return list(map(_virtual(self, "get"), as_list(keys)))
 
-    def add(self, key: str, amount: int) -> int:
-        """Add to a counter and return its new value."""
-        request = tcpstore.add_request(self._key(key), operator.index(amount))
-        total: int = self._call("add", request, StoreConnection.read_number)
-        self._connection.site.retries += not amount  # adding 0 is a way to poll
-        return total
+    def multi_set(self, keys: Iterable[Text], values: Iterable[Text], /) -> None:
+        """Store several values."""
+        for key, value in zip(as_list(keys), as_list(values), strict=False):
+            _virtual(self, "set")(key, as_bytes(value))
 
-    def compare_set(
-        self, key: str, expected_value: str | bytes, desired_value: str | bytes
-    ) -> bytes:
-        """Write a value if the present one is as expected, and return the one that is there."""
-        desired = _as_bytes(desired_value)
-        request = tcpstore.compare_set_request(self._key(key), _as_bytes(expected_value), desired)
-        value: bytes = self._call("compare_set", request, StoreConnection.read_value)
-        self._connection.site.retries += value != desired
-        return value
-
-    def check(self, keys: Sequence[str]) -> bool:
-        """Return whether all keys exist, without waiting for them."""
-        request = tcpstore.check_request(self._keys(keys))
-        are_there: bool = self._call("check", request, StoreConnection.read_readiness)
-        self._connection.site.retries += not are_there
-        return are_there
-
-    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        """Wait until all keys exist."""
-        self._call("wait", wait_for=self._keys(keys), timeout=timeout)
-
-    def barrier(self, key: str, world_size: int, timeout: timedelta | None = None) -> None:
+    def barrier(self, key: Text, world_size: int, timeout: timedelta | None = None) -> None:
         """Wait until `world_size` clients have called this with the key."""
-        name = self._key(key)
-        request = tcpstore.barrier_request(name, world_size)
-        self._call("barrier", wait_for=(name,), timeout=timeout, wait=request)
+        # This is not `self.timeout`: in PyTorch, a PrefixStore's barrier ignores `set_timeout`.
+        timeout = self._emucoll_timeout if timeout is None else as_timeout(timeout)
+        world_size, last_member = as_integer(world_size), _join(key, "last_member")
+        if _virtual(self, "add")(_join(key, "num_members"), 1) == world_size:
+            _virtual(self, "set")(last_member, b"1")
+        _virtual(self, "wait")([last_member], timeout)
 
-    def delete_key(self, key: str) -> bool:
-        """Remove a key, and return whether it was there."""
-        request = tcpstore.delete_request(self._key(key))
-        return bool(self._call("delete_key", request, StoreConnection.read_number))
-
-    def num_keys(self) -> int:
-        """Return the number of keys in the store."""
-        return int(self._call("num_keys", tcpstore.num_keys_request(), StoreConnection.read_number))
-
-    def list_keys(self) -> list[str]:
-        """Return all keys."""
-        names = self._call("list_keys", tcpstore.list_keys_request(), StoreConnection.read_keys)
-        return [name[1:].decode() for name in names if name.startswith(b"/")]
-
-    def queue_push(self, key: str, value: str | bytes) -> None:
-        """Add a value at the end of a queue."""
-        self._call("queue_push", tcpstore.queue_push_request(self._key(key), _as_bytes(value)))
-
-    def queue_pop(self, key: str, block: bool = True) -> bytes:
-        """Remove and return the first value of a queue."""
-        name = self._key(key)
-        request, wait_for = tcpstore.queue_pop_request(name), (name,) if block else None
-        value: bytes | None = self._call(
-            "queue_pop", request, StoreConnection.read_popped, wait_for
-        )
-        if value is None:
-            self._connection.site.retries += 1
-            raise _error(QueueEmptyError, "queue is empty")
-        return value
-
-    def queue_len(self, key: str) -> int:
-        """Return the length of a queue."""
-        request = tcpstore.queue_len_request(self._key(key))
-        return int(self._call("queue_len", request, StoreConnection.read_number))
+    def has_extended_api(self) -> bool:
+        """Return whether `append`, `multi_get` and `multi_set` are requests of their own."""
+        return False
 
     @property
     def timeout(self) -> timedelta:
-        """How long `get` and `wait` wait for a key."""
-        return self._timeout
+        """How long `get` and `wait` wait for a key. A negative time is no limit."""
+        return self._emucoll_timeout
 
-    def set_timeout(self, timeout: timedelta) -> None:
+    def set_timeout(self, timeout: timedelta, /) -> None:
         """Set `timeout`."""
-        self._timeout = _as_timeout(timeout)
+        self._emucoll_timeout = as_timeout(timeout)
+
+
+class TCPStore(Store):
+    """A client of the run's store."""
+
+    __slots__ = ("_emucoll_address", "_emucoll_connection")
+    host = property(lambda self: self._emucoll_address[0])
+    port = property(lambda self: self._emucoll_address[1])
+    libuvBackend = property(lambda _: True)  # noqa: N815
+
+    def __init__(
+        self,
+        connection: StoreConnection,
+        timeout: timedelta = DEFAULT_TIMEOUT,
+        address: tuple[str, int] = _MASTER,
+    ) -> None:
+        self._emucoll_connection, self._emucoll_timeout = connection, timeout
+        self._emucoll_address = address
+
+    def set(self, key: Text, value: Text, /) -> None:
+        """Store a value. The store does not answer."""
+        call(self, "set", partial(tcpstore.set_request, _name(key), as_bytes(value)))
+
+    def append(self, key: Text, value: Text, /) -> None:
+        """Extend a value."""
+        call(self, "append", partial(tcpstore.append_request, _name(key), as_bytes(value)))
+
+    def multi_set(self, keys: Iterable[Text], values: Iterable[Text], /) -> None:
+        """Store several values in one request."""
+        names, contents = _names(keys), list(map(as_bytes, as_list(values)))
+        if len(names) != len(contents):
+            text = "multiSet keys and values vectors must be of same size"
+            raise pytorch_class(DistStoreError)(text)
+        request = partial(tcpstore.multi_set_request, list(zip(names, contents, strict=True)))
+        call(self, "multi_set", request, further_strings=2 * max(0, len(names) - 1))
+
+    def get(self, key: Text, /) -> bytes:
+        """Wait for a key and return its value."""
+        return get(self, _name(key))
+
+    def multi_get(self, keys: Iterable[Text], /) -> list[bytes]:
+        """Wait for several keys and return their values."""
+        names = _names(keys)
+        request = partial(tcpstore.multi_get_request, names)
+        read_reply = partial(StoreConnection.read_values, count=len(names))
+        further = 2 * max(0, len(names) - 1)  # the keys are sent with WAIT and with MULTI_GET
+        values: list[bytes] = call(
+            self, "multi_get", request, read_reply, names, further_strings=further
+        )
+        return values
+
+    def add(self, key: Text, amount: int, /) -> int:
+        """Add to a counter and return its new value."""
+        return add(self, _name(key), as_integer(amount))
+
+    def compare_set(self, key: Text, expected: Text, desired: Text, /) -> bytes:
+        """Write a value if the present one is as expected, and return the one that is there."""
+        desired = as_bytes(desired)
+        request = partial(tcpstore.compare_set_request, _name(key), as_bytes(expected), desired)
+        value: bytes = call(self, "compare_set", request, StoreConnection.read_value)
+        self._emucoll_connection.site.retries += value != desired
+        return value
+
+    def check(self, keys: Iterable[Text], /) -> bool:
+        """Return whether all keys exist, without waiting for them."""
+        names = _names(keys)
+        request, further = partial(tcpstore.check_request, names), max(0, len(names) - 1)
+        are_there: bool = call(
+            self, "check", request, StoreConnection.read_readiness, further_strings=further
+        )
+        self._emucoll_connection.site.retries += not are_there
+        return are_there
+
+    def wait(self, keys: Iterable[Text], timeout: object = ..., /) -> None:
+        """Wait until all keys exist."""
+        names, limit = _names(keys), None if timeout is ... else as_timeout(timeout)
+        call(self, "wait", wait_for=names, timeout=limit, further_strings=max(0, len(names) - 1))
+
+    def barrier(self, key: Text, world_size: int, timeout: timedelta | None = None) -> None:
+        """Wait until `world_size` clients have called this with the key."""
+        name, limit = _name(key), None if timeout is None else as_timeout(timeout)
+        call(self, "barrier", wait_for=(name,), timeout=limit, arrivals=as_integer(world_size))
+
+    def delete_key(self, key: Text, /) -> bool:
+        """Remove a key, and return whether it was there."""
+        request = partial(tcpstore.delete_request, _name(key))
+        return bool(call(self, "delete_key", request, StoreConnection.read_number))
+
+    def num_keys(self) -> int:
+        """Return the number of keys in the store."""
+        return int(call(self, "num_keys", tcpstore.num_keys_request, StoreConnection.read_number))
+
+    def list_keys(self) -> list[str]:
+        """Return all keys."""
+        names = call(self, "list_keys", tcpstore.list_keys_request, StoreConnection.read_keys)
+        return [name[1:].decode() for name in names if name.startswith(b"/")]
+
+    def queue_push(self, key: Text, value: Text, /) -> None:
+        """Add a value at the end of a queue."""
+        call(self, "queue_push", partial(tcpstore.queue_push_request, _name(key), as_bytes(value)))
+
+    def queue_pop(self, key: Text, block: bool = True) -> bytes:
+        """Remove and return the first value of a queue."""
+        name = _name(key)
+        request, wait_for = partial(tcpstore.queue_pop_request, name), (name,) if block else None
+        value: bytes | None = call(
+            self, "queue_pop", request, StoreConnection.read_popped, wait_for
+        )
+        if value is None:
+            self._emucoll_connection.site.retries += 1
+            raise pytorch_class(QueueEmptyError)("queue is empty")
+        return value
+
+    def queue_len(self, key: Text, /) -> int:
+        """Return the length of a queue."""
+        request = partial(tcpstore.queue_len_request, _name(key))
+        return int(call(self, "queue_len", request, StoreConnection.read_number))
 
     def has_extended_api(self) -> bool:
-        """Return True: `append`, `multi_get` and `multi_set` are there."""
+        """Return True."""
         return True
 
     def clone(self) -> "TCPStore":
         """Return a client with a connection of its own."""
-        process = self._connection.process
-        site = process.shared.calls.count("connect")
-        site.connections += 1
-        return TCPStore(block(StoreConnection.open(process), site, peer="store"), self._timeout)
+        clone, process = TCPStore.__new__(TCPStore), self._emucoll_connection.process
+        connection = StoreConnection.open_for(clone, process)
+        TCPStore.__init__(clone, connection, self._emucoll_timeout, self._emucoll_address)
+        return clone
 
 
-def _with_prefixed_key(operation: str) -> Callable[..., Any]:
-    def method(self: "PrefixStore", key: str, *arguments: Any, **keywords: Any) -> Any:
-        return getattr(self.underlying_store, operation)(self._join(key), *arguments, **keywords)
-
-    return method
+def _name(key: Text) -> bytes:
+    return b"/" + as_bytes(key)
 
 
-def _with_prefixed_keys(operation: str) -> Callable[..., Any]:
-    def method(self: "PrefixStore", keys: Sequence[str], *arguments: Any, **keywords: Any) -> Any:
-        joined = [self._join(key) for key in _as_list(keys)]
-        return getattr(self.underlying_store, operation)(joined, *arguments, **keywords)
-
-    return method
+def _names(keys: Iterable[Text]) -> list[bytes]:
+    return [b"/" + as_bytes(key) for key in as_list(keys)]
 
 
-class PrefixStore:
+def get(store: TCPStore, name: bytes) -> bytes:
+    """Wait for a key, which is given as it is sent, and return its value."""
+    request = partial(tcpstore.get_request, name)
+    value: bytes = call(store, "get", request, StoreConnection.read_value, (name,))
+    return value
+
+
+def add(store: TCPStore, name: bytes, amount: int) -> int:
+    """Add to a counter, whose key is given as it is sent, and return its new value."""
+    request = partial(tcpstore.add_request, name, amount)
+    total: int = call(store, "add", request, StoreConnection.read_number)
+    store._emucoll_connection.site.retries += not amount  # adding 0 is a way to poll
+    return total
+
+
+def call(
+    store: TCPStore,
+    operation: str,
+    encode: Callable[[], bytes] | None = None,
+    read_reply: Callable[[StoreConnection], Awaitable[Any]] | None = None,
+    wait_for: Sequence[bytes] | None = None,
+    timeout: timedelta | None = None,
+    arrivals: int | None = None,
+    further_strings: int = 0,
+) -> Any:
+    """Wait for the keys `wait_for`, or for `arrivals` clients at the barrier of that key. Then send
+    the request that `encode` returns, and return its reply. `further_strings` is the number of keys
+    and values by which the requests exceed those for a single key.
+    """
+    connection = store._emucoll_connection
+    timeout = store._emucoll_timeout if timeout is None else timeout
+    with connection.lock:
+        site = connection.site = connection.process.shared.calls.count(operation)
+        exchange = connection.exchange(
+            wait_for, arrivals, timeout.total_seconds(), encode, read_reply, further_strings
+        )
+        try:
+            return block(exchange, site, peer="store")
+        except TimeoutError:
+            site.retries += 1
+            keys = b", ".join(wait_for or ()).decode(errors="replace")
+            after = f"timeout after {timeout // MILLISECOND}ms"
+            is_wait = arrivals is None
+            text = f"wait {after}, keys: {keys}" if is_wait else f"barrier {after}, key: {keys[1:]}"
+            raise pytorch_class(DistStoreError)(text) from None
+        # PyTorch sends a key or value that is too long, and its server then closes the connection.
+        except (NetworkError, RemoteProtocolError, LocalProtocolError) as error:
+            raise pytorch_class(DistNetworkError)(str(error)) from None
+
+
+def _join(prefix: Text, key: Text) -> Text:
+    """Return `prefix/key`, as str if both are: a program's own kind of store expects that."""
+    if isinstance(prefix, str) and isinstance(key, str):
+        return f"{prefix}/{key}"
+    return as_bytes(prefix) + b"/" + as_bytes(key)
+
+
+class PrefixStore(Store):
     """A view of another store in which every key has a prefix."""
 
-    def __init__(self, prefix: str, store: Any) -> None:
-        if not hasattr(store, "compare_set"):
+    __slots__ = ("_emucoll_prefix", "_emucoll_store")
+
+    def __init__(self, prefix: Text, store: Store) -> None:
+        if store is None:
+            raise ValueError("store argument cannot be None")
+        if not issubclass(type(store), Store):
             raise TypeError(f"PrefixStore needs a store, not {type(store).__name__}")
-        self._key_prefix, self.underlying_store = _as_bytes(prefix).decode(), store
+        as_bytes(prefix)
+        self._emucoll_prefix, self._emucoll_store = prefix, store
+        self._emucoll_timeout = DEFAULT_TIMEOUT
 
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        # A subclass of the program's keeps its own, which `super()` relies on.
-        is_plain = type(self) is PrefixStore
-        return _pytorch_class("PrefixStore", PrefixStore) if is_plain else type(self)
+    @staticmethod
+    def _with_key(operation: str, convert: Callable[[Any], object] = as_bytes) -> Any:
+        def method(self: "PrefixStore", key: Text, /, *arguments: object) -> Any:
+            joined = _join(self._emucoll_prefix, key)
+            return _virtual(self._emucoll_store, operation)(joined, *map(convert, arguments))
 
-    def _join(self, key: str | bytes) -> str:
-        return f"{self._key_prefix}/{key if isinstance(key, str) else _as_bytes(key).decode()}"
+        return method
 
-    set = _with_prefixed_key("set")
-    append = _with_prefixed_key("append")
-    get = _with_prefixed_key("get")
-    add = _with_prefixed_key("add")
-    compare_set = _with_prefixed_key("compare_set")
-    barrier = _with_prefixed_key("barrier")
-    delete_key = _with_prefixed_key("delete_key")
-    queue_push = _with_prefixed_key("queue_push")
-    queue_pop = _with_prefixed_key("queue_pop")
-    queue_len = _with_prefixed_key("queue_len")
-    multi_set = _with_prefixed_keys("multi_set")
-    multi_get = _with_prefixed_keys("multi_get")
-    check = _with_prefixed_keys("check")
-    wait = _with_prefixed_keys("wait")
+    @staticmethod
+    def _with_keys(operation: str) -> Any:
+        def method(self: "PrefixStore", keys: Iterable[Text], /, *arguments: object) -> Any:
+            joined = [_join(self._emucoll_prefix, key) for key in as_list(keys)]
+            return _virtual(self._emucoll_store, operation)(joined, *arguments)
+
+        return method
+
+    set, get, add = _with_key("set"), _with_key("get"), _with_key("add", as_integer)
+    append, compare_set = _with_key("append"), _with_key("compare_set")
+    delete_key = _with_key("delete_key")
+    queue_push, queue_len = _with_key("queue_push"), _with_key("queue_len")
+    multi_set, multi_get = _with_keys("multi_set"), _with_keys("multi_get")
+    check, wait = _with_keys("check"), _with_keys("wait")
+    del _with_key, _with_keys
+
+    def queue_pop(self, key: Text, block: bool = True) -> bytes:
+        """Remove and return the first value of a queue."""
+        pop = _virtual(self._emucoll_store, "queue_pop")
+        value: bytes = pop(_join(self._emucoll_prefix, key), block)
+        return value
 
     def num_keys(self) -> int:
         """Return the number of all keys, also of those without the prefix, as PyTorch does."""
-        return int(self.underlying_store.num_keys())
+        return int(_virtual(self._emucoll_store, "num_keys")())
 
     def list_keys(self) -> list[str]:
-        """Return the keys that have the prefix, without it."""
-        start = self._join("")
-        keys = self.underlying_store.list_keys()
-        return [key.removeprefix(start) for key in keys if key.startswith(start)]
+        """Return the keys that begin with the prefix, without it and the next character. PyTorch
+        does not check that this is the slash.
+        """
+        prefix = as_bytes(self._emucoll_prefix).decode()
+        keys = _virtual(self._emucoll_store, "list_keys")()
+        return [key[len(prefix) + 1 :] for key in keys if key.startswith(prefix)]
 
     @property
     def timeout(self) -> timedelta:
         """That of the underlying store."""
-        timeout: timedelta = self.underlying_store.timeout
-        return timeout
+        return _innermost(self)._emucoll_timeout
 
-    def set_timeout(self, timeout: timedelta) -> None:
+    def set_timeout(self, timeout: timedelta, /) -> None:
         """Set the timeout of the underlying store."""
-        self.underlying_store.set_timeout(timeout)
+        Store.set_timeout(_innermost(self), timeout)
 
     def has_extended_api(self) -> bool:
-        """Return whether the underlying store has `append`, `multi_get` and `multi_set`."""
-        return bool(self.underlying_store.has_extended_api())
+        """Return what the underlying store returns."""
+        return bool(_virtual(self._emucoll_store, "has_extended_api")())
 
     def clone(self) -> "PrefixStore":
-        """Return the same view with a connection of its own."""
-        return PrefixStore(self._key_prefix, self.underlying_store.clone())
+        """Return the same view of a clone of the underlying store."""
+        return PrefixStore(self._emucoll_prefix, _virtual(self._emucoll_store, "clone")())
 
     @property
-    def _underlying_non_prefix_store(self) -> Any:
-        inner = self.underlying_store
-        return getattr(inner, "_underlying_non_prefix_store", inner)
+    def underlying_store(self) -> Store:
+        """The store that this is a view of."""
+        return self._emucoll_store
+
+    @property
+    def _underlying_non_prefix_store(self) -> Store:
+        return _innermost(self)
+
+
+def _innermost(store: Store) -> Store:
+    while isinstance(store, PrefixStore):
+        store = store._emucoll_store
+    return store
+
+
+def builtin_class(store: Store) -> type[Store]:
+    """Return the class of this module that a store has, or that a program's subclass extends."""
+    if isinstance(store, TCPStore):
+        return TCPStore
+    return PrefixStore if isinstance(store, PrefixStore) else Store
+
+
+def _virtual(store: Store, operation: str) -> Callable[..., Any]:
+    """Return the method that C++ would call. It sees what a program's subclass of Store overrides,
+    but not what one of TCPStore or PrefixStore does.
+    """
+    owner = builtin_class(store)
+    method: Callable[..., Any] = getattr(type(store) if owner is Store else owner, operation)
+    return partial(method, store)

@@ -4,14 +4,20 @@ It sends the same requests as PyTorch's client (TCPStore.cpp of 2.13), and count
 of the program that has caused them.
 """
 
+import weakref
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
-from emucoll.errors import ConnectionClosed
+from emucoll.errors import ConnectionClosed, EmucollError
 from emucoll.formation.store_client import READ_BYTES, StoreClient, pytorch_pauses
-from emucoll.net.base import Channel, within
+from emucoll.net.base import READY, Channel, within
 from emucoll.programs.calls import CallSite
+from emucoll.programs.green import block
 from emucoll.programs.process import EmulatedProcess
+from emucoll.programs.threads import Lock
+from emucoll.sim.channel import VirtualChannel
+from emucoll.sim.naps import until
 from emucoll.wire import tcpstore
 
 T = TypeVar("T")
@@ -20,10 +26,12 @@ T = TypeVar("T")
 class StoreConnection:
     """One connection to the store, which serves one call at a time."""
 
-    __slots__ = ("_channel", "_is_idle", "_is_unanswered", "_read", "_unread", "process", "site")
+    __slots__ = ("_channel", "_is_idle", "_is_unanswered", "_read", "_unread", "lock", "process", "site")
 
     def __init__(self, process: EmulatedProcess, channel: Channel) -> None:
         self.process, self._channel = process, channel
+        self.lock = Lock()
+        """As in PyTorch, a call that waits keeps the calls of other threads waiting."""
         self.site: CallSite
         """The call that is being served. Its caller sets it."""
         self._unread, self._read = bytearray(), 0
@@ -40,31 +48,72 @@ class StoreConnection:
         shared.connections.append(connection)
         return connection
 
+    @classmethod
+    def open_for(cls, owner: object, process: EmulatedProcess) -> "StoreConnection":
+        """Open a further connection of the running rank, for as long as `owner` exists."""
+        site = process.shared.calls.count("connect")
+        site.connections += 1
+        return block(cls._open_further(process, owner), site, peer="store")
+
+    @classmethod
+    async def _open_further(cls, process: EmulatedProcess, owner: object) -> "StoreConnection":
+        # PyTorch closes a connection when its store is freed. Closing it has to wait for the
+        # store here, so it is put off until the rank needs another descriptor.
+        owned: dict[StoreConnection, weakref.ref[object]] = process.own(cls, dict)
+        unused = [connection for connection, reference in owned.items() if reference() is None]
+        for connection in unused:
+            del owned[connection]
+        for connection in unused:
+            with suppress(EmucollError):  # the program has broken this connection
+                await connection.settle()
+            connection._channel.close()
+        connection = await cls.open(process)
+        owned[connection] = weakref.ref(owner)
+        return connection
+
     async def exchange(
         self,
-        wait: bytes | None,
+        wait_for: Sequence[bytes] | None,
+        arrivals: int | None,
         timeout_s: float,
-        request: bytes | None,
+        encode: Callable[[], bytes] | None,
         read_reply: Callable[["StoreConnection"], Awaitable[T]] | None,
+        further_strings: int,
     ) -> T | None:
-        """Send the WAIT or BARRIER `wait` and await its answer, then send `request` and return its
-        reply. Each part may be absent. Raises TimeoutError if the wait takes over `timeout_s`.
+        """Make the requests of `emucoll.programs.store.call`. Raises TimeoutError if the wait takes
+        over `timeout_s`, unless that is negative.
+
+        The requests are encoded here, so that this does not count as the program's own CPU time.
         """
         self._is_idle = False
-        if wait is not None:
-            await self._send(wait)
+        if further_strings:
+            await self._compute(sent_strings=further_strings)
+        if wait_for is not None:
+            await self._send(
+                tcpstore.wait_request(wait_for)
+                if arrivals is None
+                else tcpstore.barrier_request(wait_for[0], arrivals)
+            )
             try:
-                await within(timeout_s, self._fill(1))
+                await (self._fill(1) if timeout_s < 0 else within(timeout_s, self._fill(1)))
             except TimeoutError:
                 await self._cancel_wait()
-                self._is_idle = True
+                self._is_idle, self._is_unanswered = True, False
                 raise
             self._take(1)
-        if request is not None:
-            await self._send(request)
+        if encode is not None:
+            await self._send(encode())
         reply = None if read_reply is None else await read_reply(self)
-        self._is_idle, self._is_unanswered = True, request is not None and read_reply is None
+        self._is_idle, self._is_unanswered = True, encode is not None and read_reply is None
         return reply
+
+    def _compute(self, sent_strings: int = 0, received_strings: int = 0) -> Awaitable[None]:
+        """In virtual time, let the CPU time pass that PyTorch's client needs for a batch."""
+        if not isinstance(self._channel, VirtualChannel):
+            return READY
+        network = self._channel.network
+        seconds = network.costs.batch.client_s(sent_strings, received_strings)
+        return until(network.loop, network.cpu.spend(network.loop.time(), seconds))
 
     async def _cancel_wait(self) -> None:
         await self._send(tcpstore.cancel_wait_request())
@@ -112,13 +161,16 @@ class StoreConnection:
         length = tcpstore.value_length(await self.read_bytes(tcpstore.LENGTH_BYTES))
         return await self.read_bytes(length)
 
-    async def read_values(self, keys: Sequence[object]) -> list[bytes]:
-        """Return the reply to MULTI_GET of these keys."""
-        return [await self.read_value() for _ in keys]
+    async def read_values(self, count: int) -> list[bytes]:
+        """Return the reply to MULTI_GET of `count` keys."""
+        values = [await self.read_value() for _ in range(count)]
+        if count > 1:
+            await self._compute(received_strings=count - 1)
+        return values
 
     async def read_keys(self) -> list[bytes]:
         """Return the reply to LIST_KEYS."""
-        return await self.read_values(range(await self.read_number()))
+        return await self.read_values(await self.read_number())
 
     async def read_popped(self) -> bytes | None:
         """Return the reply to QUEUE_POP; None if the queue was empty."""
@@ -127,6 +179,7 @@ class StoreConnection:
     async def settle(self) -> None:
         """Wait until the store has handled the last request, if that has no reply of its own."""
         if self._is_idle and self._is_unanswered:
+            self._is_unanswered = False
             self.process.shared.pings += 1
             self.process.rank.trace.requests += 1
             await self._channel.send(tcpstore.ping(0))

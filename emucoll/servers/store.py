@@ -70,6 +70,8 @@ class StoreServer:
         """The strangers that are connected now."""
         self.spans: SpanLog | None = None
         """Records when requests were handled. The protocol does not say which rank sent them."""
+        self.on_batch: Callable[[Request], object] | None = None
+        """Called before a request of several keys is handled, so that a model can charge for it."""
         silence = f"said nothing valid for {handshake_s:g} s"
         self._newcomers = Overdue(clock, handshake_s, silence, self.dropped)
         """Clients that have not sent a valid request yet."""
@@ -135,6 +137,10 @@ class StoreServer:
                     self._count_valid_client(channel)
                 if self._strangers and channel in self._strangers:
                     self.stranger_requests += len(parser.completed)
+                if self.on_batch is not None:
+                    for request in parser.completed:
+                        if len(request.keys) > 1:
+                            self.on_batch(request)
                 requests, are_left = iter(parser.completed), True
                 while are_left:
                     replies: list[bytes] = []

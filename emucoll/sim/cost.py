@@ -4,7 +4,10 @@ that does one thing at a time per process, and Linux's rules for connections.
 This module has numbers and rules only, no clock and no event.
 """
 
+import math
 from dataclasses import dataclass
+
+from emucoll.wire.tcpstore import LENGTH_BYTES, Op, Request
 
 SYN_RETRIES_S = (1.0, 2.0, 3.0, 4.0, 5.0, 7.0, 11.0, 19.0, 35.0, 67.0)
 """Seconds after the first SYN at which Linux sends an unanswered SYN again: every second at first
@@ -17,6 +20,43 @@ OLD_SYN_RETRIES_S = (1.0, 3.0, 7.0, 15.0, 31.0, 63.0)
 """The retries of `SYN_RETRIES_S` before Linux 6.5."""
 OLD_SYN_GIVE_UP_S = 127.0
 """The limit of `SYN_GIVE_UP_S` before Linux 6.5."""
+STORE_READ_BYTES = 4096
+"""How much PyTorch's libuv server reads at a time."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchCosts:
+    """The CPU seconds of the keys of a program's batch (`wait`, `check`, `multi_get`, `multi_set`).
+    The first key is part of the cost of any request.
+    """
+
+    parse_s: float = 0.0
+    """For the store to parse a key, once."""
+    lookup_s: float = 0.0
+    """For the store to look a key up and copy its value, once."""
+    client_send_s: float = 0.0
+    """For the client to convert and send a key or a value."""
+    client_receive_s: float = 0.0
+    """For the client to receive a value, which takes it two system calls."""
+
+    def store_s(self, request: Request) -> float:
+        """Return the store's seconds for a request of several keys.
+
+        After each read, PyTorch's server parses an incomplete request from its beginning, so the
+        cost grows with the square of a long batch. MULTI_GET and MULTI_SET also look up each key
+        whenever they parse it; WAIT and CHECK do so only at the end.
+        """
+        strings = (*request.keys, *request.values)
+        size = 1 + LENGTH_BYTES * (1 + len(strings)) + sum(map(len, strings))
+        reads = math.ceil(size / STORE_READ_BYTES)
+        # Read number i of those before the last finds the share i * STORE_READ_BYTES / size.
+        passes = 1 + STORE_READ_BYTES / size * reads * (reads - 1) / 2
+        lookups = passes if request.op in (Op.MULTI_GET, Op.MULTI_SET) else 1
+        return (len(request.keys) - 1) * (passes * self.parse_s + lookups * self.lookup_s)
+
+    def client_s(self, sent_strings: int, received_strings: int) -> float:
+        """Return the client's seconds for sending and receiving so many keys and values."""
+        return sent_strings * self.client_send_s + received_strings * self.client_receive_s
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +83,8 @@ class Costs:
     """LogGP's o of a read, on the receiver's CPU."""
     store_read_s: float | None = None
     """Time on a store's CPU for a read of requests, including their lookup; None: `recv_s`."""
+    batch: BatchCosts = BatchCosts()
+    """What a program's batches cost beyond that. Plans and formations are not charged for theirs."""
     byte_s: float = 0.0
     """LogGP's G: how long one byte keeps the sender's network interface busy."""
     contention_s: float = 0.0

@@ -201,6 +201,10 @@ class SimulatedCluster:
             network.costs = replace(network.costs, recv_s=network.costs.store_read_s)
         listener = network.listen()
         self.store = StoreServer(self.world.clock, self.spec.handshake_s)
+        if self.spec.program is not None:  # replies and later reads wait for the busy CPU
+            self.store.on_batch = lambda request: network.cpu.spend(
+                self.loop.time(), network.costs.batch.store_s(request)
+            )
         self._server_tasks.append(DirectTask(self._serve("store", self.store.serve(listener))))
         return listener.address
 

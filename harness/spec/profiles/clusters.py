@@ -17,6 +17,7 @@ from emucoll.sim.cost import (
     OLD_SYN_RETRIES_S,
     SYN_GIVE_UP_S,
     SYN_RETRIES_S,
+    BatchCosts,
     Costs,
 )
 
@@ -64,6 +65,14 @@ and to no others.
 _KIND_BY_KEY |= dict.fromkeys((f"{LOOPS_PREFIX}{name}" for name in KNOWN_LOOPS), "time")
 NEW_GROUP_S = {"pytorch.new_group": 10e-6, "pytorch.new_group_rank": 160e-9}
 """The time of a call of `new_group`, and for each rank that it lists, unless a file has others."""
+BATCH_S = {
+    "store.parse": 110e-9,
+    "store.lookup": 270e-9,
+    "store.client_send": 300e-9,
+    "store.client_receive": 3.2e-6,
+}
+"""The times of a key in a program's batch (see `BatchCosts`), unless a file has others."""
+_KIND_BY_KEY |= dict.fromkeys(BATCH_S, "time")
 _BOOL_BY_WORD = {"yes": True, "true": True, "no": False, "false": False}
 _OPTIONAL_KEYS = {
     "latency.jitter",
@@ -75,6 +84,7 @@ _OPTIONAL_KEYS = {
     "kernel.release",
     "nvlink_multicast",
     *NEW_GROUP_S,
+    *BATCH_S,
 }
 """The keys that may be missing."""
 _OPTIONAL_KEYS |= {key for key in _KIND_BY_KEY if key.startswith(LOOPS_PREFIX)}
@@ -219,7 +229,7 @@ class Cluster:
 
     def costs(self) -> Costs:
         """Return the costs of the cluster's network and processes."""
-        values = {key: entry.value for key, entry in self.profile.values.items()}
+        values = BATCH_S | {key: entry.value for key, entry in self.profile.values.items()}
         has_old_kernel = self.has_old_syn_retries
         return Costs(
             latency_s=values["latency.between_hosts"],
@@ -230,6 +240,12 @@ class Cluster:
             send_s=values["cpu.write"],
             recv_s=values["cpu.read"],
             store_read_s=values.get("cpu.store_read"),
+            batch=BatchCosts(
+                parse_s=values["store.parse"],
+                lookup_s=values["store.lookup"],
+                client_send_s=values["store.client_send"],
+                client_receive_s=values["store.client_receive"],
+            ),
             byte_s=1 / values["network.bandwidth"],
             connect_s=values["cpu.connect"],
             accept_s=values["cpu.accept"],
