@@ -26,7 +26,16 @@ T = TypeVar("T")
 class StoreConnection:
     """One connection to the store, which serves one call at a time."""
 
-    __slots__ = ("_channel", "_is_idle", "_is_unanswered", "_read", "_unread", "lock", "process", "site")
+    __slots__ = (
+        "_channel",
+        "_is_idle",
+        "_is_unanswered",
+        "_read",
+        "_unread",
+        "lock",
+        "process",
+        "site",
+    )
 
     def __init__(self, process: EmulatedProcess, channel: Channel) -> None:
         self.process, self._channel = process, channel

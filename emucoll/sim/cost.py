@@ -84,7 +84,7 @@ class Costs:
     store_read_s: float | None = None
     """Time on a store's CPU for a read of requests, including their lookup; None: `recv_s`."""
     batch: BatchCosts = BatchCosts()
-    """What a program's batches cost beyond that. Plans and formations are not charged for theirs."""
+    """What a program's batches cost beyond that. Those of plans and formations are not charged."""
     byte_s: float = 0.0
     """LogGP's G: how long one byte keeps the sender's network interface busy."""
     contention_s: float = 0.0

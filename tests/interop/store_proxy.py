@@ -6,7 +6,7 @@ import socket
 import socketserver
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 VALIDATE, SET, ADD, WAIT, PING = 0, 1, 4, 6, 13
 FIELDS = {VALIDATE: "4", PING: "4", SET: "ss", ADD: "s8", WAIT: "l"}
@@ -40,7 +40,11 @@ def recorded_requests(store_port: int) -> Iterator[tuple[int, list[bytes]]]:
     class Relay(socketserver.BaseRequestHandler):
         def handle(self) -> None:
             sent = bytearray()
-            with socket.create_connection(("127.0.0.1", store_port)) as store:
+            # A client may end its connection with a reset.
+            with (
+                socket.create_connection(("127.0.0.1", store_port)) as store,
+                suppress(ConnectionResetError),
+            ):
                 other = {self.request: store, store: self.request}
                 while data := (source := select.select(other, (), ())[0][0]).recv(65_536):
                     if source is self.request:

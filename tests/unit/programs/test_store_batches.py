@@ -1,0 +1,105 @@
+"""What the keys of a program's batch cost in virtual time."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from emucoll.api import run, spec
+from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.profiles.loader import bundled_names
+from emucoll.sim.cost import BatchCosts
+from emucoll.wire import tcpstore
+from emucoll.wire.tcpstore import Op, Request
+from tests.cli.command import CHECKOUT
+
+WITHOUT_SECTION = re.sub(
+    r"\[store\]\n(.+\n)+", "", (CHECKOUT / "profiles/clusters/ethernet-64.toml").read_text()
+)
+COSTS = ("parse", "lookup", "client_send", "client_receive")
+KEYS = [f"node/{index:05}" for index in range(1500)]
+NAMES = [b"/" + key.encode() for key in KEYS]
+
+
+def keys_parsed(request: bytes, strings_per_key: int = 1) -> int:
+    """Parse a request as PyTorch's server does, from its beginning after every 4 KiB."""
+    parsed = 0
+    for arrived in range(4096, len(request) + 4096, 4096):
+        offset, strings = 9, 0
+        while offset < len(request):
+            offset += 8 + int.from_bytes(request[offset : offset + 8], "little")
+            strings += offset <= arrived
+        parsed += strings // strings_per_key
+    return parsed
+
+
+def run_with(folder: Path, cost: str | None, **options: Any) -> Any:
+    """Run on a cluster in which `cost` is 1 ms, and the other costs of batches are 0."""
+    entries = (
+        f'{name} = {{ value = "{int(name == cost)}ms", assumption = "a test" }}\n' for name in COSTS
+    )
+    file = folder / f"{cost}.toml"
+    file.write_text(f"{WITHOUT_SECTION}\n[store]\n{''.join(entries)}")
+    result = run(spec(world="virtual", cluster=str(file), **options))
+    assert result.ok, result.error
+    return result
+
+
+def write_and_read(store: Any, rank: int, world_size: int) -> None:
+    store.multi_set(KEYS, KEYS)
+    assert store.check(KEYS)
+    assert store.multi_get(KEYS) == [key.encode() for key in KEYS]
+
+
+def use_single_keys(store: Any, rank: int, world_size: int) -> None:
+    store.multi_set(["a"], ["1"])
+    store.wait(["a"])
+    assert store.multi_get(["a"]) == [store.get("a")]
+
+
+@pytest.mark.parametrize("count", [100, 300, 1000, 5000])
+@pytest.mark.parametrize("key_bytes", [12, 60])
+def test_the_formula_counts_the_keys_that_are_parsed(count: int, key_bytes: int) -> None:
+    keys = (b"k" * key_bytes,) * count
+    parsed = BatchCosts(parse_s=1.0).store_s(Request(Op.WAIT, keys))
+    assert parsed == pytest.approx(keys_parsed(tcpstore.wait_request(keys)), rel=0.015)
+
+
+@pytest.mark.parametrize("cost", COSTS)
+def test_the_store_serves_batches_in_turn_and_clients_side_by_side(
+    cost: str, tmp_path: Path
+) -> None:
+    n, count = 3, len(KEYS)
+    listed = keys_parsed(tcpstore.wait_request(NAMES))
+    items = [(name, name[1:]) for name in NAMES]
+    written = keys_parsed(tcpstore.multi_set_request(items), strings_per_key=2)
+    expected_ms = {
+        "parse": n * (written + 3 * listed),  # MULTI_SET; CHECK, WAIT and MULTI_GET
+        "lookup": n * (written + 2 * count + listed),
+        "client_send": 5 * count,
+        "client_receive": count,
+    }[cost]
+    result = run_with(tmp_path, cost, np=n, program=f"{__name__}:write_and_read")
+    assert result.total_s == pytest.approx(expected_ms / 1000, rel=0.01)
+
+
+def test_single_keys_cost_nothing_more(tmp_path: Path) -> None:
+    options = {"np": 2, "program": f"{__name__}:use_single_keys"}
+    assert len({run_with(tmp_path, cost, **options).total_s for cost in (None, *COSTS)}) == 1
+
+
+def test_plans_are_not_charged_for_their_batches(tmp_path: Path) -> None:
+    options = {"np": 16, "plan": "pytorch", "roots": 4, "steps": 1}
+    free, costly = (run_with(tmp_path, cost, **options) for cost in (None, "parse"))
+    assert free.trace_hash == costly.trace_hash
+
+
+@pytest.mark.parametrize("name", bundled_names("clusters"))
+def test_a_file_without_the_section_has_the_measured_costs(name: str, tmp_path: Path) -> None:
+    assert "[store]" not in WITHOUT_SECTION
+    (file := tmp_path / "older.toml").write_text(WITHOUT_SECTION)
+    bundled = find_cluster(name, 1)
+    assert all(bundled.profile.values[f"store.{cost}"].source for cost in COSTS)
+    default = find_cluster(str(file), 1).costs().batch
+    assert vars(default) == pytest.approx(vars(bundled.costs().batch))
