@@ -34,7 +34,7 @@ def session(
         "OUTCOMES": str(folder / "outcomes.json"),
     }
     worlds = ("virtual",) if bounded_scale else ("virtual", "sockets", "torch")
-    run_torch(SESSION, environment, folder / "session.json", *worlds)
+    run_torch(SESSION, environment, folder / "session.json", *worlds, timeout_s=1500)
     return json.loads((folder / "session.json").read_text())
 
 

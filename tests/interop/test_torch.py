@@ -90,11 +90,13 @@ def test_without_torch(emucoll: Commands) -> None:
     assert "--store torch needs PyTorch" in ended.error["what"]
 
 
-def run_torch(script: Path, environment: dict[str, str], *arguments: object) -> str:
+def run_torch(
+    script: Path, environment: dict[str, str], *arguments: object, timeout_s: float = 300
+) -> str:
     command = [sys.executable, str(script), *map(str, arguments)]
     done = subprocess.run(
-        command, env={**os.environ, **environment}, capture_output=True, text=True, timeout=300,
-        check=False,
+        command, env={**os.environ, **environment}, capture_output=True, text=True,
+        timeout=timeout_s, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-3000:]
     return done.stdout
