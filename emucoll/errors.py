@@ -87,6 +87,25 @@ class PreflightRefused(UsageError):
     """The run does not fit on this machine."""
 
 
+class AlgorithmError(UsageError):
+    """A rank of the user's algorithm did something wrong in a dry run, before any process was
+    started. Its exit code is that of a rank that fails in a run.
+    """
+
+    def __init__(self, what: str, evidence: str, line: str, rank: int, peer: int | None) -> None:
+        """`line` is the place to look at, as FILE:LINE."""
+        super().__init__(what, evidence, line, rank, peer)
+        self.what, self.evidence, self.line, self.rank, self.peer = what, evidence, line, rank, peer
+
+    def __str__(self) -> str:
+        """Return what happened, and the evidence on further lines."""
+        return f"{self.what}\n{self.evidence}"
+
+
+class TooManyMessages(UsageError, TooManyEvents):
+    """An AllGather that is written as a coroutine sends more messages than can be followed."""
+
+
 class Undecided(EmucollError):
     """There is not enough information to answer the question; the message says what is missing."""
 

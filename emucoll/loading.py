@@ -12,10 +12,10 @@ import os
 import sys
 import traceback
 from contextlib import redirect_stdout
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
-from emucoll.collectives import ALLGATHERS
+from emucoll.collectives import ALL_ALLGATHERS, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule
 from emucoll.errors import UsageError
 from emucoll.faulttolerance.views import POLICIES, Policy
@@ -123,17 +123,27 @@ def find_formation(name: str) -> Formation:
     return found
 
 
-def find_schedule(name: str) -> Schedule:
+def find_allgather(name: str) -> AnyAllGather:
     """Return the registered AllGather of this name, or the user's own at a dotted path. Raises the
     same errors as `find_formation`.
     """
     if not is_path(name):
-        return ALLGATHERS[name]
-    found: Schedule = _load(_ALLGATHER, name)
+        return ALL_ALLGATHERS[name]
+    found: AnyAllGather = _load(_ALLGATHER, name)
     if found.flow not in ("lockstep", "cut-through") or found.frames not in ("sized", "bare"):
         raise UsageError(
             f"AllGather {name}: flow is {found.flow!r} and frames {found.frames!r}: expected "
             "lockstep or cut-through, and sized or bare"
+        )
+    return found
+
+
+def find_schedule(name: str) -> Schedule:
+    """Return what `find_allgather` does. Raises UsageError if that is no schedule."""
+    found = find_allgather(name)
+    if isinstance(found, CoroutineAllGather):
+        raise UsageError(
+            f"AllGather {name} is written as a coroutine, and this needs a Schedule, such as ring"
         )
     return found
 
@@ -197,6 +207,8 @@ def _load(kind: str, path: str) -> Any:
     if not module_name or not attribute:
         raise UsageError(f"{kind} {path!r}: expected package.module:name")
     found = _find_attribute(kind, path, _import_module(kind, path, module_name), attribute)
+    if kind == _ALLGATHER and (inspect.isroutine(found) or isinstance(found, partial)):
+        return CoroutineAllGather.of(found, attribute)
     if isinstance(found, type):
         try:
             found = found()
@@ -213,6 +225,8 @@ def _check_object(kind: str, path: str, found: Any) -> None:
     """Raise UsageError if `found`, which was loaded from `path`, lacks something that its kind
     needs.
     """
+    if kind == _ALLGATHER and isinstance(found, CoroutineAllGather):
+        return
     attributes, methods = _REQUIREMENTS[kind]
     missing = [name for name in (*attributes, *methods) if not hasattr(found, name)]
     if missing:

@@ -1,7 +1,8 @@
 """NCCL's bootstrap point-to-point messages, and the barrier among a host's ranks that is built on
 them.
 
-Every message has a TCP connection of its own, which its sender's rank and a tag identify. The
+As in NCCL, every message has a TCP connection of its own, which its sender's rank and a tag
+identify. AllGathers that keep their connections open them in the same way. The
 source is bootstrapSend, bootstrapRecv and bootstrapIntraNodeBarrier in NCCL 2.23 to 2.31: first the
 12-byte hello, then a framed pair (sender's rank, tag) of i32, then the payload. NCCL 2.22 and
 before send the rank and the tag in a frame each. A peer that is ahead may connect before this rank
@@ -25,12 +26,19 @@ ALLGATHER_TAG = 1 << 30
 """The lowest tag of an AllGather's messages (NCCL's BOOTSTRAP_TAG_ALLGATHER), out of the range that
 barriers use.
 """
+_KEPT_TAG = ALLGATHER_TAG - 1
+"""The tag of a connection that two ranks keep for all their messages, in both directions."""
 _TAGS_PER_CALL = 64
 """The number of tags reserved for each AllGather, one for each of its rounds."""
 OPENING_BYTES = LENGTH_BYTES + _SENDER_AND_TAG.size
 """The number of bytes that follow the hello on every connection: the frame with the sender's rank
 and the tag.
 """
+
+
+def opening_frames(tagged_apart: bool) -> tuple[int, ...]:
+    """Return the bytes of each frame that follows the hello on a connection."""
+    return (LENGTH_BYTES + _NUMBER.size,) * 2 if tagged_apart else (OPENING_BYTES,)
 
 
 class PointToPoint:
@@ -137,6 +145,24 @@ async def barrier(
         await channel.recv(length)
         channel.close()
         distance *= 2
+
+
+async def connect_peers(
+    rank: Rank, p2p: PointToPoint, peers: Sequence[int], addresses: Callable[[int], Address]
+) -> dict[int, Channel]:
+    """Return one connection to each of `peers`, which are ascending and must all do the same.
+
+    The higher rank of a pair connects. That needs no `accept` on the other side, so no rank waits
+    for one that waits for it.
+    """
+    channels = {}
+    for peer in peers:
+        rank.peer = peer
+        if peer < rank.rank:
+            channels[peer] = await p2p.connect(addresses(peer), _KEPT_TAG)
+        else:
+            channels[peer] = await p2p.accept(peer, _KEPT_TAG)
+    return channels
 
 
 class RingPeers:

@@ -2,7 +2,7 @@
 
 import signal
 
-from emucoll.errors import EmucollError, Undecided, UsageError
+from emucoll.errors import AlgorithmError, EmucollError, Undecided, UsageError
 
 OK = 0
 """The command did what it was asked to do."""
@@ -22,6 +22,8 @@ INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 def exit_code_for_error(error: EmucollError) -> int:
     """Return the exit code of a command that was ended by `error`."""
+    if isinstance(error, AlgorithmError):
+        return WRONG
     if isinstance(error, UsageError):
         return USAGE
     return UNDECIDED if isinstance(error, Undecided) else HARNESS

@@ -22,6 +22,7 @@ from emucoll.collectives.schedule import (
     Schedule,
     Transfer,
     both_ways,
+    keeps_connections,
 )
 from emucoll.collectives.table import RecordTable, WrongBlocks
 from emucoll.errors import ConnectionClosed
@@ -42,7 +43,7 @@ all ranks send their messages at the same time.
 
 
 class Peers(Protocol):
-    """Connections of a rank to others than its two neighbours in the ring, one for each message."""
+    """Connections of a rank to others than its two neighbours in the ring."""
 
     async def connect(self, line: Line, tag: int) -> Channel:
         """Open a connection to rank + line."""
@@ -246,7 +247,7 @@ async def _run_cut_through(
     at = table.stream((rank - 1) % n)
     last_wrong = -1
     while got < total:
-        data = await _recv_piece(source, (rank - 1) % n, got, total)
+        data = await recv_piece(source, (rank - 1) % n, got, total)
         count = len(data)
         if not table.matches(at + got, data):
             for block in table.differences(at + got, data):
@@ -263,7 +264,7 @@ async def _run_cut_through(
     await to.flush()
 
 
-async def _recv_piece(source: Channel, peer: int, got: int, total: int) -> Buffer:
+async def recv_piece(source: Channel, peer: int, got: int, total: int) -> Buffer:
     """Receive the next bytes of a stream of `total` bytes, of which `got` have been received.
     Raises ConnectionClosed if `peer` ends the stream early.
     """
@@ -274,8 +275,8 @@ async def _recv_piece(source: Channel, peer: int, got: int, total: int) -> Buffe
 
 
 async def _run_over_peers(rank: Rank, peers: Peers, collective: Collective) -> None:
-    """Run a schedule whose ranks exchange one message of many blocks per round, over new
-    connections.
+    """Run a schedule whose ranks exchange one message of many blocks per round, each over a new
+    connection unless the schedule keeps them.
 
     Each rank sends and receives at the same time. If all ranks sent first, full buffers could block
     them all.
@@ -283,18 +284,28 @@ async def _run_over_peers(rank: Rank, peers: Peers, collective: Collective) -> N
     if not collective.table.record_bytes:
         return
     came_wrong: dict[int, bytearray] = {}
+    keeps, n = keeps_connections(collective.schedule), collective.n
+    # The kept connections, by the peer's offset: two lines may lead to the same peer.
+    outgoing: dict[int, Channel] = {}
+    incoming: dict[int, Channel] = {}
+
+    def keep_or_close(kept: dict[int, Channel], line: Line, channel: Channel) -> None:
+        if keeps:
+            kept[line % n] = channel
+        else:
+            channel.close()
 
     async def send(transfer: Transfer, step: int, wrong_before: dict[int, bytearray]) -> None:
-        to = await peers.connect(transfer.to, step)
+        to = outgoing.get(transfer.to % n) or await peers.connect(transfer.to, step)
         to.bound = 0  # the next chunk goes when this one is in the network's hands
         await _drive(rank, _send_blocks(rank.rank, to, transfer, collective, wrong_before))
-        to.close()
+        keep_or_close(outgoing, transfer.to, to)
 
     async def receive(transfer: Transfer, step: int) -> None:
-        source = await peers.accept(transfer.source, step)
+        source = incoming.get(transfer.source % n) or await peers.accept(transfer.source, step)
         blocks = _receive_blocks(rank.rank, source, transfer, step, collective, came_wrong)
         await _drive(rank, blocks)
-        source.close()
+        keep_or_close(incoming, transfer.source, source)
 
     for step in range(collective.rounds):
         for exchange in collective.schedule.exchanges(collective.n, step):
@@ -302,6 +313,8 @@ async def _run_over_peers(rank: Rank, peers: Peers, collective: Collective) -> N
                 await _run_concurrently(
                     send(transfer, step, came_wrong.copy()), receive(transfer, step)
                 )
+    for channel in (*outgoing.values(), *incoming.values()):
+        channel.close()
 
 
 async def _run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
@@ -332,13 +345,13 @@ async def _send_blocks(
     while sent < total:
         chunk = table.piece(at + sent, min(PEER_CHUNK_BYTES, total - sent))
         if wrong_at:
-            chunk = _with_patches(chunk, sent, wrong_at)
+            chunk = with_patches(chunk, sent, wrong_at)
         await to.send(chunk, messages=not sent)
         sent += len(chunk)
     await to.flush()
 
 
-def _with_patches(chunk: bytes, at: int, patches: dict[int, bytearray]) -> bytes:
+def with_patches(chunk: bytes, at: int, patches: dict[int, bytearray]) -> bytes:
     """Return `chunk`, which begins at byte `at` of its message, with the patches that overlap it
     put in place. `patches` has the new content by its position in the message.
     """
@@ -367,7 +380,7 @@ async def _receive_blocks(
     peer = (rank + transfer.source) % n
     got = 0
     while got < total:
-        data = await _recv_piece(source, peer, got, total)
+        data = await recv_piece(source, peer, got, total)
         count = len(data)
         if not table.matches(at + got, data):
             for block in table.differences(at + got, data):

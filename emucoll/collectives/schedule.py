@@ -85,7 +85,9 @@ class Schedule(Protocol):
     """An AllGather to which each rank contributes one block.
 
     A schedule only describes the transfers; emucoll runs them, and verifies every block. Any object
-    with these attributes and methods is a schedule.
+    with these attributes and methods is a schedule. Each message to one of `peers` opens a new
+    connection, unless the schedule also has the attribute `keeps_connections = True`. An AllGather
+    in which ranks differ by more than an offset is written as a coroutine (see `Comm`).
 
     Example, a ring in which blocks travel backward, without their sizes:
 
@@ -167,3 +169,8 @@ def rounds_run(schedule: Schedule, n: int, steps: int | None) -> int:
 def both_ways(schedule: Schedule, n: int, rounds: int) -> bool:
     """Return whether the first `rounds` rounds use the ring's connections in both directions."""
     return not schedule.peers(n) and min(schedule.reach(n, rounds)) > 0
+
+
+def keeps_connections(schedule: Schedule) -> bool:
+    """Return whether a rank sends all its messages to a peer over one connection."""
+    return bool(getattr(schedule, "keeps_connections", False))

@@ -5,7 +5,7 @@ be told apart.
 import re
 from collections.abc import Iterator
 
-from emucoll.plans.steps import RING, Barrier, Gather, Plan, Published
+from emucoll.plans.steps import RING, Barrier, Gather, Lookup, Plan, Published
 from emucoll.wire.address import ADDRESS_BYTES
 
 _PHASE_PATTERN = re.compile(r"[a-z][a-z0-9_]*\.[A-Za-z0-9_-]+", re.ASCII)
@@ -33,10 +33,20 @@ def mistakes(plan: Plan) -> Iterator[str]:
         yield "it has no AllGather"
     yield from _phase_mistakes(plan)
     known: set[str] = set()
+    has_looked_up = False
     for step in plan.steps:
         match step:
+            case Lookup():
+                has_looked_up = True
+                if "store" not in plan.servers:
+                    yield f"{step.phase} is a Lookup, which needs a store, and the plan has none"
             case Gather():
                 yield from _gather_mistakes(plan, step, known)
+                if step.is_coroutine and not has_looked_up and RING not in known:
+                    yield (
+                        f"{step.phase} is {step.schedule.name}, which connects to peers: a Lookup, "
+                        f"or an AllGather of their {RING!r} addresses, has to come before"
+                    )
                 known.update(published.listener for published in step.addresses)
             case Barrier() if plan.p2p not in known:
                 yield (
@@ -82,7 +92,7 @@ def _gather_mistakes(plan: Plan, gather: Gather, known: set[str]) -> Iterator[st
                 f"{size}: listeners are {', '.join(plan.published)}, an address takes "
                 f"{ADDRESS_BYTES} bytes"
             )
-    if gather.schedule.peers(2) and RING not in known:
+    if not gather.is_coroutine and gather.has_peers(2) and RING not in known:
         yield (
             f"{gather.phase} is {gather.schedule.name}, which connects to peers: an AllGather of "
             f"their {RING!r} addresses has to come before"

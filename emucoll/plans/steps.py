@@ -7,14 +7,15 @@ covers), so that a real log and an emulated one can be compared. This module mus
 a plan.
 """
 
+import inspect
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol, TypeAlias
 
-from emucoll.collectives import RING_PIPELINED
+from emucoll.collectives import RING_PIPELINED, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule, rounds_run
 from emucoll.formation.base import Formation
-from emucoll.hosts import HostMap
+from emucoll.hosts import HostMap, RanksPerHost
 from emucoll.plans.local import Extent, LocalWork
 from emucoll.rank import Job, Rank
 from emucoll.sim.cost import Costs
@@ -44,34 +45,69 @@ class Gather:
     """
 
     phase: str
-    schedule: Schedule
+    schedule: AnyAllGather
+    """A schedule, or an AllGather that is written as a coroutine: its `async def` will do."""
     record_bytes: int
     """The number of bytes that one rank contributes."""
     addresses: tuple[Published, ...] = ()
     """The places of the real addresses in a record, which are those of its sender's listeners."""
     limited: bool = True
-    """Whether the option `--steps` applies to this AllGather."""
+    """Whether the option `--steps` applies to this AllGather. It never does to a coroutine."""
     needs_nvls: bool = False
     """Whether it runs only where ranks of a host use NVLink multicast."""
+
+    def __post_init__(self) -> None:
+        """Take a bare function as an AllGather. Raises UsageError if it has a wrong signature."""
+        given: object = self.schedule
+        if inspect.isfunction(given) or inspect.iscoroutinefunction(given):
+            object.__setattr__(self, "schedule", CoroutineAllGather.of(given))
+        if self.is_coroutine:
+            object.__setattr__(self, "limited", False)
+
+    @property
+    def is_coroutine(self) -> bool:
+        """Whether the AllGather is written as a coroutine."""
+        return isinstance(self.schedule, CoroutineAllGather)
+
+    @property
+    def formulas(self) -> Schedule:
+        """The schedule of an AllGather that is known to be no coroutine."""
+        assert not isinstance(self.schedule, CoroutineAllGather)
+        return self.schedule
+
+    def has_peers(self, n: int) -> bool:
+        """Return whether ranks need other connections than the two of the ring."""
+        return self.is_coroutine or bool(self.formulas.peers(n))
 
     def hops(self, n: int, steps: int | None) -> int:
         """Return the least number of messages that have to arrive one after another. Each round
         after the first MOST_COUNTED counts as one message.
         """
         rounds = self.rounds(n, steps)
+        if self.is_coroutine:
+            return rounds
         counted = min(rounds, MOST_COUNTED)
-        hops = sum(len(self.schedule.exchanges(n, step)) for step in range(counted))
+        hops = sum(len(self.formulas.exchanges(n, step)) for step in range(counted))
         return hops + rounds - counted
 
     def rounds(self, n: int, steps: int | None) -> int:
         """Return how many rounds are run: at most `steps` if `limited` is set, else all."""
-        return rounds_run(self.schedule, n, steps if self.limited else None)
+        return rounds_run(self.formulas, n, steps) if self.limited else self.schedule.rounds(n)
 
     def knows(self, n: int, steps: int | None) -> tuple[int, int]:
         """Return how many records a rank has after the AllGather: from the ranks below it, and from
         those above it.
         """
-        return self.schedule.reach(n, self.rounds(n, steps))
+        return (0, n - 1) if self.is_coroutine else self.formulas.reach(n, self.rounds(n, steps))
+
+
+@dataclass(frozen=True)
+class Lookup:
+    """Each rank asks the store for the addresses of the peers to which it connects in the plan's
+    AllGathers that are written as coroutines.
+    """
+
+    phase: str
 
 
 @dataclass(frozen=True)
@@ -136,7 +172,7 @@ class MeasuredWork:
 
 Charged: TypeAlias = HostGather | MeasuredWork
 """A step that ranks never run: they wait for its `seconds`."""
-Step: TypeAlias = Gather | Local | Barrier | HostGather | MeasuredWork
+Step: TypeAlias = Gather | Lookup | Local | Barrier | HostGather | MeasuredWork
 
 
 class Request(NamedTuple):
@@ -249,6 +285,11 @@ class Plan:
         return tuple(step for step in self.steps if isinstance(step, Gather))
 
     @property
+    def has_lookup(self) -> bool:
+        """Whether ranks look up their peers' addresses in the store."""
+        return any(isinstance(step, Lookup) for step in self.steps)
+
+    @property
     def locals(self) -> tuple[Local, ...]:
         """The plan's local work, in order."""
         return tuple(step for step in self.steps if isinstance(step, Local))
@@ -288,6 +329,8 @@ class Plan:
             return False
         n, others = extent.nranks, extent.host_map.most - 1
         gather = self.gathers[book[0]]
+        if gather.is_coroutine:  # it always runs whole
+            return True
         below, above = gather.knows(n, steps)
         whole = gather.rounds(n, steps) == gather.schedule.rounds(n)
         return whole or min(below, above) >= others
@@ -302,6 +345,17 @@ def without_nvls(plan: Plan) -> Plan:
     """Return the plan as it runs without NVLink multicast: itself, if that changes nothing."""
     steps = tuple(step for step in plan.steps if not (isinstance(step, Gather) and step.needs_nvls))
     return plan if len(steps) == len(plan.steps) else replace(plan, steps=steps)
+
+
+def on_hosts(plan: Plan, ranks_per_host: RanksPerHost) -> Plan:
+    """Return the plan whose coroutines see these hosts: itself, if it has none."""
+    steps = tuple(
+        replace(step, schedule=replace(step.schedule, ranks_per_host=ranks_per_host))
+        if isinstance(step, Gather) and isinstance(step.schedule, CoroutineAllGather)
+        else step
+        for step in plan.steps
+    )
+    return replace(plan, steps=steps) if any(step.is_coroutine for step in plan.gathers) else plan
 
 
 def under_timers(steps: tuple[Step, ...]) -> Iterator[tuple[str, list[Step]]]:
@@ -319,14 +373,15 @@ def under_timers(steps: tuple[Step, ...]) -> Iterator[tuple[str, list[Step]]]:
         yield row[0].phase.partition(".")[0], row
 
 
-def one_allgather(formation: Formation, schedule: Schedule, record_bytes: int, n: int) -> Plan:
-    """Return a plan with a formation and a single AllGather by any schedule, as NCCL's bootstrap
+def one_allgather(formation: Formation, schedule: AnyAllGather, record_bytes: int, n: int) -> Plan:
+    """Return a plan with a formation and a single AllGather of any kind, as NCCL's bootstrap
     has it first.
 
     If the schedule has peers besides the ring's neighbours, an AllGather of the ranks' addresses
-    comes before it. Records of 28 bytes have the ranks' ring addresses.
+    comes before it; a coroutine looks its peers up in the formation's store, if there is one.
+    Records of 28 bytes have the ranks' ring addresses.
     """
-    peers = schedule.peers(n)
+    peers = isinstance(schedule, CoroutineAllGather) or schedule.peers(n)
     own_address = (Published(RING, 0),)
     gather = Gather(
         "bootstrap.allgather" if peers else "bootstrap.ring",
@@ -334,8 +389,10 @@ def one_allgather(formation: Formation, schedule: Schedule, record_bytes: int, n
         record_bytes,
         own_address if record_bytes == ADDRESS_BYTES else (),
     )
-    before = Gather(
+    before: Step = Gather(
         "bootstrap.addresses", RING_PIPELINED, ADDRESS_BYTES, own_address, limited=False
     )
+    if gather.is_coroutine and formation.server == "store":
+        before = Lookup(before.phase)
     text = f"{formation.name}, then {schedule.name}"
     return Plan("", text, formation, (before, gather) if peers else (gather,))

@@ -14,15 +14,14 @@ import msgspec
 
 from emucoll.errors import HarnessError, Undecided, UsageError
 from emucoll.harness.cli.output import finish, write_stderr
-from emucoll.harness.exit_codes import OK, exit_code_for_error
+from emucoll.harness.exit_codes import OK
 from emucoll.harness.report.failure import render_failure
 from emucoll.harness.report.progress import Progress
 from emucoll.harness.results.schema import (
     Document,
     RunFailed,
     RunResult,
-    error_from_exception,
-    failure_result,
+    failure_from_exception,
 )
 from emucoll.harness.spec.options.option import Option, OptionGroups, SpecType
 
@@ -170,10 +169,7 @@ def _run_and_exit(
     except RunFailed as error:
         output = _report_failure(invocation, document, error.result)
     except (UsageError, HarnessError, Undecided) as error:
-        reason = error_from_exception(error)
-        exit_code = exit_code_for_error(error)
-        failed = failure_result(reason.what, evidence=reason.evidence, exit_code=exit_code)
-        output = _report_failure(invocation, document, failed)
+        output = _report_failure(invocation, document, failure_from_exception(error))
     if output.stderr:
         write_stderr(output.stderr)
     finish(output.result, output.text, invocation.as_json, output.exit_code)

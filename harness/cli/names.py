@@ -1,6 +1,6 @@
 """`emucoll formations`, `allgathers` and `plans`: list what can be run, by name."""
 
-from emucoll.collectives import ALLGATHERS
+from emucoll.collectives import ALL_ALLGATHERS
 from emucoll.formation import FORMATIONS
 from emucoll.formation.nccl import NcclRoot
 from emucoll.harness.cli.decorator import Invocation, Output, command
@@ -19,7 +19,9 @@ def formations(_: Invocation) -> Output:
 @command(NamesResult)
 def allgathers(_: Invocation) -> Output:
     """List the AllGathers."""
-    return _list_names([Name(name=entry.name, text=entry.text) for entry in ALLGATHERS.values()])
+    return _list_names(
+        [Name(name=entry.name, text=entry.text) for entry in ALL_ALLGATHERS.values()]
+    )
 
 
 def _list_names(names: list[Name]) -> Output:

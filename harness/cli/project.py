@@ -7,15 +7,25 @@ from emucoll.harness.cli.output import add_remarks, try_save_with_chart
 from emucoll.harness.exit_codes import OK, USAGE
 from emucoll.harness.scaling.project.schema import ProjectResult
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.spec.options.option import COUNT, COUNTS, NAMES, Option
+from emucoll.harness.spec.options.option import COUNT, COUNTS, NAMES, SIZE, Option
 from emucoll.harness.spec.options.run import OUTPUT, PROCESS_GROUPS, RUN_OPTIONS, options_of_run
 from emucoll.loading import look_in_working_folder
 
 _OPTIONS = {
     "What to project": [
+        Option("--plan P,…", "Initializations to project (see emucoll plans) [none].", NAMES),
         Option(
-            "--plan P,…", "Initializations to project (see emucoll plans).", NAMES, required=True
+            "--allgather A,…",
+            "AllGathers to project, each after the formation alone (see emucoll allgathers) "
+            "[none, or ring-pipelined with --formation].",
+            NAMES,
         ),
+        Option(
+            "--formation F,…",
+            "How the ring forms before them (see emucoll formations) [tcpstore].",
+            NAMES,
+        ),
+        Option("--record-bytes B", "Bytes that each rank contributes to them [28].", SIZE),
         Option("-np, --nranks N,…", "Numbers of ranks.", COUNTS, dest="n", required=True),
         *options_of_run("channels"),
     ],

@@ -10,8 +10,8 @@ from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
-from emucoll.errors import EmucollError
-from emucoll.harness.exit_codes import USAGE
+from emucoll.errors import AlgorithmError, EmucollError
+from emucoll.harness.exit_codes import USAGE, exit_code_for_error
 from emucoll.harness.results.environment import Environment
 from emucoll.harness.results.stacks import Stacks
 from emucoll.harness.results.work import Work
@@ -489,6 +489,15 @@ def error_from_exception(error: EmucollError) -> RunError:
     """Convert an exception to a RunError: the first line of its message is what happened, and the
     following lines are the evidence.
     """
+    if isinstance(error, AlgorithmError):
+        return RunError(
+            what=error.what,
+            evidence=error.evidence,
+            cause="the algorithm is wrong: a dry run without a network has shown it",
+            next=f"look at {error.line}",
+            rank=error.rank,
+            peer=error.peer,
+        )
     first_line, _, evidence = str(error).partition("\n")
     return RunError(what=first_line, evidence=evidence or None)
 
@@ -518,3 +527,9 @@ def failure_result(
         exit_code=exit_code,
         nranks=None if spec is None else spec.nranks,
     )
+
+
+def failure_from_exception(error: EmucollError, spec: Spec | None = None) -> RunResult:
+    """Return the result of a run that `error` has ended before anything ran."""
+    failed = failure_result(str(error), exit_code=exit_code_for_error(error), spec=spec)
+    return msgspec.structs.replace(failed, error=error_from_exception(error))

@@ -2,8 +2,9 @@
 ranks or a real library, or virtual time.
 """
 
+from emucoll.errors import AlgorithmError
 from emucoll.harness.report.progress import Progress
-from emucoll.harness.results.schema import RunResult
+from emucoll.harness.results.schema import RunResult, failure_from_exception
 from emucoll.harness.spec.run import Spec
 
 
@@ -11,6 +12,13 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     """Run the spec in the world that it names, and return the result. Raises UsageError if the run
     is impossible there; every other failure is described in the result.
     """
+    try:
+        return _run_in_its_world(spec, progress)
+    except AlgorithmError as error:
+        return failure_from_exception(error, spec)
+
+
+def _run_in_its_world(spec: Spec, progress: Progress) -> RunResult:
     # Only the engine that is needed is imported: that of virtual time takes half a second.
     if spec.library is not None and spec.launch is not None:
         from emucoll.harness.runtime.launch.library_run import run as run_library_on_hosts

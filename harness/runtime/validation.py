@@ -3,7 +3,7 @@ that a plan, a formation or a server cannot do. Each check raises a UsageError t
 change.
 """
 
-from emucoll.collectives import ALLGATHERS
+from emucoll.collectives import ALLGATHERS, CoroutineAllGather
 from emucoll.collectives.sound import mistakes
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
@@ -22,14 +22,16 @@ from emucoll.harness.spec.run import Spec
 from emucoll.loading import told
 from emucoll.plans.nccl import MULTIROOT
 from emucoll.plans.new_group import BARRIER_REQUESTS
+from emucoll.plans.steps import RING
 
 MAX_BARRIER_REQUESTS = 20_000_000
 """So many requests take about ten minutes, over sockets as in virtual time."""
 
 
-def validate_run(resolved: Resolved) -> None:
+def validate_run(resolved: Resolved, with_dry_runs: bool = True) -> None:
     """Raise UsageError for a run that is impossible on any machine, for example because options
-    contradict each other, there is nothing to corrupt, or libnccl is missing.
+    contradict each other, there is nothing to corrupt, or libnccl is missing. With
+    `with_dry_runs`, also raise AlgorithmError for an AllGather whose coroutine is wrong.
     """
     _check_user_algorithms(resolved)
     RankFaults(resolved.spec, resolved.plan)  # raises for a fault that could never happen
@@ -39,6 +41,27 @@ def validate_run(resolved: Resolved) -> None:
     _check_server_options(resolved)
     _check_external_servers(resolved)
     _check_external_ranks(resolved)
+    _check_addresses_arrive(resolved)
+    for gather in resolved.plan.gathers:  # this comes last, since it may take a while
+        if with_dry_runs and isinstance(gather.schedule, CoroutineAllGather):
+            gather.schedule.script(resolved.spec.nranks)
+
+
+def _check_addresses_arrive(resolved: Resolved) -> None:
+    """Raise UsageError if `--steps` cuts short the AllGather from which a coroutine has its peers'
+    addresses.
+    """
+    spec, plan = resolved.spec, resolved.plan
+    book = plan.address_book(RING)
+    if book is None or plan.has_lookup or spec.steps is None:
+        return
+    source = plan.gathers[book[0]]
+    for gather in plan.gathers:
+        if gather.is_coroutine and spec.steps < source.rounds(spec.nranks, None) and source.limited:
+            raise UsageError(
+                f"--steps {spec.steps}: {gather.schedule.name} needs all addresses that "
+                f"{source.phase} gathers: leave --steps out, or give that step limited=False"
+            )
 
 
 def _check_user_algorithms(resolved: Resolved) -> None:
@@ -48,7 +71,7 @@ def _check_user_algorithms(resolved: Resolved) -> None:
     plan, job_size = resolved.plan, resolved.extent  # the size in ranks, hosts and channels
     for gather in plan.gathers:
         schedule = gather.schedule
-        if schedule in ALLGATHERS.values():  # built in
+        if isinstance(schedule, CoroutineAllGather) or schedule in ALLGATHERS.values():
             continue
         try:
             mistake = next(mistakes(schedule, job_size.nranks, gather.record_bytes), None)
@@ -129,8 +152,7 @@ def _check_external_ranks(resolved: Resolved) -> None:
         return
     for gather in reversed(resolved.plan.gathers):
         schedule = gather.schedule
-        is_ring = not schedule.peers(spec.nranks)  # it needs no peers but its two neighbours
-        if schedule.flow != "lockstep" or not is_ring:
+        if schedule.flow != "lockstep" or gather.has_peers(spec.nranks):
             raise UsageError(
                 "--external-ranks: an external rank's record is not known before it arrives, and "
                 f"{schedule.name} does not bring records one by one: use --allgather ring or "
@@ -159,8 +181,7 @@ def check_group_options(resolved: Resolved) -> None:
     spec, plan = resolved.spec, resolved.plan
     if not spec.groups:
         return
-    # `peers` lists whom a rank must connect to beyond its two ring neighbours: none for a ring.
-    non_rings = [gather for gather in plan.gathers if gather.schedule.peers(spec.nranks)]
+    non_rings = [gather for gather in plan.gathers if gather.has_peers(spec.nranks)]
     if non_rings or not plan.gathers:
         name = non_rings[0].schedule.name if non_rings else "nothing"
         raise UsageError(

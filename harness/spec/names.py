@@ -2,7 +2,7 @@
 
 from typing import Literal
 
-from emucoll.collectives import ALLGATHERS
+from emucoll.collectives import ALL_ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.spec.plan_file import is_plan_file
@@ -25,7 +25,7 @@ def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str)
             return
         error = unknown_name_error(kind, name, PLANS, suffix=MULTIROOT)
     else:
-        registry = FORMATIONS if kind == "formation" else ALLGATHERS
+        registry = FORMATIONS if kind == "formation" else ALL_ALLGATHERS
         if name in registry:
             return
         error = unknown_name_error(kind, name, registry)

@@ -14,11 +14,11 @@ from emucoll.harness.spec.group_plan import GroupPlan
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.plan_file import build_plan, load_plan
 from emucoll.harness.spec.run import NO_ALLGATHER, Spec
-from emucoll.loading import find_formation, find_schedule
+from emucoll.loading import find_allgather, find_formation
 from emucoll.net.base import Address
 from emucoll.plans.local import Extent, split_sort
 from emucoll.plans.revisions import CURRENT_REVISION, FIRST_REVISION, first_revision
-from emucoll.plans.steps import Barrier, Local, Plan, one_allgather, without_nvls
+from emucoll.plans.steps import Barrier, Local, Plan, on_hosts, one_allgather, without_nvls
 from emucoll.rank import Job
 from emucoll.sim.cost import Costs
 from emucoll.wire.nccl import CheckInLayout, UniqueId
@@ -130,7 +130,7 @@ def resolve(spec: Spec) -> Resolved:
     """
     if spec.library is not None:
         raise UsageError("--library is for run, doctor, sweep, profile and check")
-    plan = _find_or_build_plan(spec)
+    plan = on_hosts(_find_or_build_plan(spec), spec.ranks_per_host)
     return Resolved(
         spec=spec,
         plan=plan,
@@ -162,7 +162,7 @@ def _find_or_build_plan(spec: Spec) -> Plan:
         return Plan(
             name=spec.label, text=spec.label, formation=find_formation(spec.formation), steps=()
         )
-    schedule = find_schedule(spec.allgather)
+    schedule = find_allgather(spec.allgather)
     return one_allgather(find_formation(spec.formation), schedule, spec.record_bytes, spec.nranks)
 
 

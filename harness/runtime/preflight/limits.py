@@ -188,7 +188,8 @@ def _check_store_descriptors(usage: ResourceUsage) -> Iterator[Limit]:
     # Process groups connect all ranks to the store later. The larger of the two peaks counts.
     if (with_groups := usage.nranks * demand.store_descriptors_per_rank + reserve) >= need:
         need, per_rank = with_groups, demand.store_descriptors_per_rank
-        clients = f"{pluralize(usage.nranks, 'rank')} that stay connected for new_group"
+        purpose = "for new_group" if demand.has_groups else "to look up their peers"
+        clients = f"{pluralize(usage.nranks, 'rank')} that stay connected {purpose}"
         remedy = _nofile_advice(need)
     external = demand.uses_store == "external"
     yield _make_limit(

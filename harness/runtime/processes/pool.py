@@ -19,7 +19,7 @@ from typing import Any, TypeVar, get_type_hints
 import msgspec
 import numpy as np
 
-from emucoll.errors import EmucollError, HarnessError, UsageError
+from emucoll.errors import AlgorithmError, EmucollError, HarnessError, UsageError
 from emucoll.harness.runtime.processes.helper import Helper, init_helper, send_to_parent
 from emucoll.loading import look_in
 
@@ -71,6 +71,8 @@ class ProcessPool(ExitStack):
                 reply = helper.receive(REQUEST_TIMEOUT_S)
             finally:
                 idle.put(helper)
+            if "algorithm_error" in reply:
+                raise AlgorithmError(*reply["algorithm_error"])
             if "error" in reply:
                 error_type = UsageError if reply["is_usage_error"] else HarnessError
                 raise error_type(reply["error"])
@@ -112,6 +114,8 @@ def main(function_path: str, folder: str) -> None:
     for line in sys.stdin:
         try:
             result = function(_from_json_value(json.loads(line), request_type))
+        except AlgorithmError as error:
+            send_to_parent({"algorithm_error": error.args})
         except EmucollError as error:
             send_to_parent({"error": str(error), "is_usage_error": isinstance(error, UsageError)})
         else:

@@ -2,11 +2,12 @@
 
 from collections.abc import Iterable
 
-from emucoll.collectives.schedule import Schedule, Traffic
+from emucoll.collectives import AnyAllGather
+from emucoll.collectives.schedule import Traffic
 from emucoll.harness.runtime.preflight.resource_usage import Costs
 
 
-def gathered_share(sent_bytes: float, gathers: Iterable[tuple[Schedule, Traffic]]) -> float:
+def gathered_share(sent_bytes: float, gathers: Iterable[tuple[AnyAllGather, Traffic]]) -> float:
     """Return the share of the work that is done, from 0 to 1, once a rank has sent `sent_bytes` in
     the AllGathers. These run one after the other; each comes with all that one rank sends in it.
 

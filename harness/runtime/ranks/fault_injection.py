@@ -6,11 +6,14 @@ Neither the ranks nor the collectives' driver know of it.
 
 import os
 import signal
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
+from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import NEXT, Part, Schedule
+from emucoll.collectives.script import unpack_operations
 from emucoll.errors import UsageError
 from emucoll.harness.spec.faults import RankCorrupt, RankNeverStart, RankRaise, RankSlow, WorkerKill
 from emucoll.harness.spec.run import Spec
@@ -35,12 +38,17 @@ class RankFaults:
         self._never_starting = {fault.rank for fault in spec.faults(RankNeverStart)}
         self._raising = {fault.rank for fault in spec.faults(RankRaise)}
         self._slowdown_factors = {fault.rank: fault.factor for fault in spec.faults(RankSlow)}
-        self._flip_positions: dict[int, set[int]] = {}
+        self._flip_positions: dict[tuple[int, int | None], set[int]] = {}
+        """By rank, and for a coroutine also by the peer among whose bytes they are counted."""
         for fault in spec.faults(RankCorrupt):
             if not plan.gathers:
                 raise UsageError(f"--inject corrupt={fault.where}: the run has no AllGather")
-            position = flip_position(spec, plan.gathers[-1], fault.where)
-            self._flip_positions.setdefault(fault.rank, set()).add(position)
+            gather, peer = plan.gathers[-1], None
+            if isinstance(gather.schedule, CoroutineAllGather):
+                peer, position = _flip_in_script(spec, gather.schedule, gather.record_bytes, fault)
+            else:
+                position = flip_position(spec, gather, fault.where)
+            self._flip_positions.setdefault((fault.rank, peer), set()).add(position)
         for kill in spec.faults(WorkerKill):
             _check_kill_can_happen(kill, spec, plan)
 
@@ -56,13 +64,16 @@ class RankFaults:
         """Return the factor by which this rank's own work takes longer than usual."""
         return self._slowdown_factors.get(rank, 1.0)
 
-    def corrupting_wrapper(self, rank: int) -> Callable[[Channel], Channel] | None:
+    def corrupting_wrapper(
+        self, rank: int, peer: int | None = None
+    ) -> Callable[[Channel], Channel] | None:
         """Return a function that wraps a channel so that the rank's bytes are flipped on it; None
         if the rank has none to flip.
 
-        It is applied to all channels on which the rank sends its blocks, one after the other.
+        It is applied to all channels on which the rank sends its blocks, one after the other. In an
+        AllGather that is written as a coroutine, each `peer` has a function of its own.
         """
-        positions = self._flip_positions.get(rank)
+        positions = self._flip_positions.get((rank, peer))
         if not positions:
             return None
         return partial(_CorruptingChannel, positions=positions, sent=_SentCount())
@@ -77,7 +88,7 @@ def flip_position(spec: Spec, gather: Gather, where: str) -> int:
 
     Raises UsageError if there is no such byte.
     """
-    schedule = gather.schedule
+    schedule = gather.formulas
     rounds = gather.rounds(spec.nranks, spec.steps)
     if rounds == 0:
         raise UsageError(f"--inject corrupt={where}: {spec.nranks} rank sends no block")
@@ -98,6 +109,33 @@ def flip_position(spec: Spec, gather: Gather, where: str) -> int:
         raise UsageError(f"--inject corrupt={where}: no block is forwarded in {rounds} step(s)")
     block_end = ends[-1] if where == "last" else ends[0]
     return block_end - 1
+
+
+def _flip_in_script(
+    spec: Spec, allgather: CoroutineAllGather, record_bytes: int, fault: RankCorrupt
+) -> tuple[int, int]:
+    """Return the peer to which a coroutine's rank sends the byte to flip, and its position among
+    the bytes for that peer. The byte is chosen as by `flip_position`.
+    """
+    option, rank = f"--inject corrupt={fault.where}", fault.rank
+    if fault.where == "header":
+        raise UsageError(f"{option}: {allgather.name} sends its blocks bare, without a header")
+    if record_bytes == 0:
+        raise UsageError(f"{option}: records of 0 bytes have no byte to flip")
+    [packed] = allgather.script(spec.nranks).pack(range(rank, rank + 1))
+    sent_blocks: Counter[int] = Counter()
+    chosen = None
+    for is_send, peer, blocks in unpack_operations(packed):
+        for block in reversed(list(blocks)) if is_send else ():  # sent in descending order
+            sent_blocks[peer] += 1
+            if fault.where != "forwarded" or block != rank:
+                chosen = peer, sent_blocks[peer] * record_bytes - 1
+                if fault.where != "last":
+                    return chosen
+    if chosen is None:
+        verb = "forwards" if fault.where == "forwarded" else "sends"
+        raise UsageError(f"{option}: rank {rank} {verb} no block in {allgather.name}")
+    return chosen
 
 
 def _block_ends(
@@ -131,7 +169,7 @@ def _check_kill_can_happen(kill: WorkerKill, spec: Spec, plan: Plan) -> None:
     # Bytes arrive in an AllGather that has a round, and either headers or records that are not
     # empty.
     if any(
-        gather.schedule.rounds(spec.nranks)
+        (spec.nranks > 1 if gather.is_coroutine else gather.schedule.rounds(spec.nranks))
         and (gather.schedule.frames == "sized" or gather.record_bytes)
         for gather in plan.gathers
     ):

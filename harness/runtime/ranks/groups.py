@@ -338,7 +338,7 @@ class Groups:
             ranks = np.array(membership.members, dtype=np.int64)[::-1]
             rows = derived_records(ranks, self._spec.seed, call, gather.record_bytes).tobytes()
         table = RecordTable(n, gather.record_bytes, bytearray(rows))
-        return Collective(gather.schedule, n, gather.rounds(n, self._spec.steps), table)
+        return Collective(gather.formulas, n, gather.rounds(n, self._spec.steps), table)
 
     def report(self) -> list[GroupResults]:
         """Return the results of each kind, in the spec's order."""

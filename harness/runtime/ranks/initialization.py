@@ -16,9 +16,10 @@ import numpy as np
 
 from emucoll.collectives.driver import Collective, Engine, run
 from emucoll.collectives.schedule import NEXT, PREV, Traffic
-from emucoll.collectives.table import RecordTable
+from emucoll.collectives.table import RecordTable, WrongBlocks
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.ranks.allgather_progress import gathered_share
+from emucoll.harness.runtime.ranks.coroutine_gathers import CoroutineGathers
 from emucoll.harness.runtime.ranks.fault_injection import InjectedFault, KillingChannel, RankFaults
 from emucoll.harness.runtime.ranks.groups import Groups, Parent
 from emucoll.harness.runtime.rpc.messages import AllGatherResults, GroupResults, Setup
@@ -33,6 +34,7 @@ from emucoll.plans.steps import (
     Gather,
     HostGather,
     Local,
+    Lookup,
     MeasuredWork,
     Step,
     under_timers,
@@ -50,30 +52,45 @@ class GatherCall:
     """One AllGather of the plan, with its progress on all ranks of the worker."""
 
     gather: Gather
-    collective: Collective
+    table: RecordTable
+    wrong: WrongBlocks
+    collective: Collective | None
+    """What the driver of schedules needs; None for a coroutine."""
     ranks_left: int
     """The number of ranks that have not finished it."""
     began_s: float | None = None
     ended_s: float = 0.0
 
+    @classmethod
+    def of(cls, gather: Gather, table: RecordTable, steps: int | None, ranks: int) -> "GatherCall":
+        """Return the call of `gather` by `ranks` ranks, whose records are those of `table`."""
+        if gather.is_coroutine:
+            return cls(gather, table, WrongBlocks(), None, ranks)
+        collective = Collective(gather.formulas, table.n, gather.rounds(table.n, steps), table)
+        return cls(gather, table, collective.wrong, collective, ranks)
+
     def traffic(self) -> Traffic:
-        """Return what each rank sends in this AllGather."""
-        collective = self.collective
+        """Return what each rank sends in this AllGather. For a coroutine, that is the least that
+        ranks can send on average: a worker does not know the whole script.
+        """
+        if (collective := self.collective) is None:
+            blocks = self.table.n - 1
+            return Traffic(0, blocks * self.gather.record_bytes, blocks)
         return self.gather.schedule.traffic(
             collective.n, collective.rounds, self.gather.record_bytes
         )
 
     def report(self, ranks: int) -> AllGatherResults:
         """Return the results of this AllGather, in which `ranks` ranks of the worker took part."""
-        wrong = self.collective.wrong
+        wrong = self.wrong
         return AllGatherResults(
             began_s=self.began_s,
             ended_s=self.ended_s,
             wrong=wrong.count,
             wrong_blocks=wrong.named,
             blocks=ranks * self.traffic().blocks,
-            learned=self.collective.table.learned,
-            compiled_ranks=self.collective.compiled_ranks,
+            learned=self.table.learned,
+            compiled_ranks=0 if self.collective is None else self.collective.compiled_ranks,
         )
 
 
@@ -121,6 +138,7 @@ class Initialization:
         self._await_all_formed = formed
         self._compiled_work = self._compile_local_work()
         self._gather_calls: dict[str, GatherCall] = {}
+        self._coroutines = CoroutineGathers(setup, self.plan, faults)
         self._p2p: dict[tuple[int, str], PointToPoint] = {}
         """The point-to-point connections by the rank's slot and the listener's name. There is one
         object for each, since it keeps the connections that come before they are expected.
@@ -188,9 +206,8 @@ class Initialization:
         spec, plan, n = self._spec, self.plan, self._spec.nranks
         local_ranks = range(self._setup.first, self._setup.first + self._setup.count)
         for index, gather in enumerate(plan.gathers):
-            rounds = gather.rounds(n, spec.steps)
             # The table holds only the records that can reach this worker's ranks in these rounds.
-            reach = gather.schedule.reach(n, rounds)
+            reach = gather.knows(n, spec.steps)
             table = RecordTable.derived(
                 n, gather.record_bytes, spec.seed, index, local_ranks, reach
             )
@@ -201,8 +218,7 @@ class Initialization:
                 table.lay_over(columns[:, plan.published.index(listener)], offset)
             # Other programs make their own records: the first copy that arrives counts as right.
             table.unknown.update(spec.external_ranks)
-            collective = Collective(gather.schedule, n, rounds, table)
-            self._gather_calls[gather.phase] = GatherCall(gather, collective, ranks_left=ranks)
+            self._gather_calls[gather.phase] = GatherCall.of(gather, table, spec.steps, ranks)
 
     def gathered_share(self, sent_bytes: float) -> float:
         """Return the share of its AllGathers that a rank has done once it has sent `sent_bytes` in
@@ -218,7 +234,7 @@ class Initialization:
     def first_wrong(self) -> str | None:
         """Return a description of the first wrong block, or None if there was none."""
         for call in self._gather_calls.values():
-            for wrong in call.collective.wrong.named:
+            for wrong in call.wrong.named:
                 return f"rank {wrong.rank} got block {wrong.block} from {wrong.peer}: {wrong.what}"
         return None
 
@@ -308,6 +324,8 @@ class Initialization:
         """Return the context that times a step. In an AllGather the span names the previous rank as
         the peer that is waited for.
         """
+        if isinstance(step, Lookup):
+            return rank.span(step.phase, peer="store")
         is_skipped_barrier = isinstance(step, Barrier) and not self._runs_host_barrier
         if not isinstance(step, Gather | Barrier) or is_skipped_barrier:
             return contextlib.nullcontext()  # local and charged work open their own span
@@ -323,6 +341,8 @@ class Initialization:
         match step:
             case Gather():
                 return self._gather(rank, ring, self._gather_calls[step.phase])
+            case Lookup():
+                return self._coroutines.look_up(rank, self.job, ring.listener.address)
             case Local() | HostGather() | MeasuredWork():
                 return self._run_local_work(rank, step.phase)
             case Barrier():
@@ -351,12 +371,15 @@ class Initialization:
         """
         if call.began_s is None:  # this is the first rank to come
             call.began_s = self._since_start_s()
+        if call.collective is None:
+            p2p, address = self._point_to_point(rank, RING), partial(self._address, RING)
+            return self._coroutines.run(rank, call.gather, call.table, call.wrong, p2p, address)
         channels = {NEXT: ring.next, PREV: ring.prev}
         peers: RingPeers | None = None
         # `--inject corrupt` flips bytes only in the plan's last AllGather.
         is_last = call.gather is self._gathers[-1]
         corrupt = self._faults.corrupting_wrapper(rank.rank) if is_last else None
-        if call.gather.schedule.peers(self._spec.nranks):  # it sends beyond the ring's neighbours
+        if call.gather.has_peers(self._spec.nranks):  # it sends beyond the ring's neighbours
             peers = RingPeers(
                 rank.rank,
                 self._spec.nranks,
@@ -416,5 +439,5 @@ class Initialization:
         assert location is not None, "an AllGather before has brought the addresses"
         gather_index, offset = location
         call = self._gather_calls[self.plan.gathers[gather_index].phase]
-        record = call.collective.table.record(rank)
+        record = call.table.record(rank)
         return unpack_address(record[offset : offset + ADDRESS_BYTES])

@@ -157,6 +157,9 @@ def _step_warnings(resolved: Resolved) -> _Warnings:
     elif steps is not None and steps > rounds > 0:
         text = f"--steps is {steps}, and the longest AllGather has {rounds}: all were run"
         yield "steps-above", text
+    whole = [gather.schedule.name for gather in plan.gathers if gather.is_coroutine]
+    if steps is not None and whole:
+        yield "steps-unused", f"--steps does not apply to a coroutine: {whole[0]} was run whole"
     if resolved.has_host_barrier and not plan.has_addresses(resolved.extent, steps):
         text = f"in {steps} steps the addresses of a host's ranks do not come round"
         yield "no-barrier", f"the barrier was left out: {text}"

@@ -175,6 +175,10 @@ class Setup(Message, frozen=True, kw_only=True, tag="setup"):
     """True if the worker sends its `Vitals`, for a live page."""
     workers: int = 1
     """The number of all workers. The more there are, the less often each reports its progress."""
+    scripts: dict[str, list[bytes]] = {}
+    """By phase, for each AllGather that is written as a coroutine, the packed operations of each of
+    the worker's ranks (see `emucoll.collectives.script`).
+    """
 
 
 class Prepared(Message, frozen=True, kw_only=True, tag="prepared"):

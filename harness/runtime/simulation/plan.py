@@ -1,5 +1,6 @@
 """Runs a plan in virtual time. AllGathers of many transfers are *vectorized*: computed in rounds
-for all ranks at once, instead of event by event.
+for all ranks at once, instead of event by event. Those that are written as coroutines are computed
+from their scripts, with ranges of blocks in place of bytes.
 
 Ranks that reach a vectorized AllGather park. When the last one has come, the arrival times of all
 of them are passed to the rounds as one vector, and each rank resumes when it would have finished.
@@ -20,13 +21,16 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.collectives.driver import Collective
+from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.table import RecordTable
+from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
 from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP, GatherCall, Initialization
 from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
+from emucoll.harness.runtime.simulation.vectorized_coroutines import VectorizedCoroutines
 from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation
+from emucoll.harness.spec.faults import HostSlow, RankSlow
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import LISTEN_BACKLOG, Address
@@ -60,6 +64,11 @@ class VectorizedInitialization(Initialization):
         """A cache of `stretches_of`, by the schedule's `id` and the numbers of ranks and rounds. A
         user's schedule need not be hashable.
         """
+        gathers = cluster.plan.gathers
+        self._is_vectorized = {
+            gather.phase: is_vectorized(spec, setting, gather) for gather in gathers
+        }
+        by_events = [gather for gather in gathers if not self._is_vectorized[gather.phase]]
         # The base class is set up like a single worker that has all ranks, and no start window.
         setup = Setup(
             spec=spec,
@@ -75,6 +84,7 @@ class VectorizedInitialization(Initialization):
             keep_store=True,
             attempt=0,
             charges=cluster.charges,
+            scripts=pack_scripts(by_events, spec.nranks, range(spec.nranks)),
         )
         super().__init__(
             setup,
@@ -84,9 +94,11 @@ class VectorizedInitialization(Initialization):
             cluster.loop.time,
             self._publish_addresses,
         )
-        self._is_vectorized = {
-            gather.phase: is_vectorized(spec, setting, gather) for gather in self._gathers
+        self._coroutine_starts = {
+            gather.phase: np.zeros(spec.nranks) for gather in gathers if gather.is_coroutine
         }
+        """When each rank has begun each AllGather that is written as a coroutine."""
+        self.vectorized_coroutines = VectorizedCoroutines(cluster, self._tagged_apart)
         self.start(job, cluster.group_ids)
         self._make_tables()
         # Groups' AllGathers may be vectorized if no ranks share a CPU and no fault is injected.
@@ -99,7 +111,10 @@ class VectorizedInitialization(Initialization):
             self._barriers = VectorizedBarriers(cluster.loop, world.costs, job, self._tagged_apart)
         # Recording the critical path (`world.path`) needs the ranks to resume after each step.
         self._computes_all_steps = (
-            self._barriers is not None and all(self._is_vectorized.values()) and world.path is None
+            self._barriers is not None
+            and not by_events
+            and world.path is None
+            and not self.plan.has_lookup
         )
         """True if all steps after the formation are computed together, so that ranks park once."""
         self._bootstrap_begins_s: Times = np.zeros(spec.nranks)
@@ -119,13 +134,14 @@ class VectorizedInitialization(Initialization):
         """
         spec, n = self._spec, self._spec.nranks
         for index, gather in enumerate(self.plan.gathers):
-            rounds, size = gather.rounds(n, spec.steps), gather.record_bytes
+            size = gather.record_bytes
             if self._is_vectorized[gather.phase]:
                 table = RecordTable(n, size, bytearray())  # no block is sent, or verified
             else:
                 table = RecordTable.derived(n, size, spec.seed, index, range(n), reach=(n, n))
-            collective = Collective(gather.schedule, n, rounds, table)
-            self._gather_calls[gather.phase] = GatherCall(gather, collective, ranks_left=n)
+            if isinstance(gather.schedule, CoroutineAllGather):
+                gather.schedule.script(n)  # a mistake is found now, not inside some rank
+            self._gather_calls[gather.phase] = GatherCall.of(gather, table, spec.steps, ranks=n)
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
         """Return the coroutine that runs the whole plan on one rank."""
@@ -223,7 +239,7 @@ class VectorizedInitialization(Initialization):
         listeners = self._listeners[rank.slot]
         for gather in self.plan.gathers:
             if not self._is_vectorized[gather.phase]:
-                table = self._gather_calls[gather.phase].collective.table
+                table = self._gather_calls[gather.phase].table
                 for listener_name, offset in gather.addresses:
                     listener = listeners[self.plan.published.index(listener_name)]
                     table.put(rank.rank, offset, pack_address(listener.address))
@@ -231,11 +247,21 @@ class VectorizedInitialization(Initialization):
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Return an awaitable of one AllGather of one rank."""
+        if call.gather.phase in self._coroutine_starts:
+            self._coroutine_starts[call.gather.phase][rank.slot] = self._since_start_s()
         if self._is_vectorized[call.gather.phase]:
             if call.began_s is None:  # this is the first rank to come
                 call.began_s = self._since_start_s()
             return self._park_at_gather(call.gather.phase, rank.slot, call.gather)
         return super()._gather(rank, ring, call)
+
+    def _note_step_done(self, step: Step) -> None:
+        """Record that a rank has finished a step. After the last, divide a coroutine's time."""
+        super()._note_step_done(step)
+        if step.phase in self._coroutine_starts and not self._gather_calls[step.phase].ranks_left:
+            _divide_at_last_start(
+                self._cluster.trace, step.phase, self._coroutine_starts[step.phase]
+            )
 
     async def _barrier(self, rank: Rank) -> None:
         """Let a rank pass the barrier of its host: a vectorized one if possible, else message by
@@ -317,6 +343,11 @@ class VectorizedInitialization(Initialization):
         busy. `starts` has when each rank begins. Empty `members` stand for all ranks.
         """
         cluster, n, costs = self._cluster, len(starts), self._cluster.world.costs
+        if isinstance(gather.schedule, CoroutineAllGather):
+            script = gather.schedule.script(n)
+            finish = self.vectorized_coroutines.compute(script, gather.record_bytes, starts)
+            cluster.on_rounds(script.rounds)
+            return np.maximum(finish, starts.max()), 0.0  # each rank's CPU time is booked already
         slowdowns = (cluster.networks[member].cpu.slow for member in members or range(n))
         rounds = gather.rounds(n, self._spec.steps)
         # Stretches are runs of rounds that have the same shape. They are cached by the schedule's
@@ -405,6 +436,8 @@ class VectorizedInitialization(Initialization):
                         continue
                     times = self._compute_barriers(begins_s)
             _add_spans(self._cluster.trace, step.phase, peers, begins_s, times)
+            if step.phase in self._coroutine_starts:
+                _divide_at_last_start(self._cluster.trace, step.phase, begins_s)
         return times
 
     def _compute_gather(self, call: GatherCall, begins_s: Times) -> Times:
@@ -469,13 +502,30 @@ def _add_spans(trace: Trace, name: str, peers: Peers, begins: Times, ends: Times
         trace.spans.add_each(phase, peers.data, begins.data, ends.data)
 
 
+def _divide_at_last_start(trace: Trace, phase: str, starts: Times) -> None:
+    """Divide each rank's time in a finished AllGather into two phases: until the last rank had
+    begun, and from then on. A slow lookup makes the first far longer than the second, and only the
+    second tells two fast AllGathers apart.
+    """
+    whole_s = np.frombuffer(trace.wall[trace.phase(phase)])
+    waited_s = np.minimum(starts.max() - starts, whole_s)
+    np.frombuffer(trace.wall[trace.phase(f"{phase}.wait_for_last")])[:] = waited_s
+    np.frombuffer(trace.wall[trace.phase(f"{phase}.after_last")])[:] = whole_s - waited_s
+
+
 def is_vectorized(spec: Spec, setting: Setting, gather: Gather) -> bool:
     """Return whether this AllGather is large enough to be computed in rounds, instead of being
-    simulated event by event. Rounds assume that every rank has a CPU of its own, and that the
+    simulated event by event. Rounds assume that every rank has a CPU of its own, and that a
     schedule has no `peers` beyond a rank's two neighbours in the ring.
     """
     n = spec.nranks
-    if setting.sharing or gather.schedule.peers(n):  # `sharing` lists ranks that share a CPU
+    if setting.sharing:  # it lists ranks that share a CPU
+        return False
+    if gather.is_coroutine:
+        # Faults other than slow CPUs act on connections and bytes, which only events have.
+        only_slowed = all(isinstance(fault, RankSlow | HostSlow) for fault in spec.inject)
+        return only_slowed and n * (n - 1) > setting.vectorize_above
+    if gather.has_peers(n):
         return False
     delivered_blocks = n * gather.rounds(n, spec.steps)
     return delivered_blocks > setting.vectorize_above

@@ -177,12 +177,16 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     """
     spec = simulator.spec
     result.simulation = simulation
-    vectorized_phases = {
-        gather.phase
+    in_rounds = "played in rounds, all ranks at once: no block was sent, and so none verified"
+    as_ranges = (
+        "messages carried ranges of blocks, not bytes: every rank sent only what it had, and ended "
+        "with all blocks"
+    )
+    notes = {
+        gather.phase: as_ranges if gather.is_coroutine else in_rounds
         for gather in simulator.plan.gathers
         if is_vectorized(spec, simulator.setting, gather)
     }
-    note = "played in rounds, all ranks at once: no block was sent, and so none verified"
     result.kind, result.trace_hash = "simulated", simulator.digest()
     result.workers, result.saturated, result.memory = None, None, Memory()
     result.phases = [
@@ -192,8 +196,10 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     ]
     # Reads and writes count real system calls. `wrong=None` means that nothing was verified.
     result.allgathers = [
-        msgspec.structs.replace(gather, wrong=None, note=note, reads=None, writes=None)
-        if gather.phase in vectorized_phases
+        msgspec.structs.replace(
+            gather, wrong=None, note=notes[gather.phase], reads=None, writes=None
+        )
+        if gather.phase in notes
         else msgspec.structs.replace(gather, reads=None, writes=None)
         for gather in result.allgathers
     ]

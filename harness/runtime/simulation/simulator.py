@@ -254,7 +254,8 @@ class VirtualRun(SimulatedCluster):
             ended=self.loop.time(),
             cpu_s={},
             peak_descriptors=max(network.peak_descriptors for network in self.networks),
-            held_descriptors=sum(network.held_descriptors for network in self.networks),
+            held_descriptors=sum(network.held_descriptors for network in self.networks)
+            + initialization.vectorized_coroutines.descriptors,
         )
 
     def _report_servers(self) -> None:

@@ -27,6 +27,7 @@ from emucoll.harness.runtime.processes.children import Process
 from emucoll.harness.runtime.processes.forkserver import RUN_MODULES
 from emucoll.harness.runtime.processes.site import LocalSite, Site
 from emucoll.harness.runtime.processes.supervisor import Supervisor
+from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
 from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.state_machine import (
     DUMP_TIMEOUT_S,
@@ -397,6 +398,7 @@ class Controller(Supervisor):
                 charges=self._charges,
                 record=spec.is_recorded,
                 live=self._live_board is not None,
+                scripts=pack_scripts(self._resolved.plan.gathers, spec.nranks, ranks),
             )
             self._site.rpc.send(name, setup)
 

@@ -6,8 +6,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import accumulate, pairwise
 
+import numpy as np
+
+from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.driver import PEER_CHUNK_BYTES
+from emucoll.collectives.schedule import keeps_connections
 from emucoll.errors import PreflightRefused
+from emucoll.formation.lookup import leaves_addresses_in_store
 from emucoll.formation.split import SPLIT_INFO_BYTES
 from emucoll.formation.tcpstore import TcpStoreRing
 from emucoll.harness.results.schema import RunWarning
@@ -51,7 +56,18 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     # Point-to-point messages take a connection each. An AllGather with peers outside the ring
     # (bruck) sends one at a time, while each peer may have connected early. A barrier has one
     # connection out and one in.
-    peers = max((len(gather.schedule.peers(nranks)) for gather in plan.gathers), default=0)
+    schedules = [gather.formulas for gather in plan.gathers if not gather.is_coroutine]
+    # A schedule that keeps its connections has one to each peer, and one from each.
+    peers = max(
+        (
+            len(schedule.peers(nranks)) * (2 if keeps_connections(schedule) else 1)
+            for schedule in schedules
+        ),
+        default=0,
+    )
+    kept_descriptors, kept_connections = _kept_connections(resolved)
+    # Ranks that publish their addresses only for the lookup are all at the store at once.
+    waits_at_store = plan.has_lookup and not leaves_addresses_in_store(formation)
     barrier_rounds = _barrier_rounds(resolved)
     p2p_descriptors = max(1 + peers if peers else 0, 2 if barrier_rounds else 0)
     barriers = communicators if groups.runs_full_init else 1
@@ -71,10 +87,16 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
     return Demand(
         nranks=nranks,
         gathers=(*world_gathers, *_group_gather_demands(resolved)),
-        formed_descriptors=ring_descriptors + store_descriptors + p2p_descriptors,
+        formed_descriptors=ring_descriptors
+        + store_descriptors
+        + p2p_descriptors
+        + kept_descriptors,
         unformed_descriptors=formation.unformed_descriptors + int(has_framework_start_up),
         listeners_per_rank=(formation.listeners + len(plan.listeners)) * communicators,
-        p2p_connections_per_rank=barrier_rounds * barriers + 2 * group_kinds,
+        p2p_connections_per_rank=barrier_rounds * barriers
+        + 2 * group_kinds
+        + kept_connections
+        + int(plan.has_lookup),
         has_groups=bool(spec.groups),
         group_roots=len(resolved.groups.roots),
         uses_store=_server_use(resolved, "store"),
@@ -84,7 +106,9 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
         ranks_per_root=formation.ranks_per_root,
         threads_per_root=int(spec.root.startswith("libnccl")),
         store_descriptors_per_unformed_rank=int("store" in resolved.servers),
-        store_descriptors_per_rank=int(groups.calls_new_group) + int(has_second_connection),
+        store_descriptors_per_rank=int(groups.calls_new_group)
+        + int(has_second_connection)
+        + int(waits_at_store),
         windowable=formation.windowable,
         local_s=estimate_s(resolved, machine.cores_allowed or machine.cores_online or 1),
         bring_ups=spec.restarts + 1,
@@ -96,6 +120,32 @@ def resource_demand(resolved: Resolved, machine: Machine) -> Demand:
         workers=spec.workers,
         window=spec.start_window,
     )
+
+
+_MIN_RANKS_AVERAGED = 512
+"""The number of successive ranks over which the peers of coroutines are averaged. A worker that has
+fewer ranks is far from its limit of descriptors.
+"""
+
+
+def _kept_connections(resolved: Resolved) -> tuple[int, int]:
+    """Return the descriptors that a rank holds for the AllGathers that are written as coroutines,
+    and the connections that it opens for them. Ranks differ, as a host's leader does from its other
+    ranks, so the first is the mean of the successive ranks that hold most.
+    """
+    n = resolved.spec.nranks
+    pairs_by_gather = [
+        gather.schedule.script(n).pairs
+        for gather in resolved.plan.gathers
+        if isinstance(gather.schedule, CoroutineAllGather)
+    ]
+    if not pairs_by_gather:
+        return 0, 0
+    pairs = np.unique(np.concatenate(pairs_by_gather))
+    peers = np.bincount(np.concatenate(np.divmod(pairs, n)), minlength=n)
+    ranks = min(n, _MIN_RANKS_AVERAGED)
+    most = int(np.convolve(peers, np.ones(ranks, dtype=np.int64), mode="valid").max())
+    return ceil_div(most, ranks), ceil_div(len(pairs), n)
 
 
 def _server_use(resolved: Resolved, name: str) -> Server:
@@ -111,7 +161,7 @@ def _gather_demand(gather: Gather, nranks: int, steps: int | None) -> GatherDema
     any_block_bytes = 1  # only the numbers of blocks and messages are used
     traffic = schedule.traffic(nranks, rounds, any_block_bytes)
     is_cut_short = rounds < schedule.rounds(nranks)
-    has_peers_outside_ring = bool(schedule.peers(nranks))  # they get many records in one message
+    has_peers_outside_ring = gather.has_peers(nranks)  # they get many records in one message
     return GatherDemand(
         record_bytes=gather.record_bytes,
         blocks=traffic.blocks if is_cut_short else None,  # None: one from every other rank
@@ -167,7 +217,7 @@ def _min_delay_wait_s(resolved: Resolved) -> float:
         hops = gather.hops(nranks, spec.steps)
         # From neighbour to neighbour a record leaves its host once in ranks_per_host hops. How
         # often it does in other AllGathers is unknown: this lower bound takes all as intra-host.
-        along_the_ring = spec.host_map.count > 1 and not gather.schedule.peers(nranks)
+        along_the_ring = spec.host_map.count > 1 and not gather.has_peers(nranks)
         inter_host_hops = hops // spec.host_map.most if along_the_ring else 0
         seconds += inter_host_hops * inter_host_s + (hops - inter_host_hops) * intra_host_s
     return seconds

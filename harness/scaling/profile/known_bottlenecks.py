@@ -82,9 +82,12 @@ _BY_RESOURCE = {"connections": CONNECTIONS, "memory": MEMORY}
 
 def ring_bottleneck(gathers: Sequence[Gather], n: int) -> Bottleneck:
     """Return the bottleneck of ring AllGathers at `n` ranks, with the remedies that these
-    AllGathers do not use yet.
+    AllGathers do not use yet. The first takes longest; if it is a coroutine, it is named instead.
     """
-    schedules = [gather.schedule for gather in gathers]
+    if gathers and gathers[0].is_coroutine:
+        fix = "fewer messages that wait for each other, fewer peers, or fewer bytes from one rank"
+        return Bottleneck(f"the messages of {gathers[0].schedule.name}", fix)
+    schedules = [gather.formulas for gather in gathers if not gather.is_coroutine]
     fixes = ["fewer of them"]
     if not all(both_ways(schedule, n, schedule.rounds(n)) for schedule in schedules):
         fixes.insert(0, "both ways round (NCCL 2.28.7 and later)")

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from emucoll.collectives import CoroutineAllGather
 from emucoll.plans.steps import Plan
 
 
@@ -19,7 +20,10 @@ def plan_locations(plan: Plan) -> dict[str, str]:
     locations = {loop.phase: code_location(loop.work.code) for loop in plan.locals}
     locations["bootstrap"] = code_location(type(plan.formation).form)
     for gather in plan.gathers:
-        locations[gather.phase] = code_location(type(gather.schedule).exchanges)
+        if isinstance(gather.schedule, CoroutineAllGather):
+            locations[gather.phase] = code_location(gather.schedule.function)
+        else:
+            locations[gather.phase] = code_location(type(gather.schedule).exchanges)
     return {phase: location for phase, location in locations.items() if location is not None}
 
 

@@ -230,4 +230,4 @@ def check_profile(spec: ProfileSpec) -> None:
         check(run)
         validate_run(resolve(run))
     for n in spec.simulated_sizes:
-        validate_run(resolve(spec.virtual_run_spec(n)))
+        validate_run(resolve(spec.virtual_run_spec(n)), with_dry_runs=False)

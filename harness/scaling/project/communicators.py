@@ -59,7 +59,7 @@ class Communicators:
         ncclCommSplit begins.
         """
         n = self._resolved.spec.nranks
-        schedule = self._resolved.plan.gathers[0].schedule  # that of the bootstrap's AllGather
+        schedule = self._resolved.plan.gathers[0].formulas  # that of the bootstrap's AllGather
         costs = self._setting.costs
         latencies = wires(self._setting.hosts, costs)
         starts_s = np.zeros(n)  # all ranks begin at once

@@ -12,8 +12,13 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from emucoll.collectives import ALLGATHERS
-from emucoll.collectives.schedule import Schedule
+from emucoll.collectives import (
+    ALL_ALLGATHERS,
+    BRUCK,
+    COROUTINE_ALLGATHERS,
+    AnyAllGather,
+    CoroutineAllGather,
+)
 from emucoll.errors import Undecided, UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.formation.base import Formation
@@ -22,7 +27,7 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.scaling.project.schema import Evidence
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.scaling.validate_schema import LATENCY_BOUND, ValidatedPoint, ValidateResult
-from emucoll.harness.spec.plan_file import load_plan
+from emucoll.plans.steps import Plan
 
 COUNTED_QUANTITIES = ("formation", "step")
 """The quantities whose errors count. The phases of a formation do not: they are parts of
@@ -47,20 +52,35 @@ def formation_part(formation: Formation) -> str:
     return f"{cls.__module__}:{cls.__qualname__}"
 
 
-def allgather_part(schedule: Schedule) -> str:
+def allgather_part(schedule: AnyAllGather) -> str:
     """Return the name under which validation results list an AllGather. A user's own begins with
     `own`, so that it cannot be mistaken for a built-in one.
     """
-    return schedule.name if schedule in ALLGATHERS.values() else f"own {schedule.name}"
+    is_built_in = schedule in ALL_ALLGATHERS.values()
+    if isinstance(schedule, CoroutineAllGather):  # a run has put its hosts into it
+        functions = [built_in.function for built_in in COROUTINE_ALLGATHERS.values()]
+        is_built_in = schedule.function in functions
+    return schedule.name if is_built_in else f"own {schedule.name}"
 
 
-def plan_parts(plan_name: str) -> list[str]:
+def plan_parts(plan: Plan) -> list[str]:
     """Return the names of a plan's formation and AllGathers, which are the parts that a validation
     can check.
     """
-    plan = load_plan(plan_name)
     schedules = (allgather_part(gather.schedule) for gather in plan.gathers)
     return list(dict.fromkeys((formation_part(plan.formation), *schedules)))
+
+
+def _coroutine_parts(plan: Plan) -> list[str]:
+    """Return the names of a plan's AllGathers that are written as coroutines."""
+    return [allgather_part(gather.schedule) for gather in plan.gathers if gather.is_coroutine]
+
+
+def evidence_parts(spec: ProjectSpec, name: str, evidence: Sequence[Evidence]) -> list[str]:
+    """Return the parts of `evidence` on which the projection of one of `spec.names` rests."""
+    plan, checked = spec.plan_of(name), {entry.part for entry in evidence}
+    is_any_unchecked = not checked.issuperset(_coroutine_parts(plan))
+    return plan_parts(plan) + ([BRUCK.name] if is_any_unchecked else [])
 
 
 def find_evidence(spec: ProjectSpec) -> ModelEvidence:
@@ -68,9 +88,15 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
     plans. Raises Undecided if a part was never checked, and UsageError if a file is not a result of
     `emucoll validate`.
     """
-    parts = list(dict.fromkeys(part for plan in spec.plan for part in plan_parts(plan)))
+    plans = {name: spec.plan_of(name) for name in spec.names}
+    parts = [part for plan in plans.values() for part in plan_parts(plan)]
     given = {name: _read_validation(name) for name in spec.validation}
     results = [*_bundled_validations(), *given.values()]
+    # All coroutines have one model, which consists of the same connections and messages between
+    # peers as Bruck's. So its runs stand in for those of a coroutine that has none.
+    coroutines = dict.fromkeys(part for plan in plans.values() for part in _coroutine_parts(plan))
+    unchecked = [part for part in coroutines if not _evidence_points(part, results)]
+    parts = list(dict.fromkeys(BRUCK.name if part in unchecked else part for part in parts))
     trusted = [result for result in results if _describe_doubt(result) is None]
     trusted_parts = [part for part in parts if _evidence_points(part, trusted)]
     warnings = [
@@ -78,16 +104,24 @@ def find_evidence(spec: ProjectSpec) -> ModelEvidence:
         for name, result in given.items()
         if (warning := _validation_warning(name, result, parts, trusted_parts)) is not None
     ]
+    if unchecked:
+        text = (
+            f"no run has checked the model of {', '.join(unchecked)}: the held-out error is that "
+            f"of {BRUCK.name}, whose connections and messages cost the same; to check one, run "
+            "emucoll validate --regime latency-bound --allgather NAME --out FILE, and add "
+            "--validation FILE here"
+        )
+        warnings.append(RunWarning(code="validation-borrowed", text=text))
     evidence = []
     for part in parts:
         # A doubtful validation counts only for a part that no trusted one has checked.
         points = _evidence_points(part, trusted) or _evidence_points(part, results)
         if not points:
-            plans = [plan for plan in spec.plan if part in plan_parts(plan)]
+            names = [name for name, plan in plans.items() if part in plan_parts(plan)]
             raise Undecided(
-                f"{', '.join(plans)}: the model of {part} was never checked against a run, so its "
+                f"{', '.join(names)}: the model of {part} was never checked against a run, so its "
                 f"projection would have no basis: run emucoll validate --regime latency-bound "
-                f"{_validate_option_for(part, plans[0])} --out FILE, then add --validation "
+                f"{_validate_option_for(part, plans[names[0]])} --out FILE, then add --validation "
                 "FILE here" + "".join(f"; {warning.text}" for warning in warnings)
             )
         evidence.append(
@@ -152,12 +186,12 @@ def _validation_warning(
     )
 
 
-def _validate_option_for(part: str, plan: str) -> str:
+def _validate_option_for(part: str, plan: Plan) -> str:
     """Return the option with which `emucoll validate` checks a part of `plan`."""
-    if formation_part(load_plan(plan).formation) == part:
+    if formation_part(plan.formation) == part:
         return f"--formation {part}"
     # The import path of a user's own AllGather is not known here, so it gets a placeholder.
-    return f"--allgather {part if part in ALLGATHERS else 'MODULE:NAME'}"
+    return f"--allgather {part if part in ALL_ALLGATHERS else 'MODULE:NAME'}"
 
 
 def _bundled_validations() -> list[ValidateResult]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -22,9 +23,13 @@ from emucoll.harness.results.phases import NCCL_INIT_PHASES, left_out_phases
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import group_warnings, plan_warnings
-from emucoll.harness.runtime.validation import check_group_options
+from emucoll.harness.runtime.validation import check_group_options, validate_run
 from emucoll.harness.scaling.project.groups import KindFigures
-from emucoll.harness.scaling.project.held_out_error import ModelEvidence, find_evidence, plan_parts
+from emucoll.harness.scaling.project.held_out_error import (
+    ModelEvidence,
+    evidence_parts,
+    find_evidence,
+)
 from emucoll.harness.scaling.project.published import published_points, published_ratio
 from emucoll.harness.scaling.project.schema import (
     Evidence,
@@ -81,25 +86,29 @@ PlanAndSize: TypeAlias = tuple[str, int]
 
 
 def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
-    """Return the spec of a simulated run of `plan` with `n` ranks on `cluster`, with the options of
-    `spec`. Raises UsageError if the groups do not fit.
+    """Return the spec of a simulated run of `plan`, one of `spec.names`, with `n` ranks on
+    `cluster` and the options of `spec`. Raises UsageError if the groups do not fit.
     """
     # Besides the requested sizes (`spec.n`), others are simulated to fit growth. These get the
     # process groups only if their layout can be scaled to another number of ranks.
     grouping = spec.groups if n in spec.n else (scalable_layout(spec.groups) or ())
     per_host = cluster.gpus_per_host if spec.ranks_per_host is None else spec.ranks_per_host
-    return Spec(
+    algorithms = spec.pairs.get(plan) or Spec(
         nranks=n,
         plan=plan,
         plan_file=content_of(plan),
         formation=load_plan(plan).formation.name,
         allgather=None,  # a plan has AllGathers of its own
         record_bytes=None,
+    )
+    return msgspec.structs.replace(
+        algorithms,
+        nranks=n,
         channels=spec.channels,
         ranks_per_host=per_host,
-        nvls=has_nvls(plan, cluster.has_nvls if spec.nvls is None else spec.nvls),
+        nvls=has_nvls(algorithms.plan, cluster.has_nvls if spec.nvls is None else spec.nvls),
         groups=make_group_kinds(grouping, n),
-        group_init=spec.group_init or (default_group_init(plan) if grouping else None),
+        group_init=spec.group_init or (default_group_init(algorithms.plan) if grouping else None),
         group_callers=spec.group_callers,
         group_barrier=spec.group_barrier,
         used_groups=spec.used_groups,
@@ -170,7 +179,7 @@ def project(
         sampled = simulations.simulate_samples() if spec.draws else {}
         sensitivities = simulations.sensitivities(nominal) if spec.draws and detailed else []
     plans = []
-    for plan in spec.plan:
+    for plan in spec.names:
         by_size = {n: nominal[plan, n] for n in sizes}
         plans += [
             _project_plan(spec, plan, n, by_size, sampled.get((plan, n)), validations.evidence)
@@ -199,11 +208,13 @@ def project(
 
 def _check_runs(spec: ProjectSpec, cluster: Cluster) -> None:
     """Raise UsageError for hosts and groups that do not fit, before the long simulations."""
-    for plan in spec.plan:
+    for plan in spec.names:
         for n in spec.n:
             check_run(run := make_run_spec(plan, n, spec, cluster))
             cluster.check_room(n, run.ranks_per_host)
             check_group_options(resolve(run))
+            if plan in spec.pairs:  # each simulation makes its own dry run
+                validate_run(resolve(run), with_dry_runs=False)
     # Placing the ranks raises if the rank order is invalid; the result is not needed.
     assign_hosts(spec.rank_order, max(spec.n), cluster, spec.seed, spec.ranks_per_host)
 
@@ -303,7 +314,7 @@ class _Simulations:
         factors = {
             key: phase_factors(nominal, varied) for key, (nominal, *varied) in results.items()
         }
-        return {(plan, n): factors[plan, stand_ins[n]] for plan in self.spec.plan for n in sizes}
+        return {(plan, n): factors[plan, stand_ins[n]] for plan in self.spec.names for n in sizes}
 
     def _simulate(
         self, stage: str, sizes: Iterable[int], clusters: Sequence[Cluster]
@@ -312,7 +323,7 @@ class _Simulations:
         order of the clusters. `stage` is the name that the progress display shows.
         """
         # The largest runs come first, so that none of them occupies a single core at the end.
-        runs = [(plan, n) for n in sorted(sizes, reverse=True) for plan in self.spec.plan]
+        runs = [(plan, n) for n in sorted(sizes, reverse=True) for plan in self.spec.names]
         tasks = [make_task(plan, n, self.spec, cluster) for plan, n in runs for cluster in clusters]
         ranks_done = np.cumsum([task.spec.nranks for task in tasks])
 
@@ -436,13 +447,16 @@ def _project_plan(
     if factors is not None:
         total_low_s, total_high_s = quantile_interval(total_time_per_sample(times, factors))
     # The model's errors in the runs that validated this plan's formation and AllGathers.
-    errors = [checked.error for checked in evidence if checked.part in plan_parts(plan)]
+    parts = evidence_parts(spec, plan, evidence)
+    errors = [checked.error for checked in evidence if checked.part in parts]
     groups = [_project_groups(figures, by_size) for figures in times.groups]
     # `within` maps each phase to the one that contains it, so a leaf is not among its values.
     leaf_phases = [name for name in times.phases if name not in times.within.values()]
     return ProjectedPlan(
         groups=groups,
-        group_init=(spec.group_init or default_group_init(plan)) if groups else None,
+        group_init=(spec.group_init or default_group_init(None if plan in spec.pairs else plan))
+        if groups
+        else None,
         dominant_kind=max(groups, key=lambda group: group.seconds).kind if groups else None,
         name=plan,
         n=n,
@@ -524,8 +538,8 @@ def _speed_ups(
     """
     speed_ups = []
     for n in spec.n:
-        base = max(spec.plan, key=lambda plan: nominal[plan, n].total_s)
-        for plan in spec.plan:
+        base = max(spec.names, key=lambda plan: nominal[plan, n].total_s)
+        for plan in spec.names:
             if plan == base:
                 continue
             low = high = None
@@ -571,7 +585,7 @@ def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -
     ]
     warnings += validations.warnings
     if spec.groups:
-        warnings += group_warnings(make_run_spec(spec.plan[0], max(spec.n), spec, cluster))
+        warnings += group_warnings(make_run_spec(spec.names[0], max(spec.n), spec, cluster))
     largest_validated = max((part.largest_n for part in validations.evidence), default=0)
     if max(spec.n) > largest_validated:
         text = (

@@ -94,7 +94,7 @@ def _simulate_all_ranks(task: Task) -> Times:
     if not result.ok or result.total_s is None:
         reason = "no word why" if result.error is None else result.error.what
         raise HarnessError(
-            f"{task.spec.plan} of {task.spec.nranks} ranks in virtual time failed: {reason}"
+            f"{task.spec.label} of {task.spec.nranks} ranks in virtual time failed: {reason}"
         )
     # Leave out what is not a part of the ranks' own time, such as the wait before they start.
     phases = [phase for phase in result.phases if phase.within != OUTSIDE]

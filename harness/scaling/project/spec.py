@@ -15,8 +15,11 @@ from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.plan_file import load_plan
 from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, sequential_hosts
 from emucoll.harness.spec.profiles.rank_order import describe_surplus, read_rank_order
-from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS
+from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import INT_MAX, MAX_CHANNELS, Spec
+from emucoll.harness.spec.run import check as check_run
 from emucoll.hosts import RanksPerHost
+from emucoll.plans.steps import Plan
 
 NAMED_ORDERS = ("host", "rack", "random")
 """The rank orders that have a name. `assign_hosts` explains them."""
@@ -29,7 +32,14 @@ DEADLINE_S = 1e9
 class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The plans, sizes and cluster to project."""
 
-    plan: tuple[str, ...]
+    plan: tuple[str, ...] = ()
+    formation: tuple[str, ...] = ()
+    """Besides the plans, each of these formations is projected with each of `allgather`. If only
+    one of the two is given, the other is that of a run.
+    """
+    allgather: tuple[str, ...] = ()
+    record_bytes: int | None = None
+    """The bytes that a rank contributes to these AllGathers. None: as in a run."""
     n: tuple[int, ...]
     """The numbers of ranks."""
     cluster: str
@@ -57,11 +67,41 @@ class ProjectSpec(msgspec.Struct, frozen=True, kw_only=True):
     group_barrier: StoreBarrier = "off"
     used_groups: tuple[str, ...] | None = None
 
+    @property
+    def pairs(self) -> dict[str, Spec]:
+        """Each formation with each AllGather, as the spec of a run of the largest size, by the name
+        that it has in the result: `FORMATION ALLGATHER`.
+        """
+        if not (self.formation or self.allgather):
+            return {}
+        default = Spec(nranks=max(self.n))
+        record_bytes = default.record_bytes if self.record_bytes is None else self.record_bytes
+        runs = (
+            msgspec.structs.replace(
+                default, formation=formation, allgather=allgather, record_bytes=record_bytes
+            )
+            for formation in self.formation or (default.formation,)
+            for allgather in self.allgather or (default.allgather,)
+        )
+        return {run.label: run for run in runs}
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all that is projected: the plans, then the pairs."""
+        return (*self.plan, *self.pairs)
+
+    def plan_of(self, name: str) -> Plan:
+        """Return the plan that one of `names` stands for."""
+        return resolve(self.pairs[name]).plan if name in self.pairs else load_plan(name)
+
 
 def check(spec: ProjectSpec) -> None:
     """Raise UsageError if the specification is invalid."""
-    if not spec.plan:
-        raise UsageError("--plan is missing: expected plans, as in --plan ncclx,nccl-2.30.7")
+    if not (spec.plan or spec.formation or spec.allgather):
+        raise UsageError(
+            "--plan is missing: expected plans, as in --plan ncclx,nccl-2.30.7, or AllGathers, as "
+            "in --allgather ring-bidir,recursive-doubling"
+        )
     if not spec.n:
         raise UsageError("-np is missing: expected numbers of ranks, as in -np 8192,98304")
     check_sampling(spec.n, spec.draws, spec.seed)
@@ -69,7 +109,17 @@ def check(spec: ProjectSpec) -> None:
     for plan in spec.plan:
         check_known_name("plan", plan)
         load_plan(plan)  # raises if a user's own plan cannot be loaded
-    for name, given in (("--plan", spec.plan), ("-np", spec.n)):
+    for formation in spec.formation:
+        check_known_name("formation", formation)
+    for allgather in spec.allgather:
+        check_known_name("AllGather", allgather)
+    if spec.record_bytes is not None and not spec.pairs:
+        raise UsageError("--record-bytes is for --allgather: a plan has records of its own")
+    for run in spec.pairs.values():
+        check_run(run)
+        resolve(run)  # raises if a user's own formation or AllGather cannot be loaded
+    lists = {"--plan": spec.plan, "--formation": spec.formation, "--allgather": spec.allgather}
+    for name, given in (*lists.items(), ("-np", spec.n)):
         if len(set(given)) < len(given):
             raise UsageError(f"{name} names one twice: expected each once")
     if spec.out == "":

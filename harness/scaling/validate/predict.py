@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.schedule import Traffic, both_ways
 from emucoll.errors import HarnessError
 from emucoll.harness.results.schema import RunResult
@@ -46,9 +47,9 @@ def predict_latency_bound(
     """
     resolved = resolve(spec)
     message_s = costs["cpu.message"] / 2  # half for the sender, half for the receiver
-    peers = resolved.plan.gathers[-1].schedule.peers(spec.nranks)
+    gather = resolved.plan.gathers[-1]
     connect_s = costs["cpu.connect"]
-    if checks_allgather and peers:
+    if checks_allgather and gather.has_peers(spec.nranks) and not gather.is_coroutine:
         # Such an AllGather opens and closes a connection for each message, which "cpu.peer"
         # measures as a whole. Subtract what the simulation charges separately.
         connect_s = costs["cpu.peer"] - costs["cpu.accept"] - 2 * costs["cpu.message"]
@@ -178,7 +179,13 @@ def predict_allgather(spec: Spec, costs: Mapping[str, float], cores: int) -> dic
     resolved = resolve(spec)
     gather, sent = resolved.plan.gathers[-1], _allgather_traffic(resolved)
     rounds = gather.rounds(spec.nranks, spec.steps)
-    if gather.schedule.peers(spec.nranks):  # each message opens a connection of its own
+    if isinstance(gather.schedule, CoroutineAllGather):
+        # "cpu.peer" is a connection with one message; the other messages use kept connections.
+        connections = len(gather.schedule.script(spec.nranks).pairs)
+        cpu_s = connections * costs["cpu.peer"]
+        cpu_s += max(0, sent.messages - connections) * costs["cpu.message"]
+        cpu_s += sent.sent_bytes * costs["cpu.cut_through_byte"]
+    elif gather.has_peers(spec.nranks):  # each message opens a connection of its own
         cpu_s = sent.messages * costs["cpu.peer"]
         cpu_s += sent.sent_bytes * costs["cpu.cut_through_byte"]
     elif gather.schedule.flow == "cut-through":

@@ -13,7 +13,8 @@ from emucoll.harness.scaling.validate_schema import (
 from emucoll.harness.spec.names import check_known_name
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.suggestions import unknown_name_error
-from emucoll.loading import find_formation, find_schedule
+from emucoll.loading import find_allgather, find_formation
+from emucoll.plans.steps import Gather
 
 MAX_REPEAT = 100
 """The largest accepted number of repeats."""
@@ -46,7 +47,7 @@ def check(spec: ValidateSpec) -> None:
         find_formation(name)
     for name in spec.allgather:
         check_known_name("AllGather", name)
-        find_schedule(name)
+        find_allgather(name)
     if spec.out == "":
         raise UsageError("--out is empty: expected a file")
 
@@ -66,7 +67,7 @@ def held_out_runs(spec: ValidateSpec) -> Iterator[tuple[Regime, bool, Spec]]:
             for allgather in spec.allgathers:
                 steps = None if is_delayed else EMULATION_STEPS
                 # Opening connections takes more CPU, so only a longer delay keeps the cores idle.
-                opens_connections = bool(find_schedule(allgather).peers(n))
+                opens_connections = Gather("", find_allgather(allgather), 0).has_peers(n)
                 delay_s = CONNECTING_HOP_DELAY_S if opens_connections else HOP_DELAY_S
                 delay_s = delay_s if is_delayed else 0.0
                 yield regime, True, _make_run_spec(n, delay_s, allgather=allgather, steps=steps)

@@ -1,0 +1,174 @@
+"""`Comm`: all that an AllGather which is written as a coroutine can see and do.
+
+This module checks each call. What carries the messages is left to subclasses: the dry run
+(`emucoll.collectives.dry_run`) and the network (`emucoll.collectives.comm_driver`).
+"""
+
+import operator
+import sys
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import lru_cache
+from typing import Any, TypeAlias
+
+from emucoll.collectives.blocks import Blocks, BlocksLike
+from emucoll.errors import LocalProtocolError
+from emucoll.hosts import HostMap, RanksPerHost
+
+AllGatherFunction: TypeAlias = Callable[["Comm"], Coroutine[Any, Any, object]]
+SourceLine: TypeAlias = tuple[str, int]
+"""The name of a file, and the number of a line in it."""
+NO_BLOCKS = Blocks()
+
+
+class CommMisuse(LocalProtocolError):
+    """An AllGather has broken a rule of `Comm`. The text continues the words "rank R"."""
+
+    def __init__(self, text: str, line: SourceLine) -> None:
+        """`line` is where it did so."""
+        super().__init__(text)
+        self.text, self.line = text, line
+
+    def __str__(self) -> str:
+        """Return the text with its line."""
+        return f"it {self.text}, at {self.line[0]}:{self.line[1]}"
+
+
+class Comm:
+    """One rank's view of an AllGather. Each rank starts with its own block, whose number is its
+    rank, and must have the blocks of all ranks when its function returns.
+
+    Example, a ring:
+
+        from emucoll.collectives import Comm
+
+        async def ring(comm: Comm) -> None:
+            after, before = (comm.rank + 1) % comm.nranks, (comm.rank - 1) % comm.nranks
+            newest = comm.have
+            for _ in range(comm.nranks - 1):
+                newest = await comm.sendrecv(after, newest, source=before)
+
+    Saved as `mine.py`, it runs with
+    `emucoll run -np 8 --world virtual --cluster ethernet-64 --allgather mine:ring`.
+    """
+
+    def __init__(self, rank: int, nranks: int, ranks_per_host: RanksPerHost) -> None:
+        """emucoll makes one for each rank."""
+        self.rank = rank
+        self.nranks = nranks
+        host_map, hosts, leaders = _layout(nranks, ranks_per_host)
+        self.hosts: tuple[range, ...] = hosts
+        """The ranks of each host. Hosts may differ in size."""
+        self.leaders: tuple[int, ...] = leaders
+        """The first rank of each host."""
+        self.host = host_map.host_of(rank)
+        """The index of this rank's host in `hosts` and `leaders`."""
+        self.host_ranks = hosts[self.host]
+        """The ranks of this rank's host, itself among them."""
+        self._have = Blocks.from_bounds((rank, rank + 1))
+        self._line: SourceLine = ("", 0)
+        """Where the latest call was made."""
+        self._unawaited: Coroutine[Any, Any, Blocks] | None = None
+
+    @property
+    def have(self) -> Blocks:
+        """The blocks that this rank has now: its own, and all that it has received."""
+        return self._have
+
+    def wrap(self, blocks: range) -> Blocks:
+        """Return the blocks of a range modulo `nranks`: of 8 ranks, `range(6, 10)` gives 6, 7, 0
+        and 1.
+        """
+        n = self.nranks
+        if blocks.step != 1:
+            return Blocks(block % n for block in blocks)
+        start = blocks.start % n
+        stop = start + min(len(blocks), n)
+        return Blocks((range(start, min(stop, n)), range(stop - n)))
+
+    def send(self, peer: int, blocks: BlocksLike) -> Awaitable[object]:
+        """Send blocks that this rank has to `peer`, as one message. This never waits for `peer` to
+        receive, however large the message is.
+        """
+        self._begin_call()
+        return self._prepare(self._checked_peer(peer), self._checked_blocks(blocks), None)
+
+    def recv(self, peer: int) -> Awaitable[Blocks]:
+        """Wait for the next message from `peer`, add its blocks to `have`, and return them."""
+        self._begin_call()
+        return self._prepare(None, NO_BLOCKS, self._checked_peer(peer))
+
+    def sendrecv(
+        self, peer: int, blocks: BlocksLike, source: int | None = None
+    ) -> Awaitable[Blocks]:
+        """Send blocks to `peer` while receiving from `source`, which is `peer` unless given. Return
+        the blocks that were received.
+        """
+        self._begin_call()
+        peer = self._checked_peer(peer)
+        source = peer if source is None else self._checked_peer(source)
+        return self._prepare(peer, self._checked_blocks(blocks), source)
+
+    # -- for subclasses
+
+    async def _exchange(self, peer: int | None, blocks: Blocks, source: int | None) -> Blocks:
+        """Send `blocks` to `peer`, then receive from `source`; None leaves that half out. An
+        implementation first sets `_unawaited` to None, and adds what it receives to `_have`.
+        """
+        raise NotImplementedError
+
+    def _check_awaited(self) -> None:
+        """Raise CommMisuse if the latest call was not awaited."""
+        if self._unawaited is not None:
+            self._unawaited.close()  # or Python would warn of it as well
+            self._unawaited = None
+            raise CommMisuse(
+                "does not await a call of comm: each must be awaited before the next", self._line
+            )
+
+    # -- the checks of a call
+
+    def _begin_call(self) -> None:
+        self._check_awaited()
+        caller = sys._getframe(2)
+        self._line = caller.f_code.co_filename, caller.f_lineno
+
+    def _prepare(self, peer: int | None, blocks: Blocks, source: int | None) -> Awaitable[Blocks]:
+        self._unawaited = self._exchange(peer, blocks, source)
+        return self._unawaited
+
+    def _checked_peer(self, peer: int) -> int:
+        try:
+            number = operator.index(peer)
+        except TypeError:
+            number = -1
+        if number == self.rank:
+            raise CommMisuse("names itself as its peer", self._line)
+        if not 0 <= number < self.nranks:
+            raise CommMisuse(
+                f"names the peer {peer!r}: expected a rank from 0 to {self.nranks - 1}", self._line
+            )
+        return number
+
+    def _checked_blocks(self, given: BlocksLike) -> Blocks:
+        if given is self._have:
+            return self._have
+        try:
+            blocks = Blocks(given)
+        except TypeError as error:
+            raise CommMisuse(f"sends what is no block: {error}", self._line) from None
+        if (lacking := blocks - self._have).bounds:
+            if (outside := lacking - range(self.nranks)).bounds:
+                text = f"sends {outside}, but there are only {Blocks(range(self.nranks))}"
+            else:
+                text = f"sends {lacking}, which it does not have: it has {self._have}"
+            raise CommMisuse(text, self._line)
+        return blocks
+
+
+@lru_cache(maxsize=4)  # all ranks share the tuples
+def _layout(
+    nranks: int, ranks_per_host: RanksPerHost
+) -> tuple[HostMap, tuple[range, ...], tuple[int, ...]]:
+    host_map = HostMap(nranks, ranks_per_host)
+    hosts = tuple(map(host_map.ranks_of, range(host_map.count)))
+    return host_map, hosts, tuple(host.start for host in hosts)

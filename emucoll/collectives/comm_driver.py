@@ -1,0 +1,173 @@
+"""Runs an AllGather that is written as a coroutine over connections, and verifies every byte.
+
+A message is the bare records of its blocks, in the table's order. The receiver knows from its
+script which blocks these are. A send only queues its set of blocks: the bytes are read from the
+table, one chunk at a time, as the connection takes them. So no send waits for its receiver, and a
+rank holds at most one chunk for each peer. This module must not know which network it runs on.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator, Mapping
+
+from emucoll.collectives.blocks import Blocks
+from emucoll.collectives.comm import NO_BLOCKS, Comm, CommMisuse
+from emucoll.collectives.coroutine import CoroutineAllGather
+from emucoll.collectives.driver import PEER_CHUNK_BYTES, recv_piece, with_patches
+from emucoll.collectives.script import Operation, unpack_operations
+from emucoll.collectives.table import RecordTable, WrongBlocks
+from emucoll.net.base import Buffer, Channel, begin_drive
+from emucoll.rank import Rank
+from emucoll.wrong import Wrong
+
+
+class NetworkComm(Comm):
+    """A rank whose messages travel as bytes."""
+
+    def __init__(
+        self,
+        rank: Rank,
+        allgather: CoroutineAllGather,
+        operations: bytes,
+        channels: Mapping[int, Channel],
+        table: RecordTable,
+        wrong: WrongBlocks,
+    ) -> None:
+        """`operations` are the rank's part of the script, and `channels` lead to all peers in it.
+        `table` has the records of all ranks. Blocks that differ from it are added to `wrong`.
+        """
+        super().__init__(rank.rank, table.n, allgather.ranks_per_host)
+        self._rank, self._function = rank, allgather.function
+        self._script = unpack_operations(operations)
+        self._channels, self._table, self._wrong = channels, table, wrong
+        self._receives = 0
+        self._came_wrong: dict[int, bytearray] = {}
+        """Wrong blocks by their position in the table. They are sent on as they were received."""
+        self._unsent: dict[int, deque[Blocks]] = {}
+        """The messages that the network has not taken yet, by peer."""
+        self._send_error: BaseException | None = None
+        self._sends_ended: asyncio.Future[None] | None = None
+
+    async def run(self) -> None:
+        """Run the rank's function, and wait until the network has taken all that it has sent."""
+        await self._function(self)
+        self._check_awaited()
+        if (skipped := next(self._script, None)) is not None:
+            raise self._deviation("returns", skipped)
+        if self._unsent and self._send_error is None:
+            self._rank.peer = next(iter(self._unsent))
+            self._sends_ended = asyncio.get_running_loop().create_future()
+            await self._sends_ended
+        if self._send_error is not None:
+            raise self._send_error
+
+    async def _exchange(self, peer: int | None, blocks: Blocks, source: int | None) -> Blocks:
+        self._unawaited = None
+        if peer is not None:
+            operation = Operation(True, peer, blocks)
+            if (expected := next(self._script, None)) != operation:
+                raise self._deviation(str(operation), expected)
+            self._queue(peer, blocks)
+        if self._send_error is not None:
+            raise self._send_error
+        if source is None:
+            return NO_BLOCKS
+        expected = next(self._script, None)
+        if expected is None or expected.is_send or expected.peer != source:
+            raise self._deviation(f"receives from rank {source}", expected)
+        self._rank.peer = source
+        channel, total = self._channels[source], len(expected.blocks) * self._table.record_bytes
+        segments, got = list(self._segments(expected.blocks))[::-1], 0
+        while got < total:
+            data = await recv_piece(channel, source, got, total)
+            self._verify(data, segments, source)
+            got += len(data)
+        self._receives += 1
+        self._have |= expected.blocks
+        return expected.blocks
+
+    def _deviation(self, action: str, expected: Operation | None) -> CommMisuse:
+        return CommMisuse(
+            f"{action}, where in the dry run it {expected or 'returns'}: an AllGather must do the "
+            "same each time that it runs",
+            self._line,
+        )
+
+    def _segments(self, blocks: Blocks) -> Iterator[range]:
+        """Yield the positions in the table of a message's bytes, in the order of sending."""
+        for part in reversed(blocks.ranges):
+            start = self._table.stream(part[-1])
+            yield range(start, start + len(part) * self._table.record_bytes)
+
+    # -- receiving
+
+    def _verify(self, data: Buffer, segments: list[range], source: int) -> None:
+        """Compare the next bytes of a message with the table, and take them off `segments`, which
+        has the next one last.
+        """
+        rest = memoryview(data)
+        while rest:
+            segment = segments.pop()
+            piece, rest = rest[: len(segment)], rest[len(segment) :]
+            if len(piece) < len(segment):
+                segments.append(segment[len(piece) :])
+            if not self._table.matches(segment.start, piece):
+                self._note_wrong_blocks(segment.start, piece, source)
+
+    def _note_wrong_blocks(self, at: int, piece: memoryview, source: int) -> None:
+        table = self._table
+        for block in table.differences(at, piece):
+            start = table.stream(block)
+            if start not in self._came_wrong:
+                self._wrong.add(Wrong(self.rank, block, "data differs", source, self._receives))
+                self._came_wrong[start] = bytearray(table.record(block))
+            received = with_patches(bytes(self._came_wrong[start]), start, {at: bytearray(piece)})
+            self._came_wrong[start][:] = received
+
+    # -- sending
+
+    def _queue(self, peer: int, blocks: Blocks) -> None:
+        # Each peer has a writer of its own: one that is slow to read must not hold up the others.
+        if peer in self._unsent:
+            self._unsent[peer].append(blocks)
+        else:
+            self._unsent[peer] = deque((blocks,))
+            begin_drive(self._write_queued(peer), self._end_sends)
+
+    async def _write_queued(self, peer: int) -> None:
+        channel, queue, rank = self._channels[peer], self._unsent[peer], self._rank
+        while queue:
+            for index, chunk in enumerate(self._chunks(queue.popleft())):
+                await channel.send(chunk, messages=int(index == 0))
+                rank.trace.switch(rank.phase)  # the network resumes this outside the rank's task
+        del self._unsent[peer]
+        if not self._unsent:
+            self._end_sends(self._send_error)
+
+    def _end_sends(self, error: BaseException | None) -> None:
+        self._send_error = error
+        if self._sends_ended is not None and not self._sends_ended.done():
+            self._sends_ended.set_result(None)
+
+    def _chunks(self, blocks: Blocks) -> Iterator[Buffer]:
+        """Yield a message in chunks of PEER_CHUNK_BYTES; only the last may be shorter."""
+        pieces: list[Buffer] = []
+        room = PEER_CHUNK_BYTES
+        for segment in self._segments(blocks):
+            while segment:
+                taken, segment = segment[:room], segment[room:]
+                piece: Buffer = self._table.rows[taken.start : taken.stop]
+                if self._came_wrong:
+                    piece = with_patches(bytes(piece), taken.start, self._came_wrong)
+                pieces.append(piece)
+                room -= len(taken)
+                if not room:
+                    yield _joined(pieces)
+                    pieces, room = [], PEER_CHUNK_BYTES
+        if pieces:
+            yield _joined(pieces)
+
+
+def _joined(pieces: list[Buffer]) -> Buffer:
+    """Return the pieces as one buffer; a single one without a copy."""
+    return pieces[0] if len(pieces) == 1 else b"".join(pieces)

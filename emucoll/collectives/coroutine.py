@@ -1,0 +1,93 @@
+"""An AllGather that is written as a coroutine, `async def name(comm)`, as a step of a plan.
+
+Where a `Schedule` has formulas for its rounds and traffic, this has the figures of a dry run.
+"""
+
+import inspect
+import math
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import ClassVar, Literal
+
+from emucoll.collectives.comm import AllGatherFunction
+from emucoll.collectives.dry_run import MAX_MESSAGES, DryRun, too_many_messages
+from emucoll.collectives.schedule import Traffic
+from emucoll.collectives.script import Script
+from emucoll.errors import AlgorithmError, UsageError
+from emucoll.hosts import RanksPerHost, host_sizes
+
+_MIN_RANKS_TO_ESTIMATE = 4096
+"""Above this size, two small dry runs first show whether the large one is hopeless."""
+_ESTIMATE_HOSTS, _ESTIMATE_MIN_RANKS = 16, 128
+_ESTIMATE_MARGIN = 4
+
+
+@dataclass(frozen=True)
+class CoroutineAllGather:
+    """The function that each rank runs, and the hosts on which the ranks are."""
+
+    function: AllGatherFunction
+    name: str
+    text: str = ""
+    """A description in one line, for `emucoll allgathers`."""
+    ranks_per_host: RanksPerHost = 1
+    """A run puts its own hosts here (see `emucoll.plans.steps.on_hosts`)."""
+
+    frames: ClassVar[Literal["bare"]] = "bare"
+    flow: ClassVar[Literal["lockstep"]] = "lockstep"
+    lanes: ClassVar[int] = 1
+
+    @classmethod
+    def of(cls, function: AllGatherFunction, name: str = "") -> "CoroutineAllGather":
+        """Return the AllGather of a user's function. Raises UsageError unless that is an
+        `async def` with one parameter.
+        """
+        name = name or getattr(function, "__name__", "own")
+        expected = "expected `async def NAME(comm)`"
+        if not inspect.iscoroutinefunction(function):
+            raise UsageError(f"AllGather {name}: it is no coroutine function: {expected}")
+        signature = inspect.signature(function)
+        try:
+            signature.bind("comm")
+        except TypeError:
+            parameters = ", ".join(signature.parameters)
+            raise UsageError(f"AllGather {name}: it takes ({parameters}): {expected}") from None
+        return cls(function, name)
+
+    def script(self, n: int) -> Script:
+        """Return the messages of `n` ranks. Raises AlgorithmError and TooManyMessages."""
+        return _script(self, n)
+
+    def rounds(self, n: int) -> int:
+        """Return the length of the longest chain of messages that wait for each other."""
+        return self.script(n).rounds
+
+    def traffic(self, n: int, rounds: int, block_bytes: int) -> Traffic:
+        """Return what a rank sends on average, rounded up."""
+        messages, blocks = (-(-total // n) for total in self.script(n).totals)
+        return Traffic(messages if block_bytes else 0, blocks * block_bytes, blocks)
+
+
+@lru_cache(maxsize=8)
+def _script(allgather: CoroutineAllGather, n: int) -> Script:
+    if n > _MIN_RANKS_TO_ESTIMATE:
+        messages = _estimate_messages(allgather, n)
+        if messages > _ESTIMATE_MARGIN * MAX_MESSAGES:
+            raise too_many_messages(allgather.name, n, f"about {float(f'{messages:.1g}'):,.0f}")
+    return _dry_run(allgather, n)
+
+
+def _dry_run(allgather: CoroutineAllGather, n: int) -> Script:
+    return DryRun(allgather.name, allgather.function, n, allgather.ranks_per_host).run()
+
+
+def _estimate_messages(allgather: CoroutineAllGather, n: int) -> float:
+    """Extrapolate the number of messages of `n` ranks from two small sizes; 0 if that fails."""
+    small = max(_ESTIMATE_MIN_RANKS, _ESTIMATE_HOSTS * max(host_sizes(allgather.ranks_per_host)))
+    if 2 * small > _MIN_RANKS_TO_ESTIMATE // 4:
+        return 0.0
+    try:
+        fewer, more = (len(_dry_run(allgather, size).sizes) for size in (small, 2 * small))
+    except AlgorithmError:  # the function need not be right for sizes that nobody has asked for
+        return 0.0
+    return more * math.pow(n / (2 * small), math.log2(more / fewer))

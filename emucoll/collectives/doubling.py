@@ -1,0 +1,63 @@
+"""AllGathers in a logarithmic number of rounds, written as coroutines and correct for any number
+of ranks: recursive doubling among all ranks, and among the leaders of the hosts.
+"""
+
+from collections.abc import Sequence
+
+from emucoll.collectives.comm import Comm
+from emucoll.collectives.coroutine import CoroutineAllGather
+
+
+async def recursive_doubling(comm: Comm) -> None:
+    """Exchange everything with the rank at distance 1, 2, 4 and so on."""
+    await double_among(comm, range(comm.nranks), comm.rank)
+
+
+async def hierarchical(comm: Comm) -> None:
+    """Gather on each host's first rank, double among these leaders, and hand the result out."""
+    leader, others = comm.host_ranks[0], comm.host_ranks[1:]
+    if comm.rank != leader:
+        await comm.sendrecv(leader, comm.rank)
+        return
+    for rank in others:
+        await comm.recv(rank)
+    await double_among(comm, comm.leaders, comm.host)
+    for rank in others:
+        await comm.send(rank, comm.have - rank)
+
+
+async def double_among(comm: Comm, members: Sequence[int], index: int) -> None:
+    """Give each of `members` the blocks of all of them. This rank is `members[index]`.
+
+    Doubling needs a power of two. So the first members form as many pairs as there are members too
+    many, and the first of each pair acts for both. Neighbours are paired, so that a member's blocks
+    remain one range.
+    """
+    doubling = 1 << (len(members).bit_length() - 1)
+    pairs = len(members) - doubling
+    is_paired = index < 2 * pairs
+    if is_paired and index % 2:
+        await comm.sendrecv(members[index - 1], comm.have)
+        return
+    if is_paired:
+        partners_blocks = await comm.recv(members[index + 1])
+    place = index // 2 if is_paired else index - pairs
+    for step in range(doubling.bit_length() - 1):
+        other = place ^ (1 << step)
+        await comm.sendrecv(members[other + min(other, pairs)], comm.have)
+    if is_paired:
+        await comm.send(members[index + 1], comm.have - partners_blocks)
+
+
+RECURSIVE_DOUBLING = CoroutineAllGather(
+    recursive_doubling,
+    "recursive-doubling",
+    "a coroutine: log2 n exchanges of 1, 2, 4 ... blocks over kept connections, and two more "
+    "messages unless n is a power of two",
+)
+HIERARCHICAL = CoroutineAllGather(
+    hierarchical,
+    "hierarchical",
+    "a coroutine: each host's first rank gathers the host's blocks, does recursive doubling with "
+    "the other leaders, and hands the result out",
+)

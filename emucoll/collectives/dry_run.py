@@ -1,0 +1,283 @@
+"""The dry run of an AllGather that is written as a coroutine: all ranks run it in this process,
+without a network and without time, and their messages carry ranges of blocks.
+
+It yields the AllGather's script, or finds its mistake before any process is started: a block that
+is sent too early or never arrives, a deadlock, a message that nobody receives, an exception.
+"""
+
+import gc
+import inspect
+import linecache
+import os
+import sys
+import traceback
+import types
+import warnings
+from collections import deque
+from collections.abc import Coroutine, Generator
+from contextlib import redirect_stdout, suppress
+from typing import Any, TypeAlias
+
+from emucoll.collectives.blocks import Blocks
+from emucoll.collectives.comm import NO_BLOCKS, AllGatherFunction, Comm, CommMisuse, SourceLine
+from emucoll.collectives.script import Script
+from emucoll.collectives.watchdog import Stuck, interrupt_when_stuck
+from emucoll.errors import AlgorithmError, TooManyMessages
+from emucoll.hosts import RanksPerHost
+
+MAX_MESSAGES = 10_000_000
+"""The most messages of all ranks together, and the most ranges of blocks in them: some minutes."""
+MAX_SENDS_BASE, MAX_SENDS_PER_RANK = 10_000, 16
+"""One of n ranks that has sent 10,000 + 16 n messages is taken to be in an endless loop."""
+STUCK_S = 5.0
+"""The seconds for which a rank may run without sending, receiving or returning."""
+_MAX_RANKS_SHOWN = 6
+_WAITING = object()
+"""What a rank's coroutine yields while it waits for a message."""
+
+_Message: TypeAlias = tuple[int, Blocks, int, SourceLine]
+"""A message's number, its blocks, its place in the longest chain that leads to it, and the line
+that sent it.
+"""
+
+
+@types.coroutine
+def _wait() -> Generator[object, None, None]:
+    yield _WAITING
+
+
+class _DryComm(Comm):
+    """A rank of the dry run."""
+
+    def __init__(self, rank: int, run: "DryRun") -> None:
+        super().__init__(rank, run.nranks, run.ranks_per_host)
+        self._run = run
+        self._inbox: dict[int, list[_Message]] = {}
+        """The messages that were not received yet, by sender."""
+        self._waits_for: int | None = None
+        self._chain = 0
+        self._sends_left = MAX_SENDS_BASE + MAX_SENDS_PER_RANK * run.nranks
+
+    async def _exchange(self, peer: int | None, blocks: Blocks, source: int | None) -> Blocks:
+        self._unawaited = None
+        run = self._run
+        if peer is not None:
+            self._sends_left -= 1
+            if self._sends_left < 0:
+                sent = MAX_SENDS_BASE + MAX_SENDS_PER_RANK * self.nranks
+                raise CommMisuse(f"has sent {sent:,} messages: its loop does not end", self._line)
+            message = run.script.add_send(self.rank, peer, blocks)
+            receiver = run.comms[peer]
+            receiver._inbox.setdefault(self.rank, []).append(
+                (message, blocks, self._chain + 1, self._line)
+            )
+            if receiver._waits_for == self.rank:
+                receiver._waits_for = None
+                run.ready.append(peer)
+        if source is None:
+            return NO_BLOCKS
+        if source not in self._inbox:
+            self._waits_for = source
+            await _wait()
+        messages = self._inbox[source]
+        message, received, chain, _ = messages.pop(0)
+        if not messages:
+            del self._inbox[source]
+        run.script.order.append(~message)
+        if chain > self._chain:
+            self._chain = chain
+        self._have |= received
+        return received
+
+
+class DryRun:
+    """One dry run of an AllGather."""
+
+    def __init__(
+        self, name: str, function: AllGatherFunction, nranks: int, ranks_per_host: RanksPerHost
+    ) -> None:
+        """`name` is what errors call the AllGather."""
+        self._name, self._function = name, function
+        self.nranks, self.ranks_per_host = nranks, ranks_per_host
+        self.script = Script(nranks)
+        self.comms: list[_DryComm] = []
+        self.ready = deque(range(nranks))
+        """The ranks that can go on."""
+        self._coroutines: dict[int, Coroutine[Any, Any, object]] = {}
+        """Those of the ranks that have begun and not returned."""
+        self._warnings: list[warnings.WarningMessage] = []
+
+    def run(self) -> Script:
+        """Run all ranks to their end, and return the script. Raises AlgorithmError for a mistake,
+        and TooManyMessages.
+        """
+        was_collecting = gc.isenabled()
+        gc.disable()  # it would search all ranks' objects again and again
+        try:
+            self.comms = [_DryComm(rank, self) for rank in range(self.nranks)]
+            # Warnings are only recorded: Python's of a forgotten `await` is turned into an error.
+            with (
+                warnings.catch_warnings(record=True) as self._warnings,
+                redirect_stdout(sys.stderr),
+            ):
+                warnings.filterwarnings("always", message=".*was never awaited")
+                self._run_ranks()
+            self._check_end()
+            self.script.rounds = max(comm._chain for comm in self.comms)
+            return self.script
+        finally:
+            for coroutine in self._coroutines.values():
+                with suppress(Exception):  # the user's `finally` may await
+                    coroutine.close()
+            self.comms.clear()
+            if was_collecting:
+                gc.enable()
+
+    def _run_ranks(self) -> None:
+        """Resume ranks until none can go on."""
+        script, ready = self.script, self.ready
+        with interrupt_when_stuck(lambda: (len(script.order), len(ready)), STUCK_S):
+            while ready:
+                self._resume(ready.popleft())
+                if len(script.sizes) > MAX_MESSAGES or len(script.bounds) > 4 * MAX_MESSAGES:
+                    raise too_many_messages(self._name, self.nranks, "more than that")
+
+    def _resume(self, rank: int) -> None:
+        """Run a rank until it waits for a message or returns."""
+        comm = self.comms[rank]
+        try:
+            try:
+                if rank not in self._coroutines:
+                    self._coroutines[rank] = self._function(comm)
+                coroutine = self._coroutines[rank]
+                if coroutine.send(None) is not _WAITING:
+                    text = "awaits something other than comm's send, recv and sendrecv"
+                    coroutine.throw(_ForeignAwait(text))
+            except StopIteration:
+                del self._coroutines[rank]
+            finally:
+                comm._check_awaited()  # this is also the cause of any exception that followed
+        except CommMisuse as error:
+            raise self._mistake(rank, error.text, error.line) from None
+        except Stuck as error:
+            text = f"has run for {STUCK_S:g} s without sending, receiving or returning"
+            raise self._mistake(rank, text, self._raising_line(error)) from None
+        except _ForeignAwait as error:
+            raise self._mistake(rank, str(error), self._raising_line(error)) from None
+        except (Exception, SystemExit) as error:
+            self._check_warnings(rank)
+            text = f"raised {type(error).__name__}: {error}".partition("\n")[0].removesuffix(": ")
+            raise self._mistake(rank, text, self._raising_line(error), _traceback(error)) from error
+        if self._warnings:
+            self._check_warnings(rank)
+
+    def _check_warnings(self, rank: int) -> None:
+        """Raise AlgorithmError if the rank that has just run did not await a coroutine."""
+        for warning in self._warnings:
+            if "was never awaited" in str(warning.message):
+                name = str(warning.message).partition(" was never")[0]
+                line = warning.filename, warning.lineno
+                raise self._mistake(rank, f"does not await the {name}", line)
+        self._warnings.clear()
+
+    def _check_end(self) -> None:
+        """Raise AlgorithmError unless every rank has returned with all blocks and no message."""
+        if self._coroutines:
+            raise self._deadlock(min(self._coroutines))
+        everything = Blocks(range(self.nranks))
+        incomplete = [comm for comm in self.comms if comm.have.bounds != everything.bounds]
+        if incomplete:
+            comm = incomplete[0]
+            line = self._last_line(comm)
+            evidence = [
+                f"its last call: {_quote(line)}" if comm._line[1] else "it made no call of comm",
+                f"{len(incomplete)} of {self.nranks} ranks lack blocks",
+            ]
+            text = f"returns without {everything - comm.have}"
+            raise self._mistake(comm.rank, text, line, "\n".join(evidence))
+        for comm in self.comms:
+            for sender, ((_, blocks, _, line), *_) in comm._inbox.items():
+                text = f"sends {blocks} to rank {comm.rank}, which never receives that message"
+                raise self._mistake(sender, text, line, peer=comm.rank)
+
+    def _deadlock(self, rank: int) -> AlgorithmError:
+        """Return the error for ranks that wait for ever. It follows the waits from `rank` to their
+        cause: a cycle, or a rank that has returned.
+        """
+        waits: dict[int, int] = {}
+        while rank not in waits and (source := self.comms[rank]._waits_for) is not None:
+            waits[rank], rank = source, source
+        chain = list(waits)
+        if rank in waits:
+            culprits = chain[chain.index(rank) :]
+            text = f"is in a deadlock: {len(culprits)} ranks wait for each other"
+        else:
+            culprits = chain[-1:]
+            text = f"is in a deadlock: it waits for rank {rank}, which has returned"
+        evidence = [
+            f"rank {waiter} waits for rank {waits[waiter]} at {_quote(self.comms[waiter]._line)}"
+            for waiter in culprits[:_MAX_RANKS_SHOWN]
+        ]
+        evidence.append(f"{len(self._coroutines)} of {self.nranks} ranks wait")
+        first = culprits[0]
+        return self._mistake(
+            first, text, self.comms[first]._line, "\n".join(evidence), peer=waits[first]
+        )
+
+    def _mistake(
+        self, rank: int, text: str, line: SourceLine, evidence: str = "", peer: int | None = None
+    ) -> AlgorithmError:
+        """Return the error for a mistake of `rank`, which `text` describes."""
+        what = f"AllGather {self._name}: rank {rank} of {self.nranks} {text}"
+        return AlgorithmError(what, evidence or _quote(line), _name_line(line), rank, peer)
+
+    def _last_line(self, comm: Comm) -> SourceLine:
+        """Return the line of a rank's latest call, or the function's first if it has made none."""
+        code = getattr(inspect.unwrap(self._function), "__code__", None)
+        if comm._line[1] or code is None:
+            return comm._line
+        return code.co_filename, code.co_firstlineno
+
+    def _raising_line(self, error: BaseException) -> SourceLine:
+        """Return the innermost line that led to `error` in the file of the AllGather's function."""
+        frames = _frames_of_algorithm(error) or traceback.extract_tb(error.__traceback__)
+        last = [frame for frame in frames if frame.filename == frames[0].filename][-1]
+        return last.filename, last.lineno or 0
+
+
+class _ForeignAwait(BaseException):
+    """Thrown into a coroutine that awaits something else than a message, to learn its line."""
+
+
+def too_many_messages(name: str, nranks: int, amount: str) -> TooManyMessages:
+    """Return the error for an AllGather that would take too long to run. `amount` is how many
+    messages it sends.
+    """
+    return TooManyMessages(
+        f"AllGather {name}: a coroutine may send {MAX_MESSAGES:,} messages with twice as many "
+        f"ranges of blocks, and {nranks:,} ranks send {amount}\nuse fewer ranks; a ring that is "
+        "written as a Schedule is simulated at any size"
+    )
+
+
+def _frames_of_algorithm(error: BaseException) -> list[traceback.FrameSummary]:
+    return [
+        frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename != __file__
+    ]
+
+
+def _traceback(error: BaseException) -> str:
+    """Return the traceback of `error`, from the AllGather's function on."""
+    frames = traceback.format_list(_frames_of_algorithm(error))
+    lines = ["Traceback (most recent call last):\n", *frames]
+    return "".join(lines + traceback.format_exception_only(error)).rstrip()
+
+
+def _name_line(line: SourceLine) -> str:
+    """Return `FILE:LINE`, with the file relative to the working folder if it lies there."""
+    return f"{line[0].removeprefix(os.getcwd() + os.sep)}:{line[1]}"
+
+
+def _quote(line: SourceLine) -> str:
+    """Return `FILE:LINE: CODE`."""
+    return f"{_name_line(line)}: {linecache.getline(*line).strip()}".removesuffix(": ")

@@ -1,0 +1,112 @@
+"""The script of an AllGather that is written as a coroutine: every message that its ranks sent in
+the dry run.
+
+A receive names its sender, and messages between two ranks keep their order, so the script is the
+same however fast ranks and network are. It tells the harness whom a rank connects to, and a
+receiver which blocks come next, so that messages need no header. This module is pure.
+"""
+
+from array import array
+from collections.abc import Iterator
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from emucoll.collectives.blocks import Blocks
+
+
+class Operation(NamedTuple):
+    """One send or one receive of a rank."""
+
+    is_send: bool
+    peer: int
+    blocks: Blocks
+
+    def __str__(self) -> str:
+        """Return words that continue "the rank"."""
+        if self.is_send:
+            return f"sends {self.blocks} to rank {self.peer}"
+        return f"receives from rank {self.peer}"
+
+
+class Script:
+    """The messages of all ranks. They are numbered in the order in which they were sent."""
+
+    def __init__(self, nranks: int) -> None:
+        """Begin without a message."""
+        self.nranks = nranks
+        self.senders, self.receivers = array("i"), array("i")
+        self.sizes = array("i")
+        """The number of blocks of each message."""
+        self.order = array("i")
+        """All operations, each after all that it waits for: m sends message m, ~m receives it."""
+        self.rounds = 0
+        """The length of the longest chain of messages in which each waits for the one before."""
+        self.bounds = array("i")
+        """The `Blocks.bounds` of all messages, one after another."""
+        self._bounds_starts = array("i", [0])
+
+    def add_send(self, sender: int, receiver: int, blocks: Blocks) -> int:
+        """Record that a message is sent, and return its number."""
+        message = len(self.sizes)
+        self.senders.append(sender)
+        self.receivers.append(receiver)
+        self.sizes.append(len(blocks))
+        self.bounds.extend(blocks.bounds)
+        self._bounds_starts.append(len(self.bounds))
+        self.order.append(message)
+        return message
+
+    @cached_property
+    def totals(self) -> tuple[int, int]:
+        """The number of all messages that are not empty, and of the blocks in them."""
+        sizes = np.asarray(self.sizes)
+        return int(np.count_nonzero(sizes)), int(sizes.sum(dtype=np.int64))
+
+    @cached_property
+    def pairs(self) -> npt.NDArray[np.int64]:
+        """The pairs of ranks that exchange messages, as higher rank * nranks + lower rank,
+        ascending. Each has one connection, which the higher rank opens.
+        """
+        ends = np.array([self.senders, self.receivers], dtype=np.int64)
+        return np.unique(ends.max(axis=0) * self.nranks + ends.min(axis=0))
+
+    def lower_peers(self, rank: int) -> list[int]:
+        """Return the ranks to which `rank` opens a connection, ascending."""
+        first = rank * self.nranks
+        start, stop = self.pairs.searchsorted((first, first + self.nranks))
+        return [pair - first for pair in self.pairs[start:stop].tolist()]
+
+    def pack(self, ranks: range) -> list[bytes]:
+        """Return the operations of each of `ranks`, for `unpack_operations`."""
+        order = np.asarray(self.order)
+        messages = np.maximum(order, ~order)
+        owners = np.where(
+            order >= 0, np.asarray(self.senders)[messages], np.asarray(self.receivers)[messages]
+        )
+        packed = [array("i") for _ in ranks]
+        for entry in order[(owners >= ranks.start) & (owners < ranks.stop)].tolist():
+            message = max(entry, ~entry)
+            sender, receiver = self.senders[message], self.receivers[message]
+            owner, peer = (sender, receiver) if entry >= 0 else (receiver, ~sender)
+            bounds = self.bounds[self._bounds_starts[message] : self._bounds_starts[message + 1]]
+            packed[owner - ranks.start].extend((peer, len(bounds), *bounds))
+        return [numbers.tobytes() for numbers in packed]
+
+
+def unpack_operations(packed: bytes) -> Iterator[Operation]:
+    """Yield one rank's operations in their order. Each is packed as its peer (inverted for a
+    receive), the number of its blocks' bounds, and these bounds.
+    """
+    numbers, at = memoryview(packed).cast("i"), 0
+    while at < len(numbers):
+        peer, start = numbers[at], at + 2
+        at = start + numbers[at + 1]
+        yield Operation(peer >= 0, max(peer, ~peer), Blocks.from_bounds(numbers[start:at]))
+
+
+def peers_in(packed: bytes) -> list[int]:
+    """Return the peers that occur in one rank's operations, ascending."""
+    return sorted({operation.peer for operation in unpack_operations(packed)})

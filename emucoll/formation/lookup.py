@@ -1,0 +1,37 @@
+"""Looks up the addresses of a few ranks in the store, so that a rank can connect to its peers
+without an AllGather of everybody's address.
+"""
+
+from collections.abc import Sequence
+
+from emucoll.formation.base import Formation
+from emucoll.formation.store_client import StoreClient
+from emucoll.formation.tcpstore import TcpStoreRing, address_key
+from emucoll.net.base import Address
+from emucoll.rank import Job, Rank
+from emucoll.wire.address import ADDRESS_BYTES, pack_address
+
+
+def leaves_addresses_in_store(formation: Formation) -> bool:
+    """Return whether the store is known to have every rank's address once the ring has formed."""
+    return type(formation).form is TcpStoreRing.form
+
+
+async def look_up_addresses(
+    rank: Rank, job: Job, peers: Sequence[int], publish: Address | None
+) -> bytes:
+    """Return the packed addresses of the ring listeners of `peers`, one after another.
+
+    If the formation has not left them in the store, every rank gives its own as `publish`.
+    """
+    if job.nranks == 1 or not (peers or publish):
+        return b""
+    # Keys of their own: a user's formation may have put anything under those of `tcpstore`.
+    comm = job.comm if publish is None else f"{job.comm}-peer"
+    store = await StoreClient.open(rank, job)
+    if publish is not None:
+        await store.set(address_key(comm, rank.rank), pack_address(publish))
+    keys = tuple(address_key(comm, peer) for peer in peers)
+    addresses = await store.multi_get(keys, ADDRESS_BYTES) if keys else b""
+    store.close()
+    return addresses
