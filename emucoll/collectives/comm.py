@@ -121,9 +121,7 @@ class Comm:
         if self._unawaited is not None:
             self._unawaited.close()  # or Python would warn of it as well
             self._unawaited = None
-            raise CommMisuse(
-                "does not await a call of comm: each must be awaited before the next", self._line
-            )
+            raise CommMisuse("does not await a call of comm before it goes on", self._line)
 
     # -- the checks of a call
 

@@ -26,7 +26,9 @@ from emucoll.errors import AlgorithmError, TooManyMessages
 from emucoll.hosts import RanksPerHost
 
 MAX_MESSAGES = 10_000_000
-"""The most messages of all ranks together, and the most ranges of blocks in them: some minutes."""
+"""The most messages of all ranks together, which take some minutes. They may have twice as many
+ranges of blocks.
+"""
 MAX_SENDS_BASE, MAX_SENDS_PER_RANK = 10_000, 16
 """One of n ranks that has sent 10,000 + 16 n messages is taken to be in an endless loop."""
 STUCK_S = 5.0

@@ -13,6 +13,11 @@ NCCL_INIT_PHASES = ("kernels", "alloc", "bootstrap", "allgathers", "topo", "grap
 GPU_PHASES = ("kernels", "alloc", "topo", "connections")
 """Those in which a real rank also waits for its GPU, its NIC or their drivers."""
 
+WAIT_FOR_LAST, AFTER_LAST = ".wait_for_last", ".after_last"
+"""The endings of the two phases within a simulated AllGather that is written as a coroutine: until
+the last rank has begun it, and from then on.
+"""
+
 
 def left_out_phases(phases: Collection[str]) -> list[str]:
     """Return the phases of a real NCCL initialization that are not among `phases`."""

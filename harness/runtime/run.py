@@ -4,7 +4,9 @@ ranks or a real library, or virtual time.
 
 from emucoll.errors import AlgorithmError
 from emucoll.harness.report.progress import Progress
+from emucoll.harness.results.saving import lock_directory, try_save
 from emucoll.harness.results.schema import RunResult, failure_from_exception
+from emucoll.harness.results.storage import prepare_directory, save
 from emucoll.harness.spec.run import Spec
 
 
@@ -15,7 +17,16 @@ def run(spec: Spec, progress: Progress) -> RunResult:
     try:
         return _run_in_its_world(spec, progress)
     except AlgorithmError as error:
-        return failure_from_exception(error, spec)
+        return _keep_failure(failure_from_exception(error, spec), spec.out)
+
+
+def _keep_failure(failed: RunResult, out: str | None) -> RunResult:
+    """Save the result of a run that failed before it began, if `out` names a folder; return it."""
+    if out is not None:
+        with lock_directory(out):
+            prepare_directory(out)
+            try_save(failed, lambda: save(failed, ranks={}, directory=out))
+    return failed
 
 
 def _run_in_its_world(spec: Spec, progress: Progress) -> RunResult:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from emucoll import api, testing
+from emucoll.collectives import Comm
 from emucoll.collectives.schedule import Schedule
 from emucoll.faulttolerance import views
 from emucoll.formation.base import Formation
@@ -24,7 +25,7 @@ COMMAND = re.compile(r"Saved as `mine.py`, it runs with\s+`(?P<command>[^`]+)`")
 
 @pytest.mark.parametrize(
     "documented",
-    [api, testing, Formation, Rank, Job, Schedule, Plan, views],
+    [api, testing, Formation, Rank, Job, Schedule, Comm, Plan, views],
     ids=lambda documented: documented.__name__,
 )
 def test_the_example_runs(documented: object, tmp_path: Path) -> None:

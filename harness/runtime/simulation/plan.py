@@ -23,6 +23,7 @@ import numpy.typing as npt
 
 from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.table import RecordTable
+from emucoll.harness.results.phases import AFTER_LAST, WAIT_FOR_LAST
 from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
 from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP, GatherCall, Initialization
 from emucoll.harness.runtime.rpc.messages import Setup
@@ -34,7 +35,7 @@ from emucoll.harness.spec.faults import HostSlow, RankSlow
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import LISTEN_BACKLOG, Address
-from emucoll.net.waits import wait_readable
+from emucoll.net.waits import Gate, wait_readable
 from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, MeasuredWork, Step
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
@@ -94,6 +95,7 @@ class VectorizedInitialization(Initialization):
             cluster.loop.time,
             self._publish_addresses,
         )
+        self._all_formed = Gate()
         self._coroutine_starts = {
             gather.phase: np.zeros(spec.nranks) for gather in gathers if gather.is_coroutine
         }
@@ -244,6 +246,17 @@ class VectorizedInitialization(Initialization):
                     listener = listeners[self.plan.published.index(listener_name)]
                     table.put(rank.rank, offset, pack_address(listener.address))
         self._cluster.note_formed()  # the rank goes on at once, as in NCCL
+        if self.plan.has_lookup and self._cluster.formed == self._spec.nranks:
+            self._all_formed.open()
+
+    async def _look_up(self, rank: Rank, ring: Ring) -> None:
+        """Fetch the peers' addresses, then wait until all ranks have formed, as they have over
+        sockets: a peer that still accepts its ring's connection would take this rank's for it.
+        """
+        await super()._look_up(rank, ring)
+        if self._cluster.formed < self._spec.nranks:
+            rank.peer = "all"
+            await self._all_formed
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Return an awaitable of one AllGather of one rank."""
@@ -509,8 +522,8 @@ def _divide_at_last_start(trace: Trace, phase: str, starts: Times) -> None:
     """
     whole_s = np.frombuffer(trace.wall[trace.phase(phase)])
     waited_s = np.minimum(starts.max() - starts, whole_s)
-    np.frombuffer(trace.wall[trace.phase(f"{phase}.wait_for_last")])[:] = waited_s
-    np.frombuffer(trace.wall[trace.phase(f"{phase}.after_last")])[:] = whole_s - waited_s
+    np.frombuffer(trace.wall[trace.phase(phase + WAIT_FOR_LAST)])[:] = waited_s
+    np.frombuffer(trace.wall[trace.phase(phase + AFTER_LAST)])[:] = whole_s - waited_s
 
 
 def is_vectorized(spec: Spec, setting: Setting, gather: Gather) -> bool:

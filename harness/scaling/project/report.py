@@ -7,7 +7,7 @@ from emucoll.harness.report.common import saved_line, warning_notes
 from emucoll.harness.report.model import Line, Part, Row, Table
 from emucoll.harness.report.terminal import render_text
 from emucoll.harness.results.analysis.exact_growth import ALL_ZERO, NOT_ENOUGH_SIZES
-from emucoll.harness.results.phases import GPU_PHASES
+from emucoll.harness.results.phases import AFTER_LAST, GPU_PHASES
 from emucoll.harness.results.storage import PROJECTION_FILE
 from emucoll.harness.scaling.project.schema import ProjectedPlan, ProjectResult, SpeedUp
 from emucoll.harness.spec.groups import NEW_GROUP_INITS
@@ -108,18 +108,25 @@ def describe_left_out_phases(result: ProjectResult) -> list[str]:
 
 
 def _phases_table(plan: ProjectedPlan) -> Part:
-    """Return a plan's top-level phases, each followed by the phases directly within it."""
+    """Return a plan's top-level phases, each followed by the phases directly within it. A coroutine
+    is followed by its time after the last rank came, however short that is.
+    """
     phases = []
     for outer in plan.phases:
         if outer.within is None:
             phases += [outer, *(inner for inner in plan.phases if inner.within == outer.name)]
-    rows = []
+    after_last = {phase.within: phase for phase in plan.phases if phase.name.endswith(AFTER_LAST)}
+    shown = []
     for phase in phases:
-        if phase.seconds >= _MIN_SHARE_SHOWN * plan.total_s:
-            name = phase.name if phase.within is None else f"  {phase.name}"
-            times = _format_times(phase.seconds, phase.low_s, phase.high_s)
-            share = phase.seconds / plan.total_s if plan.total_s else 0.0
-            rows.append((name, *times, f"{share:.1%}", phase.law))
+        if phase.name in after_last:
+            shown += [("  ", phase), ("    ", after_last[phase.name])]
+        elif phase.seconds >= _MIN_SHARE_SHOWN * plan.total_s:
+            shown.append(("" if phase.within is None else "  ", phase))
+    rows = []
+    for indent, phase in shown:
+        times = _format_times(phase.seconds, phase.low_s, phase.high_s)
+        share = phase.seconds / plan.total_s if plan.total_s else 0.0
+        rows.append((indent + phase.name, *times, f"{share:.1%}", phase.law))
     table = Table(
         ("phase", "seconds", "low", "high", "share", "law"), rows, extra_text_columns=("law",)
     )

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from emucoll.errors import HarnessError, PreflightRefused, UsageError
-from emucoll.harness.exit_codes import INTERRUPTED, exit_code_for_error
+from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.metrics import TIMERS, Metric, extract_metrics, is_common_metric
@@ -18,7 +18,7 @@ from emucoll.harness.results.schema import (
     RunFailed,
     RunResult,
     RunWarning,
-    error_from_exception,
+    failure_from_exception,
     failure_result,
 )
 from emucoll.harness.results.storage import prepare_directory, save
@@ -212,11 +212,7 @@ def _run_point(point: Point, library: RunLibrary) -> RunResult:
         if spec.launch is not None and not isinstance(error, PreflightRefused):
             raise  # a host that cannot take part would fail every run
         # The run left no result, so save one that records the error.
-        details = error_from_exception(error)
-        exit_code = exit_code_for_error(error)
-        failure = failure_result(
-            details.what, exit_code=exit_code, evidence=details.evidence, spec=spec
-        )
+        failure = failure_from_exception(error, spec)
         prepare_directory(folder)
         save(failure, ranks={}, directory=folder)
         return failure
