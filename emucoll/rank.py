@@ -78,6 +78,10 @@ class Job:
     """The seconds after which a wait on the network is an error."""
     attempt: int = 0
     """The number of times that these ranks have been brought up before."""
+    keeps_store: bool = False
+    """Whether ranks need the store again after the formation, which may then leave its connection
+    open in `Rank.kept`.
+    """
 
     @property
     def root(self) -> UniqueId | None:

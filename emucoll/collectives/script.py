@@ -7,7 +7,7 @@ receiver which blocks come next, so that messages need no header. This module is
 """
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import NamedTuple
 
@@ -94,6 +94,12 @@ class Script:
             bounds = self.bounds[self._bounds_starts[message] : self._bounds_starts[message + 1]]
             packed[owner - ranks.start].extend((peer, len(bounds), *bounds))
         return [numbers.tobytes() for numbers in packed]
+
+
+def all_pairs(scripts: Iterable[Script]) -> npt.NDArray[np.int64]:
+    """Return the `pairs` of several AllGathers together, which share their connections."""
+    none = np.zeros(0, dtype=np.int64)
+    return np.unique(np.concatenate([none, *(script.pairs for script in scripts)]))
 
 
 def unpack_operations(packed: bytes) -> Iterator[Operation]:

@@ -22,16 +22,19 @@ async def look_up_addresses(
 ) -> bytes:
     """Return the packed addresses of the ring listeners of `peers`, one after another.
 
-    If the formation has not left them in the store, every rank gives its own as `publish`.
+    If the formation has not left them in the store, every rank gives its own as `publish`. A
+    rank that has not kept a connection to the store opens one meanwhile.
     """
     if job.nranks == 1 or not (peers or publish):
         return b""
     # Keys of their own: a user's formation may have put anything under those of `tcpstore`.
     comm = job.comm if publish is None else f"{job.comm}-peer"
-    store = await StoreClient.open(rank, job)
+    kept = next((client for client in rank.kept if isinstance(client, StoreClient)), None)
+    store = kept or await StoreClient.open(rank, job)
     if publish is not None:
         await store.set(address_key(comm, rank.rank), pack_address(publish))
     keys = tuple(address_key(comm, peer) for peer in peers)
     addresses = await store.multi_get(keys, ADDRESS_BYTES) if keys else b""
-    store.close()
+    if kept is None:
+        store.close()
     return addresses

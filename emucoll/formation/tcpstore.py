@@ -44,7 +44,10 @@ class TcpStoreRing(Formation):
             next_channel = await connect_bootstrap(rank, successor, job)
         with rank.span("bootstrap.accept", peer=(r - 1) % n):
             prev_channel = await accept_bootstrap(rank, listener, job)
-        store.close()
+        if job.keeps_store:
+            rank.kept = (*rank.kept, store)
+        else:
+            store.close()
         return Ring(next_channel, prev_channel, listener)
 
 

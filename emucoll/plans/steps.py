@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from emucoll.collectives import RING_PIPELINED, AnyAllGather, CoroutineAllGather
 from emucoll.collectives.schedule import Schedule, rounds_run
+from emucoll.collectives.script import Script
 from emucoll.formation.base import Formation
 from emucoll.hosts import HostMap, RanksPerHost
 from emucoll.plans.local import Extent, LocalWork
@@ -308,6 +309,16 @@ class Plan:
     def held_descriptors(self) -> int:
         """The number of descriptors that a rank keeps open."""
         return self.formation.formed_descriptors + len(self.listeners)
+
+    def scripts(self, n: int) -> dict[str, Script]:
+        """Return by phase the scripts of the AllGathers that are written as coroutines, for `n`
+        ranks. Raises the errors of their dry runs.
+        """
+        return {
+            gather.phase: gather.schedule.script(n)
+            for gather in self.gathers
+            if isinstance(gather.schedule, CoroutineAllGather)
+        }
 
     def address_book(self, listener: str) -> tuple[int, int] | None:
         """Return which AllGather gathers the addresses of this listener, as an index into

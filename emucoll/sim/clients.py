@@ -23,7 +23,8 @@ class Ask(NamedTuple):
 
     request_bytes: int | Sequence[int]
     """One size for all clients, or one for each."""
-    answer_bytes: int
+    answer_bytes: int | Sequence[int]
+    """Likewise."""
     reads: int = 1
     """The number of reads in which the client receives the answer."""
 
@@ -50,7 +51,7 @@ def ask_all(
     None where this simulation would not be exact: for costs of zero, which leave the order of
     events open, for answers larger than half the window, and when a client gives up connecting.
     """
-    widest = max(ask.answer_bytes for ask in asks)
+    widest = max(int(np.max(ask.answer_bytes)) for ask in asks)
     if not (costs.send_s and costs.recv_s and costs.accept_s) or widest > costs.window_bytes // 2:
         return None
     from emucoll.sim import client_events as events  # takes 64 to 100 MiB, so only when needed

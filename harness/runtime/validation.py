@@ -42,9 +42,8 @@ def validate_run(resolved: Resolved, with_dry_runs: bool = True) -> None:
     _check_external_servers(resolved)
     _check_external_ranks(resolved)
     _check_addresses_arrive(resolved)
-    for gather in resolved.plan.gathers:  # this comes last, since it may take a while
-        if with_dry_runs and isinstance(gather.schedule, CoroutineAllGather):
-            gather.schedule.script(resolved.spec.nranks)
+    if with_dry_runs:  # they come last, since they may take a while
+        resolved.plan.scripts(resolved.spec.nranks)
 
 
 def _check_addresses_arrive(resolved: Resolved) -> None:

@@ -121,6 +121,7 @@ class Resolved:
             handshake_s=spec.handshake_s,
             deadline_s=spec.deadline_s,
             attempt=attempt,
+            keeps_store=self.plan.has_lookup and self.plan.front is None,  # a front keeps its own
         )
 
 

@@ -12,8 +12,9 @@ import pytest
 from emucoll import api
 from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
+from emucoll.harness.runtime.simulation import vectorized_formations
 from emucoll.harness.runtime.simulation.run import run_on_cluster
-from emucoll.harness.scaling.project.projection import project
+from emucoll.harness.scaling.project.projection import make_setting, project
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
@@ -70,6 +71,7 @@ def case(n: int, broad: bool = True, **options: Any) -> object:
         case(21, broad=False, plan=f"{PLANTED}:WITH_LOOKUP", ranks_per_host="3,1,5"),
         case(3, broad=False, allgather=f"{PLANTED}:all_send_first", record_bytes=12 << 20),
         case(21, plan=f"{PLANTED}:WITH_RING"),
+        case(21, plan=f"{PLANTED}:AFTER_PYTORCH"),
         case(13, allgather="hierarchical", formation="nccl-root"),
         case(13, allgather="recursive-doubling", formation="examples.backward:Backward"),
         case(13, allgather="recursive-doubling", record_bytes=0),
@@ -84,10 +86,10 @@ def test_the_counts_of_doubling_on_paper() -> None:
     """Eight ranks: three messages each, over twelve connections that open with 24 bytes."""
     ring_only = api.run(api.spec(np=8, allgather="none", **VIRTUAL)).work
     work = simulate(8, False, allgather="recursive-doubling", record_bytes=100).work
-    lookups = 7  # rank 0 connects to nobody
-    assert work.ranks.connections - ring_only.ranks.connections == lookups + 12
-    assert work.store.requests - ring_only.store.requests == 4 * lookups
-    assert work.ranks.messages - ring_only.ranks.messages == 4 * lookups + 2 * 12 + 8 * 3
+    lookups = 7  # of two requests each; rank 0 connects to nobody
+    assert work.ranks.connections - ring_only.ranks.connections == 12
+    assert work.store.requests - ring_only.store.requests == 2 * lookups
+    assert work.ranks.messages - ring_only.ranks.messages == 2 * lookups + 2 * 12 + 8 * 3
     empty = simulate(8, False, allgather="recursive-doubling", record_bytes=0).work
     assert work.ranks.bytes - empty.ranks.bytes == 8 * 7 * 100
 
@@ -181,6 +183,21 @@ def test_a_schedule_keeps_its_connections_only_if_it_asks(n: int) -> None:
     )
     assert kept == bruck
     assert twice == bruck + n * math.ceil(math.log2(n))
+
+
+@pytest.mark.parametrize("allgather", BUILT_IN)
+def test_a_computed_lookup_takes_as_long_as_its_events(
+    monkeypatch: pytest.MonkeyPatch, allgather: str
+) -> None:
+    monkeypatch.setattr(vectorized_formations, "MIN_STORE_RANKS", 2)
+    resolved = resolve(api.spec(np=75, allgather=allgather, **VIRTUAL))
+    setting = make_setting(find_cluster(CLUSTER, 75), sequential_hosts(75, 8))
+    computed = run_on_cluster(resolved, setting)
+    by_events = run_on_cluster(resolved, replace(setting, times_only=False))
+    assert not computed.work.store.requests
+    assert {phase.name: phase.mean_s for phase in computed.phases} == pytest.approx(
+        {phase.name: phase.mean_s for phase in by_events.phases}, rel=1e-9, abs=1e-12
+    )
 
 
 def test_project_lays_allgathers_side_by_side() -> None:

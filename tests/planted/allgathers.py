@@ -7,12 +7,14 @@ import asyncio
 import os
 import sys
 import time
+from dataclasses import replace
 
 from emucoll.collectives import ALLGATHERS, BRUCK, Comm
 from emucoll.collectives.bruck import Bruck
 from emucoll.collectives.doubling import hierarchical, recursive_doubling
 from emucoll.collectives.schedule import Exchange, Traffic
 from emucoll.formation import FORMATIONS
+from emucoll.plans import PYTORCH
 from emucoll.plans.steps import RING, Barrier, Gather, Lookup, Plan, Published
 
 
@@ -172,5 +174,6 @@ WITH_RING = Plan(
         Barrier("rest.barrier", tagged_apart=True),
     ),
 )
+AFTER_PYTORCH = replace(WITH_LOOKUP, formation=FORMATIONS["nccl-root"], front=PYTORCH.front)
 WITHOUT_ADDRESSES = Plan("mine", "", FORMATIONS["tcpstore"], _COROUTINES)
 WITHOUT_STORE = Plan("mine", "", FORMATIONS["nccl-root"], WITH_LOOKUP.steps)

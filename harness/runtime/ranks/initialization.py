@@ -342,15 +342,11 @@ class Initialization:
             case Gather():
                 return self._gather(rank, ring, self._gather_calls[step.phase])
             case Lookup():
-                return self._look_up(rank, ring)
+                return self._coroutines.look_up(rank, self.job, ring.listener.address)
             case Local() | HostGather() | MeasuredWork():
                 return self._run_local_work(rank, step.phase)
             case Barrier():
                 return self._barrier(rank)
-
-    async def _look_up(self, rank: Rank, ring: Ring) -> None:
-        """Fetch the addresses of the rank's peers from the store."""
-        await self._coroutines.look_up(rank, self.job, ring.listener.address)
 
     def _note_step_done(self, step: Step) -> None:
         """Record that one rank has finished a step. An AllGather ends with its last rank."""

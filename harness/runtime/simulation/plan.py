@@ -29,14 +29,17 @@ from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP, GatherCall, 
 from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
-from emucoll.harness.runtime.simulation.vectorized_coroutines import VectorizedCoroutines
+from emucoll.harness.runtime.simulation.vectorized_coroutines import (
+    VectorizedCoroutines,
+    compute_lookup,
+)
 from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation
 from emucoll.harness.spec.faults import HostSlow, RankSlow
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import LISTEN_BACKLOG, Address
-from emucoll.net.waits import Gate, wait_readable
-from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, MeasuredWork, Step
+from emucoll.net.waits import wait_readable
+from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, Lookup, MeasuredWork, Step
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.naps import Nap, until
@@ -49,6 +52,8 @@ Peers: TypeAlias = npt.NDArray[np.int32]
 """An array of peers: ranks, or constants of `emucoll.spans`."""
 NO_PEERS: Peers = np.array([NO_PEER], dtype=np.int32)
 """The peers of spans in which no rank waits for another one."""
+ALL_FORMED = "bootstrap.barrier"
+"""The phase in which ranks that look up their peers first wait until all have formed."""
 
 
 class VectorizedInitialization(Initialization):
@@ -65,6 +70,7 @@ class VectorizedInitialization(Initialization):
         """A cache of `stretches_of`, by the schedule's `id` and the numbers of ranks and rounds. A
         user's schedule need not be hashable.
         """
+        cluster.plan.scripts(spec.nranks)  # a mistake in one is raised now, not inside some rank
         gathers = cluster.plan.gathers
         self._is_vectorized = {
             gather.phase: is_vectorized(spec, setting, gather) for gather in gathers
@@ -95,7 +101,6 @@ class VectorizedInitialization(Initialization):
             cluster.loop.time,
             self._publish_addresses,
         )
-        self._all_formed = Gate()
         self._coroutine_starts = {
             gather.phase: np.zeros(spec.nranks) for gather in gathers if gather.is_coroutine
         }
@@ -113,10 +118,7 @@ class VectorizedInitialization(Initialization):
             self._barriers = VectorizedBarriers(cluster.loop, world.costs, job, self._tagged_apart)
         # Recording the critical path (`world.path`) needs the ranks to resume after each step.
         self._computes_all_steps = (
-            self._barriers is not None
-            and not by_events
-            and world.path is None
-            and not self.plan.has_lookup
+            self._barriers is not None and not by_events and world.path is None
         )
         """True if all steps after the formation are computed together, so that ranks park once."""
         self._bootstrap_begins_s: Times = np.zeros(spec.nranks)
@@ -126,6 +128,11 @@ class VectorizedInitialization(Initialization):
         """When each rank has formed the ring, if that is computed beforehand."""
         # These computations count no messages, record no spans, and begin at 0 s on every rank.
         needs_only_times = setting.times_only and cluster.trace.spans is None
+        self._lookup_s: Times | None = None
+        """How long each rank looks up its peers, if that is computed beforehand."""
+        if self._computes_all_steps and self.plan.has_lookup:
+            self._lookup_s = compute_lookup(cluster, job) if needs_only_times else None
+            self._computes_all_steps = self._lookup_s is not None
         if self._computes_all_steps and needs_only_times and spec.start_skew is None:
             self._startup_ends_s = self._compute_startup(job)
             self.formed_s = self._compute_formation(job)
@@ -141,8 +148,6 @@ class VectorizedInitialization(Initialization):
                 table = RecordTable(n, size, bytearray())  # no block is sent, or verified
             else:
                 table = RecordTable.derived(n, size, spec.seed, index, range(n), reach=(n, n))
-            if isinstance(gather.schedule, CoroutineAllGather):
-                gather.schedule.script(n)  # a mistake is found now, not inside some rank
             self._gather_calls[gather.phase] = GatherCall.of(gather, table, spec.steps, ranks=n)
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
@@ -246,17 +251,20 @@ class VectorizedInitialization(Initialization):
                     listener = listeners[self.plan.published.index(listener_name)]
                     table.put(rank.rank, offset, pack_address(listener.address))
         self._cluster.note_formed()  # the rank goes on at once, as in NCCL
-        if self.plan.has_lookup and self._cluster.formed == self._spec.nranks:
-            self._all_formed.open()
+        if self.plan.has_lookup:
+            # Only a ring AllGather shows that all have formed. Without one, a rank that still
+            # accepts its ring's connection could take a peer's for it. So wait, as over sockets.
+            with rank.span(ALL_FORMED, peer="all"):
+                await self._park_until_all_formed(rank)
 
-    async def _look_up(self, rank: Rank, ring: Ring) -> None:
-        """Fetch the peers' addresses, then wait until all ranks have formed, as they have over
-        sockets: a peer that still accepts its ring's connection would take this rank's for it.
-        """
-        await super()._look_up(rank, ring)
-        if self._cluster.formed < self._spec.nranks:
-            rank.peer = "all"
-            await self._all_formed
+    def _park_until_all_formed(self, rank: Rank) -> Awaitable[None]:
+        """Park a rank that has formed. When the last has, all resume in ascending order."""
+        parked, now = self._parked_at(ALL_FORMED, self._spec.nranks), self._cluster.loop.time()
+        nap = parked.add(rank.slot, now)
+        if parked.is_complete():
+            for slot in sorted(self._parked.pop(ALL_FORMED).waiting):
+                self._cluster.loop.at(now, Nap.end, parked.waiting[slot])
+        return wait_readable(nap)
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Return an awaitable of one AllGather of one rank."""
@@ -442,6 +450,11 @@ class VectorizedInitialization(Initialization):
                 case Gather():
                     times = self._compute_gather(self._gather_calls[step.phase], begins_s)
                     peers = np.roll(np.arange(len(begins_s), dtype=np.int32), 1)  # rank - 1
+                case Lookup():
+                    assert self._lookup_s is not None
+                    begins_s = np.full_like(times, times.max())
+                    _add_spans(self._cluster.trace, ALL_FORMED, NO_PEERS, times, begins_s)
+                    times = begins_s + self._lookup_s
                 case Local() | HostGather() | MeasuredWork():
                     times = begins_s + self._setup.charges[step.phase]
                 case Barrier():

@@ -1,14 +1,26 @@
 """Computes a plan's AllGathers that are written as coroutines from their scripts, and books their
-traffic and connections on the simulated ranks (see `emucoll.sim.messages`).
+traffic and connections on the simulated ranks (see `emucoll.sim.messages`). If only times are
+wanted, the lookup of the peers' addresses is computed as well.
 """
+
+import sys
+from dataclasses import replace
 
 import numpy as np
 
-from emucoll.collectives.script import Script
+from emucoll.collectives.script import Script, all_pairs
+from emucoll.formation.lookup import leaves_addresses_in_store
+from emucoll.formation.tcpstore import address_key
+from emucoll.harness.runtime.simulation import vectorized_formations
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.p2p import opening_frames
+from emucoll.plans.steps import Lookup
+from emucoll.rank import Job
+from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.messages import MessageSimulation
 from emucoll.sim.rounds import Times
+from emucoll.wire import tcpstore
+from emucoll.wire.address import ADDRESS_BYTES
 from emucoll.wire.nccl import HELLO_BYTES
 
 
@@ -56,3 +68,51 @@ class VectorizedCoroutines:
             descriptors = network.held_descriptors + int(held[rank])
             network.peak_descriptors = max(network.peak_descriptors, descriptors)
         return np.array(simulation.now_s)
+
+
+def compute_lookup(cluster: SimulatedCluster, job: Job) -> Times | None:
+    """Return how many seconds each rank spends in `look_up_addresses`, if all begin at once, in
+    ascending order, over kept connections. Return None if it must be simulated event by event.
+    """
+    plan, n = cluster.plan, job.nranks
+    lookups = [index for index, step in enumerate(plan.steps) if isinstance(step, Lookup)]
+    if lookups != [0] or plan.front is not None or not leaves_addresses_in_store(plan.formation):
+        return None
+    ranks, peers = np.divmod(all_pairs(plan.scripts(n).values()), n)
+    if n < vectorized_formations.MIN_STORE_RANKS or not len(ranks):
+        return None
+    clients, key_counts = np.unique(ranks, return_counts=True)  # the others ask for nothing
+    # WAIT and MULTI_GET have the same form: a header, and then each key with its length.
+    header_bytes = len(tcpstore.wait_request(()))
+    key_bytes = np.array(
+        [len(tcpstore.wait_request((address_key(job.comm, rank),))) for rank in range(n)]
+    )
+    all_keys_bytes = np.bincount(ranks, weights=key_bytes[peers] - header_bytes)[clients]
+    request_bytes = (header_bytes + all_keys_bytes.astype(np.int64)).tolist()
+    answer_bytes = (key_counts * (tcpstore.LENGTH_BYTES + ADDRESS_BYTES)).tolist()
+    # The ranks are connected already, so connecting is free. Only a cost of zero is not accepted.
+    costs = replace(
+        cluster.world.costs,
+        connect_s=0.0,
+        listen_s=0.0,
+        handshake_latency_s=0.0,
+        accept_s=sys.float_info.min,
+        somaxconn=n,
+    )
+    answered = ask_all(
+        [
+            Ask(request_bytes, answer_bytes=1),
+            Ask(request_bytes, answer_bytes),
+        ],
+        told={},  # all keys are there already
+        awaiting=0,
+        order=range(len(clients)),
+        latency_s=cluster.store_latencies_s()[clients],
+        costs=costs,
+        backlog=n,
+    )
+    if answered is None:
+        return None
+    seconds = np.zeros(n)
+    seconds[clients] = answered[-1]
+    return seconds

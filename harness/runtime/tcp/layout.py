@@ -8,9 +8,9 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.driver import PEER_CHUNK_BYTES
 from emucoll.collectives.schedule import keeps_connections
+from emucoll.collectives.script import all_pairs
 from emucoll.errors import PreflightRefused
 from emucoll.formation.lookup import leaves_addresses_in_store
 from emucoll.formation.split import SPLIT_INFO_BYTES
@@ -134,14 +134,9 @@ def _kept_connections(resolved: Resolved) -> tuple[int, int]:
     ranks, so the first is the mean of the successive ranks that hold most.
     """
     n = resolved.spec.nranks
-    pairs_by_gather = [
-        gather.schedule.script(n).pairs
-        for gather in resolved.plan.gathers
-        if isinstance(gather.schedule, CoroutineAllGather)
-    ]
-    if not pairs_by_gather:
+    pairs = all_pairs(resolved.plan.scripts(n).values())
+    if not len(pairs):
         return 0, 0
-    pairs = np.unique(np.concatenate(pairs_by_gather))
     peers = np.bincount(np.concatenate(np.divmod(pairs, n)), minlength=n)
     ranks = min(n, _MIN_RANKS_AVERAGED)
     most = int(np.convolve(peers, np.ones(ranks, dtype=np.int64), mode="valid").max())
@@ -260,11 +255,11 @@ def lay_out_and_validate(resolved: Resolved, machine: Machine | None = None) -> 
 
 
 def can_keep_store_open(resolved: Resolved, machine: Machine) -> bool:
-    """Return whether all ranks can keep the connection to the store that PyTorch opens.
-    The store needs a descriptor for each of them.
+    """Return whether all ranks can keep the connection to the store that PyTorch opens, or
+    that they need again to look up their peers. The store needs a descriptor for each of them.
     """
     has_framework_start_up = resolved.plan.front is not None
-    if not (has_framework_start_up or resolved.groups.calls_new_group):  # nothing opens it
+    if not (has_framework_start_up or resolved.groups.calls_new_group or resolved.plan.has_lookup):
         return False
     needed = resolved.spec.nranks + Costs().reserve_descriptors
     return machine.nofile_hard is None or needed <= machine.nofile_hard

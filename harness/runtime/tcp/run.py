@@ -106,9 +106,10 @@ class TcpRun:
             prepare_directory(self._spec.out)
         keep_store = can_keep_store_open(resolved, machine)
         has_framework_start_up = resolved.plan.front is not None
-        if has_framework_start_up and not keep_store:
+        if (has_framework_start_up or resolved.plan.has_lookup) and not keep_store:
+            purpose = "which PyTorch keeps" if has_framework_start_up else "and open a second one"
             text = (
-                f"ranks close their connection to the store once formed, which PyTorch keeps: the "
+                f"ranks close their connection to the store once formed, {purpose}: the "
                 f"store cannot hold {self._spec.nranks} of them with {machine.nofile_hard} "
                 "descriptors"
             )
