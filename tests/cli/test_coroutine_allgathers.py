@@ -69,7 +69,7 @@ def test_a_store_with_few_descriptors_is_asked_by_a_window(emucoll: Commands) ->
 @pytest.mark.broad
 def test_a_hang_shows_the_line_of_the_function(emucoll: Commands) -> None:
     flags = ("--allgather", "examples.allgathers:recursive_doubling", "--ranks-per-host", 2)
-    flags += ("--record-bytes", "1MiB", "--inject", "link=0-1:cut@3ms", "--json")
+    flags += ("--record-bytes", "1MiB", "--inject", "link=0-1/2-3:cut@3ms", "--json")
     error = emucoll("run", "-np", 8, *flags, *VIRTUAL, cwd=CHECKOUT).document["error"]
     assert "await comm.sendrecv(comm.rank ^ distance, comm.have)" in [
         place["code"] for place in error["stacks"]["places"]
