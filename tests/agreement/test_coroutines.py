@@ -14,6 +14,8 @@ from emucoll.errors import UsageError
 from emucoll.harness.results.schema import RunResult
 from emucoll.harness.runtime.simulation import vectorized_formations
 from emucoll.harness.runtime.simulation.run import run_on_cluster
+from emucoll.harness.scaling.profile.simulate import simulate_breakdown
+from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.scaling.project.projection import make_setting, project
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
@@ -198,6 +200,13 @@ def test_a_computed_lookup_takes_as_long_as_its_events(
     assert {phase.name: phase.mean_s for phase in computed.phases} == pytest.approx(
         {phase.name: phase.mean_s for phase in by_events.phases}, rel=1e-9, abs=1e-12
     )
+
+
+def test_a_profile_blames_the_store_and_not_the_wait_for_it() -> None:
+    spec = ProfileSpec(n=(8, 16), target=128, allgather="recursive-doubling")
+    breakdown = simulate_breakdown(spec, 128, find_cluster(CLUSTER, 128))
+    assert max(breakdown.parts, key=breakdown.parts.get).entity == "store"
+    assert "bootstrap.barrier" not in [part.phase for part in breakdown.parts]
 
 
 def test_project_lays_allgathers_side_by_side() -> None:

@@ -262,6 +262,12 @@ class VectorizedInitialization(Initialization):
         parked, now = self._parked_at(ALL_FORMED, self._spec.nranks), self._cluster.loop.time()
         nap = parked.add(rank.slot, now)
         if parked.is_complete():
+            # If the critical path is recorded, that of every rank continues from the last one's.
+            if (path := self._cluster.world.path) is not None:
+                last = self._cluster.networks[rank.slot]
+                cause = path.close(last.number, now, last.cpu.done_s(now))
+                for network in self._cluster.networks:
+                    path.woken(network.number, cause, network.cpu.done_s(now))
             for slot in sorted(self._parked.pop(ALL_FORMED).waiting):
                 self._cluster.loop.at(now, Nap.end, parked.waiting[slot])
         return wait_readable(nap)
