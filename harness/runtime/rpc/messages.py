@@ -188,6 +188,10 @@ class Setup(Message, frozen=True, kw_only=True, tag="setup"):
     """The number of all workers. The more there are, the less often each reports its progress."""
     ports_folder: str | None = None
     """Where the workers of a program enter its servers (`emucoll.programs.ports`)."""
+    scripts: dict[str, list[bytes]] = {}
+    """By phase, for each AllGather that is written as a coroutine, the packed operations of each of
+    the worker's ranks (see `emucoll.collectives.script`).
+    """
 
 
 class Prepared(Message, frozen=True, kw_only=True, tag="prepared"):

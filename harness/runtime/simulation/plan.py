@@ -1,5 +1,6 @@
 """Runs a plan in virtual time. AllGathers of many transfers are *vectorized*: computed in rounds
-for all ranks at once, instead of event by event.
+for all ranks at once, instead of event by event. Those that are written as coroutines are computed
+from their scripts, with ranges of blocks in place of bytes.
 
 Ranks that reach a vectorized AllGather park. When the last one has come, the arrival times of all
 of them are passed to the rounds as one vector, and each rank resumes when it would have finished.
@@ -20,18 +21,25 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.collectives.driver import Collective
+from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.table import RecordTable
+from emucoll.harness.results.phases import AFTER_LAST, WAIT_FOR_LAST
+from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
 from emucoll.harness.runtime.ranks.initialization import BOOTSTRAP, GatherCall, Initialization
 from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
+from emucoll.harness.runtime.simulation.vectorized_coroutines import (
+    VectorizedCoroutines,
+    compute_lookup,
+)
 from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation
+from emucoll.harness.spec.faults import HostSlow, RankSlow
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import LISTEN_BACKLOG, Address
 from emucoll.net.waits import wait_readable
-from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, MeasuredWork, Step
+from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, Lookup, MeasuredWork, Step
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.naps import Nap, until
@@ -44,6 +52,8 @@ Peers: TypeAlias = npt.NDArray[np.int32]
 """An array of peers: ranks, or constants of `emucoll.spans`."""
 NO_PEERS: Peers = np.array([NO_PEER], dtype=np.int32)
 """The peers of spans in which no rank waits for another one."""
+ALL_FORMED = "bootstrap.barrier"
+"""The phase in which ranks that look up their peers first wait until all have formed."""
 
 
 class VectorizedInitialization(Initialization):
@@ -60,6 +70,12 @@ class VectorizedInitialization(Initialization):
         """A cache of `stretches_of`, by the schedule's `id` and the numbers of ranks and rounds. A
         user's schedule need not be hashable.
         """
+        cluster.plan.scripts(spec.nranks)  # a mistake in one is raised now, not inside some rank
+        gathers = cluster.plan.gathers
+        self._is_vectorized = {
+            gather.phase: is_vectorized(spec, setting, gather) for gather in gathers
+        }
+        by_events = [gather for gather in gathers if not self._is_vectorized[gather.phase]]
         # The base class is set up like a single worker that has all ranks, and no start window.
         setup = Setup(
             spec=spec,
@@ -75,6 +91,7 @@ class VectorizedInitialization(Initialization):
             keep_store=True,
             attempt=0,
             charges=cluster.charges,
+            scripts=pack_scripts(by_events, spec.nranks, range(spec.nranks)),
         )
         super().__init__(
             setup,
@@ -84,9 +101,11 @@ class VectorizedInitialization(Initialization):
             cluster.loop.time,
             self._publish_addresses,
         )
-        self._is_vectorized = {
-            gather.phase: is_vectorized(spec, setting, gather) for gather in self._gathers
+        self._coroutine_starts = {
+            gather.phase: np.zeros(spec.nranks) for gather in gathers if gather.is_coroutine
         }
+        """When each rank has begun each AllGather that is written as a coroutine."""
+        self.vectorized_coroutines = VectorizedCoroutines(cluster, self._tagged_apart)
         self.start(job, cluster.group_ids)
         self._make_tables()
         # Groups' AllGathers may be vectorized if no ranks share a CPU and no fault is injected.
@@ -99,7 +118,7 @@ class VectorizedInitialization(Initialization):
             self._barriers = VectorizedBarriers(cluster.loop, world.costs, job, self._tagged_apart)
         # Recording the critical path (`world.path`) needs the ranks to resume after each step.
         self._computes_all_steps = (
-            self._barriers is not None and all(self._is_vectorized.values()) and world.path is None
+            self._barriers is not None and not by_events and world.path is None
         )
         """True if all steps after the formation are computed together, so that ranks park once."""
         self._bootstrap_begins_s: Times = np.zeros(spec.nranks)
@@ -109,6 +128,11 @@ class VectorizedInitialization(Initialization):
         """When each rank has formed the ring, if that is computed beforehand."""
         # These computations count no messages, record no spans, and begin at 0 s on every rank.
         needs_only_times = setting.times_only and cluster.trace.spans is None
+        self._lookup_s: Times | None = None
+        """How long each rank looks up its peers, if that is computed beforehand."""
+        if self._computes_all_steps and self.plan.has_lookup:
+            self._lookup_s = compute_lookup(cluster, job) if needs_only_times else None
+            self._computes_all_steps = self._lookup_s is not None
         if self._computes_all_steps and needs_only_times and spec.start_skew is None:
             self._startup_ends_s = self._compute_startup(job)
             self.formed_s = self._compute_formation(job)
@@ -119,13 +143,12 @@ class VectorizedInitialization(Initialization):
         """
         spec, n = self._spec, self._spec.nranks
         for index, gather in enumerate(self.plan.gathers):
-            rounds, size = gather.rounds(n, spec.steps), gather.record_bytes
+            size = gather.record_bytes
             if self._is_vectorized[gather.phase]:
                 table = RecordTable(n, size, bytearray())  # no block is sent, or verified
             else:
                 table = RecordTable.derived(n, size, spec.seed, index, range(n), reach=(n, n))
-            collective = Collective(gather.schedule, n, rounds, table)
-            self._gather_calls[gather.phase] = GatherCall(gather, collective, ranks_left=n)
+            self._gather_calls[gather.phase] = GatherCall.of(gather, table, spec.steps, ranks=n)
 
     def run(self, rank: Rank) -> Coroutine[Any, Any, None]:
         """Return the coroutine that runs the whole plan on one rank."""
@@ -223,19 +246,49 @@ class VectorizedInitialization(Initialization):
         listeners = self._listeners[rank.slot]
         for gather in self.plan.gathers:
             if not self._is_vectorized[gather.phase]:
-                table = self._gather_calls[gather.phase].collective.table
+                table = self._gather_calls[gather.phase].table
                 for listener_name, offset in gather.addresses:
                     listener = listeners[self.plan.published.index(listener_name)]
                     table.put(rank.rank, offset, pack_address(listener.address))
         self._cluster.note_formed()  # the rank goes on at once, as in NCCL
+        if self.plan.has_lookup:
+            # Only a ring AllGather shows that all have formed. Without one, a rank that still
+            # accepts its ring's connection could take a peer's for it. So wait, as over sockets.
+            with rank.span(ALL_FORMED, peer="all"):
+                await self._park_until_all_formed(rank)
+
+    def _park_until_all_formed(self, rank: Rank) -> Awaitable[None]:
+        """Park a rank that has formed. When the last has, all resume in ascending order."""
+        parked, now = self._parked_at(ALL_FORMED, self._spec.nranks), self._cluster.loop.time()
+        nap = parked.add(rank.slot, now)
+        if parked.is_complete():
+            # If the critical path is recorded, that of every rank continues from the last one's.
+            if (path := self._cluster.world.path) is not None:
+                last = self._cluster.networks[rank.slot]
+                cause = path.close(last.number, now, last.cpu.done_s(now))
+                for network in self._cluster.networks:
+                    path.woken(network.number, cause, network.cpu.done_s(now))
+            for slot in sorted(self._parked.pop(ALL_FORMED).waiting):
+                self._cluster.loop.at(now, Nap.end, parked.waiting[slot])
+        return wait_readable(nap)
 
     def _gather(self, rank: Rank, ring: Ring, call: GatherCall) -> Awaitable[object]:
         """Return an awaitable of one AllGather of one rank."""
+        if call.gather.phase in self._coroutine_starts:
+            self._coroutine_starts[call.gather.phase][rank.slot] = self._since_start_s()
         if self._is_vectorized[call.gather.phase]:
             if call.began_s is None:  # this is the first rank to come
                 call.began_s = self._since_start_s()
             return self._park_at_gather(call.gather.phase, rank.slot, call.gather)
         return super()._gather(rank, ring, call)
+
+    def _note_step_done(self, step: Step) -> None:
+        """Record that a rank has finished a step. After the last, divide a coroutine's time."""
+        super()._note_step_done(step)
+        if step.phase in self._coroutine_starts and not self._gather_calls[step.phase].ranks_left:
+            _divide_at_last_start(
+                self._cluster.trace, step.phase, self._coroutine_starts[step.phase]
+            )
 
     async def _barrier(self, rank: Rank) -> None:
         """Let a rank pass the barrier of its host: a vectorized one if possible, else message by
@@ -317,6 +370,11 @@ class VectorizedInitialization(Initialization):
         busy. `starts` has when each rank begins. Empty `members` stand for all ranks.
         """
         cluster, n, costs = self._cluster, len(starts), self._cluster.world.costs
+        if isinstance(gather.schedule, CoroutineAllGather):
+            script = gather.schedule.script(n)
+            finish = self.vectorized_coroutines.compute(script, gather.record_bytes, starts)
+            cluster.on_rounds(script.rounds)
+            return np.maximum(finish, starts.max()), 0.0  # each rank's CPU time is booked already
         slowdowns = (cluster.networks[member].cpu.slow for member in members or range(n))
         rounds = gather.rounds(n, self._spec.steps)
         # Stretches are runs of rounds that have the same shape. They are cached by the schedule's
@@ -398,6 +456,11 @@ class VectorizedInitialization(Initialization):
                 case Gather():
                     times = self._compute_gather(self._gather_calls[step.phase], begins_s)
                     peers = np.roll(np.arange(len(begins_s), dtype=np.int32), 1)  # rank - 1
+                case Lookup():
+                    assert self._lookup_s is not None
+                    begins_s = np.full_like(times, times.max())
+                    _add_spans(self._cluster.trace, ALL_FORMED, NO_PEERS, times, begins_s)
+                    times = begins_s + self._lookup_s
                 case Local() | HostGather() | MeasuredWork():
                     times = begins_s + self._setup.charges[step.phase]
                 case Barrier():
@@ -405,6 +468,8 @@ class VectorizedInitialization(Initialization):
                         continue
                     times = self._compute_barriers(begins_s)
             _add_spans(self._cluster.trace, step.phase, peers, begins_s, times)
+            if step.phase in self._coroutine_starts:
+                _divide_at_last_start(self._cluster.trace, step.phase, begins_s)
         return times
 
     def _compute_gather(self, call: GatherCall, begins_s: Times) -> Times:
@@ -469,13 +534,30 @@ def _add_spans(trace: Trace, name: str, peers: Peers, begins: Times, ends: Times
         trace.spans.add_each(phase, peers.data, begins.data, ends.data)
 
 
+def _divide_at_last_start(trace: Trace, phase: str, starts: Times) -> None:
+    """Divide each rank's time in a finished AllGather into two phases: until the last rank had
+    begun, and from then on. A slow lookup makes the first far longer than the second, and only the
+    second tells two fast AllGathers apart.
+    """
+    whole_s = np.frombuffer(trace.wall[trace.phase(phase)])
+    waited_s = np.minimum(starts.max() - starts, whole_s)
+    np.frombuffer(trace.wall[trace.phase(phase + WAIT_FOR_LAST)])[:] = waited_s
+    np.frombuffer(trace.wall[trace.phase(phase + AFTER_LAST)])[:] = whole_s - waited_s
+
+
 def is_vectorized(spec: Spec, setting: Setting, gather: Gather) -> bool:
     """Return whether this AllGather is large enough to be computed in rounds, instead of being
-    simulated event by event. Rounds assume that every rank has a CPU of its own, and that the
+    simulated event by event. Rounds assume that every rank has a CPU of its own, and that a
     schedule has no `peers` beyond a rank's two neighbours in the ring.
     """
     n = spec.nranks
-    if setting.sharing or gather.schedule.peers(n):  # `sharing` lists ranks that share a CPU
+    if setting.sharing:  # it lists ranks that share a CPU
+        return False
+    if gather.is_coroutine:
+        # Faults other than slow CPUs act on connections and bytes, which only events have.
+        only_slowed = all(isinstance(fault, RankSlow | HostSlow) for fault in spec.inject)
+        return only_slowed and n * (n - 1) > setting.vectorize_above
+    if gather.has_peers(n):
         return False
     delivered_blocks = n * gather.rounds(n, spec.steps)
     return delivered_blocks > setting.vectorize_above

@@ -304,7 +304,8 @@ class VirtualRun(SimulatedCluster):
             program=None if self._program is None else self._program.report(),
             cpu_s={},
             peak_descriptors=max(network.peak_descriptors for network in self.networks),
-            held_descriptors=sum(network.held_descriptors for network in self.networks),
+            held_descriptors=sum(network.held_descriptors for network in self.networks)
+            + initialization.vectorized_coroutines.descriptors,
         )
 
     def _report_servers(self) -> None:
