@@ -21,9 +21,9 @@ from typing import Any, TypeAlias
 from emucoll.collectives.blocks import Blocks
 from emucoll.collectives.comm import NO_BLOCKS, AllGatherFunction, Comm, CommMisuse, SourceLine
 from emucoll.collectives.script import Script
-from emucoll.collectives.watchdog import Stuck, interrupt_when_stuck
 from emucoll.errors import AlgorithmError, TooManyMessages
 from emucoll.hosts import RanksPerHost
+from emucoll.watchdog import Stuck, interrupt_when_stuck
 
 MAX_MESSAGES = 10_000_000
 """The most messages of all ranks together, which take some minutes. They may have twice as many

@@ -3,23 +3,18 @@ a call that never returns becomes a PolicyError that names the file and the line
 """
 
 import inspect
-import signal
 import sys
-import threading
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
-from types import FrameType
+from contextlib import AbstractContextManager, contextmanager, redirect_stdout
 
 from emucoll.errors import EmucollError
 from emucoll.faulttolerance.views import Limits, Member, Policy, Situation, View
 from emucoll.loading import find_policy, is_path
+from emucoll.watchdog import Stuck, interrupt_when_stuck
 
 DECISION_LIMIT_S = 5.0
 """Seconds of real time that a policy may take for one decision."""
-_CHECK_EVERY_S = 0.25
-_STOP_SIGNAL = signal.SIGVTALRM
-"""The signal that ends a call. SIGALRM is taken: it serves Ctrl-C, and test runners' timeouts."""
 
 
 class PolicyError(EmucollError):
@@ -28,12 +23,6 @@ class PolicyError(EmucollError):
 
 class PolicyHung(PolicyError):
     """A user's policy did not return within DECISION_LIMIT_S."""
-
-
-class _Overdue(BaseException):
-    """Raised inside a policy to end it. It is no Exception, so that the policy cannot swallow it by
-    accident.
-    """
 
 
 class _GuardedPolicy:
@@ -45,8 +34,6 @@ class _GuardedPolicy:
         self._calls = 0
         self._running_call: int | None = None
         """The number of the call that is under way."""
-        self._overdue_call: int | None = None
-        """The number of the call that the watchdog has found to take too long."""
 
     def __call__(self, situation: Situation, limits: Limits) -> View | str:
         """Ask the user's policy for the next view, and check its decision. Raises PolicyError."""
@@ -58,7 +45,7 @@ class _GuardedPolicy:
                     decision = self._policy(situation, limits)
                 finally:
                     self._running_call = None
-        except _Overdue as error:  # raised inside the policy by the watchdog's signal
+        except Stuck as error:  # raised inside the policy by the watchdog's signal
             raise PolicyHung(
                 f"policy {self._name} did not return within {DECISION_LIMIT_S:g} s: it was"
                 f"{self._error_location(error)}"
@@ -93,27 +80,13 @@ class _GuardedPolicy:
         code = next((call.__code__ for call in functions if hasattr(call, "__code__")), None)
         return "" if code is None else f" at {code.co_filename}:{code.co_firstlineno}"
 
-    def run_watchdog(self, stop: threading.Event, thread: int) -> None:
-        """Watch the policy's calls until `stop` is set, and signal the thread with the id `thread`
-        while one call lasts too long.
-
-        Checks are counted instead of seconds, so that the time for which the whole process was
-        suspended does not count.
-        """
-        previous_call, checks_of_call = None, 0
-        while not stop.wait(_CHECK_EVERY_S):
-            current_call = self._running_call
-            is_same_call = current_call is not None and current_call == previous_call
-            checks_of_call = checks_of_call + 1 if is_same_call else 0
-            previous_call = current_call
-            if checks_of_call * _CHECK_EVERY_S >= DECISION_LIMIT_S:
-                self._overdue_call = current_call
-                signal.pthread_kill(thread, _STOP_SIGNAL)
-
-    def end_overdue_call(self, _number: int, _frame: FrameType | None) -> None:
-        """Handle the watchdog's signal: abort the overdue call, unless it has returned by now."""
-        if self._running_call is not None and self._running_call == self._overdue_call:
-            raise _Overdue
+    def watch(self) -> AbstractContextManager[None]:
+        """Return a context in which a call that lasts too long is ended."""
+        return interrupt_when_stuck(
+            lambda: self._running_call,
+            DECISION_LIMIT_S,
+            lambda: None if self._running_call is None else Stuck(),
+        )
 
 
 def _describe_invalid_decision(decision: object) -> str:
@@ -145,18 +118,5 @@ def guarded_policy(name: str) -> Iterator[Policy]:
         yield find_policy(name)
         return
     guard = _GuardedPolicy(find_policy(name), name)
-    if threading.current_thread() is not threading.main_thread():
+    with guard.watch():
         yield guard
-        return
-    stop = threading.Event()
-    watchdog = threading.Thread(
-        target=guard.run_watchdog, args=(stop, threading.get_ident()), name="watchdog", daemon=True
-    )
-    previous_handler = signal.signal(_STOP_SIGNAL, guard.end_overdue_call)
-    watchdog.start()
-    try:
-        yield guard
-    finally:
-        stop.set()
-        watchdog.join()
-        signal.signal(_STOP_SIGNAL, previous_handler)

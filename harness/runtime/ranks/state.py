@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from itertools import compress
 from operator import attrgetter, not_
 
-from emucoll import programs
+from emucoll import programs, watchdog
 from emucoll.errors import (
     ConnectionClosed,
     DeadlineExceeded,
@@ -56,7 +56,8 @@ BEFORE_CHECK_IN = (
 framework's start-up are such phases too.
 """
 MAX_TRACEBACK_LINES = 100
-_PROGRAMS_FOLDER = os.path.dirname(programs.__file__) + os.sep
+_STAND_INS = (os.path.dirname(programs.__file__) + os.sep, watchdog.__file__)
+"""The files that stand in for C++ or the kernel, whose frames a traceback would not show either."""
 _FAILURE_KINDS = (
     (ConnectionClosed, "closed"),  # before its base class, RemoteProtocolError
     (NetworkError, "network"),
@@ -153,8 +154,8 @@ def _describe_exception(error: BaseException) -> str:
     the line of the user's code that led to it, if that is another one.
     """
     frames = traceback.extract_tb(error.__traceback__)
-    while frames and frames[-1].filename.startswith(_PROGRAMS_FOLDER):
-        frames.pop()  # these stand for C++ or the kernel, which a traceback would not show either
+    while frames and frames[-1].filename.startswith(_STAND_INS):
+        frames.pop()
     raised_at = (
         f" at {frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""
     )

@@ -17,27 +17,37 @@ class Stuck(BaseException):
 
 
 @contextmanager
-def interrupt_when_stuck(progress: Callable[[], object], limit_s: float) -> Iterator[None]:
-    """Raise Stuck within the block once `progress()` has kept its value for `limit_s` seconds. Only
-    the main thread can be interrupted; in any other this does nothing.
+def interrupt_when_stuck(
+    progress: Callable[[], object],
+    limit_s: float,
+    make_error: Callable[[], BaseException | None] = Stuck,
+) -> Iterator[None]:
+    """Raise an error within the block once `progress()` has kept its value for `limit_s` seconds.
+
+    `make_error` is called in the stuck code, and returns None if that is not the user's. Only the
+    main thread can be interrupted; in any other this does nothing.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     main_thread, ended = threading.get_ident(), threading.Event()
+    stuck_at: object = None
 
     def watch() -> None:
+        nonlocal stuck_at
         last, unchanged = progress(), 0
         while not ended.wait(limit_s / _CHECKS):
             before, last = last, progress()
             unchanged = unchanged + 1 if last == before else 0
             if unchanged >= _CHECKS:
+                stuck_at = last
                 # A signal also ends a blocking call, such as time.sleep. SIGALRM has other users.
                 signal.pthread_kill(main_thread, signal.SIGVTALRM)
 
     def interrupt(_number: int, _frame: FrameType | None) -> None:
-        if not ended.is_set():
-            raise Stuck
+        # The code may have gone on while the signal was under way.
+        if not ended.is_set() and progress() == stuck_at and (error := make_error()) is not None:
+            raise error
 
     previous_handler = signal.signal(signal.SIGVTALRM, interrupt)
     watcher = threading.Thread(target=watch, name="watchdog", daemon=True)
