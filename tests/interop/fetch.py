@@ -65,6 +65,27 @@ def fetch_torch() -> Path:
     return folder
 
 
+OLD_TORCH = "2.3.1"
+"""The last release whose elastic barrier has every rank read every rank's key."""
+
+
+def fetch_old_barrier() -> Path:
+    """The path of torch/distributed/elastic/utils/store.py of PyTorch 2.3.1.
+
+    Downloaded once; only this file of the wheel is kept. Raises FetchError.
+    """
+    source = cache_folder() / "torch-barrier" / OLD_TORCH / "store.py"
+    if not source.is_file():
+        source.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=source.parent) as scratch:
+            # The release has no wheel for Python 3.13 or newer, and the file is the same in all.
+            wheel = _download(f"torch=={OLD_TORCH}", Path(scratch), "--python-version", "3.11")
+            unpacked = Path(scratch) / source.name
+            _extract(wheel, "torch/distributed/elastic/utils/store.py", unpacked)
+            unpacked.replace(source)  # whole, or not there
+    return source
+
+
 TORCHFT = ("torchft==0.2.0", "torchft-nightly==2026.10.26")
 """The releases whose messages we know."""
 
@@ -135,8 +156,8 @@ def fetch_perfetto_ui() -> Path:
     return folder
 
 
-def _download(requirement: str, folder: Path) -> Path:
-    pip = (sys.executable, "-m", "pip", "download", "--quiet", "--no-deps")
+def _download(requirement: str, folder: Path, *options: str) -> Path:
+    pip = (sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", *options)
     _run(*pip, requirement, "--dest", folder)
     wheels = list(folder.glob("*.whl"))
     if len(wheels) != 1:
@@ -179,6 +200,8 @@ if __name__ == "__main__":  # ahead of the tests; what cannot be had they skip b
             fetch_nccl(version)
     with contextlib.suppress(FetchError):
         fetch_torch()
+    with contextlib.suppress(FetchError):
+        fetch_old_barrier()
     for requirement in TORCHFT:
         with contextlib.suppress(FetchError):
             fetch_torchft(requirement)
