@@ -49,7 +49,7 @@ from emucoll.harness.scaling.profile.html_critical_path import (
 from emucoll.harness.scaling.profile.html_flame_graphs import export_files, flames_section
 from emucoll.harness.scaling.profile.html_report import growth_section, profile_verdict_section
 from emucoll.harness.scaling.profile.library.html_report import library_profile_page
-from emucoll.harness.scaling.profile.report import CAVEAT
+from emucoll.harness.scaling.profile.report import describe_limits
 from emucoll.harness.scaling.profile.samples import Samples, load_samples
 from emucoll.harness.scaling.profile.schema import PathSegment, ProfileResult
 from emucoll.harness.scaling.project.html_report import projection_page
@@ -187,7 +187,7 @@ def _run_or_profile_page(
     else:
         size = "" if result.spec is None else f"towards {result.spec.target:,} ranks"
         verdict, timing = profile_verdict_section(result), growth_section(result, command)
-        environment = environment_section(result, CAVEAT, result.inputs)
+        environment = environment_section(result, describe_limits(result), result.inputs)
         ranks, servers, counts = (
             _with_run_note(part, saved.run) for part in (ranks, servers, counts)
         )

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 SPEEDSCOPE_SCHEMA = "https://www.speedscope.app/file-format-schema.json"
 """The schema of speedscope's file format."""
-_FRAME = re.compile(r"(?P<name>.*) \((?P<file>.*):(?P<line>\d+)\)", re.DOTALL)
+FRAME = re.compile(r"(?P<name>.*) \((?P<file>.*):(?P<line>\d+)\)", re.DOTALL)
 """A sampled function as `name (file:line)`."""
 
 
@@ -182,7 +182,7 @@ def to_speedscope(name: str, profiles: Sequence[Profile], exporter: str) -> dict
 
 def _speedscope_frame(function: str) -> dict[str, Any]:
     """Convert `name (file:line)`, or a bare function name, to a speedscope frame."""
-    parts = _FRAME.fullmatch(function)
+    parts = FRAME.fullmatch(function)
     if parts is None:
         return {"name": function}
     return {"name": parts["name"], "file": parts["file"], "line": int(parts["line"])}

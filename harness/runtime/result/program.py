@@ -31,7 +31,7 @@ def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None
         name=resolved.program.path,
         kind="asyncio" if resolved.program.is_async else "store",
         cpu_s=sum(report.cpu_s for report in reports),
-        calls=_merge_calls(reports),
+        calls=merge_calls(reports),
     )
     _remove_own_traffic(result, reports)
     warnings = [
@@ -41,7 +41,7 @@ def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None
     result.warnings += [RunWarning(code=code, text=printable(text)) for code, text in warnings]
 
 
-def _merge_calls(reports: list[ProgramReport]) -> list[ProgramCall]:
+def merge_calls(reports: list[ProgramReport]) -> list[ProgramCall]:
     """Add up the calls of all workers by line and operation."""
     merged: dict[tuple[str, int, str], ProgramCall] = {}
     for call in (call for report in reports for call in report.calls):

@@ -7,7 +7,7 @@ far beyond the measured sizes is only known between bounds, so the lower bound d
 is a finding.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from operator import itemgetter
@@ -111,6 +111,11 @@ class PhaseTimes:
         return [(n, self.seconds[n]) for n in sizes if self.seconds[n] > 0]
 
     @property
+    def main_activity(self) -> str | None:
+        """What takes most of the phase's time at the target, if it takes any."""
+        return max(self.activities, key=lambda name: self.activities[name], default=None)
+
+    @property
     def resource(self) -> Literal["cpu", "wait"]:
         """Whether the phase spends most of its time at the target on the CPU, or waiting."""
         half_s = sum(self.activities.values()) / 2
@@ -133,6 +138,10 @@ class Evidence:
     """The keys that the store was asked for most at the largest size that was run, the hottest
     first.
     """
+    is_sockets_only: bool = False
+    """Whether nothing could be simulated. `breakdowns` then has estimates, or no time at all."""
+    find_culprit: Callable[[Finding, str | None], str | None] = lambda finding, activity: None
+    """Returns the line of the user's code that causes a finding with this main activity, if any."""
 
     @property
     def at_target(self) -> TimeBreakdown:
@@ -166,7 +175,7 @@ class Evidence:
     def simulated_s(self, entity: str, phase: str, n: int) -> float:
         """Return the time of a role's phase on the simulated critical path at `n` ranks."""
         by_phase = {(times.entity, times.phase): times.seconds for times in self.phase_times}
-        return by_phase.get((entity, phase), {}).get(n, 0.0)
+        return by_phase.get((_role(entity), phase), {}).get(n, 0.0)
 
     @cached_property
     def excess_s(self) -> dict[Metric, float]:
@@ -188,7 +197,7 @@ class Evidence:
         """Return the factor by which measured CPU has to exceed the simulated time to count. It is
         larger where this machine is expected to be slower than the simulated cluster anyway.
         """
-        if metric.entity == "rank":
+        if _role(metric.entity) == "rank":
             is_loop = any(loop.phase == metric.phase for loop in self.run_at_target.local_work)
             return MIN_EXCESS_OF_LOOP if is_loop else MIN_EXCESS
         is_real = metric.entity in self.spec.real_servers
@@ -202,8 +211,23 @@ class Evidence:
         return self.at_target.total_s + sum(self.excess_s.values())
 
 
+def _role(entity: str) -> str:
+    """Return `rank` for a single one, such as `rank 7`, and any other entity as it is."""
+    return entity.partition(" ")[0]
+
+
 def ranked_findings(evidence: Evidence) -> list[Finding]:
-    """Return all findings, the worst at the target first.
+    """Return all findings, the worst at the target first."""
+    return worst_first(weighted_findings(evidence))
+
+
+def worst_first(weighted: Iterable[tuple[float, Finding]]) -> list[Finding]:
+    """Return the findings by descending weight."""
+    return [finding for _, finding in sorted(weighted, key=itemgetter(0), reverse=True)]
+
+
+def weighted_findings(evidence: Evidence) -> list[tuple[float, Finding]]:
+    """Return all findings, each after its weight.
 
     Time is weighted by its share of the whole, and memory and connections by their share of a
     rank's limit. Extrapolated amounts are weighted by their lower bound.
@@ -211,7 +235,9 @@ def ranked_findings(evidence: Evidence) -> list[Finding]:
     target, whole_s = evidence.spec.target, evidence.whole_s
     weighted: list[tuple[float, Finding]] = []
     # Measured CPU that exceeds its simulated time. It was added to `whole_s`, so all is reported.
-    for metric in evidence.excess_s:
+    for metric, excess_s in evidence.excess_s.items():
+        if evidence.is_sockets_only and excess_s < MIN_FINDING_SHARE * whole_s:
+            continue  # without a simulation, even the smallest phase exceeds its simulated time
         weight = evidence.values_at_target[metric].low / whole_s
         weighted.append((weight, _measured_finding(evidence, metric)))
     # The ranks' memory and connections, if they grow per rank and use a notable share of its limit.
@@ -222,12 +248,12 @@ def ranked_findings(evidence: Evidence) -> list[Finding]:
         if (weight := amount.low / target / limit) > MIN_FINDING_SHARE:  # per rank, of the limit
             weighted.append((weight, _measured_finding(evidence, metric)))
     # The phases on the simulated critical path, unless their measured CPU was reported above.
-    measured_phases = {(metric.entity, metric.phase) for metric in evidence.excess_s}
+    measured_phases = {(_role(metric.entity), metric.phase) for metric in evidence.excess_s}
     for times in evidence.phase_times:
-        share = times.seconds[target] / whole_s
+        share = times.seconds[target] / whole_s if whole_s else 0.0
         if share >= MIN_FINDING_SHARE and (times.entity, times.phase) not in measured_phases:
             weighted.append((share, _simulated_finding(evidence, times, share)))
-    return [finding for _, finding in sorted(weighted, key=itemgetter(0), reverse=True)]
+    return weighted
 
 
 def fastest_growing(findings: Sequence[Finding]) -> Finding | None:
@@ -286,9 +312,10 @@ def _measured_finding(evidence: Evidence, metric: Metric) -> Finding:
         other_phases_s = evidence.whole_s - at_target.value
         fitted_s = {fit.law: fit.at(evidence.spec.target) for fit in growth.fits}
         shares = {law: seconds / (other_phases_s + seconds) for law, seconds in fitted_s.items()}
+        whole_at_largest_s = evidence.breakdowns[largest].total_s + excess_s
         finding = msgspec.structs.replace(
             finding,
-            share=measured / (evidence.breakdowns[largest].total_s + excess_s),
+            share=None if evidence.is_sockets_only else measured / whole_at_largest_s,
             share_at_target=at_target.value / evidence.whole_s,
             shares_by_law=shares if len(shares) > 1 else {},
         )
@@ -298,6 +325,7 @@ def _measured_finding(evidence: Evidence, metric: Metric) -> Finding:
 def _simulated_finding(evidence: Evidence, times: PhaseTimes, share_at_target: float) -> Finding:
     """Return the finding about a phase's time on the simulated critical path."""
     largest, complexity = max(evidence.spec.n), fit_complexity(times)
+    whole_at_largest_s = evidence.breakdowns[largest].total_s
     # A single rank is named only if it is the straggler at every size.
     key = times.entity, times.phase
     stragglers = {breakdown.stragglers.get(key) for breakdown in evidence.breakdowns.values()}
@@ -312,11 +340,10 @@ def _simulated_finding(evidence: Evidence, times: PhaseTimes, share_at_target: f
         **exponent_fields(estimate_exponent(times)),
         at_target=times.seconds[evidence.spec.target],
         share_at_target=share_at_target,
-        share=times.seconds[largest] / evidence.breakdowns[largest].total_s,
+        share=times.seconds[largest] / whole_at_largest_s if whole_at_largest_s else None,
         text="",  # `_explain` writes it
     )
-    main_activity = max(times.activities, key=lambda activity: times.activities[activity])
-    return _explain(evidence, finding, largest, times.seconds[largest], main_activity)
+    return _explain(evidence, finding, largest, times.seconds[largest], times.main_activity)
 
 
 def _explain(
@@ -338,12 +365,12 @@ def _explain(
     hot_keys = evidence.hot_keys if entity == "store" else ()
     key_bottleneck = bottleneck_of_keys([key.requests for key in hot_keys], nranks=max(spec.n))
     bottleneck = key_bottleneck or bottleneck
-    location = _find_location(evidence, entity, phase)
+    location = evidence.find_culprit(finding, activity) or _find_location(evidence, entity, phase)
 
     # Write the text: the amounts first, then whichever of the other sentences apply.
     name = phase if bottleneck is None else f"{bottleneck.name} ({phase})"
     resource = _describe_resource(entity, finding.resource, activity)
-    sentences = [f"{name}, {resource}: {_describe_amounts(evidence, finding, n, amount)}"]
+    sentences = [f"{name}, {resource}: {describe_amounts(evidence, finding, n, amount)}"]
     is_python_server = entity in _REAL_SERVER_OPTIONS and entity not in spec.real_servers
     if finding.kind == "measured" and is_python_server:
         option = _REAL_SERVER_OPTIONS[entity]
@@ -369,7 +396,7 @@ def _explain(
     )
 
 
-def _describe_amounts(evidence: Evidence, finding: Finding, n: int, amount: float) -> str:
+def describe_amounts(evidence: Evidence, finding: Finding, n: int, amount: float) -> str:
     """Describe a finding's `amount` at `n` ranks, its growth, and its amount at the target."""
     with_unit = partial(format_quantity, unit=UNITS.get(finding.resource, ""), decimals=1)
     text = f"{with_unit(amount)} at {n} ranks"
@@ -377,10 +404,11 @@ def _describe_amounts(evidence: Evidence, finding: Finding, n: int, amount: floa
         text += f" ({finding.share:.1%} of the whole)"
     text += f", {_describe_growth(evidence, finding)}"
     text += f", {with_unit(finding.at_target)} at {evidence.spec.target}"
+    metric = Metric(finding.entity, finding.phase, cast(Resource, finding.resource))
     if finding.kind == "measured" and finding.law == NONE_FITS:
         # No complexity fits all sizes, so give the growth between the last two instead.
-        metric = Metric(finding.entity, finding.phase, cast(Resource, finding.resource))
-        if (exponent := _last_exponent(evidence.series[metric])) is not None:
+        by_size = evidence.series.get(metric)  # the counts of a program's lines are not there
+        if by_size and (exponent := _last_exponent(by_size)) is not None:
             text += f" (as n^{exponent:.2f} between the two largest sizes)"
     if finding.kind == "simulated" and not evidence.is_simulated:
         # The smaller sizes were simulated, but the target was extrapolated from them.

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from emucoll.harness.scaling.profile.folding import OUTSIDE_ALGORITHMS
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.schema import GrowthFigure
 
@@ -22,6 +23,8 @@ MIN_KNOWN_SHARE = 0.9
 """The share of a role's CPU whose growth has to be known to extrapolate the whole."""
 _ALLGATHER_SOURCE_FOLDER = "(emucoll/collectives/"
 """A part of each frame that is in an AllGather's code."""
+MIN_LINE_SAMPLES = 3
+"""The number of samples at the largest size below which no line is blamed."""
 
 
 class SelfTime(NamedTuple):
@@ -69,12 +72,20 @@ def counts_for_all_steps(sampled: RoleSamples) -> list[float]:
 
     Only stacks in an AllGather's own code are scaled up, not what the event loop takes to wake it.
     """
-    # `sampled.steps` is a factor: all steps, divided by those that were run.
-    return [
-        count
-        * (sampled.steps if any(_ALLGATHER_SOURCE_FOLDER in frame for frame in stack) else 1.0)
+    in_allgathers = sampled.allgather_counts or [
+        count if is_in_allgather(stack) else 0
         for stack, count in zip(sampled.stacks, sampled.counts, strict=True)
     ]
+    # `sampled.steps` is a factor: all steps, divided by those that were run.
+    return [
+        count + in_allgather * (sampled.steps - 1)
+        for count, in_allgather in zip(sampled.counts, in_allgathers, strict=True)
+    ]
+
+
+def is_in_allgather(stack: Sequence[str]) -> bool:
+    """Return whether a whole stack is in the code of an AllGather."""
+    return any(_ALLGATHER_SOURCE_FOLDER in frame for frame in stack)
 
 
 def self_counts(sampled: RoleSamples, counts: Sequence[float]) -> dict[str, float]:
@@ -120,11 +131,29 @@ def hottest_function(sampled: Iterable[RoleSamples], role: str) -> str | None:
     for stack, count in zip(largest.stacks, largest.counts, strict=True):
         if emulated := [frame for frame in stack if _is_emulated_code(frame)]:
             emulated_counts[emulated[-1]] += count
-        else:
+        elif stack != [OUTSIDE_ALGORITHMS]:
             user_space = [frame for frame in stack if not frame.endswith(KERNEL_FRAME_SUFFIX)]
             other_counts[user_space[-1] if user_space else stack[-1]] += count
     counts = emulated_counts or other_counts
     return max(counts, key=lambda function: counts[function], default=None)
+
+
+def hottest_line(sampled: Iterable[RoleSamples], is_growing: bool) -> str | None:
+    """Return the user's line on which a rank computes longest at the largest size. For CPU that
+    `is_growing`, return the line that has gained most since the smallest size.
+    """
+    runs = sorted((run for run in sampled if run.role == "rank"), key=lambda run: run.n)
+    if not runs:
+        return None
+    seconds = {
+        line: count * seconds_per_sample(runs[-1])
+        for line, count in runs[-1].lines.items()
+        if count >= MIN_LINE_SAMPLES
+    }
+    if is_growing and len(runs) > 1:
+        for line in seconds:
+            seconds[line] -= runs[0].lines.get(line, 0) * seconds_per_sample(runs[0])
+    return max(seconds, key=lambda line: seconds[line], default=None)
 
 
 def _is_emulated_code(function: str) -> bool:

@@ -37,7 +37,9 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 _ROW_PX = 22
 MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
 """The least share of a flame graph's width that is drawn: narrower bars cannot be seen."""
+_USERS_CODE = "your code, and what it calls"
 _PACKAGE_COLOURS = {
+    _USERS_CODE: charts.PALETTE[1],
     "emucoll": charts.PALETTE[4],
     "harness": charts.PALETTE[5],
     "everything else": charts.OTHER,
@@ -73,7 +75,13 @@ def flames_section(
         for sampled in at_largest_size:
             blocks += _target_blocks(sampled, result.figures, result.spec.target)
     blocks.append(Text("As sampled, at the largest size:", "quiet"))
-    blocks.append(Legend(list(_PACKAGE_COLOURS.items())))
+    used = {
+        _package(frame, sampled)
+        for sampled in at_largest_size
+        for stack in sampled.stacks
+        for frame in stack
+    }
+    blocks.append(Legend([entry for entry in _PACKAGE_COLOURS.items() if entry[0] in used]))
     return Section("flames", "Where the CPU goes", [*blocks, *map(_sampled_chart, at_largest_size)])
 
 
@@ -143,17 +151,18 @@ def _call_tree(sampled: RoleSamples, min_share: float) -> CallTree:
 def _sampled_chart(sampled: RoleSamples) -> Chart:
     """Return a flame graph of a role's samples as they were taken, coloured by package."""
     flame = _call_tree(sampled, MIN_SHARE_ON_PAGE)
-    colours = [_PACKAGE_COLOURS[_package(function)] for function in flame.names]
+    colours = [_PACKAGE_COLOURS[_package(function, sampled)] for function in flame.names]
     caption = f"{sampled.role}: {sum(sampled.counts):,} samples at {sampled.n:,} ranks"
     return flame_chart(f"flame-{sampled.role}", flame, {"colors": colours}, caption)
 
 
-def _package(function: str) -> str:
+def _package(function: str, sampled: RoleSamples) -> str:
     """Return the key in `_PACKAGE_COLOURS` of a function that is named as `name (file:line)`."""
     _, _, file = function.rpartition(" (")
-    parts = file.replace("\\", "/").split("/")
+    parts = file.removesuffix(")").replace("\\", "/").split("/")
+    other = _USERS_CODE if sampled.by_line and function != sampled.role else "everything else"
     # The innermost folder decides, since `harness` lies within `emucoll`.
-    return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), "everything else")
+    return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), other)
 
 
 def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: int) -> list[Block]:

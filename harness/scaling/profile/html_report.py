@@ -2,6 +2,7 @@
 the sizes, every series with its extrapolation to the target, and the findings.
 """
 
+import os
 from collections.abc import Mapping, Sequence
 
 from emucoll.harness.formatting import format_metric, format_seconds
@@ -12,6 +13,7 @@ from emucoll.harness.results.analysis.growth_curve import extrapolation_curve
 from emucoll.harness.scaling.profile.report import (
     format_exponent,
     format_growth,
+    is_sockets_only,
     is_target_simulated,
     largest_first,
 )
@@ -48,6 +50,8 @@ def profile_verdict_section(result: ProfileResult) -> Section:
         method = "in virtual time" if is_simulated else "carried on from smaller sizes, not played"
         cluster = "" if result.cluster is None else f" on: {result.cluster}"
         blocks.append(Text(f"{result.spec.target:,} ranks take {time} ({method}){cluster}"))
+    if is_sockets_only(result):
+        blocks.append(Text("Virtual time is not possible, so the answer is from sockets alone."))
     return Section("verdict", "Verdict", blocks + failure_blocks(result))
 
 
@@ -212,7 +216,14 @@ def _traces(figure: GrowthFigure, index: int, target: int) -> list[Json]:
 
 
 def _series_name(figure: GrowthFigure) -> str:
-    return charts.escape_label(figure.function or f"{figure.entity} {figure.phase}")
+    return charts.escape_label(figure.function or f"{figure.entity} {_phase_and_line(figure)}")
+
+
+def _phase_and_line(figure: GrowthFigure) -> str:
+    """Return a figure's phase, and the line of a program's count without its folders."""
+    if figure.location is None:
+        return figure.phase
+    return f"{figure.phase} at {os.path.basename(figure.location)}"
 
 
 def _findings_table(findings: Sequence[Finding]) -> Table:
@@ -243,7 +254,7 @@ def _figures_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Tab
     rows = []
     for figure in figures:
         if figure.values:
-            subject = figure.entity, figure.function or figure.phase, figure.resource
+            subject = figure.entity, figure.function or _phase_and_line(figure), figure.resource
             growth = format_growth(figure), figure.kind, format_exponent(figure)
             values = (*map(figure.at, sizes), figure.at_target)
             amounts = (format_metric(value, UNITS.get(figure.resource, "")) for value in values)

@@ -5,8 +5,10 @@ from typing import NamedTuple
 
 from emucoll.collectives.schedule import both_ways
 from emucoll.formation.base import Formation
+from emucoll.harness.results.program import ProgramCall
 from emucoll.plans.local import RING_CHECK_BITMAP
 from emucoll.plans.steps import Gather, Plan
+from emucoll.programs.program import PROGRAM
 from emucoll.servers.store_state import TOLD_KEYS
 
 MERGED_GATHERS = "AllGathers"
@@ -66,6 +68,23 @@ CONNECTIONS = Bottleneck("connections grow with the ranks", "keep them, or conne
 MEMORY = Bottleneck(
     "each rank keeps what grows with the ranks", "trim the record, share what is alike"
 )
+ONE_RANK_COMPUTES = Bottleneck(
+    "one rank computes for all", "a hash, one pass, or dividing the work"
+)
+RETRIES = Bottleneck(
+    "ranks try again and again", "waiting for a key instead of polling, or add instead of a race"
+)
+STORE_OF_PROGRAM = STORE._replace(fix="fewer requests of each rank, or one client for each host")
+_SUPERLINEAR_TRAFFIC = {
+    "requests": Bottleneck(
+        "each rank's requests grow with the ranks",
+        "a counter and one key to wait for, or one multi_get in place of many gets",
+    ),
+    "bytes": Bottleneck(
+        "each rank's bytes grow with the ranks", "sending each rank only the part that it needs"
+    ),
+    "connections": CONNECTIONS._replace(fix="a ring or a tree, or connecting when needed"),
+}
 
 STEEP_EXPONENT = 1.5
 """The exponent of CPU over ranks above which a loop within a loop is likely."""
@@ -112,6 +131,17 @@ def bottleneck_of_keys(requests: Sequence[int], nranks: int) -> Bottleneck | Non
     return MANY_KEYS if len(read_by_all) >= TOLD_KEYS else HOT_KEY
 
 
+def bottleneck_of_line(
+    call: ProgramCall, resource: str, is_superlinear: bool, entity: str
+) -> Bottleneck | None:
+    """Classify a count of a program's line, whose time is mostly that of `entity`."""
+    if 2 * call.retries > call.calls:
+        return RETRIES
+    if is_superlinear:
+        return _SUPERLINEAR_TRAFFIC[resource]
+    return STORE_OF_PROGRAM if entity == "store" else None
+
+
 class BottleneckQuery(NamedTuple):
     """The finding for which a bottleneck is looked up."""
 
@@ -132,7 +162,7 @@ def find_bottleneck(query: BottleneckQuery, plan: Plan, nroots: int) -> Bottlene
     if query.activity == "syn-retry":  # a listener's accept queue was full
         return BACKLOG
     if query.entity not in ("rank", "root", "store"):  # it names a straggler, as "rank 7"
-        return LATE_RANK
+        return ONE_RANK_COMPUTES if (query.phase, query.resource) == (PROGRAM, "cpu") else LATE_RANK
     # Look up the general bottleneck, then refine it by what the plan already does.
     bottleneck = _BY_RESOURCE.get(query.resource) or _BY_PHASE.get(query.phase)
     bottleneck = bottleneck or _BY_ENTITY.get(query.entity)

@@ -11,6 +11,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.analysis.growth import MIN_SIZES
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import (
     HotKey,
     RunFailed,
@@ -30,6 +31,7 @@ from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Address
 from emucoll.plans.steps import Plan
+from emucoll.programs.program import PROGRAM
 from emucoll.rank import Job
 from emucoll.wire.nccl import UniqueId
 
@@ -63,8 +65,10 @@ class RunsSummary(NamedTuple):
     """The sizes at which the cores, or a server of emucoll's own, were busy nearly all the time."""
     hot_keys: list[HotKey]
     """The keys that the store was asked for most at the largest size, the hottest first."""
-    left_out: list[RunWarning]
-    """Warnings about steps of the plan that the runs at the largest size left out."""
+    warnings: list[RunWarning]
+    """The warnings of the last run at the largest size."""
+    calls: dict[int, list[ProgramCall]]
+    """What the lines of a program have done in the last run of each size."""
 
 
 def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummary:
@@ -76,7 +80,8 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
     totals_s: dict[int, float] = {}
     saturated: set[int] = set()
     hot_keys: list[HotKey] = []
-    left_out: list[RunWarning] = []
+    warnings: list[RunWarning] = []
+    calls: dict[int, list[ProgramCall]] = {}
     total_ranks, ranks_done = spec.repeat * sum(spec.n), 0
     for repeat in range(spec.repeat):
         for n in spec.n:
@@ -94,12 +99,12 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
             totals_s[n] = result.total_s or 0.0
             if result.saturated:
                 saturated.add(n)
+            if result.program is not None:
+                calls[n] = result.program.calls
             if n == max(spec.n):
-                hot_keys = result.hot_keys
-                # A run leaves its barrier out if its AllGathers were cut too short for one.
-                left_out = [warning for warning in result.warnings if warning.code == "no-barrier"]
+                hot_keys, warnings = result.hot_keys, result.warnings
             ranks_done += n
-    return RunsSummary(totals_s, sorted(saturated), hot_keys, left_out)
+    return RunsSummary(totals_s, sorted(saturated), hot_keys, warnings, calls)
 
 
 class _Regime(NamedTuple):
@@ -300,6 +305,8 @@ def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric
     """Return the CPU seconds of one rank in each phase, without the phases nested in it. An
     AllGather that was cut short is scaled to all its steps.
     """
+    if result.program is not None:  # its other phases are the CPU of emucoll's stand-ins
+        return {Metric("rank", PROGRAM, "cpu"): result.program.cpu_s / spec.nranks}
     n, merged_names = spec.nranks, gather_phase_names(plan)  # several AllGathers count as one
     to_all_steps = {
         gather.phase: gather.schedule.rounds(n) / max(1, gather.rounds(n, spec.steps))

@@ -10,6 +10,7 @@ from emucoll.harness.scaling.profile.spec import STEPS, ProfileSpec
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import COUNT, COUNTS, SIZE, TIME, Option, OptionGroups
 from emucoll.harness.spec.options.run import (
+    OWN_CODE,
     REAL_LIBRARY,
     RUN_OPTIONS,
     SEVERAL_HOSTS,
@@ -36,6 +37,7 @@ PROFILE_OPTIONS: OptionGroups = {
         Option("--steps S", f"Most steps of each AllGather in the runs here [{STEPS}].", COUNT),
         *options_of_run("plan", "channels", "seed"),
     ],
+    OWN_CODE: options_of_run("program", "charge_cpu"),
     REAL_LIBRARY: [
         Option(
             "--library PATH",
@@ -71,6 +73,10 @@ PROFILE_OPTIONS: OptionGroups = {
             "--sample/--no-sample",
             "Sample which functions use the CPU. Without --library, that takes one more run of "
             "each size [yes].",
+        ),
+        Option(
+            "--sample-controller/--no-sample-controller",
+            "Also sample emucoll's controller, which no real job has [no].",
         ),
         *options_of_run("driver"),
         Option("--deadline T", "End a run after this time [600s].", TIME, dest="deadline_s"),

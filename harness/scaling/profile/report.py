@@ -11,6 +11,7 @@ from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.results.storage import REPORT_FILE
 from emucoll.harness.runtime.short_report import UNKNOWN, render_short
 from emucoll.harness.scaling.profile.schema import (
+    SOCKETS_ONLY,
     UNITS,
     Finding,
     GrowthFigure,
@@ -26,6 +27,20 @@ CAVEAT = (
     "measured here far beyond the sizes that were run; seconds of virtual time are played at the "
     "target itself, with the cluster's values."
 )
+_PROGRAM_CAVEAT = (
+    "Growth that does not show at the sizes that were run or simulated is in no law. The time of "
+    "the store and the network is divided among the lines by their counts."
+)
+
+
+def describe_limits(result: ProfileResult) -> str:
+    """Return what the profile cannot tell."""
+    return CAVEAT if result.spec is None or result.spec.program is None else _PROGRAM_CAVEAT
+
+
+def is_sockets_only(result: ProfileResult) -> bool:
+    """Return whether the profile rests on the runs over sockets alone."""
+    return any(warning.code == SOCKETS_ONLY for warning in result.warnings)
 
 
 def render_profile(result: ProfileResult) -> str:
@@ -37,10 +52,11 @@ def render_profile(result: ProfileResult) -> str:
         _header_sentences(result),
         _findings_table(result.findings),
         _critical_path_table(result.critical_path, "at the target"),
+        _lines_table(result.figures, extreme_sizes),
         _phases_table(result.figures, extreme_sizes),
         _functions_table(result.figures, extreme_sizes),
         warning_notes(result),
-        f"What this cannot tell: {CAVEAT}",
+        f"What this cannot tell: {describe_limits(result)}",
         saved_line(result, None if spec is None else spec.out, report=REPORT_FILE),
     )
 
@@ -61,6 +77,8 @@ def render_short_profile(result: ProfileResult) -> str:
         is_simulated = is_target_simulated(result) and whole_s == result.total_at_target_s
         kind = "simulated" if is_simulated else "projected"
         time = f"{short_seconds(whole_s)} for {spec.target:,} ranks on {spec.cluster} ({kind})"
+    elif is_sockets_only(result):
+        time = "not known: virtual time is not possible, so the answer is from sockets alone"
     sizes = f"{min(spec.n):,} to {max(spec.n):,} ranks"
     ran = f"{sizes}, {spec.label}, {len(spec.n)} sizes × {spec.repeat}"
     caveats = [] if fastest is None else [RunWarning(code="grows-faster", text=fastest.text)]
@@ -84,8 +102,11 @@ def _header_sentences(result: ProfileResult) -> list[str]:
     verb = "run" if result.error is None else "asked for"
     runs = (
         f"{printable(spec.label)}: {', '.join(map(str, spec.n))} ranks {verb} here, "
-        f"{spec.repeat} times each; {spec.target} in virtual time on {printable(spec.cluster)}"
+        f"{spec.repeat} times each"
     )
+    if is_sockets_only(result):
+        return [f"{runs}; virtual time is not possible, so the answer is from sockets alone"]
+    runs += f"; {spec.target} in virtual time on {printable(spec.cluster)}"
     if total_s is None:  # the profile ended before the simulation
         return [f"{runs}, which it did not come to"]
     method = "simulated"
@@ -179,13 +200,29 @@ def _phases_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Tabl
     """Return how each phase's use of each resource grows. Figures of functions are left out."""
     rows = []
     for figure in figures:
-        if figure.function is None:
+        if figure.function is None and figure.location is None:
             subject = figure.entity, figure.phase, figure.resource
             at_target = format_quantity(figure.at_target, figure.unit)
             rows.append((*subject, *_growth_cells(figure, sizes), at_target, figure.kind))
     size_headings = (f"at {n}" for n in sizes)
     head = ("entity", "phase", "of", *size_headings, *_GROWTH_HEADINGS, "at target", "kind")
     return Table(head, rows, text_columns=3, extra_text_columns=_GROWTH_HEADINGS)
+
+
+def _lines_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Table | None:
+    """Return how the counts of a program's lines grow."""
+    rows = []
+    for figure in figures:
+        if figure.location is not None:
+            subject = figure.location, figure.phase.rpartition(".")[2], figure.resource
+            at_target = format_quantity(figure.at_target, figure.unit)
+            rows.append((*subject, *_growth_cells(figure, sizes), at_target, figure.kind))
+    size_headings = (f"at {n}" for n in sizes)
+    head = ("line", "call", "of", *size_headings, *_GROWTH_HEADINGS, "at target", "kind")
+    caption = "counts of all ranks by line"
+    return Table(
+        head, rows, text_columns=3, caption=caption, extra_text_columns=_GROWTH_HEADINGS
+    ).unless_empty()
 
 
 def _functions_table(figures: Sequence[GrowthFigure], sizes: Sequence[int]) -> Table | None:

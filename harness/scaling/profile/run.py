@@ -4,12 +4,13 @@ There are three kinds of evidence. Runs on this machine, over real sockets, show
 (CPU by phase and role, memory, connections, requests), and the fitted growth extrapolates that to
 the target. Samples of such runs show in which functions the CPU goes. A simulation in virtual time
 shows where the time goes on a cluster, along the critical path, at the same sizes and at the target
-itself, so that nothing has to be extrapolated there.
+itself, so that nothing has to be extrapolated there. Where a user's code cannot run in virtual
+time, the first two answer alone.
 """
 
 import contextlib
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from statistics import median
 
@@ -19,6 +20,7 @@ from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.growth import MIN_SIZES, Growth, fit_growth
 from emucoll.harness.results.environment import read_environment
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunError, RunFailed, RunWarning
 from emucoll.harness.results.storage import RUN_FOLDER
@@ -26,6 +28,7 @@ from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import plan_warnings
 from emucoll.harness.runtime.tcp.layout import lay_out_and_validate
 from emucoll.harness.scaling.profile.critical_path import merge_short_segments
+from emucoll.harness.scaling.profile.culprits import Culprits
 from emucoll.harness.scaling.profile.findings import (
     Evidence,
     PhaseTimes,
@@ -49,22 +52,39 @@ from emucoll.harness.scaling.profile.measure import (
     record_largest_run,
     time_user_loops,
 )
+from emucoll.harness.scaling.profile.program_findings import line_figures, program_findings
+from emucoll.harness.scaling.profile.program_lines import Line, estimate_breakdown, follow_lines
 from emucoll.harness.scaling.profile.samples import RoleSamples, Samples, save_samples
 from emucoll.harness.scaling.profile.sampling import sample
 from emucoll.harness.scaling.profile.saving import keep_result
-from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure, ProfileResult
-from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, TimeBreakdown, simulate_sizes
-from emucoll.harness.scaling.profile.source_lines import plan_locations
+from emucoll.harness.scaling.profile.schema import (
+    SOCKETS_ONLY,
+    UNITS,
+    Finding,
+    GrowthFigure,
+    ProfileResult,
+)
+from emucoll.harness.scaling.profile.simulate import (
+    SERVER_PHASE,
+    SimulationFailed,
+    TimeBreakdown,
+    extrapolate_breakdown,
+    simulate_sizes,
+)
+from emucoll.harness.scaling.profile.source_lines import plan_locations, users_functions
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress, check_profile
-from emucoll.harness.scaling.project.projection import list_inputs, with_values
+from emucoll.harness.scaling.project.projection import list_inputs, make_setting, with_values
 from emucoll.harness.spec.plan_file import content_of
-from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
+from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
+from emucoll.loading import find_program
 
 _MAX_SPREAD = 10.0
 """The spread from which on no value at the target is given: the ratio between the predictions of
 the complexities that fit or, where none fits, between the bounds.
 """
+_PROGRAM_WARNINGS = ("shared-cores", "uncounted-sockets", "shared-globals", "program-exited")
+"""The warnings about a program's run that its profile repeats."""
 
 
 def profile(
@@ -104,9 +124,10 @@ def _profile(
     result.cluster = cluster.profile.text
     result.inputs = [*list_inputs(values), *list_inputs(user_loops, "measured")]
     cluster = with_values(cluster, values | user_loops)
-    # What cannot be simulated should fail now, and not after minutes of real runs.
-    smallest = msgspec.structs.replace(spec, n=(min(spec.n),), target=min(spec.n))
-    simulate_sizes(smallest, cluster, locations={}, progress=lambda *_: None)
+    if not _runs_users_code(spec):
+        # What cannot be simulated should fail now, and not after minutes of real runs.
+        smallest = msgspec.structs.replace(spec, n=(min(spec.n),), target=min(spec.n))
+        simulate_sizes(smallest, cluster, locations={}, progress=lambda *_: None)
 
     # Measure. If a run fails, the simulation can still give findings.
     series: Series = {}
@@ -128,12 +149,14 @@ def _profile(
     result.figures += function_figures  # now, so that they are saved even if the simulation fails
 
     # Simulate, and derive the findings from all three kinds of evidence.
-    simulated = simulated_evidence(spec, cluster, _stage_progress(progress, begin=0.7, end=1.0))
+    simulating = _stage_progress(progress, begin=0.7, end=1.0)
+    evidence, late_failure = _simulate_if_possible(result, spec, cluster, runs, simulating)
     usable = filter_to_target_regime(spec, series)
-    _add_findings(
-        result, replace(simulated, series=usable, sampled=sampled, hot_keys=runs.hot_keys)
-    )
+    evidence = replace(evidence, series=usable, sampled=sampled, hot_keys=runs.hot_keys)
+    _add_findings(result, evidence, cluster, runs.calls)
     result.figures += function_figures  # again, since `_add_findings` has replaced the figures
+    if late_failure is not None:
+        raise late_failure
     if result.verdict is not None:
         result.ok = True
     else:
@@ -141,6 +164,61 @@ def _profile(
             what="nothing can be said of what dominates at the target",
             next="more sizes, or more repeats",
         )
+
+
+def _runs_users_code(spec: ProfileSpec) -> bool:
+    return bool(users_functions(resolve(spec.real_run_spec(spec.n[0]))))
+
+
+def _simulate_if_possible(
+    result: ProfileResult,
+    spec: ProfileSpec,
+    cluster: Cluster,
+    runs: RunsSummary,
+    progress: Progress,
+) -> tuple[Evidence, SimulationFailed | None]:
+    """Return the evidence of the simulation, and the failure of a program at a size beyond those
+    that were run. If the user's code cannot be simulated, `result` gets a warning, and the evidence
+    has no simulation. Raises UsageError, HarnessError, RunFailed.
+    """
+    calls = (call for calls in runs.calls.values() for call in calls)
+    if (socket := next((call for call in calls if call.operation == "socket"), None)) is not None:
+        obstacle = f"the program uses a real socket at {socket.location}"
+    else:
+        try:
+            return simulated_evidence(spec, cluster, progress), None
+        except SimulationFailed as failure:
+            if failure.result.exit_code == INTERRUPTED or not _runs_users_code(spec):
+                raise
+            if failure.n not in spec.n:  # sockets have not run this size, so it may be a real limit
+                if spec.program is None:
+                    raise
+                breakdowns = failure.breakdowns
+                breakdowns[spec.target] = extrapolate_breakdown(breakdowns, spec.target)
+                return _evidence_of(spec, breakdowns, locations={}), failure
+            error = failure.result.error
+            assert error is not None
+            obstacle = error.what
+    text = (
+        f"virtual time is not possible ({obstacle}). The answer is from the runs over sockets "
+        f"alone, extrapolated to {spec.target} ranks: it has CPU, memory and counts, but no "
+        "sleeping and no waiting for the network"
+    )
+    result.warnings = [RunWarning(code=SOCKETS_ONLY, text=text), *result.warnings]
+    lines = _follow_lines(spec, cluster, runs.calls)
+    estimates = {n: estimate_breakdown(lines, n) for n in (*spec.n, spec.target)}
+    locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)
+    return replace(_evidence_of(spec, estimates, locations), is_sockets_only=True), None
+
+
+def _follow_lines(
+    spec: ProfileSpec, cluster: Cluster, calls: Mapping[int, Sequence[ProgramCall]]
+) -> list[Line]:
+    """Return the lines of the program from its `calls` by size; none if a plan is profiled."""
+    if spec.program is None:
+        return []
+    costs = make_setting(cluster, sequential_hosts(min(spec.n), cluster.gpus_per_host)).costs
+    return follow_lines(find_program(spec.program), calls, spec.target, costs)
 
 
 def _measure(
@@ -178,17 +256,37 @@ def _sample(
     return sampled
 
 
-def _add_findings(result: ProfileResult, evidence: Evidence) -> None:
+def _add_findings(
+    result: ProfileResult,
+    evidence: Evidence,
+    cluster: Cluster,
+    measured_calls: Mapping[int, Sequence[ProgramCall]],
+) -> None:
     """Fill `result` with the findings, and with the figures behind them."""
-    spec, at_target = evidence.spec, evidence.at_target
-    result.findings = ranked_findings(evidence)
+    spec, at_target, breakdowns = evidence.spec, evidence.at_target, evidence.breakdowns
+    # Simulated counts reach larger sizes, and have no retries that only shared cores cause.
+    simulated_calls = {n: part.calls for n, part in breakdowns.items() if part.is_simulated}
+    lines = _follow_lines(spec, cluster, simulated_calls or measured_calls)
+    culprits = Culprits(spec, cluster, breakdowns, evidence.locations, evidence.sampled, lines)
+    evidence = replace(evidence, find_culprit=culprits.locate)
+    is_plan = spec.program is None
+    result.findings = ranked_findings(evidence) if is_plan else program_findings(evidence, lines)
     result.verdict = result.findings[0] if result.findings else None  # the worst one
     result.fastest_growing = fastest_growing(result.findings)
-    result.warnings = [*_projection_warnings(spec, evidence.is_simulated), *result.warnings]
     result.figures = [
-        *_simulated_figures(evidence),
+        *line_figures(evidence, lines),
         *_measured_figures(evidence.series, spec, result.findings),
     ]
+    if evidence.is_sockets_only:
+        return
+    # Retries over sockets may be due to shared cores, but no finding rests on them.
+    warnings = [warning for warning in result.warnings if warning.code != "shared-cores"]
+    result.warnings = [
+        *_projection_warnings(spec, evidence.is_simulated),
+        *_race_warnings(spec, lines),
+        *warnings,
+    ]
+    result.figures = [*_simulated_figures(evidence), *result.figures]
     result.critical_path = merge_short_segments(at_target.path)
     result.total_at_target_s, result.whole_at_target_s = at_target.total_s, evidence.whole_s
 
@@ -212,7 +310,8 @@ def _add_simulated_findings(
             f"{', '.join(map(str, sizes)) or 'no'} ranks, and all else is of virtual time"
         )
         result.warnings = [RunWarning(code="run-failed", text=text)]
-        _add_findings(result, replace(evidence, series=filter_to_target_regime(spec, series)))
+        evidence = replace(evidence, series=filter_to_target_regime(spec, series))
+        _add_findings(result, evidence, cluster, measured_calls={})
         result.kind = result.kind or "simulated"
 
 
@@ -230,7 +329,12 @@ def simulated_evidence(
     RunFailed.
     """
     locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)  # any size will do
-    breakdowns = simulate_sizes(spec, cluster, locations, progress)
+    return _evidence_of(spec, simulate_sizes(spec, cluster, locations, progress), locations)
+
+
+def _evidence_of(
+    spec: ProfileSpec, breakdowns: dict[int, TimeBreakdown], locations: dict[str, str]
+) -> Evidence:
     times = _phase_times(spec, breakdowns)
     return Evidence(spec, series={}, phase_times=times, breakdowns=breakdowns, locations=locations)
 
@@ -374,8 +478,8 @@ def _few_sizes_warnings(spec: ProfileSpec) -> list[RunWarning]:
 
 
 def _run_warnings(runs: RunsSummary) -> list[RunWarning]:
-    """Warn of sizes at which this machine's CPU was the limit, and of steps of the plan that the
-    real runs left out.
+    """Warn of sizes at which this machine's CPU was the limit, of steps of the plan that the real
+    runs left out, and of what they have noticed in a program.
     """
     warnings = []
     if runs.saturated:
@@ -387,8 +491,26 @@ def _run_warnings(runs: RunsSummary) -> list[RunWarning]:
         warnings.append(RunWarning(code="saturated", text=text))
     # A step that was left out is missing only from the measurements: the simulation runs them all.
     note = "; so its CPU and connections are in nothing that was measured, but in virtual time"
-    warnings += [RunWarning(code=step.code, text=step.text + note) for step in runs.left_out]
+    for warning in runs.warnings:
+        if warning.code == "no-barrier":  # the AllGathers were cut too short for one
+            warnings.append(RunWarning(code=warning.code, text=warning.text + note))
+        elif warning.code in _PROGRAM_WARNINGS:
+            warnings.append(warning)
     return warnings
+
+
+def _race_warnings(spec: ProfileSpec, lines: Sequence[Line]) -> list[RunWarning]:
+    """Warn that a program's simulation varies with --charge-cpu, or hides races without it."""
+    if spec.charge_cpu:
+        text = "the ranks' own CPU time has passed as virtual time, so the simulations vary"
+        return [RunWarning(code="not-replayable", text=text)]
+    if races := [line.call.location for line in lines if line.call.operation == "compare_set"]:
+        text = (
+            f"the ranks' own code took no virtual time, so the compare_set at {races[0]} loses "
+            "fewer races than on a cluster; --charge-cpu lets it pass as time"
+        )
+        return [RunWarning(code="cpu-not-charged", text=text)]
+    return []
 
 
 def _projection_warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarning]:
@@ -398,7 +520,9 @@ def _projection_warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarni
         "mostly assumptions; CPU was measured here, of Python's code where libnccl or torch would "
         "run C++"
     )
-    if spec.real_servers:
+    if spec.program is not None:
+        text = text.partition("; ")[0] + "; the program's own CPU was measured here"
+    elif spec.real_servers:
         text += f", but for the real {' and '.join(sorted(spec.real_servers))}"
     warnings = [
         RunWarning(code="projected", text=text),

@@ -16,6 +16,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import ClassVar, Self
 
+from emucoll.harness.scaling.profile.folding import shorten_own_file
+
 SAMPLE_INTERVAL_S = 0.005
 """The seconds between two samples of a process."""
 STACK_BYTES = 8192
@@ -65,12 +67,15 @@ class PySpy(Tool):
     """
 
     name = "py-spy"
+    by_line = False
+    """Whether a frame has the line that was running, instead of its function's first line."""
 
     def command(self, pid: int, output: Path) -> list[str]:
         """Return the py-spy command that samples `pid` and writes folded stacks to `output`."""
         # The duration, a day, is never reached: py-spy ends with the process.
         return [
-            *(self.program, "record", "--pid", str(pid), "--format", "raw", "--function"),
+            *(self.program, "record", "--pid", str(pid), "--format", "raw", "--full-filenames"),
+            *(() if self.by_line else ("--function",)),
             *("--nonblocking", "--rate", _RATE_HZ, "--duration", "86400", "--output", str(output)),
         ]
 
@@ -83,7 +88,8 @@ class PySpy(Tool):
         counts: Counter[str] = Counter()
         for line in output.read_text(errors="replace").splitlines():
             if match := _STACK_AND_COUNT.fullmatch(line):
-                counts[match["stack"]] += int(match["count"])
+                frames = map(shorten_own_file, match["stack"].split(";"))
+                counts[";".join(frames)] += int(match["count"])
         return counts
 
 

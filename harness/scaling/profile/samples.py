@@ -33,9 +33,19 @@ class RoleSamples(msgspec.Struct, frozen=True, kw_only=True):
     samples.
     """
     stacks: list[list[str]]
-    """Each from the outermost function to the innermost, as `function (file:line)`."""
+    """Each from the outermost function to the innermost, as `function (file:line)`. See
+    `folding` for what is left out.
+    """
     counts: list[int]
     """How often each of `stacks` was seen."""
+    allgather_counts: list[int] | None = None
+    """How many of each count were taken in an AllGather, which a folded stack may not show. None
+    where the stacks are whole.
+    """
+    by_line: bool = False
+    """Whether the stacks begin at the user's code, and their frames have the running lines."""
+    lines: dict[str, int] = {}
+    """The samples in which a line of the user's code was computing, by `file:line`."""
 
 
 class Samples(msgspec.Struct, kw_only=True, tag_field="schema", tag="emucoll.samples/1"):

@@ -12,8 +12,8 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections import Counter
-from collections.abc import Iterator, Mapping, Set
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from pathlib import Path
 
 import msgspec
@@ -22,8 +22,16 @@ from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.runtime.tcp.loopback import run
+from emucoll.harness.scaling.profile.folding import (
+    computing_line,
+    fold_to_algorithm,
+    fold_to_users_code,
+    keep_whole,
+)
+from emucoll.harness.scaling.profile.hot_functions import is_in_allgather
 from emucoll.harness.scaling.profile.samplers import SAMPLE_INTERVAL_S, Perf, PySpy, Tool
 from emucoll.harness.scaling.profile.samples import RoleSamples
+from emucoll.harness.scaling.profile.source_lines import users_functions
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
@@ -59,14 +67,19 @@ class SamplingFailed(Exception):
 class Sampler:
     """Samples all processes of one run."""
 
-    def __init__(self, real: Set[str] = frozenset()) -> None:
+    def __init__(
+        self, real: Set[str] = frozenset(), by_line: bool = False, with_controller: bool = False
+    ) -> None:
         """Find the sampling tools. `real` names the servers ("root", "store") that run native code,
-        which takes perf to sample. Raises SamplingFailed where py-spy is missing.
+        which takes perf to sample. With `by_line`, workers' frames have their running lines.
+        `with_controller` samples this process, too. Raises SamplingFailed where py-spy is missing.
         """
         py_spy = PySpy.find()
         if py_spy is None:
             raise SamplingFailed("py-spy is missing: pip install py-spy")
-        self._py_spy = py_spy
+        self._py_spy, self._workers_py_spy = py_spy, PySpy(py_spy.program)
+        self._workers_py_spy.by_line = by_line
+        self._with_controller = with_controller
         self._perf = Perf.find() if real else None
         self._native_servers = real
         self._tools: dict[str, Tool] = {}
@@ -87,11 +100,15 @@ class Sampler:
         self._folder.cleanup()
 
     def attach(self, pids: Mapping[str, int]) -> None:
-        """Sample these processes (name → pid) and this one until they end. Returns when every tool
-        has begun or given up, or after TOOL_TIMEOUT_S.
+        """Sample these processes (name → pid) until they end. Returns when every tool has begun or
+        given up, or after TOOL_TIMEOUT_S.
         """
-        for name, pid in {**pids, "controller": os.getpid()}.items():
-            tool = self._perf if name in self._native_servers else self._py_spy
+        sampled = {name: pid for name, pid in pids.items() if name != "controller"}
+        if self._with_controller:
+            sampled["controller"] = os.getpid()
+        for name, pid in sampled.items():
+            py_spy = self._workers_py_spy if name.startswith("worker") else self._py_spy
+            tool = self._perf if name in self._native_servers else py_spy
             if tool is None:  # perf is not installed
                 self.unsampled[name] = PERF_IS_MISSING
                 continue
@@ -126,7 +143,8 @@ class Sampler:
         """
         # Each tool ends with the process that it samples. The controller is this very process,
         # which goes on, so its tool has to be stopped.
-        self._tool_processes["controller"].send_signal(signal.SIGINT)
+        if self._with_controller:
+            self._tool_processes["controller"].send_signal(signal.SIGINT)
         by_role: dict[str, Counter[str]] = {}
         for name, process in self._tool_processes.items():
             try:
@@ -140,7 +158,8 @@ class Sampler:
             elif relevant := keep_bring_up_stacks(stacks):
                 role = "rank" if name.startswith("worker") else name
                 by_role.setdefault(role, Counter()).update(relevant)
-        if not by_role:
+        # A very short run may end between two samples, which is no failure.
+        if not by_role and not self._py_spy.has_begun(self._log("worker 0").encode(), Path()):
             raise SamplingFailed(self._explain_no_samples())
         return by_role
 
@@ -230,11 +249,10 @@ def sample(
         progress(f"samples: {n} ranks", index / len(spec.n))
         # A short run initializes its ranks several times, so that there are enough samples.
         bring_ups = min(MAX_BRING_UPS, math.ceil(MIN_SAMPLED_S / max(totals_s[n], 1e-3)))
-        run_spec = msgspec.structs.replace(spec.real_run_spec(n), restarts=bring_ups - 1)
+        if spec.program is not None:  # each of its bring-ups has new processes, which takes long
+            bring_ups = min(bring_ups, spec.repeat)
         try:
-            with Sampler(spec.real_servers) as sampler:
-                sampled += _sample_run(run_spec, sampler)
-                unsampled |= sampler.unsampled
+            sampled += _sample_size(spec, n, bring_ups, unsampled)
         except SamplingFailed as error:
             remaining_sizes = ", ".join(map(str, spec.n[index:]))
             text = f"functions were not seen at {remaining_sizes} ranks: {error}"
@@ -249,31 +267,67 @@ def sample(
     return sampled, warnings
 
 
-def _sample_run(spec: Spec, sampler: Sampler) -> Iterator[RoleSamples]:
-    """Run `spec` under `sampler`, and yield the samples of each role. Raises SamplingFailed, and
-    RunFailed if the run is interrupted.
+def _sample_size(
+    spec: ProfileSpec, n: int, bring_ups: int, unsampled: dict[str, str]
+) -> Iterator[RoleSamples]:
+    """Sample `bring_ups` initializations of `n` ranks, and yield the samples of each role. Real
+    servers that were not seen are added to `unsampled`. Raises SamplingFailed, and RunFailed if a
+    run is interrupted.
     """
-    result = run(spec, Silent(), sampler.attach)
-    if result.exit_code == INTERRUPTED:
-        raise RunFailed(result)
-    if result.error is not None:
-        raise SamplingFailed(
-            f"the run failed: {result.error.what} ({result.error.evidence}); it brings the ranks "
-            "up several times, as --restarts does"
-        )
-    resolved, n, bring_ups = resolve(spec), spec.nranks, spec.restarts + 1
-    steps_run = sum(gather.rounds(n, spec.steps) for gather in resolved.plan.gathers)
+    # A program cannot restart on the same store, which has its keys, so it needs several runs.
+    runs, restarts = (1, bring_ups - 1) if spec.program is None else (bring_ups, 0)
+    run_spec = msgspec.structs.replace(spec.real_run_spec(n), restarts=restarts)
+    resolved = resolve(run_spec)
+    has_users_code = bool(users_functions(resolved))
+    stacks_by_role: dict[str, Counter[str]] = defaultdict(Counter)
+    cpu_by_role: dict[str, float] = defaultdict(float)
+    for _ in range(runs):
+        with Sampler(spec.real_servers, has_users_code, spec.sample_controller) as sampler:
+            result = _run_sampled(run_spec, sampler)
+            for role, stacks in sampler.collect().items():
+                cpu_s = _sampled_cpu_s(result, role, restarts + 1)
+                stacks_by_role[role] += drop_idle_samples(stacks, cpu_s)
+                cpu_by_role[role] += cpu_s or 0.0
+            unsampled |= sampler.unsampled
+    steps_run = sum(gather.rounds(n, run_spec.steps) for gather in resolved.plan.gathers)
     all_steps = sum(gather.schedule.rounds(n) for gather in resolved.plan.gathers)
-    for role, stacks in sampler.collect().items():
-        cpu_s = _sampled_cpu_s(result, role, bring_ups)
-        counts = drop_idle_samples(stacks, cpu_s)
+    for role, stacks in stacks_by_role.items():
+        fold: Callable[[Sequence[str]], tuple[str, ...]] = fold_to_algorithm
+        if role == "controller" or role in spec.real_servers:
+            fold = keep_whole
+        elif role == "rank" and has_users_code:
+            fold = fold_to_users_code
+        folded, in_allgathers, lines = Counter[tuple[str, ...]](), Counter[object](), Counter[str]()
+        for text, count in stacks.items():
+            stack = text.split(";")
+            folded[shown := fold(stack)] += count
+            in_allgathers[shown] += count if is_in_allgather(stack) else 0
+            if fold is fold_to_users_code and (line := computing_line(stack)) is not None:
+                lines[line] += count
         yield RoleSamples(
             role=role,
             n=n,
             roots=max(1, resolved.nroots) if role == "root" else 1,
             bring_ups=bring_ups,
             steps=all_steps / steps_run if steps_run else 1.0,  # scales up AllGathers cut short
-            every_s=cpu_s / counts.total() if cpu_s else SAMPLE_INTERVAL_S,  # CPU per sample
-            stacks=[stack.split(";") for stack, _ in counts.most_common()],
-            counts=[count for _, count in counts.most_common()],
+            every_s=cpu_by_role[role] / stacks.total() or SAMPLE_INTERVAL_S,  # CPU per sample
+            stacks=[list(stack) for stack, _ in folded.most_common()],
+            counts=[count for _, count in folded.most_common()],
+            allgather_counts=[in_allgathers[stack] for stack, _ in folded.most_common()],
+            by_line=fold is fold_to_users_code,
+            lines=dict(lines),
         )
+
+
+def _run_sampled(spec: Spec, sampler: Sampler) -> RunResult:
+    """Run `spec` under `sampler`. Raises SamplingFailed, and RunFailed if it is interrupted."""
+    result = run(spec, Silent(), sampler.attach)
+    if result.exit_code == INTERRUPTED:
+        raise RunFailed(result)
+    if result.error is not None:
+        restarts = "; it brings the ranks up several times, as --restarts does"
+        raise SamplingFailed(
+            f"the run failed: {result.error.what} ({result.error.evidence})"
+            f"{restarts if spec.restarts else ''}"
+        )
+    return result

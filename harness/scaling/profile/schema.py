@@ -12,6 +12,8 @@ from emucoll.harness.spec.profiles.inputs import Input
 
 UNITS = {"cpu": "s", "wait": "s", "memory": "B", "bytes": "B"}
 """The units of resources. Resources that are not listed are plain numbers."""
+SOCKETS_ONLY = "sockets-only"
+"""The code of the warning that nothing could be simulated."""
 
 
 ScarceResource: TypeAlias = Literal["cpu", "wait", "memory", "connections", "bytes", "requests"]
@@ -71,6 +73,8 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     to samples. `phase` is then empty. A library's function has just its name, and includes what it
     calls outside the library.
     """
+    location: str | None = None
+    """The line of a program, as `file:line`, whose count this is."""
     kind: Literal["measured", "simulated"]
     unit: str
     sizes: list[int]

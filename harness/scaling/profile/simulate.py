@@ -4,7 +4,7 @@ processes on the critical path. A target that is too large to simulate is extrap
 
 import sys
 from collections.abc import Callable, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
 from time import process_time
@@ -17,9 +17,11 @@ import psutil
 from emucoll.errors import HarnessError, TooManyEvents
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.exact_growth import exponent_between, predict_growth_factor
+from emucoll.harness.results.program import ProgramCall
 from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
+from emucoll.harness.runtime.result.program import merge_calls
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.scaling.profile.source_lines import span_location
@@ -54,6 +56,24 @@ MAX_SIMULATION_S = 300.0
 """The CPU seconds that simulating a size may be expected to take. A target that would take more is
 extrapolated. NCCL's plans take at most half of this.
 """
+MAX_DETOUR_S, MAX_DETOUR_BYTES = 10.0, 512e6
+"""The CPU and memory that a program's simulation may be expected to take at a size on the way to a
+target that is out of reach. Exact counts show their growth early, so more would add little.
+"""
+PROGRAM_HEAD_START = 10
+"""The factor by which a program's costs are predicted from smaller ones than a plan's, since they
+may well be quadratic.
+"""
+
+
+class SimulationFailed(RunFailed):
+    """The run of one size has failed in virtual time."""
+
+    def __init__(self, result: RunResult, n: int) -> None:
+        super().__init__(result)
+        self.n = n
+        self.breakdowns: dict[int, TimeBreakdown] = {}
+        """Those of the smaller sizes."""
 
 
 class Part(NamedTuple):
@@ -81,6 +101,10 @@ class TimeBreakdown:
     """
     served_s: dict[str, float] = field(default_factory=dict)
     """The CPU seconds by role that one server is charged, also while no rank waits for it."""
+    calls: Sequence[ProgramCall] = ()
+    """What the lines of a program have done."""
+    cost_s: float = 0.0
+    """The CPU seconds that the simulation has taken on this machine."""
 
     @property
     def is_simulated(self) -> bool:
@@ -88,6 +112,14 @@ class TimeBreakdown:
         path.
         """
         return bool(self.path)
+
+
+def make_simulation(
+    spec: ProfileSpec, n: int, cluster: Cluster, path: Path | None = None
+) -> VirtualRun:
+    """Return the simulation of `n` ranks on `cluster`, which has not begun."""
+    setting = make_setting(cluster, sequential_hosts(n, cluster.gpus_per_host))
+    return VirtualRun(resolve(spec.virtual_run_spec(n)), setting, path)
 
 
 def simulate_breakdown(
@@ -100,12 +132,11 @@ def simulate_breakdown(
     """Simulate `n` ranks on `cluster`, and return where the time goes.
 
     `locations` is filled with the line of code where each phase begins. `on_events` is called now
-    and then with the number of events so far. Raises RunFailed if the run fails, and TooManyEvents
-    if it is given up.
+    and then with the number of events so far. Raises SimulationFailed, and TooManyEvents if the run
+    is given up.
     """
-    path = Path()
-    setting = make_setting(cluster, sequential_hosts(n, cluster.gpus_per_host))
-    run = VirtualRun(resolve(spec.virtual_run_spec(n)), setting, path)
+    path, start_s = Path(), process_time()
+    run = make_simulation(spec, n, cluster, path)
     # The event loop calls `looks` after `looks_at` events.
     run.loop.looks_at, run.loop.looks = _EVENTS_PER_REPORT, partial(_report_events, on_events)
     if locations is not None:
@@ -117,7 +148,8 @@ def simulate_breakdown(
         where = f"{n} ranks in virtual time"
         text = f"{error.what} ({where})" if exit_code == INTERRUPTED else f"{where}: {error.what}"
         named_error = msgspec.structs.replace(error, what=text)
-        raise RunFailed(RunResult(ok=False, spec=run.spec, error=named_error, exit_code=exit_code))
+        failed = RunResult(ok=False, spec=run.spec, error=named_error, exit_code=exit_code)
+        raise SimulationFailed(failed, n)
     assert run.last_done is not None
     # The CPU of one server of each role. All roots share a process, which reports their sum.
     served_s = {
@@ -125,7 +157,9 @@ def simulate_breakdown(
         for role, server in outcome.servers.items()
     }
     # The critical path is the one that leads to the rank that finished last.
-    return _break_down(run, path.to(run.last_done), served_s)
+    breakdown = _break_down(run, path.to(run.last_done), served_s)
+    calls = merge_calls([worker.program for worker in outcome.finished.values() if worker.program])
+    return replace(breakdown, calls=calls, cost_s=process_time() - start_s)
 
 
 def _break_down(
@@ -230,7 +264,8 @@ def simulate_sizes(
     """Simulate all sizes and the target, and return where the time goes by size.
 
     The target is extrapolated from the other sizes if simulating it would take too much CPU or
-    memory. `locations` is filled with the line of code where each phase begins.
+    memory. `locations` is filled with the line of code where each phase begins. Raises
+    SimulationFailed and HarnessError.
     """
     breakdowns: dict[int, TimeBreakdown] = {}
     # What each simulation has cost, as (size, cost), from which the next one's cost is predicted.
@@ -238,11 +273,19 @@ def simulate_sizes(
     rss_growth: list[tuple[int, float]] = []
     max_bytes = psutil.virtual_memory().available * MAX_MEMORY_SHARE
     initial_rss = peak_rss_bytes()
+    head_start = 1 if spec.program is None else PROGRAM_HEAD_START
+
+    def exceeds(n: int, limit_s: float, limit_bytes: float) -> bool:
+        expected_s = _predict_simulation_cost(cpu_s, n, MIN_CPU_TO_PREDICT_S / head_start)
+        expected_bytes = _predict_simulation_cost(rss_growth, n, MIN_BYTES_TO_PREDICT / head_start)
+        return expected_s > limit_s or expected_bytes > limit_bytes
+
     for n in spec.simulated_sizes:
         is_required = n <= max(spec.n)  # the measured sizes are compared with their simulations
-        is_too_long = _predict_simulation_cost(cpu_s, n, MIN_CPU_TO_PREDICT_S) > MAX_SIMULATION_S
-        is_too_large = _predict_simulation_cost(rss_growth, n, MIN_BYTES_TO_PREDICT) > max_bytes
-        if not is_required and (is_too_long or is_too_large):
+        limits = MAX_SIMULATION_S, max_bytes
+        if spec.program is not None and exceeds(spec.target, *limits):
+            limits = MAX_DETOUR_S, min(MAX_DETOUR_BYTES, max_bytes)
+        if not is_required and exceeds(n, *limits):
             break
         ranks_done = sum(breakdowns.keys())
         stage, share = f"virtual time: {n} ranks", ranks_done / sum(spec.simulated_sizes)
@@ -252,10 +295,12 @@ def simulate_sizes(
         def on_events(events: int, stage: str = stage, share: float = share) -> None:
             progress(f"{stage}, {events:,} events", share)
 
-        start_s = process_time()
         locations_to_fill = None if breakdowns else locations  # only at the first size
         try:
             breakdowns[n] = simulate_breakdown(spec, n, cluster, locations_to_fill, on_events)
+        except SimulationFailed as failure:
+            failure.breakdowns = breakdowns
+            raise
         except TooManyEvents as error:
             if not is_required:
                 break
@@ -263,7 +308,7 @@ def simulate_sizes(
                 f"{n} ranks are too many to be played in virtual time ({error}): name smaller "
                 "sizes with -np"
             ) from error
-        cpu_s.append((n, process_time() - start_s))
+        cpu_s.append((n, breakdowns[n].cost_s))
         rss_growth.append((n, float(peak_rss_bytes() - initial_rss)))
     if spec.target not in breakdowns:
         breakdowns[spec.target] = extrapolate_breakdown(breakdowns, spec.target)

@@ -1,15 +1,19 @@
 """Finds the line of code where a phase begins: the one that opens its span, its loop or its
-schedule.
+schedule. Also finds the user's functions that ranks run.
 """
 
 import inspect
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any
 
+from emucoll.harness.runtime.ranks.frames import short_path
+from emucoll.harness.spec.resolved import Resolved
 from emucoll.plans.steps import Plan
+from emucoll.source_files import is_users_file
 
 
 def plan_locations(plan: Plan) -> dict[str, str]:
@@ -34,6 +38,30 @@ def code_location(code: Callable[..., Any]) -> str | None:
     return None if file is None else _format_location(file, line, code.__qualname__)
 
 
+def users_functions(resolved: Resolved) -> list[Callable[..., Any]]:
+    """Return the user's own code that ranks run: a program, a formation, or AllGathers."""
+    if resolved.program is not None:
+        return [resolved.program.function]
+    formation = type(resolved.plan.formation)
+    candidates: list[Callable[..., Any]] = [formation.form, formation]
+    for gather in resolved.plan.gathers:
+        # An AllGather is a coroutine function, or a schedule's class.
+        candidates.append(getattr(gather.schedule, "function", type(gather.schedule)))
+    return [code for code in candidates if definition_of(code) is not None]
+
+
+def definition_of(code: Callable[..., Any]) -> tuple[str, int] | None:
+    """Return the file and line that define a function or class; None unless it is the user's."""
+    while isinstance(code, partial):
+        code = code.func
+    try:
+        code = inspect.unwrap(code)
+        file, (_, line) = inspect.getfile(code), inspect.getsourcelines(code)
+    except (OSError, TypeError):
+        return None
+    return (short_path(file), line) if is_users_file(file) else None
+
+
 def span_location(frame: FrameType | None) -> str | None:
     """Return the source location of the `with` statement that is entering a trace span.
 
@@ -49,10 +77,10 @@ def span_location(frame: FrameType | None) -> str | None:
 
 
 def _format_location(file: str, line: int, name: str) -> str:
-    return f"{_short_path(file)}:{line} in {name}"
+    return f"{import_path(file)}:{line} in {name}"
 
 
-def _short_path(file: str) -> str:
+def import_path(file: str) -> str:
     """Return the path of `file` relative to the deepest folder that contains it, among sys.path and
     the current folder. If none does, return it unchanged.
     """

@@ -11,11 +11,14 @@ from emucoll.harness.runtime.validation import validate_run
 from emucoll.harness.scaling.project.spec import DEADLINE_S, check_range
 from emucoll.harness.spec.launch import Launch, reject_attach
 from emucoll.harness.spec.names import check_known_name
+from emucoll.harness.spec.options.option import field_defaults
 from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import find_cluster
+from emucoll.harness.spec.program import UNSUPPORTED_FIELDS, check_program
 from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
 from emucoll.plans.steps import Gather
+from emucoll.programs.program import PROGRAM
 
 Progress: TypeAlias = Callable[[str, float], None]
 """A callback that receives the current stage of a profile, and the share of the work that is done.
@@ -71,6 +74,12 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     """With a library, the GPUs of a host."""
     save_plan: str | None = None
     """With a library, the file to which its plan is written."""
+    program: str | None = None
+    """`module:function` of the user's own code, which the ranks run in place of a plan."""
+    charge_cpu: bool = False
+    """Whether the CPU time of a program's own code passes as virtual time."""
+    sample_controller: bool = False
+    """Whether emucoll's controller is sampled, too."""
 
     @property
     def real_servers(self) -> frozenset[str]:
@@ -154,10 +163,14 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def virtual_run_spec(self, n: int) -> Spec:
         """Return the spec of a simulated run of `n` ranks on the cluster, with whole AllGathers."""
+        # The deadline also limits how long a program's rank may spin, as on a clock that stands
+        # still. At the sizes that are run here, it has been met over sockets.
+        is_bounded = self.program is not None and n in self.n
         return msgspec.structs.replace(
             self.real_run_spec(n),
             steps=None,
-            deadline_s=DEADLINE_S,
+            charge_cpu=self.charge_cpu,
+            deadline_s=self.deadline_s if is_bounded else DEADLINE_S,
             handshake_s=DEADLINE_S,
             world="virtual",
             launch=None,
@@ -169,6 +182,9 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def _algorithm_fields(self) -> dict[str, Any]:
         """Return the fields of a Spec that select what is run: a plan, or its parts."""
+        if self.program is not None:
+            no_allgather = {"allgather": None, "record_bytes": None}
+            return {"program": self.program, "formation": PROGRAM, **no_allgather}
         parts = {
             name: value
             for name in ("formation", "allgather", "record_bytes")
@@ -192,12 +208,28 @@ def check_common_options(spec: ProfileSpec) -> None:
         raise UsageError("--out is empty: expected a directory ('.' for this one)")
 
 
+def _reject_options_beside_program(spec: ProfileSpec) -> None:
+    """Raise UsageError for an option that configures what a program replaces."""
+    for name, default in field_defaults(ProfileSpec).items():
+        if name in UNSUPPORTED_FIELDS and getattr(spec, name) != default:
+            raise UsageError(
+                f"--program and --{name.replace('_', '-')}: the ranks run only the program, with "
+                "no ring, root or AllGather; leave one of the two out"
+            )
+
+
 def check_profile(spec: ProfileSpec) -> None:
     """Raise UsageError for input that makes no sense, or to which no growth can be fitted."""
     reject_attach(spec.launch, "a profile")
     for name in ("real", "ranks_per_host", "save_plan"):
         if getattr(spec, name) is not None:
             raise UsageError(f"--{name.replace('_', '-')} is for a real NCCL: give --library, too")
+    if spec.program is not None:
+        _reject_options_beside_program(spec)
+    elif spec.charge_cpu:
+        raise UsageError("--charge-cpu applies to a --program; leave it out")
+    if spec.sample_controller and not spec.sample:
+        raise UsageError("--sample-controller and --no-sample: leave one of the two out")
     if spec.plan is not None and (spec.formation or spec.allgather or spec.record_bytes):
         raise UsageError(
             f"--plan {spec.plan}: a plan has a formation and AllGathers of its own; leave "
@@ -228,6 +260,8 @@ def check_profile(spec: ProfileSpec) -> None:
     for n in spec.n:
         run = spec.real_run_spec(n)
         check(run)
+        if run.program is not None:
+            check_program(run)
         validate_run(resolve(run))
     for n in spec.simulated_sizes:
         validate_run(resolve(spec.virtual_run_spec(n)))

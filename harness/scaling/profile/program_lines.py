@@ -1,0 +1,101 @@
+"""Follows what each line of a program has done over the sizes, and estimates what that costs."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Literal, TypeAlias
+
+from emucoll.harness.results.program import ProgramCall
+from emucoll.harness.scaling.profile.count_growth import CountGrowth, fit_count
+from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, Part, TimeBreakdown
+from emucoll.harness.scaling.profile.source_lines import definition_of
+from emucoll.programs.program import PROGRAM, Program
+from emucoll.sim.cost import Costs
+
+Traffic: TypeAlias = Literal["requests", "bytes", "connections"]
+TRAFFIC: tuple[Traffic, ...] = ("requests", "bytes", "connections")
+CONNECT = "connect"
+_GREETING_REQUESTS = 2
+"""A connection to the store begins with VALIDATE and PING."""
+_MIN_COST_S = 1e-15
+"""Keeps lines comparable on a cluster where everything is free."""
+
+
+@dataclass(eq=False)
+class Line:
+    """One operation at one line of a program, at all sizes."""
+
+    call: ProgramCall
+    """What it has done at the largest size."""
+    target: int
+    costs: Costs
+    uses_store: bool
+    counts: dict[Traffic, dict[int, int]] = field(default_factory=dict)
+    """The sums over all ranks, by resource and size."""
+
+    @cached_property
+    def growth(self) -> dict[Traffic, CountGrowth]:
+        """How each count grows."""
+        return {name: fit_count(by_size, self.target) for name, by_size in self.counts.items()}
+
+    def costs_s(self, n: int) -> dict[Traffic, float]:
+        """Return by resource how long the line's traffic at `n` ranks keeps its receivers busy."""
+        costs = self.costs
+        read_s = costs.recv_s if costs.store_read_s is None else costs.store_read_s
+        request_s = read_s + costs.send_s
+        unit_s: dict[Traffic, float] = {
+            "requests": request_s,
+            "bytes": costs.byte_s,
+            "connections": costs.accept_s + _GREETING_REQUESTS * request_s * self.uses_store,
+        }
+        if not self.uses_store and (size_bytes := self.call.sent_bytes + self.call.received_bytes):
+            # Streams have no requests. Each call moves some bytes, and is a system call.
+            unit_s["bytes"] += costs.recv_s * self.call.calls / size_bytes
+        return {
+            name: max(unit_s[name], _MIN_COST_S) * by_size.get(n, self.growth[name].at_target)
+            for name, by_size in self.counts.items()
+        }
+
+    def load_s(self, n: int) -> float:
+        """Return the sum of `costs_s`."""
+        return sum(self.costs_s(n).values())
+
+
+def follow_lines(
+    program: Program, calls_by_size: Mapping[int, Sequence[ProgramCall]], target: int, costs: Costs
+) -> list[Line]:
+    """Return the lines that were run at any size. The connection that each rank of a Store program
+    is given counts for the line that defines the program's function.
+    """
+    lines: dict[tuple[str, str], Line] = {}
+    for n, calls in sorted(calls_by_size.items()):
+        for call in calls if program.is_async else (*calls, _given_connections(program, n)):
+            key = call.location, call.operation
+            if key not in lines:
+                zeros = {name: dict.fromkeys(sorted(calls_by_size), 0) for name in TRAFFIC}
+                lines[key] = Line(call, target, costs, not program.is_async, zeros)
+            line = lines[key]
+            line.call = call
+            line.counts["requests"][n] += call.requests
+            line.counts["bytes"][n] += call.sent_bytes + call.received_bytes
+            line.counts["connections"][n] += call.connections
+    return list(lines.values())
+
+
+def _given_connections(program: Program, n: int) -> ProgramCall:
+    file, line = definition_of(program.function) or (program.path, 0)
+    name = program.path.partition(":")[2]
+    return ProgramCall(
+        file=file, line=line, function=name, operation=CONNECT, calls=n, connections=n
+    )
+
+
+def estimate_breakdown(lines: Sequence[Line], n: int) -> TimeBreakdown:
+    """Return the least time that the lines' traffic takes at `n` ranks, for a program that cannot
+    be simulated. One store serves all requests in turn; streams are taken to be spread evenly.
+    """
+    load_s = sum(line.load_s(n) for line in lines)
+    if any(line.uses_store for line in lines):
+        parts = {Part("store", SERVER_PHASE, "cpu"): load_s}
+        return TimeBreakdown(load_s, parts, path=[], served_s={"store": load_s})
+    return TimeBreakdown(load_s / n, {Part("rank", PROGRAM, "bytes"): load_s / n}, path=[])
