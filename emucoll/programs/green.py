@@ -83,7 +83,7 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
             try:
                 awaited = resume(*arguments)
             finally:
-                uncharged_s += shared.end_turn()
+                uncharged_s += shared.end_turn(rank)
             if shared.occupy_cpu is not None and uncharged_s > MIN_CHARGED_S:
                 try:
                     await shared.occupy_cpu(rank, uncharged_s)

@@ -66,8 +66,8 @@ class Shared:
     tasks: set[asyncio.Future[Any]] = field(default_factory=set)
     """The threads and tasks that ranks have started, and that have not ended."""
     is_ending: bool = False
-    cpu_s: float = 0.0
-    """The measured CPU time of the ranks' own code."""
+    cpu_s: dict[int, float] = field(default_factory=dict)
+    """The measured CPU time of each rank's own code."""
     turns: int = 0
     """How often a rank has begun or ended to run. While this stands still, one may be stuck."""
     turn_began_cpu_s: float = 0.0
@@ -89,11 +89,11 @@ class Shared:
         """Return the CPU time of the present turn, if that is yet to pass as virtual time."""
         return 0.0 if self.occupy_cpu is None else time.thread_time() - self.turn_began_cpu_s
 
-    def end_turn(self) -> float:
+    def end_turn(self, rank: Rank) -> float:
         """Note that the rank has begun to wait, and return the CPU seconds of its turn."""
         self.turns += 1
         used_s = time.thread_time() - self.turn_began_cpu_s
-        self.cpu_s += used_s
+        self.cpu_s[rank.rank] = self.cpu_s.get(rank.rank, 0.0) + used_s
         return used_s
 
 

@@ -39,5 +39,9 @@ class ProgramResult(msgspec.Struct, frozen=True, kw_only=True):
     kind: Literal["store", "asyncio"]
     cpu_s: float
     """The CPU time of the program's own code in all ranks. It is measured also in virtual time."""
+    median_cpu_s: float = 0.0
+    max_cpu_s: float = 0.0
+    busiest_rank: int = 0
+    """That time in the median rank, the most in one rank, and which that is."""
     calls: list[ProgramCall] = []
     """The most frequent first."""

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator
+from statistics import median
 
 from msgspec.structs import replace
 
@@ -24,15 +25,9 @@ MIN_NOTABLE_CPU_S = 5e-3
 
 def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None:
     """Complete the result of a run whose ranks have all returned from the program."""
-    assert resolved.program is not None
-    reports = [worker.program for worker in outcome.finished.values() if worker.program]
+    reports = _reports(outcome)
     result.formation = None
-    result.program = program = ProgramResult(
-        name=resolved.program.path,
-        kind="asyncio" if resolved.program.is_async else "store",
-        cpu_s=sum(report.cpu_s for report in reports),
-        calls=merge_calls(reports),
-    )
+    result.program = program = summarize_program(resolved, outcome)
     _remove_own_traffic(result, reports)
     warnings = [
         *_timing_warnings(resolved.spec, result, program),
@@ -41,7 +36,28 @@ def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None
     result.warnings += [RunWarning(code=code, text=printable(text)) for code, text in warnings]
 
 
-def merge_calls(reports: list[ProgramReport]) -> list[ProgramCall]:
+def summarize_program(resolved: Resolved, outcome: Outcome) -> ProgramResult:
+    """Return what all ranks have done in the program."""
+    assert resolved.program is not None
+    reports = _reports(outcome)
+    cpu_s = {rank: seconds for report in reports for rank, seconds in report.cpu_s.items()}
+    busiest = max(cpu_s, key=lambda rank: cpu_s[rank])
+    return ProgramResult(
+        name=resolved.program.path,
+        kind="asyncio" if resolved.program.is_async else "store",
+        cpu_s=sum(cpu_s.values()),
+        median_cpu_s=median(cpu_s.values()),
+        max_cpu_s=cpu_s[busiest],
+        busiest_rank=busiest,
+        calls=_merge_calls(reports),
+    )
+
+
+def _reports(outcome: Outcome) -> list[ProgramReport]:
+    return [worker.program for worker in outcome.finished.values() if worker.program]
+
+
+def _merge_calls(reports: list[ProgramReport]) -> list[ProgramCall]:
     """Add up the calls of all workers by line and operation."""
     merged: dict[tuple[str, int, str], ProgramCall] = {}
     for call in (call for report in reports for call in report.calls):

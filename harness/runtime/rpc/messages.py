@@ -288,7 +288,8 @@ class ProgramReport(msgspec.Struct, frozen=True, kw_only=True):
     """What the ranks of one worker have done in a user's program."""
 
     calls: list[ProgramCall]
-    cpu_s: float
+    cpu_s: dict[int, float]
+    """The CPU time of the program's own code, by rank."""
     greetings: int
     pings: int
     """emucoll's own traffic with the store (see `emucoll.programs.process.Shared`)."""

@@ -18,7 +18,7 @@ from emucoll.formation import store_client
 from emucoll.harness.runtime.ranks.frames import call_stack, is_users, short_path
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.hot_functions import hottest_line
-from emucoll.harness.scaling.profile.program_lines import Line
+from emucoll.harness.scaling.profile.program_lines import IDLE_ACTIVITIES, Line
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.schema import Finding
 from emucoll.harness.scaling.profile.simulate import TimeBreakdown, make_simulation
@@ -26,7 +26,6 @@ from emucoll.harness.scaling.profile.source_lines import definition_of, users_fu
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.profiles.clusters import Cluster
 from emucoll.harness.spec.resolved import resolve
-from emucoll.programs.program import PROGRAM
 from emucoll.rank import Rank
 from emucoll.sim.channel import VirtualChannel
 from emucoll.sim.network import VirtualClock, VirtualNetwork
@@ -89,11 +88,13 @@ class Culprits:
         return self.spec.program if place is None else f"{place[0]}:{place[1]}"
 
     def _program_line(self, finding: Finding, activity: str | None) -> str | None:
-        if activity != "sleep":
+        if activity not in IDLE_ACTIVITIES:
             return self._computing_line(finding)
-        operation = "sleep" if finding.phase == PROGRAM else finding.phase.rpartition(".")[2]
-        calls = [line.call for line in self.lines if line.call.operation == operation]
-        return _largest({call.location: call.wait_s for call in calls})
+        # A timeout passes in the phase of its operation. An event loop's phase names none.
+        for operation in (finding.phase.rpartition(".")[2], IDLE_ACTIVITIES[activity]):
+            if calls := [line.call for line in self.lines if line.call.operation == operation]:
+                return _largest({call.location: call.wait_s for call in calls})
+        return None
 
     def _computing_line(self, finding: Finding) -> str | None:
         return hottest_line(self.sampled, is_growing=(finding.low or 0.0) > 0.5)

@@ -9,7 +9,7 @@ is a finding.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cached_property
 from operator import itemgetter
 from statistics import median
 from typing import Any, Literal, cast
@@ -245,7 +245,9 @@ def weighted_findings(evidence: Evidence) -> list[tuple[float, Finding]]:
         limit = _LIMITS_PER_RANK.get(metric.resource) if metric.entity == "rank" else None
         if limit is None or not _grows_faster_than_ranks(evidence.growth_by_metric[metric]):
             continue
-        if (weight := amount.low / target / limit) > MIN_FINDING_SHARE:  # per rank, of the limit
+        weight = amount.low / target / limit  # per rank, of the limit
+        # A program's author wants to know of such growth long before it reaches the limit.
+        if weight > MIN_FINDING_SHARE or evidence.spec.program is not None:
             weighted.append((weight, _measured_finding(evidence, metric)))
     # The phases on the simulated critical path, unless their measured CPU was reported above.
     measured_phases = {(_role(metric.entity), metric.phase) for metric in evidence.excess_s}
@@ -398,7 +400,11 @@ def _explain(
 
 def describe_amounts(evidence: Evidence, finding: Finding, n: int, amount: float) -> str:
     """Describe a finding's `amount` at `n` ranks, its growth, and its amount at the target."""
-    with_unit = partial(format_quantity, unit=UNITS.get(finding.resource, ""), decimals=1)
+
+    def with_unit(value: float) -> str:
+        unit = UNITS.get(finding.resource)
+        return f"{value:,.0f}" if unit is None else format_quantity(value, unit, decimals=1)
+
     text = f"{with_unit(amount)} at {n} ranks"
     if finding.share is not None:
         text += f" ({finding.share:.1%} of the whole)"

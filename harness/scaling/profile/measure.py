@@ -3,6 +3,8 @@ cost of the local loops of a user's plan.
 """
 
 import math
+from collections.abc import Mapping, Sequence
+from statistics import median
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -11,7 +13,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.analysis.growth import MIN_SIZES
-from emucoll.harness.results.program import ProgramCall
+from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.schema import (
     HotKey,
     RunFailed,
@@ -52,6 +54,11 @@ class Metric(NamedTuple):
     resource: Resource
 
 
+OWN_CPU = Metric("rank", PROGRAM, "cpu")
+"""The CPU of a program's own code in the median rank."""
+_MAX_OWN_CPU_SIZES = 6
+"""The number of the largest sizes to which a program's CPU is fitted."""
+_MIN_BUSIEST_FACTOR = 3.0
 Series: TypeAlias = dict[Metric, dict[int, list[float]]]
 """The measured values by metric and size, one for each repeat."""
 
@@ -67,8 +74,8 @@ class RunsSummary(NamedTuple):
     """The keys that the store was asked for most at the largest size, the hottest first."""
     warnings: list[RunWarning]
     """The warnings of the last run at the largest size."""
-    calls: dict[int, list[ProgramCall]]
-    """What the lines of a program have done in the last run of each size."""
+    programs: dict[int, list[ProgramResult]]
+    """What a program has done in each run, by size."""
 
 
 def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummary:
@@ -81,7 +88,7 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
     saturated: set[int] = set()
     hot_keys: list[HotKey] = []
     warnings: list[RunWarning] = []
-    calls: dict[int, list[ProgramCall]] = {}
+    programs: dict[int, list[ProgramResult]] = {}
     total_ranks, ranks_done = spec.repeat * sum(spec.n), 0
     for repeat in range(spec.repeat):
         for n in spec.n:
@@ -100,11 +107,11 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
             if result.saturated:
                 saturated.add(n)
             if result.program is not None:
-                calls[n] = result.program.calls
+                programs.setdefault(n, []).append(result.program)
             if n == max(spec.n):
                 hot_keys, warnings = result.hot_keys, result.warnings
             ranks_done += n
-    return RunsSummary(totals_s, sorted(saturated), hot_keys, warnings, calls)
+    return RunsSummary(totals_s, sorted(saturated), hot_keys, warnings, programs)
 
 
 class _Regime(NamedTuple):
@@ -306,7 +313,7 @@ def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric
     AllGather that was cut short is scaled to all its steps.
     """
     if result.program is not None:  # its other phases are the CPU of emucoll's stand-ins
-        return {Metric("rank", PROGRAM, "cpu"): result.program.cpu_s / spec.nranks}
+        return {OWN_CPU: result.program.median_cpu_s}
     n, merged_names = spec.nranks, gather_phase_names(plan)  # several AllGathers count as one
     to_all_steps = {
         gather.phase: gather.schedule.rounds(n) / max(1, gather.rounds(n, spec.steps))
@@ -329,6 +336,20 @@ def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric
             metric = Metric("rank", merged_names.get(phase.name, phase.name), "cpu")
             values[metric] = values.get(metric, 0.0) + per_rank_s
     return values
+
+
+def own_cpu_series(programs: Mapping[int, Sequence[ProgramResult]]) -> Series:
+    """Return the CPU of a program's own code, from its runs by size: that of the median rank, or
+    that of one rank which takes far more and grows. A mean would hide such a rank.
+    """
+    sizes = sorted(programs)[-_MAX_OWN_CPU_SIZES:]
+    typical = {n: [run.median_cpu_s for run in programs[n]] for n in sizes}
+    most = {n: [run.max_cpu_s for run in programs[n]] for n in sizes}
+    # The first rank of a process warms it up, which takes the same time at every size.
+    baseline_s = max(median(typical[sizes[-1]]), min(median(values) for values in most.values()))
+    if median(most[sizes[-1]]) > _MIN_BUSIEST_FACTOR * baseline_s:
+        return {Metric(f"rank {programs[sizes[-1]][-1].busiest_rank}", PROGRAM, "cpu"): most}
+    return {OWN_CPU: typical}
 
 
 def _skipped_traffic(spec: Spec, plan: Plan) -> tuple[int, int]:

@@ -25,7 +25,7 @@ from emucoll.harness.scaling.profile.findings import (
     worst_first,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import bottleneck_of_line
-from emucoll.harness.scaling.profile.program_lines import Line, Traffic
+from emucoll.harness.scaling.profile.program_lines import CONNECT, IDLE_ACTIVITIES, Line, Traffic
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure
 from emucoll.programs.program import PROGRAM
 
@@ -61,7 +61,7 @@ def _traffic_seconds(evidence: Evidence) -> dict[tuple[str, str], float]:
 def _is_traffic(times: PhaseTimes, charges_cpu: bool) -> bool:
     """Return whether a phase's time is mainly that of messages, and not sleep or own CPU."""
     is_own_cpu = charges_cpu and (times.phase, times.main_activity) == (PROGRAM, "cpu")
-    return times.main_activity != "sleep" and not is_own_cpu
+    return times.main_activity not in IDLE_ACTIVITIES and not is_own_cpu
 
 
 def _is_explained_by_lines(finding: Finding, traffic_s: dict[tuple[str, str], float]) -> bool:
@@ -147,6 +147,8 @@ def _line_finding(
         text="",
     )
     subject = f"{call.operation} in {call.function}"
+    if call.code is None and call.operation == CONNECT:
+        subject = f"the connection that {call.function} is given"
     subject = subject if bottleneck is None else f"{bottleneck.name} ({subject})"
     amounts = describe_amounts(evidence, finding, largest, line.counts[resource][largest])
     sentences = [f"{subject}, {resource} of all ranks: {amounts}"]

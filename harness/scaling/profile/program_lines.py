@@ -15,6 +15,8 @@ from emucoll.sim.cost import Costs
 Traffic: TypeAlias = Literal["requests", "bytes", "connections"]
 TRAFFIC: tuple[Traffic, ...] = ("requests", "bytes", "connections")
 CONNECT = "connect"
+IDLE_ACTIVITIES: dict[str | None, str] = {"sleep": "sleep", "syn-retry": CONNECT}
+"""The activities of the critical path in which nothing is busy, and the operations behind them."""
 _GREETING_REQUESTS = 2
 """A connection to the store begins with VALIDATE and PING."""
 _MIN_COST_S = 1e-15

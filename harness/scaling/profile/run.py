@@ -20,7 +20,7 @@ from emucoll.errors import HarnessError, UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.growth import MIN_SIZES, Growth, fit_growth
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.program import ProgramCall
+from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.saving import lock_directory
 from emucoll.harness.results.schema import RunError, RunFailed, RunWarning
 from emucoll.harness.results.storage import RUN_FOLDER
@@ -43,12 +43,14 @@ from emucoll.harness.scaling.profile.hot_functions import self_times
 from emucoll.harness.scaling.profile.known_bottlenecks import gather_phase_names
 from emucoll.harness.scaling.profile.library.run import profile_library
 from emucoll.harness.scaling.profile.measure import (
+    OWN_CPU,
     Metric,
     RunsSummary,
     Series,
     TargetRegime,
     filter_to_target_regime,
     measure,
+    own_cpu_series,
     record_largest_run,
     time_user_loops,
 )
@@ -153,8 +155,8 @@ def _profile(
     evidence, late_failure = _simulate_if_possible(result, spec, cluster, runs, simulating)
     usable = filter_to_target_regime(spec, series)
     evidence = replace(evidence, series=usable, sampled=sampled, hot_keys=runs.hot_keys)
-    _add_findings(result, evidence, cluster, runs.calls)
-    result.figures += function_figures  # again, since `_add_findings` has replaced the figures
+    add_findings(result, evidence, cluster, runs.programs)
+    result.figures += function_figures  # again, since `add_findings` has replaced the figures
     if late_failure is not None:
         raise late_failure
     if result.verdict is not None:
@@ -181,7 +183,7 @@ def _simulate_if_possible(
     that were run. If the user's code cannot be simulated, `result` gets a warning, and the evidence
     has no simulation. Raises UsageError, HarnessError, RunFailed.
     """
-    calls = (call for calls in runs.calls.values() for call in calls)
+    calls = (call for of_size in runs.programs.values() for call in of_size[-1].calls)
     if (socket := next((call for call in calls if call.operation == "socket"), None)) is not None:
         obstacle = f"the program uses a real socket at {socket.location}"
     else:
@@ -205,19 +207,20 @@ def _simulate_if_possible(
         "sleeping and no waiting for the network"
     )
     result.warnings = [RunWarning(code=SOCKETS_ONLY, text=text), *result.warnings]
-    lines = _follow_lines(spec, cluster, runs.calls)
+    lines = _follow_lines(spec, cluster, runs.programs)
     estimates = {n: estimate_breakdown(lines, n) for n in (*spec.n, spec.target)}
     locations = plan_locations(resolve(spec.real_run_spec(spec.n[0])).plan)
     return replace(_evidence_of(spec, estimates, locations), is_sockets_only=True), None
 
 
 def _follow_lines(
-    spec: ProfileSpec, cluster: Cluster, calls: Mapping[int, Sequence[ProgramCall]]
+    spec: ProfileSpec, cluster: Cluster, programs: Mapping[int, Sequence[ProgramResult]]
 ) -> list[Line]:
-    """Return the lines of the program from its `calls` by size; none if a plan is profiled."""
+    """Return the lines of the program from its runs by size; none if a plan is profiled."""
     if spec.program is None:
         return []
     costs = make_setting(cluster, sequential_hosts(min(spec.n), cluster.gpus_per_host)).costs
+    calls = {n: runs[-1].calls for n, runs in programs.items()}
     return follow_lines(find_program(spec.program), calls, spec.target, costs)
 
 
@@ -256,17 +259,23 @@ def _sample(
     return sampled
 
 
-def _add_findings(
+def add_findings(
     result: ProfileResult,
     evidence: Evidence,
     cluster: Cluster,
-    measured_calls: Mapping[int, Sequence[ProgramCall]],
+    real_programs: Mapping[int, Sequence[ProgramResult]],
 ) -> None:
     """Fill `result` with the findings, and with the figures behind them."""
     spec, at_target, breakdowns = evidence.spec, evidence.at_target, evidence.breakdowns
     # Simulated counts reach larger sizes, and have no retries that only shared cores cause.
-    simulated_calls = {n: part.calls for n, part in breakdowns.items() if part.is_simulated}
-    lines = _follow_lines(spec, cluster, simulated_calls or measured_calls)
+    simulated = {n: [run.program] for n, run in breakdowns.items() if run.program is not None}
+    lines = _follow_lines(spec, cluster, simulated or real_programs)
+    # A program's own CPU is measured in both worlds. The one with more sizes shows more of it.
+    if programs := simulated if len(simulated) > len(real_programs) else real_programs:
+        others = {
+            metric: by_size for metric, by_size in evidence.series.items() if metric != OWN_CPU
+        }
+        evidence = replace(evidence, series=own_cpu_series(programs) | others)
     culprits = Culprits(spec, cluster, breakdowns, evidence.locations, evidence.sampled, lines)
     evidence = replace(evidence, find_culprit=culprits.locate)
     is_plan = spec.program is None
@@ -311,7 +320,7 @@ def _add_simulated_findings(
         )
         result.warnings = [RunWarning(code="run-failed", text=text)]
         evidence = replace(evidence, series=filter_to_target_regime(spec, series))
-        _add_findings(result, evidence, cluster, measured_calls={})
+        add_findings(result, evidence, cluster, real_programs={})
         result.kind = result.kind or "simulated"
 
 

@@ -17,11 +17,11 @@ import psutil
 from emucoll.errors import HarnessError, TooManyEvents
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.results.analysis.exact_growth import exponent_between, predict_growth_factor
-from emucoll.harness.results.program import ProgramCall
+from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.schema import RunFailed, RunResult
 from emucoll.harness.runtime.failure.errors import explain_failure
 from emucoll.harness.runtime.processes.usage import peak_rss_bytes
-from emucoll.harness.runtime.result.program import merge_calls
+from emucoll.harness.runtime.result.program import summarize_program
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.scaling.profile.source_lines import span_location
@@ -101,8 +101,8 @@ class TimeBreakdown:
     """
     served_s: dict[str, float] = field(default_factory=dict)
     """The CPU seconds by role that one server is charged, also while no rank waits for it."""
-    calls: Sequence[ProgramCall] = ()
-    """What the lines of a program have done."""
+    program: ProgramResult | None = None
+    """What a program has done."""
     cost_s: float = 0.0
     """The CPU seconds that the simulation has taken on this machine."""
 
@@ -158,8 +158,8 @@ def simulate_breakdown(
     }
     # The critical path is the one that leads to the rank that finished last.
     breakdown = _break_down(run, path.to(run.last_done), served_s)
-    calls = merge_calls([worker.program for worker in outcome.finished.values() if worker.program])
-    return replace(breakdown, calls=calls, cost_s=process_time() - start_s)
+    program = None if spec.program is None else summarize_program(run.resolved, outcome)
+    return replace(breakdown, program=program, cost_s=process_time() - start_s)
 
 
 def _break_down(

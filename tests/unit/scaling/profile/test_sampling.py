@@ -165,7 +165,7 @@ def test_py_spy_sees_a_busy_process(monkeypatch: pytest.MonkeyPatch) -> None:
         waiting.kill()
         found = sampler.collect()
     assert any("burn" in stack for stack in found["rank"])
-    assert set(found) <= {"rank", "controller"}
+    assert set(found) == {"rank"}
 
 
 COMPRESS = """
@@ -210,7 +210,7 @@ def test_without_perf_the_others_are_sampled(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with Sampler(real={"store"}) as sampler:
+    with Sampler(real={"store"}, with_controller=True) as sampler:
         sampler.attach({"store": os.getpid()})
         until = time.process_time() + 0.3
         while time.process_time() < until:
