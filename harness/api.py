@@ -180,6 +180,7 @@ def profile(
         result = profile(np="16..256", target=1024, formation="tcpstore", repeat=1, sample=False)
         print(result.verdict.text)
 
+    With `program="mine:main"` the verdict's `location` is the `file:line` of the code to blame.
     With `library="libnccl_static.a"` the verdict's `function` is a C++ function of that NCCL, and
     the result's `prediction` is a rank's CPU at the target.
     """

@@ -34,8 +34,8 @@ _OPTIONS = {
 @command(ProfileResult, _OPTIONS, spec_type=ProfileSpec, with_quiet=True)
 def profile(invocation: Invocation, **options: Any) -> Output:
     """Find out what will dominate at a target size: run smaller sizes here, see how their cost
-    grows, and simulate the target. With --library, name the C++ function of a real NCCL that will
-    dominate, and predict a rank's CPU at the target.
+    grows, and simulate the target. With --program, name the line of your code that will dominate.
+    With --library, name the C++ function of a real NCCL, and predict a rank's CPU at the target.
 
     Exit codes: 0 ok, 1 a run's rank failed, 2 usage, 3 a run failed, 4 there is no verdict.
     """

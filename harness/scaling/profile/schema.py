@@ -39,7 +39,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     low: float | None = None
     high: float | None = None
     share_at_target: float | None = None
-    """The share of the time until the last rank is done; null for memory and counts."""
+    """The share of the time until the last rank is done. Null for memory, and for counts except
+    the costliest one of a program's line.
+    """
     share: float | None = None
     """The same share at the largest size that was run."""
     shares_by_law: dict[str, float] = {}

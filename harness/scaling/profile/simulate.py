@@ -60,10 +60,10 @@ MAX_DETOUR_S, MAX_DETOUR_BYTES = 10.0, 512e6
 """The CPU and memory that a program's simulation may be expected to take at a size on the way to a
 target that is out of reach. Exact counts show their growth early, so more would add little.
 """
-PROGRAM_HEAD_START = 10
-"""The factor by which a program's costs are predicted from smaller ones than a plan's, since they
-may well be quadratic.
-"""
+MIN_PROGRAM_CPU_TO_PREDICT_S, MIN_PROGRAM_BYTES_TO_PREDICT = 0.05, 25e6
+"""A program's costs are predicted earlier than a plan's: they may grow 64-fold in one step."""
+_MAX_COST_EXPONENT = 3.0
+"""The steepest growth that is believed of a simulation's cost. Small costs are noisy."""
 
 
 class SimulationFailed(RunFailed):
@@ -273,11 +273,13 @@ def simulate_sizes(
     rss_growth: list[tuple[int, float]] = []
     max_bytes = psutil.virtual_memory().available * MAX_MEMORY_SHARE
     initial_rss = peak_rss_bytes()
-    head_start = 1 if spec.program is None else PROGRAM_HEAD_START
+    min_s, min_bytes = MIN_CPU_TO_PREDICT_S, MIN_BYTES_TO_PREDICT
+    if spec.program is not None:
+        min_s, min_bytes = MIN_PROGRAM_CPU_TO_PREDICT_S, MIN_PROGRAM_BYTES_TO_PREDICT
 
     def exceeds(n: int, limit_s: float, limit_bytes: float) -> bool:
-        expected_s = _predict_simulation_cost(cpu_s, n, MIN_CPU_TO_PREDICT_S / head_start)
-        expected_bytes = _predict_simulation_cost(rss_growth, n, MIN_BYTES_TO_PREDICT / head_start)
+        expected_s = _predict_simulation_cost(cpu_s, n, min_s)
+        expected_bytes = _predict_simulation_cost(rss_growth, n, min_bytes)
         return expected_s > limit_s or expected_bytes > limit_bytes
 
     for n in spec.simulated_sizes:
@@ -327,7 +329,7 @@ def _predict_simulation_cost(costs: Sequence[tuple[int, float]], n: int, min_cos
     if last_cost < min_cost or smaller_cost <= 0:
         return 0.0
     exponent = max(1.0, exponent_between(smaller, smaller_cost, last, last_cost))
-    return float(last_cost * (n / last) ** exponent)
+    return float(last_cost * (n / last) ** min(exponent, _MAX_COST_EXPONENT))
 
 
 def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeBreakdown:

@@ -50,7 +50,7 @@ def test_a_target_out_of_reach_is_extrapolated_from_the_counts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The limits are lowered, so that sizes which take milliseconds reach them."""
-    monkeypatch.setattr(simulate, "MIN_CPU_TO_PREDICT_S", 0.0)
+    monkeypatch.setattr(simulate, "MIN_PROGRAM_CPU_TO_PREDICT_S", 0.0)
     monkeypatch.setattr(simulate, "MAX_SIMULATION_S", 1.0)
     monkeypatch.setattr(simulate, "MAX_DETOUR_S", 0.0)
     spec = ProfileSpec(n=(4, 8, 12, 16), target=98_304, program=f"{PROGRAMS}:all_read_all")

@@ -1,0 +1,108 @@
+"""`emucoll profile` of a user's own code, with real runs."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cli.command import CHECKOUT, Commands
+
+TINY = ("-np", "2,4,6,8", "--repeat", 1, "--no-sample", "--json")
+
+
+def program(name: str) -> tuple[str, str]:
+    return "--program", f"tests.planted.programs:{name}"
+
+
+def source_of(finding: dict[str, Any]) -> str:
+    file, _, line = finding["location"].rpartition(":")
+    return (CHECKOUT / file).read_text().splitlines()[int(line) - 1]
+
+
+def warnings_of(document: dict[str, Any]) -> dict[str, str]:
+    return {warning["code"]: warning["text"] for warning in document["warnings"]}
+
+
+def test_a_program_with_real_sockets_is_answered_from_sockets_alone(emucoll: Commands) -> None:
+    ended = emucoll("profile", *program("real_socket"), *TINY, "--target", 98_304, cwd=CHECKOUT)
+    assert ended.exit_code == 0, ended.err
+    verdict = ended.document["verdict"]
+    assert (verdict["law"], verdict["kind"]) == ("n²", "measured")
+    assert verdict["at_target"] == 2 * 98_304**2  # a get is a WAIT and a GET
+    assert source_of(verdict).endswith("# all_read_all")
+    assert "real socket at tests/planted/programs.py" in warnings_of(ended.document)["sockets-only"]
+    assert ended.document["total_at_target_s"] is None
+    assert {figure["kind"] for figure in ended.document["figures"]} == {"measured"}
+
+
+@pytest.mark.parametrize(
+    ("flags", "says"),
+    [
+        ((*program("stagger"), "--steps", 4), "--program and --steps"),
+        ((*program("stagger"), "--plan", "ncclx"), "--program and --plan"),
+        (("--charge-cpu",), "--charge-cpu applies to a --program"),
+    ],
+)
+def test_options_that_do_not_go_together_are_refused(
+    emucoll: Commands, flags: tuple[object, ...], says: str
+) -> None:
+    refused = emucoll("profile", *flags, *TINY, "--target", 64, cwd=CHECKOUT)
+    assert refused.exit_code == 2
+    assert says in refused.error["what"]
+
+
+@pytest.mark.scale
+def test_a_program_that_fails_only_at_a_larger_size_has_an_error_and_a_verdict(
+    emucoll: Commands,
+) -> None:
+    ended = emucoll("profile", *program("small_jobs_only"), *TINY, "--target", 24, cwd=CHECKOUT)
+    assert ended.exit_code == 1
+    assert ended.error["what"].startswith("24 ranks in virtual time")
+    assert source_of(ended.document["verdict"]).endswith("# all_read_all")
+
+
+@pytest.mark.scale
+def test_a_formation_with_a_thread_is_answered_from_sockets_alone(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    (tmp_path / "threaded.py").write_text(
+        "import asyncio\n"
+        "from emucoll.formation.tcpstore import TcpStoreRing\n"
+        "class Threaded(TcpStoreRing):\n"
+        "    async def form(self, rank, job):\n"
+        "        await asyncio.to_thread(int)\n"
+        "        sum(a ^ b for a in range(64 * job.nranks) for b in range(job.nranks))\n"
+        "        return await super().form(rank, job)\n"
+    )
+    sizes = ("-np", "8,12,16,24,32", "--target", 98_304, "--repeat", 1, "--no-sample")
+    flags = ("--formation", "threaded:Threaded", *sizes, "--out", "kept")
+    ended = emucoll("profile", *flags, cwd=tmp_path)
+    assert ended.exit_code == 0, ended.err
+    assert "virtual time is not possible" in (tmp_path / "kept" / "report.html").read_text()
+    document = json.loads((tmp_path / "kept" / "result.json").read_bytes())
+    assert "a thread" in warnings_of(document)["sockets-only"]
+    verdict = document["verdict"]
+    assert (verdict["resource"], verdict["kind"]) == ("cpu", "measured")
+    assert verdict["location"].startswith("threaded.py:")
+
+
+@pytest.mark.scale
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("name", "entity"), [("pairs", "rank"), ("leader", "rank 0")])
+def test_samples_find_the_line_that_computes(
+    emucoll: Commands, tmp_path: Path, name: str, entity: str, bounded_scale: bool
+) -> None:
+    if bounded_scale and name != "pairs":
+        pytest.skip("one case is enough for CI")
+    sizes = ("-np", "8,16,32,48,64", "--target", 98_304, "--repeat", 1, "--out", tmp_path)
+    with emucoll.start("profile", *program(name), *sizes, "--json", cwd=CHECKOUT) as running:
+        ended = running.end(800)
+    verdict = ended.document["verdict"]
+    assert (verdict["entity"], verdict["resource"]) == (entity, "cpu"), verdict["text"]
+    assert source_of(verdict).endswith(f"# {name}")
+    sampled = json.loads((tmp_path / "samples.json").read_bytes())["sampled"]
+    assert "controller" not in {samples["role"] for samples in sampled}
+    ranks = [samples for samples in sampled if samples["role"] == "rank"][-1]
+    assert any(stack[0].startswith(f"{name} (") for stack in ranks["stacks"])
+    assert not any("emucoll/" in frame for stack in ranks["stacks"] for frame in stack)
