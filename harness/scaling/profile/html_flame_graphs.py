@@ -73,7 +73,7 @@ def flames_section(
         )
         blocks.append(Text(explanation, "quiet"))
         for sampled in at_largest_size:
-            blocks += _target_blocks(sampled, result.figures, result.spec.target)
+            blocks += _target_blocks(sampled, result.figures, result.spec)
     blocks.append(Text("As sampled, at the largest size:", "quiet"))
     used = {
         _package(frame, sampled)
@@ -126,7 +126,7 @@ def _samples_by_role(samples: Samples | None) -> dict[str, list[RoleSamples]]:
 
 def _describe_step_limit(spec: ProfileSpec) -> str:
     """Return a note if only the first steps of the AllGathers were run, else ""."""
-    if unknown_names(spec):  # a newer release wrote the spec
+    if spec.program is not None or unknown_names(spec):  # or a newer release wrote the spec
         return ""
     try:
         steps = spec.real_run_spec(max(spec.n)).steps
@@ -165,11 +165,13 @@ def _package(function: str, sampled: RoleSamples) -> str:
     return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), other)
 
 
-def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: int) -> list[Block]:
+def _target_blocks(
+    sampled: RoleSamples, figures: list[GrowthFigure], spec: ProfileSpec
+) -> list[Block]:
     """Return a flame graph of one rank's or one server's CPU, extrapolated from `sampled` to
-    `target` ranks, followed by notes on its limits.
+    the target, followed by notes on its limits.
     """
-    role = sampled.role
+    role, target = sampled.role, spec.target
     growth = growth_by_function(role, sampled.n, figures)
     if not growth:
         return [Text(f"{role}: no law is known of any of its functions.", "quiet")]
@@ -177,7 +179,9 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
     seconds = [count * seconds_per_sample(sampled) for count in counts]
     # Functions whose growth is unknown grow as the whole role does, or else not at all.
     default_growth, assumption = UNKNOWN_GROWTH, f"they are as wide as at {sampled.n:,} ranks"
-    if (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
+    # The figure of a program's ranks is only their own code's CPU, and not all that was sampled.
+    has_total = spec.program is None or role != "rank"
+    if has_total and (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
         measured_s, at_target_s = role_cpu
         default_growth = FunctionGrowth(factor=at_target_s / measured_s, exponent=None)
         assumption = f"they are taken to grow as all CPU of {role} does"

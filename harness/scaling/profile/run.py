@@ -473,6 +473,11 @@ def _few_sizes_warnings(spec: ProfileSpec) -> list[RunWarning]:
             f"{spec.target}, and all that is said of it is of virtual time; name {MIN_SIZES} "
             "sizes or more"
         )
+        if spec.program is not None:  # its exact counts need fewer
+            text = (
+                f"{len(spec.n)} sizes are too few to extrapolate the CPU and memory that the runs "
+                f"over sockets have measured; name {MIN_SIZES} sizes or more"
+            )
         return [RunWarning(code="too-few-sizes", text=text)]
     warnings = []
     for server, (usable, first_usable) in TargetRegime(spec).servers_lacking_sizes().items():
