@@ -42,9 +42,12 @@ MAX_BRING_UPS = 16
 """The most times that a sampled run brings its ranks up."""
 TOOL_TIMEOUT_S = 20.0
 """The seconds that a sampling tool has to begin, and to end."""
-_IGNORED_FRAMES = ("<frozen importlib", "_run_module_code", "ThreadedChildWatcher._do_waitpid")
-"""Parts of stacks that are no work of a run: imports, and a thread that waits for a process to
-end.
+_IGNORED_FRAMES = (
+    *("<frozen importlib", "_run_module_code", "ThreadedChildWatcher._do_waitpid"),
+    *("ProgramRun.__init__ (emucoll/", "Worker.close (emucoll/", "Runner.close (asyncio/"),
+)
+"""Parts of stacks that are no work of a run: imports, a thread that waits for a process to end,
+patching a worker for a program, and closing it.
 """
 _BETWEEN_BRING_UPS = re.compile(
     r"(^|;)_(serve|prepare) \(emucoll/harness/runtime/tcp/worker\.py:\d+\)$|^$"

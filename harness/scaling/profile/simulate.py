@@ -105,6 +105,7 @@ class TimeBreakdown:
     """What a program has done."""
     cost_s: float = 0.0
     """The CPU seconds that the simulation has taken on this machine."""
+    events: int = 0
 
     @property
     def is_simulated(self) -> bool:
@@ -159,7 +160,8 @@ def simulate_breakdown(
     # The critical path is the one that leads to the rank that finished last.
     breakdown = _break_down(run, path.to(run.last_done), served_s)
     program = None if spec.program is None else summarize_program(run.resolved, outcome)
-    return replace(breakdown, program=program, cost_s=process_time() - start_s)
+    cost_s = process_time() - start_s
+    return replace(breakdown, program=program, cost_s=cost_s, events=run.loop.events)
 
 
 def _break_down(
@@ -278,7 +280,7 @@ def simulate_sizes(
         min_s, min_bytes = MIN_PROGRAM_CPU_TO_PREDICT_S, MIN_PROGRAM_BYTES_TO_PREDICT
 
     def exceeds(n: int, limit_s: float, limit_bytes: float) -> bool:
-        expected_s = _predict_simulation_cost(cpu_s, n, min_s)
+        expected_s = _predict_simulation_cost(cpu_s, n, min_s, _program_exponent(breakdowns))
         expected_bytes = _predict_simulation_cost(rss_growth, n, min_bytes)
         return expected_s > limit_s or expected_bytes > limit_bytes
 
@@ -317,9 +319,28 @@ def simulate_sizes(
     return breakdowns
 
 
-def _predict_simulation_cost(costs: Sequence[tuple[int, float]], n: int, min_cost: float) -> float:
-    """Extrapolate the CPU or memory of simulating `n` ranks, at least linearly, from the last two
-    pairs (size, cost) in `costs`.
+def _program_exponent(breakdowns: dict[int, TimeBreakdown]) -> float:
+    """Return the exponent with which the work of simulating a program grows, and at least 1: that
+    of its events, or of its own CPU. At small sizes the fixed costs of a simulation hide it.
+    """
+    if len(breakdowns) < 2:
+        return 1.0
+    (smaller, before), (largest, last) = sorted(breakdowns.items())[-2:]
+    if before.program is None or last.program is None:
+        return 1.0
+    amounts: list[tuple[float, float]] = [(before.events, last.events)]
+    if last.program.cpu_s > MIN_PROGRAM_CPU_TO_PREDICT_S:
+        amounts.append((before.program.cpu_s, last.program.cpu_s))
+    return max(
+        [1.0, *(exponent_between(smaller, old, largest, new) for old, new in amounts if old)]
+    )
+
+
+def _predict_simulation_cost(
+    costs: Sequence[tuple[int, float]], n: int, min_cost: float, min_exponent: float = 1.0
+) -> float:
+    """Extrapolate the CPU or memory of simulating `n` ranks, at least with `min_exponent`, from the
+    last two pairs (size, cost) in `costs`.
 
     Returns 0 if the last cost is below `min_cost`, which is too little to predict from.
     """
@@ -328,7 +349,7 @@ def _predict_simulation_cost(costs: Sequence[tuple[int, float]], n: int, min_cos
     (smaller, smaller_cost), (last, last_cost) = costs[-2:]
     if last_cost < min_cost or smaller_cost <= 0:
         return 0.0
-    exponent = max(1.0, exponent_between(smaller, smaller_cost, last, last_cost))
+    exponent = max(min_exponent, exponent_between(smaller, smaller_cost, last, last_cost))
     return float(last_cost * (n / last) ** min(exponent, _MAX_COST_EXPONENT))
 
 
