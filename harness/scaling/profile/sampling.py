@@ -23,6 +23,7 @@ from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.schema import RunFailed, RunResult, RunWarning
 from emucoll.harness.runtime.tcp.loopback import run
 from emucoll.harness.scaling.profile.folding import (
+    OUTSIDE_USERS_CODE,
     computing_line,
     fold_to_algorithm,
     fold_to_users_code,
@@ -227,6 +228,22 @@ def drop_idle_samples(stacks: Counter[str], cpu_s: float | None) -> Counter[str]
     return remaining or stacks  # never drop all: callers divide by the number of samples
 
 
+def limit_outside_samples(
+    folded: Counter[tuple[str, ...]], program_cpu_s: float, total_cpu_s: float
+) -> Counter[tuple[str, ...]]:
+    """Remove the samples outside a program that its measured share of the CPU does not allow.
+
+    On a busy machine, a worker that waits for a core looks busy. It mostly loses its core in a
+    system call, and these are outside the program.
+    """
+    outside = (OUTSIDE_USERS_CODE,)
+    inside_count = folded.total() - folded[outside]
+    if not inside_count:
+        return folded
+    allowed = round(inside_count * (total_cpu_s - program_cpu_s) / program_cpu_s)
+    return +Counter({**folded, outside: min(folded[outside], allowed)})
+
+
 def _sampled_cpu_s(result: RunResult, role: str, bring_ups: int) -> float | None:
     """Return the CPU seconds of a role while it was sampled, or None. Ranks report only their last
     bring-up, which is multiplied by `bring_ups`.
@@ -284,9 +301,11 @@ def _sample_size(
     has_users_code = bool(users_functions(resolved))
     stacks_by_role: dict[str, Counter[str]] = defaultdict(Counter)
     cpu_by_role: dict[str, float] = defaultdict(float)
+    program_cpu_s = 0.0
     for _ in range(runs):
         with Sampler(spec.real_servers, has_users_code, spec.sample_controller) as sampler:
             result = _run_sampled(run_spec, sampler)
+            program_cpu_s += 0.0 if result.program is None else result.program.cpu_s
             for role, stacks in sampler.collect().items():
                 cpu_s = _sampled_cpu_s(result, role, restarts + 1)
                 stacks_by_role[role] += drop_idle_samples(stacks, cpu_s)
@@ -307,13 +326,15 @@ def _sample_size(
             in_allgathers[shown] += count if is_in_allgather(stack) else 0
             if fold is fold_to_users_code and (line := computing_line(stack)) is not None:
                 lines[line] += count
+        if role == "rank" and program_cpu_s:
+            folded = limit_outside_samples(folded, program_cpu_s, cpu_by_role[role])
         yield RoleSamples(
             role=role,
             n=n,
             roots=max(1, resolved.nroots) if role == "root" else 1,
             bring_ups=bring_ups,
             steps=all_steps / steps_run if steps_run else 1.0,  # scales up AllGathers cut short
-            every_s=cpu_by_role[role] / stacks.total() or SAMPLE_INTERVAL_S,  # CPU per sample
+            every_s=cpu_by_role[role] / folded.total() or SAMPLE_INTERVAL_S,  # CPU per sample
             stacks=[list(stack) for stack, _ in folded.most_common()],
             counts=[count for _, count in folded.most_common()],
             allgather_counts=[in_allgathers[stack] for stack, _ in folded.most_common()],

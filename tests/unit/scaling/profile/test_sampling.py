@@ -14,6 +14,7 @@ import pytest
 
 from emucoll.harness.runtime.tcp import worker
 from emucoll.harness.scaling.profile import samplers
+from emucoll.harness.scaling.profile.folding import OUTSIDE_USERS_CODE
 from emucoll.harness.scaling.profile.hot_functions import hottest_function, self_counts, self_times
 from emucoll.harness.scaling.profile.samplers import (
     SAMPLE_INTERVAL_S,
@@ -27,6 +28,7 @@ from emucoll.harness.scaling.profile.sampling import (
     SamplingFailed,
     drop_idle_samples,
     keep_bring_up_stacks,
+    limit_outside_samples,
 )
 
 RAW = f"""\
@@ -204,6 +206,13 @@ def test_idle_samples_of_the_event_loop_are_dropped() -> None:
     assert drop_idle_samples(seen, 100 * SAMPLE_INTERVAL_S) == {works: 150}
     assert drop_idle_samples(seen, 500 * SAMPLE_INTERVAL_S) == seen
     assert drop_idle_samples(Counter({waits: 3}), 0.0) == {waits: 3}, "something has to stand there"
+
+
+def test_samples_outside_a_program_are_limited_to_their_share_of_the_cpu() -> None:
+    main, outside = ("main (mine.py:3)",), (OUTSIDE_USERS_CODE,)
+    seen = Counter[tuple[str, ...]]({main: 10, outside: 500})
+    assert limit_outside_samples(seen, 1.0, total_cpu_s=4.0) == {main: 10, outside: 30}
+    assert limit_outside_samples(seen, 1.0, total_cpu_s=99.0) == seen
 
 
 def test_without_perf_the_others_are_sampled(
