@@ -200,7 +200,8 @@ def _simulate_if_possible(
                 return _evidence_of(spec, breakdowns, locations={}), failure
             error = failure.result.error
             assert error is not None
-            obstacle = error.what
+            # Of a traceback, the last line has the exception.
+            obstacle = ": ".join([error.what, *(error.evidence or "").splitlines()[-1:]])
     text = (
         f"virtual time is not possible ({obstacle}). The answer is from the runs over sockets "
         f"alone, extrapolated to {spec.target} ranks: it has CPU, memory and counts, but no "
