@@ -18,7 +18,7 @@ from emucoll.formation import store_client
 from emucoll.harness.runtime.ranks.frames import call_stack, is_users, short_path
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.hot_functions import hottest_line
-from emucoll.harness.scaling.profile.program_lines import IDLE_ACTIVITIES, Line
+from emucoll.harness.scaling.profile.program_lines import Line, idle_calls
 from emucoll.harness.scaling.profile.samples import RoleSamples
 from emucoll.harness.scaling.profile.schema import Finding
 from emucoll.harness.scaling.profile.simulate import TimeBreakdown, make_simulation
@@ -88,13 +88,9 @@ class Culprits:
         return self.spec.program if place is None else f"{place[0]}:{place[1]}"
 
     def _program_line(self, finding: Finding, activity: str | None) -> str | None:
-        if activity not in IDLE_ACTIVITIES:
-            return self._computing_line(finding)
-        # A timeout passes in the phase of its operation. An event loop's phase names none.
-        for operation in (finding.phase.rpartition(".")[2], IDLE_ACTIVITIES[activity]):
-            if calls := [line.call for line in self.lines if line.call.operation == operation]:
-                return _largest({call.location: call.wait_s for call in calls})
-        return None
+        if calls := idle_calls(self.lines, finding.phase, activity):
+            return _largest({call.location: call.wait_s for call in calls})
+        return self._computing_line(finding)
 
     def _computing_line(self, finding: Finding) -> str | None:
         return hottest_line(self.sampled, is_growing=(finding.low or 0.0) > 0.5)

@@ -49,6 +49,7 @@ from emucoll.harness.scaling.profile.simulate import SERVER_PHASE, TimeBreakdown
 from emucoll.harness.scaling.profile.spec import ProfileSpec
 from emucoll.harness.spec.resolved import Resolved, resolve
 from emucoll.plans.steps import Gather
+from emucoll.programs.program import PROGRAM
 
 MIN_VISIBLE_SHARE = 0.5
 """The least share of the time predicted by a complexity that has to be on the critical path for
@@ -172,8 +173,16 @@ class Evidence:
             if (extrapolated := growth.at(self.spec.target)) is not None
         }
 
+    def is_beside_simulation(self, phase: str) -> bool:
+        """Return whether a phase's measured CPU adds to its simulated time instead of replacing it:
+        a program's own code takes no virtual time unless it is charged.
+        """
+        return phase == PROGRAM and not self.spec.charge_cpu
+
     def simulated_s(self, entity: str, phase: str, n: int) -> float:
         """Return the time of a role's phase on the simulated critical path at `n` ranks."""
+        if self.is_beside_simulation(phase):
+            return 0.0
         by_phase = {(times.entity, times.phase): times.seconds for times in self.phase_times}
         return by_phase.get((_role(entity), phase), {}).get(n, 0.0)
 
@@ -250,7 +259,11 @@ def weighted_findings(evidence: Evidence) -> list[tuple[float, Finding]]:
         if weight > MIN_FINDING_SHARE or evidence.spec.program is not None:
             weighted.append((weight, _measured_finding(evidence, metric)))
     # The phases on the simulated critical path, unless their measured CPU was reported above.
-    measured_phases = {(_role(metric.entity), metric.phase) for metric in evidence.excess_s}
+    measured_phases = {
+        (_role(metric.entity), metric.phase)
+        for metric in evidence.excess_s
+        if not evidence.is_beside_simulation(metric.phase)
+    }
     for times in evidence.phase_times:
         share = times.seconds[target] / whole_s if whole_s else 0.0
         if share >= MIN_FINDING_SHARE and (times.entity, times.phase) not in measured_phases:

@@ -24,6 +24,8 @@ _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _ALGORITHM_FOLDERS = tuple(
     f"emucoll/{name}" for name in ("formation/", "collectives/", "plans/", "servers/", "engine/")
 )
+_PATCHES = "emucoll/programs/patching.py"
+"""Its wrappers have the same names for all calls, so the next frame names a call better."""
 _DEPENDENCIES = frozenset(
     {"greenlet", "llvmlite", "msgspec", "numba", "numpy", "psutil", "uvloop", "zmq"}
 )
@@ -88,7 +90,7 @@ def fold_to_users_code(stack: Sequence[str]) -> tuple[str, ...]:
         if frame.owner == "user" or (frame.owner == "library" and not is_in_emucoll):
             folded.append(frame.label)
             is_in_emucoll = False
-        elif not is_in_emucoll:
+        elif not is_in_emucoll and frame.file != _PATCHES:
             folded.append(f"{frame.function} (emucoll)")
             is_in_emucoll = True
     return tuple(folded) or (OUTSIDE_USERS_CODE,)
@@ -110,9 +112,11 @@ def keep_whole(stack: Sequence[str]) -> tuple[str, ...]:
 
 def computing_line(stack: Sequence[str]) -> str | None:
     """Return the user's line, as `file:line`, that computes by itself or through a library. None if
-    the stack's time is emucoll's.
+    the stack's time is emucoll's, or asyncio's for connections and streams.
     """
     for frame in reversed(_from_users_function(stack)):
+        if frame.file.startswith("asyncio/"):
+            return None
         if frame.owner != "library":
             return f"{short_path(frame.file)}:{frame.line}" if frame.owner == "user" else None
     return None

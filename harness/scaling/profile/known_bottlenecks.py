@@ -69,7 +69,7 @@ MEMORY = Bottleneck(
     "each rank keeps what grows with the ranks", "trim the record, share what is alike"
 )
 ONE_RANK_COMPUTES = Bottleneck(
-    "one rank computes for all", "a hash, one pass, or dividing the work"
+    "one rank computes for all", "dividing the work among ranks, or doing less for each"
 )
 RETRIES = Bottleneck(
     "ranks try again and again", "waiting for a key instead of polling, or add instead of a race"

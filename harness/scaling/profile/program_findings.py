@@ -25,7 +25,7 @@ from emucoll.harness.scaling.profile.findings import (
     worst_first,
 )
 from emucoll.harness.scaling.profile.known_bottlenecks import bottleneck_of_line
-from emucoll.harness.scaling.profile.program_lines import CONNECT, IDLE_ACTIVITIES, Line, Traffic
+from emucoll.harness.scaling.profile.program_lines import CONNECT, Line, Traffic, idle_calls
 from emucoll.harness.scaling.profile.schema import UNITS, Finding, GrowthFigure
 from emucoll.programs.program import PROGRAM
 
@@ -35,7 +35,7 @@ MAX_LINES = 20
 
 def program_findings(evidence: Evidence, lines: Sequence[Line]) -> list[Finding]:
     """Return all findings about a program, the worst at the target first."""
-    traffic_s = _traffic_seconds(evidence)
+    traffic_s = _traffic_seconds(evidence, lines)
     weighted = [
         (weight, finding)
         for weight, finding in weighted_findings(evidence)
@@ -46,11 +46,11 @@ def program_findings(evidence: Evidence, lines: Sequence[Line]) -> list[Finding]
     return worst_first(weighted)
 
 
-def _traffic_seconds(evidence: Evidence) -> dict[tuple[str, str], float]:
+def _traffic_seconds(evidence: Evidence, lines: Sequence[Line]) -> dict[tuple[str, str], float]:
     """Return by entity and phase the seconds at the target that traffic takes."""
     seconds: dict[tuple[str, str], float] = defaultdict(float)
     for times in evidence.phase_times:
-        if _is_traffic(times, evidence.spec.charge_cpu):
+        if _is_traffic(times, lines, evidence.spec.charge_cpu):
             seconds[times.entity, times.phase] += times.seconds[evidence.spec.target]
     for metric, excess_s in evidence.excess_s.items():
         if metric.entity == "store":
@@ -58,10 +58,10 @@ def _traffic_seconds(evidence: Evidence) -> dict[tuple[str, str], float]:
     return seconds
 
 
-def _is_traffic(times: PhaseTimes, charges_cpu: bool) -> bool:
+def _is_traffic(times: PhaseTimes, lines: Sequence[Line], charges_cpu: bool) -> bool:
     """Return whether a phase's time is mainly that of messages, and not sleep or own CPU."""
     is_own_cpu = charges_cpu and (times.phase, times.main_activity) == (PROGRAM, "cpu")
-    return times.main_activity not in IDLE_ACTIVITIES and not is_own_cpu
+    return not is_own_cpu and not idle_calls(lines, times.phase, times.main_activity)
 
 
 def _is_explained_by_lines(finding: Finding, traffic_s: dict[tuple[str, str], float]) -> bool:

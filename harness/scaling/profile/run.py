@@ -271,8 +271,9 @@ def add_findings(
     # Simulated counts reach larger sizes, and have no retries that only shared cores cause.
     simulated = {n: [run.program] for n, run in breakdowns.items() if run.program is not None}
     lines = _follow_lines(spec, cluster, simulated or real_programs)
-    # A program's own CPU is measured in both worlds. The one with more sizes shows more of it.
-    if programs := simulated if len(simulated) > len(real_programs) else real_programs:
+    # A program's own CPU is measured in both worlds, so the simulations are further repeats.
+    sizes = {*real_programs, *simulated}
+    if programs := {n: [*real_programs.get(n, ()), *simulated.get(n, ())] for n in sizes}:
         others = {
             metric: by_size for metric, by_size in evidence.series.items() if metric != OWN_CPU
         }

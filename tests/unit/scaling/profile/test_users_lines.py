@@ -1,5 +1,6 @@
 """Findings about a user's code name the line that causes them. Only virtual time is run here."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,15 @@ def test_a_target_out_of_reach_is_extrapolated_from_the_counts(
     breakdowns = simulated_evidence(spec, CLUSTER).breakdowns
     assert [n for n in breakdowns if breakdowns[n].is_simulated] == [4, 8, 12, 16]
     assert findings_of(spec)[0].at_target == 2 * 98_304**2  # a get is a WAIT and a GET
+
+
+def test_a_programs_own_cpu_adds_to_the_simulated_time() -> None:
+    """Both are in the phase `program` of asyncio code, and neither may hide the other."""
+    sizes = (4, 6, 8, 10, 12)
+    spec = ProfileSpec(n=sizes, target=12, program="examples.asyncio_rendezvous:main")
+    simulated = simulated_evidence(spec, CLUSTER)
+    evidence = replace(simulated, series={OWN_CPU: {n: [0.5] for n in sizes}})
+    assert evidence.whole_s == pytest.approx(simulated.at_target.total_s + 0.5)
 
 
 def locate(entity: str, phase: str, resource: str, activity: str | None, **what: str) -> str | None:
