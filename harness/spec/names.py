@@ -2,10 +2,11 @@
 
 from typing import Literal
 
-from emucoll.collectives import ALLGATHERS
+from emucoll.collectives import ALL_ALLGATHERS
 from emucoll.errors import UsageError
 from emucoll.formation import FORMATIONS
 from emucoll.harness.spec.plan_file import is_plan_file
+from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.suggestions import unknown_name_error
 from emucoll.loading import is_path
 from emucoll.plans import PLANS
@@ -25,8 +26,14 @@ def check_known_name(kind: Literal["plan", "formation", "AllGather"], name: str)
             return
         error = unknown_name_error(kind, name, PLANS, suffix=MULTIROOT)
     else:
-        registry = FORMATIONS if kind == "formation" else ALLGATHERS
+        registry = FORMATIONS if kind == "formation" else ALL_ALLGATHERS
         if name in registry:
             return
         error = unknown_name_error(kind, name, registry)
     raise UsageError(f"{error}; module:name is your own")
+
+
+def user_modules(spec: Spec) -> list[str]:
+    """Return the modules that a spec names for the user's own code, as in `module:name`."""
+    names = (spec.program, spec.plan, spec.formation, spec.allgather)
+    return [name.partition(":")[0] for name in names if name and is_path(name)]

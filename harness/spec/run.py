@@ -190,6 +190,11 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
         return HostMap(self.nranks, self.ranks_per_host)
 
     @property
+    def replays_exactly(self) -> bool:
+        """Return whether every run of this spec has the same times and counts."""
+        return self.world == "virtual" and not self.charge_cpu
+
+    @property
     def label(self) -> str:
         """Return what runs, in a word or two, such as `nccl-2.27.7` or `tcpstore ring`."""
         if self.library is not None:

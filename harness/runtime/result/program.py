@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from emucoll.harness.formatting import pluralize, printable, short_seconds
 from emucoll.harness.results.program import ProgramCall, ProgramResult
-from emucoll.harness.results.schema import RunResult, RunWarning
+from emucoll.harness.results.schema import FullQueue, RunResult, RunWarning
 from emucoll.harness.results.work import Work
 from emucoll.harness.runtime.outcome import Outcome
 from emucoll.harness.runtime.rpc.messages import ProgramReport
@@ -29,6 +29,11 @@ def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None
     result.formation = None
     result.program = program = summarize_program(resolved, outcome)
     _remove_own_traffic(result, reports)
+    result.full_queues = [
+        FullQueue(who=f"rank {rank}", backlog=backlog, dropped_syns=dropped)
+        for report in reports
+        for rank, backlog, dropped in report.full_queues
+    ]
     warnings = [
         *_timing_warnings(resolved.spec, result, program),
         *_code_warnings(program, reports),

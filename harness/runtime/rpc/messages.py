@@ -170,6 +170,8 @@ class Setup(Message, frozen=True, kw_only=True, tag="setup"):
     kill_at_first_block: bool
     folder: str
     """The folder that holds the user's own modules, which are found there beside installed ones."""
+    search_path: list[str] = []
+    """Further folders in which the controller finds a program and its modules."""
     keep_store: bool
     """True if ranks may keep the store connection that the framework's start-up has opened."""
     attempt: int
@@ -186,6 +188,10 @@ class Setup(Message, frozen=True, kw_only=True, tag="setup"):
     """The number of all workers. The more there are, the less often each reports its progress."""
     ports_folder: str | None = None
     """Where the workers of a program enter its servers (`emucoll.programs.ports`)."""
+    scripts: dict[str, list[bytes]] = {}
+    """By phase, for each AllGather that is written as a coroutine, the packed operations of each of
+    the worker's ranks (see `emucoll.collectives.script`).
+    """
 
 
 class Prepared(Message, frozen=True, kw_only=True, tag="prepared"):
@@ -298,6 +304,8 @@ class ProgramReport(msgspec.Struct, frozen=True, kw_only=True):
     assigned_globals: list[str]
     hidden_lines: int
     """The number of printed lines that were not passed on."""
+    full_queues: list[tuple[int, int, int]] = []
+    """See `emucoll.programs.process.Shared`."""
 
 
 class Finished(Message, frozen=True, kw_only=True, tag="finished"):

@@ -59,6 +59,11 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     """Run the spec on its simulated cluster and return the result. Raises UsageError if the run is
     impossible; every other failure is described in the result.
     """
+    return _simulate_without_gc(*prepare(spec), progress)
+
+
+def prepare(spec: Spec) -> tuple[Resolved, Setting]:
+    """Return what is simulated, and on which cluster. Raises UsageError if that is impossible."""
     check_virtual_options(spec)
     assert spec.cluster is not None
     cluster = find_cluster(spec.cluster, spec.nranks)
@@ -74,7 +79,7 @@ def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     )
     largest_record = max((gather.record_bytes for gather in by_events), default=0)
     _check_memory(spec.nranks, record_bytes=largest_record)
-    return _simulate_without_gc(resolved, setting, progress)
+    return resolved, setting
 
 
 def _check_memory(nranks: int, record_bytes: int = 0) -> None:
@@ -178,12 +183,16 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     """
     spec = simulator.spec
     result.simulation = simulation
-    vectorized_phases = {
-        gather.phase
+    in_rounds = "played in rounds, all ranks at once: no block was sent, and so none verified"
+    as_ranges = (
+        "messages carried ranges of blocks, not bytes: every rank sent only what it had, and ended "
+        "with all blocks"
+    )
+    notes = {
+        gather.phase: as_ranges if gather.is_coroutine else in_rounds
         for gather in simulator.plan.gathers
         if is_vectorized(spec, simulator.setting, gather)
     }
-    note = "played in rounds, all ranks at once: no block was sent, and so none verified"
     result.kind, result.trace_hash = "simulated", simulator.digest()
     result.workers, result.saturated, result.memory = None, None, Memory()
     result.phases = [
@@ -193,8 +202,10 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
     ]
     # Reads and writes count real system calls. `wrong=None` means that nothing was verified.
     result.allgathers = [
-        msgspec.structs.replace(gather, wrong=None, note=note, reads=None, writes=None)
-        if gather.phase in vectorized_phases
+        msgspec.structs.replace(
+            gather, wrong=None, note=notes[gather.phase], reads=None, writes=None
+        )
+        if gather.phase in notes
         else msgspec.structs.replace(gather, reads=None, writes=None)
         for gather in result.allgathers
     ]

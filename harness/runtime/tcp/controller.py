@@ -29,6 +29,7 @@ from emucoll.harness.runtime.processes.children import Process
 from emucoll.harness.runtime.processes.forkserver import RUN_MODULES
 from emucoll.harness.runtime.processes.site import LocalSite, Site
 from emucoll.harness.runtime.processes.supervisor import Supervisor
+from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
 from emucoll.harness.runtime.rpc import messages
 from emucoll.harness.runtime.state_machine import (
     DUMP_TIMEOUT_S,
@@ -55,6 +56,7 @@ from emucoll.harness.runtime.state_machine import (
 from emucoll.harness.runtime.tcp.stack_poll import StackPoll
 from emucoll.harness.spec.faults import ServerKill, WorkerKill
 from emucoll.harness.spec.resolved import Resolved
+from emucoll.loading import own_search_path
 from emucoll.wire.address import pack_address, unpack_address
 from emucoll.wire.nccl import UNIQUE_ID_BYTES, unpack_unique_ids
 
@@ -405,12 +407,14 @@ class Controller(Supervisor):
                 report_check_ins=self._kill_at_check_ins is not None,
                 kill_at_first_block=index in workers_to_kill,
                 folder=os.getcwd(),
+                search_path=own_search_path() if spec.program else [],
                 keep_store=self._keep_store,
                 attempt=self._attempt,
                 charges=self._charges,
                 record=spec.is_recorded,
                 live=self._live_board is not None,
                 ports_folder=self._ports_folder,
+                scripts=pack_scripts(self._resolved.plan.gathers, spec.nranks, ranks),
             )
             self._site.rpc.send(name, setup)
 

@@ -19,6 +19,9 @@ _IDLE_ACTIVITIES: dict[str | None, str] = {"sleep": "sleep", "syn-retry": CONNEC
 """The activities of the critical path in which nothing is busy, and the operations behind them."""
 _GREETING_REQUESTS = 2
 """A connection to the store begins with VALIDATE and PING."""
+_BATCHES = ("wait", "check", "multi_get", "multi_set")
+_BYTES_PER_KEY = 24
+"""The bytes of a typical key with its length. Only the bytes of a batch are counted."""
 _MIN_COST_S = 1e-15
 """Keeps lines comparable on a cluster where everything is free."""
 
@@ -50,7 +53,11 @@ class Line:
             "bytes": costs.byte_s,
             "connections": costs.accept_s + _GREETING_REQUESTS * request_s * self.uses_store,
         }
-        if not self.uses_store and (size_bytes := self.call.sent_bytes + self.call.received_bytes):
+        size_bytes = self.call.sent_bytes + self.call.received_bytes
+        if self.call.operation in _BATCHES and size_bytes:
+            keys = self.call.sent_bytes / _BYTES_PER_KEY
+            unit_s["bytes"] += (costs.batch.parse_s + costs.batch.lookup_s) * keys / size_bytes
+        elif not self.uses_store and size_bytes:
             # Streams have no requests. Each call moves some bytes, and is a system call.
             unit_s["bytes"] += costs.recv_s * self.call.calls / size_bytes
         return {

@@ -10,6 +10,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
+from emucoll.collectives import CoroutineAllGather
 from emucoll.harness.runtime.ranks.frames import short_path
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.plans.steps import Plan
@@ -23,7 +24,10 @@ def plan_locations(plan: Plan) -> dict[str, str]:
     locations = {loop.phase: code_location(loop.work.code) for loop in plan.locals}
     locations["bootstrap"] = code_location(type(plan.formation).form)
     for gather in plan.gathers:
-        locations[gather.phase] = code_location(type(gather.schedule).exchanges)
+        if isinstance(gather.schedule, CoroutineAllGather):
+            locations[gather.phase] = code_location(gather.schedule.function)
+        else:
+            locations[gather.phase] = code_location(type(gather.schedule).exchanges)
     return {phase: location for phase, location in locations.items() if location is not None}
 
 
@@ -45,8 +49,11 @@ def users_functions(resolved: Resolved) -> list[Callable[..., Any]]:
     formation = type(resolved.plan.formation)
     candidates: list[Callable[..., Any]] = [formation.form, formation]
     for gather in resolved.plan.gathers:
-        # An AllGather is a coroutine function, or a schedule's class.
-        candidates.append(getattr(gather.schedule, "function", type(gather.schedule)))
+        allgather = gather.schedule
+        if isinstance(allgather, CoroutineAllGather):
+            candidates.append(allgather.function)
+        else:
+            candidates.append(type(allgather))
     return [code for code in candidates if definition_of(code) is not None]
 
 

@@ -264,4 +264,4 @@ def check_profile(spec: ProfileSpec) -> None:
             check_program(run)
         validate_run(resolve(run))
     for n in spec.simulated_sizes:
-        validate_run(resolve(spec.virtual_run_spec(n)))
+        validate_run(resolve(spec.virtual_run_spec(n)), with_dry_runs=False)
