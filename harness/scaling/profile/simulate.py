@@ -29,6 +29,7 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
 from emucoll.harness.scaling.project.projection import make_setting
 from emucoll.harness.spec.profiles.clusters import Cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
+from emucoll.programs.program import PROGRAM
 from emucoll.sim.path import Path, Piece, What
 from emucoll.trace import Timed
 
@@ -353,6 +354,16 @@ def _predict_simulation_cost(
     return float(last_cost * (n / last) ** min(exponent, _MAX_COST_EXPONENT))
 
 
+def _traffic_growth_factor(breakdowns: dict[int, TimeBreakdown], n: int) -> float:
+    """Return the factor by which a program's calls or bytes grow from the largest size to `n`."""
+    calls, size_bytes = {}, {}
+    for size, breakdown in breakdowns.items():
+        lines = [] if breakdown.program is None else breakdown.program.calls
+        calls[size] = sum(line.calls for line in lines)
+        size_bytes[size] = sum(line.sent_bytes + line.received_bytes for line in lines)
+    return max(predict_growth_factor(calls, n), predict_growth_factor(size_bytes, n))
+
+
 def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeBreakdown:
     """Return where the time would go at `n` ranks if each phase went on growing as before.
 
@@ -374,6 +385,13 @@ def extrapolate_breakdown(breakdowns: dict[int, TimeBreakdown], n: int) -> TimeB
     parts = {
         part: part_s * factors[part.entity, part.phase] for part, part_s in largest.parts.items()
     }
+    if largest.program is not None:
+        # The path passes through a program's short calls by chance, which may look like steep
+        # growth. But the time of calls cannot grow faster than the traffic does.
+        most = _traffic_growth_factor(breakdowns, n)
+        for part, part_s in largest.parts.items():
+            if part.phase.startswith(f"{PROGRAM}.") and part.activity not in ("sleep", "syn-retry"):
+                parts[part] = min(parts[part], part_s * most)
     served = {
         role: cpu_s * predict_growth_factor(servers[role], n)
         for role, cpu_s in largest.served_s.items()

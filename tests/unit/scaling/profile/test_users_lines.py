@@ -36,12 +36,12 @@ def findings_of(spec: ProfileSpec) -> list[Finding]:
         ("all_read_all", "requests", "n²"),
         ("large_values", "bytes", "n²"),
         ("stagger", "wait", "n"),
-        ("reconnects", "connections", "n²"),
+        pytest.param("reconnects", "connections", "n²", marks=pytest.mark.scale),
     ],
 )
 def test_the_planted_line_of_a_program_is_found(name: str, resource: str, law: str) -> None:
     spec = ProfileSpec(n=(4, 8, 12, 16), target=24, program=f"{PROGRAMS}:{name}")
-    # Four sizes are too few for a finding about measured CPU; with the target they are five.
+    # At these sizes a finding about measured CPU may come first, depending on the machine.
     worst = next(finding for finding in findings_of(spec) if finding.kind == "simulated")
     assert (worst.resource, worst.law.partition(" + ")[0]) == (resource, law), worst.text
     assert source_at(worst.location).endswith(f"# {name}")
@@ -99,6 +99,7 @@ def test_a_formation_is_not_blamed_for_the_requests_that_it_inherits() -> None:
     assert locate("store", "serve", "cpu", "cpu", formation=f"{FORMATIONS}:FixedStagger") is None
 
 
+@pytest.mark.scale
 def test_the_line_that_holds_a_programs_memory_is_found() -> None:
     location = locate("rank", "all", "memory", None, program=f"{PROGRAMS}:tables")
     assert source_at(location).endswith("# tables")
