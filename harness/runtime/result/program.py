@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator
+from statistics import median
 
 from msgspec.structs import replace
 
@@ -24,15 +25,9 @@ MIN_NOTABLE_CPU_S = 5e-3
 
 def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None:
     """Complete the result of a run whose ranks have all returned from the program."""
-    assert resolved.program is not None
-    reports = [worker.program for worker in outcome.finished.values() if worker.program]
+    reports = _reports(outcome)
     result.formation = None
-    result.program = program = ProgramResult(
-        name=resolved.program.path,
-        kind="asyncio" if resolved.program.is_async else "store",
-        cpu_s=sum(report.cpu_s for report in reports),
-        calls=_merge_calls(reports),
-    )
+    result.program = program = summarize_program(resolved, outcome)
     _remove_own_traffic(result, reports)
     result.full_queues = [
         FullQueue(who=f"rank {rank}", backlog=backlog, dropped_syns=dropped)
@@ -44,6 +39,27 @@ def add_program(result: RunResult, resolved: Resolved, outcome: Outcome) -> None
         *_code_warnings(program, reports),
     ]
     result.warnings += [RunWarning(code=code, text=printable(text)) for code, text in warnings]
+
+
+def summarize_program(resolved: Resolved, outcome: Outcome) -> ProgramResult:
+    """Return what all ranks have done in the program."""
+    assert resolved.program is not None
+    reports = _reports(outcome)
+    cpu_s = {rank: seconds for report in reports for rank, seconds in report.cpu_s.items()}
+    busiest = max(cpu_s, key=lambda rank: cpu_s[rank])
+    return ProgramResult(
+        name=resolved.program.path,
+        kind="asyncio" if resolved.program.is_async else "store",
+        cpu_s=sum(cpu_s.values()),
+        median_cpu_s=median(cpu_s.values()),
+        max_cpu_s=cpu_s[busiest],
+        busiest_rank=busiest,
+        calls=_merge_calls(reports),
+    )
+
+
+def _reports(outcome: Outcome) -> list[ProgramReport]:
+    return [worker.program for worker in outcome.finished.values() if worker.program]
 
 
 def _merge_calls(reports: list[ProgramReport]) -> list[ProgramCall]:

@@ -37,7 +37,9 @@ from emucoll.harness.scaling.profile.spec import ProfileSpec
 _ROW_PX = 22
 MIN_SHARE_ON_PAGE, _MIN_SHARE_IN_SVG = 0.002, 0.0005
 """The least share of a flame graph's width that is drawn: narrower bars cannot be seen."""
+_USERS_CODE = "your code, and what it calls"
 _PACKAGE_COLOURS = {
+    _USERS_CODE: charts.PALETTE[1],
     "emucoll": charts.PALETTE[4],
     "harness": charts.PALETTE[5],
     "everything else": charts.OTHER,
@@ -71,9 +73,15 @@ def flames_section(
         )
         blocks.append(Text(explanation, "quiet"))
         for sampled in at_largest_size:
-            blocks += _target_blocks(sampled, result.figures, result.spec.target)
+            blocks += _target_blocks(sampled, result.figures, result.spec)
     blocks.append(Text("As sampled, at the largest size:", "quiet"))
-    blocks.append(Legend(list(_PACKAGE_COLOURS.items())))
+    used = {
+        _package(frame, sampled)
+        for sampled in at_largest_size
+        for stack in sampled.stacks
+        for frame in stack
+    }
+    blocks.append(Legend([entry for entry in _PACKAGE_COLOURS.items() if entry[0] in used]))
     return Section("flames", "Where the CPU goes", [*blocks, *map(_sampled_chart, at_largest_size)])
 
 
@@ -118,7 +126,7 @@ def _samples_by_role(samples: Samples | None) -> dict[str, list[RoleSamples]]:
 
 def _describe_step_limit(spec: ProfileSpec) -> str:
     """Return a note if only the first steps of the AllGathers were run, else ""."""
-    if unknown_names(spec):  # a newer release wrote the spec
+    if spec.program is not None or unknown_names(spec):  # or a newer release wrote the spec
         return ""
     try:
         steps = spec.real_run_spec(max(spec.n)).steps
@@ -143,24 +151,27 @@ def _call_tree(sampled: RoleSamples, min_share: float) -> CallTree:
 def _sampled_chart(sampled: RoleSamples) -> Chart:
     """Return a flame graph of a role's samples as they were taken, coloured by package."""
     flame = _call_tree(sampled, MIN_SHARE_ON_PAGE)
-    colours = [_PACKAGE_COLOURS[_package(function)] for function in flame.names]
+    colours = [_PACKAGE_COLOURS[_package(function, sampled)] for function in flame.names]
     caption = f"{sampled.role}: {sum(sampled.counts):,} samples at {sampled.n:,} ranks"
     return flame_chart(f"flame-{sampled.role}", flame, {"colors": colours}, caption)
 
 
-def _package(function: str) -> str:
+def _package(function: str, sampled: RoleSamples) -> str:
     """Return the key in `_PACKAGE_COLOURS` of a function that is named as `name (file:line)`."""
     _, _, file = function.rpartition(" (")
-    parts = file.replace("\\", "/").split("/")
+    parts = file.removesuffix(")").replace("\\", "/").split("/")
+    other = _USERS_CODE if sampled.by_line and function != sampled.role else "everything else"
     # The innermost folder decides, since `harness` lies within `emucoll`.
-    return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), "everything else")
+    return next((part for part in reversed(parts) if part in _PACKAGE_COLOURS), other)
 
 
-def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: int) -> list[Block]:
+def _target_blocks(
+    sampled: RoleSamples, figures: list[GrowthFigure], spec: ProfileSpec
+) -> list[Block]:
     """Return a flame graph of one rank's or one server's CPU, extrapolated from `sampled` to
-    `target` ranks, followed by notes on its limits.
+    the target, followed by notes on its limits.
     """
-    role = sampled.role
+    role, target = sampled.role, spec.target
     growth = growth_by_function(role, sampled.n, figures)
     if not growth:
         return [Text(f"{role}: no law is known of any of its functions.", "quiet")]
@@ -168,7 +179,9 @@ def _target_blocks(sampled: RoleSamples, figures: list[GrowthFigure], target: in
     seconds = [count * seconds_per_sample(sampled) for count in counts]
     # Functions whose growth is unknown grow as the whole role does, or else not at all.
     default_growth, assumption = UNKNOWN_GROWTH, f"they are as wide as at {sampled.n:,} ranks"
-    if (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
+    # The figure of a program's ranks is only their own code's CPU, and not all that was sampled.
+    has_total = spec.program is None or role != "rank"
+    if has_total and (role_cpu := role_cpu_s(figures, role, sampled.n)) is not None:
         measured_s, at_target_s = role_cpu
         default_growth = FunctionGrowth(factor=at_target_s / measured_s, exponent=None)
         assumption = f"they are taken to grow as all CPU of {role} does"

@@ -3,6 +3,8 @@ cost of the local loops of a user's plan.
 """
 
 import math
+from collections.abc import Mapping, Sequence
+from statistics import median
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -11,6 +13,7 @@ from emucoll.errors import UsageError
 from emucoll.harness.exit_codes import INTERRUPTED
 from emucoll.harness.report.progress import Silent
 from emucoll.harness.results.analysis.growth import MIN_SIZES
+from emucoll.harness.results.program import ProgramResult
 from emucoll.harness.results.schema import (
     HotKey,
     RunFailed,
@@ -30,6 +33,7 @@ from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.net.base import Address
 from emucoll.plans.steps import Plan
+from emucoll.programs.program import PROGRAM
 from emucoll.rank import Job
 from emucoll.wire.nccl import UniqueId
 
@@ -50,6 +54,11 @@ class Metric(NamedTuple):
     resource: Resource
 
 
+OWN_CPU = Metric("rank", PROGRAM, "cpu")
+"""The CPU of a program's own code in the median rank."""
+_MAX_OWN_CPU_SIZES = 6
+"""The number of the largest sizes to which a program's CPU is fitted."""
+_MIN_BUSIEST_FACTOR = 3.0
 Series: TypeAlias = dict[Metric, dict[int, list[float]]]
 """The measured values by metric and size, one for each repeat."""
 
@@ -63,8 +72,10 @@ class RunsSummary(NamedTuple):
     """The sizes at which the cores, or a server of emucoll's own, were busy nearly all the time."""
     hot_keys: list[HotKey]
     """The keys that the store was asked for most at the largest size, the hottest first."""
-    left_out: list[RunWarning]
-    """Warnings about steps of the plan that the runs at the largest size left out."""
+    warnings: list[RunWarning]
+    """The warnings of the last run at the largest size."""
+    programs: dict[int, list[ProgramResult]]
+    """What a program has done in each run, by size."""
 
 
 def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummary:
@@ -76,7 +87,8 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
     totals_s: dict[int, float] = {}
     saturated: set[int] = set()
     hot_keys: list[HotKey] = []
-    left_out: list[RunWarning] = []
+    warnings: list[RunWarning] = []
+    programs: dict[int, list[ProgramResult]] = {}
     total_ranks, ranks_done = spec.repeat * sum(spec.n), 0
     for repeat in range(spec.repeat):
         for n in spec.n:
@@ -94,12 +106,12 @@ def measure(spec: ProfileSpec, progress: Progress, series: Series) -> RunsSummar
             totals_s[n] = result.total_s or 0.0
             if result.saturated:
                 saturated.add(n)
+            if result.program is not None:
+                programs.setdefault(n, []).append(result.program)
             if n == max(spec.n):
-                hot_keys = result.hot_keys
-                # A run leaves its barrier out if its AllGathers were cut too short for one.
-                left_out = [warning for warning in result.warnings if warning.code == "no-barrier"]
+                hot_keys, warnings = result.hot_keys, result.warnings
             ranks_done += n
-    return RunsSummary(totals_s, sorted(saturated), hot_keys, left_out)
+    return RunsSummary(totals_s, sorted(saturated), hot_keys, warnings, programs)
 
 
 class _Regime(NamedTuple):
@@ -300,6 +312,8 @@ def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric
     """Return the CPU seconds of one rank in each phase, without the phases nested in it. An
     AllGather that was cut short is scaled to all its steps.
     """
+    if result.program is not None:  # its other phases are the CPU of emucoll's stand-ins
+        return {OWN_CPU: result.program.median_cpu_s}
     n, merged_names = spec.nranks, gather_phase_names(plan)  # several AllGathers count as one
     to_all_steps = {
         gather.phase: gather.schedule.rounds(n) / max(1, gather.rounds(n, spec.steps))
@@ -322,6 +336,20 @@ def _rank_cpu_by_phase(spec: Spec, plan: Plan, result: RunResult) -> dict[Metric
             metric = Metric("rank", merged_names.get(phase.name, phase.name), "cpu")
             values[metric] = values.get(metric, 0.0) + per_rank_s
     return values
+
+
+def own_cpu_series(programs: Mapping[int, Sequence[ProgramResult]]) -> Series:
+    """Return the CPU of a program's own code, from its runs by size: that of the median rank, or
+    that of one rank which takes far more and grows. A mean would hide such a rank.
+    """
+    sizes = sorted(programs)[-_MAX_OWN_CPU_SIZES:]
+    typical = {n: [run.median_cpu_s for run in programs[n]] for n in sizes}
+    most = {n: [run.max_cpu_s for run in programs[n]] for n in sizes}
+    # The first rank of a process warms it up, which takes the same time at every size.
+    baseline_s = max(median(typical[sizes[-1]]), min(median(values) for values in most.values()))
+    if median(most[sizes[-1]]) > _MIN_BUSIEST_FACTOR * baseline_s:
+        return {Metric(f"rank {programs[sizes[-1]][-1].busiest_rank}", PROGRAM, "cpu"): most}
+    return {OWN_CPU: typical}
 
 
 def _skipped_traffic(spec: Spec, plan: Plan) -> tuple[int, int]:

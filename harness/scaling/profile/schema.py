@@ -12,6 +12,8 @@ from emucoll.harness.spec.profiles.inputs import Input
 
 UNITS = {"cpu": "s", "wait": "s", "memory": "B", "bytes": "B"}
 """The units of resources. Resources that are not listed are plain numbers."""
+SOCKETS_ONLY = "sockets-only"
+"""The code of the warning that nothing could be simulated."""
 
 
 ScarceResource: TypeAlias = Literal["cpu", "wait", "memory", "connections", "bytes", "requests"]
@@ -37,7 +39,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     low: float | None = None
     high: float | None = None
     share_at_target: float | None = None
-    """The share of the time until the last rank is done; null for memory and counts."""
+    """The share of the time until the last rank is done. Null for memory, and for counts except
+    the costliest one of a program's line.
+    """
     share: float | None = None
     """The same share at the largest size that was run."""
     shares_by_law: dict[str, float] = {}
@@ -71,6 +75,8 @@ class GrowthFigure(msgspec.Struct, frozen=True, kw_only=True):
     to samples. `phase` is then empty. A library's function has just its name, and includes what it
     calls outside the library.
     """
+    location: str | None = None
+    """The line of a program, as `file:line`, whose count this is."""
     kind: Literal["measured", "simulated"]
     unit: str
     sizes: list[int]
