@@ -389,7 +389,7 @@ def _describe_descriptors(result: RunResult) -> str | None:
     """Return a line about the run's open file descriptors; None if they were not counted."""
     descriptors, parts = result.descriptors, []
     if descriptors.held_per_rank is not None:
-        parts.append(f"{descriptors.held_per_rank:g} held per rank")
+        parts.append(f"{round(descriptors.held_per_rank, 2):g} held per rank")
     if descriptors.peak_per_worker is not None:
         # A simulation has no worker processes, so its peak is that of a single rank.
         holder = "rank" if result.spec is not None and result.spec.world == "virtual" else "worker"

@@ -431,7 +431,7 @@ def describe_amounts(evidence: Evidence, finding: Finding, n: int, amount: float
             text += f" (as n^{exponent:.2f} between the two largest sizes)"
     if finding.kind == "simulated" and not evidence.is_simulated:
         # The smaller sizes were simulated, but the target was extrapolated from them.
-        text += " (carried on, not played)"
+        text += " (extrapolated)"
     if finding.at_target_low is not None and finding.at_target_high is not None:
         text += f" [{with_unit(finding.at_target_low)}, {with_unit(finding.at_target_high)}]"
     if finding.shares_by_law:  # several complexities fit equally well, each with its own share

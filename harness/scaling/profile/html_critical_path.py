@@ -27,7 +27,7 @@ def critical_path_to_show(
     """
     if isinstance(result, ProfileResult):
         advice = "see the profile's warnings, and its error"
-        return result.critical_path or Missing("path", "no target was played", advice)
+        return result.critical_path or Missing("path", "no target was simulated", advice)
     if recording is None or result.spec is None:
         return Missing("path", "no span was kept", f"{command} keeps them")
     if unknown := unknown_names(result.spec):  # such as a plan that a newer release has added

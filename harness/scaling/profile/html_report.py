@@ -47,7 +47,7 @@ def profile_verdict_section(result: ProfileResult) -> Section:
     if result.total_at_target_s is not None and result.spec is not None:
         time = format_seconds(result.whole_at_target_s or result.total_at_target_s)
         is_simulated = is_target_simulated(result)
-        method = "in virtual time" if is_simulated else "carried on from smaller sizes, not played"
+        method = "in virtual time" if is_simulated else "extrapolated from smaller sizes"
         cluster = "" if result.cluster is None else f" on: {result.cluster}"
         blocks.append(Text(f"{result.spec.target:,} ranks take {time} ({method}){cluster}"))
     if is_sockets_only(result):
@@ -89,7 +89,7 @@ def _stacked_phases_chart(figures: Sequence[GrowthFigure], target: int) -> Block
         colours["all else"] = charts.OTHER
     labels = [f"{n:,}" for n in sizes]
     if not any(phase.simulated_at_target for phase in phases):
-        labels[-1] += ", carried on"  # the target's bar is extrapolated
+        labels[-1] += ", extrapolated"
     bars = [
         {
             "type": "bar",
@@ -174,7 +174,7 @@ def growth_chart(unit: str, series: Sequence[GrowthFigure], target: int) -> Char
         margin={"t": 50},
         shapes=[charts.vertical_line(target)],
     )
-    caption += ": points were run here (filled) or played (open), dashed lines are laws"
+    caption += ": points were run here (filled) or simulated (open), dashed lines are laws"
     # The chart grows with its legend, which has a line for each series.
     return Chart(name, chart, height_px=max(380, 130 + 19 * len(series)), caption=caption)
 

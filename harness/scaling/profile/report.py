@@ -24,7 +24,7 @@ _MAX_FUNCTIONS = 12
 _GROWTH_HEADINGS = ("law", "exponent")
 CAVEAT = (
     "GPU work, topology search and connections to peers are in no plan. A law carries what was "
-    "measured here far beyond the sizes that were run; seconds of virtual time are played at the "
+    "measured here far beyond the sizes that were run; seconds of virtual time are simulated at the "
     "target itself, with the cluster's values."
 )
 _PROGRAM_CAVEAT = (
@@ -102,7 +102,7 @@ def _header_sentences(result: ProfileResult) -> list[str]:
     verb = "run" if result.error is None else "asked for"
     runs = (
         f"{printable(spec.label)}: {', '.join(map(str, spec.n))} ranks {verb} here, "
-        f"{spec.repeat} times each"
+        f"{'once' if spec.repeat == 1 else f'{spec.repeat} times'} each"
     )
     if is_sockets_only(result):
         return [f"{runs}; virtual time is not possible, so the answer is from sockets alone"]
@@ -111,7 +111,7 @@ def _header_sentences(result: ProfileResult) -> list[str]:
         return [f"{runs}, which it did not come to"]
     method = "simulated"
     if not is_target_simulated(result):
-        method = "carried on: see the warning target-not-played"
+        method = "extrapolated: see the warning target-not-played"
     # `whole_s` is the simulated total plus any measured CPU that the simulation lacks.
     whole_s = result.whole_at_target_s or total_s
     time = f"{whole_s:.4g} s ({method})"

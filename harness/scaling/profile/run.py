@@ -546,8 +546,8 @@ def _projection_warnings(spec: ProfileSpec, is_simulated: bool) -> list[RunWarni
     ]
     if not is_simulated:
         text = (
-            f"{spec.target} ranks were not played in virtual time: their code computes for too "
-            "long, or keeps too much; what it says of them is carried on from smaller sizes"
+            f"{spec.target} ranks would take too much time or memory to simulate, so their "
+            "figures are extrapolated from smaller sizes"
         )
         warnings.append(RunWarning(code="target-not-played", text=text))
     return warnings

@@ -310,7 +310,7 @@ def simulate_sizes(
             if not is_required:
                 break
             raise HarnessError(
-                f"{n} ranks are too many to be played in virtual time ({error}): name smaller "
+                f"{n} ranks are too many to be simulated in virtual time ({error}): name smaller "
                 "sizes with -np"
             ) from error
         cpu_s.append((n, breakdowns[n].cost_s))

@@ -348,7 +348,7 @@ def test_an_extrapolated_target_gets_no_marker(tmp_path: Path) -> None:
     figures = [growing("rank", "bootstrap.delay", "n", 1.0, **sizes)]
     write_report(str(profile_in(tmp_path, figures=figures)))
     charts = read(tmp_path).figures
-    assert charts["stacked"]["data"][0]["x"][-2:] == ["256", "2,048, carried on"]
+    assert charts["stacked"]["data"][0]["x"][-2:] == ["256", "2,048, extrapolated"]
     points, law = charts["growth-seconds"]["data"]
     assert (points["mode"], max(points["x"])) == ("markers", 256)
     assert (law["line"]["dash"], max(law["x"])) == ("dash", 2048)
