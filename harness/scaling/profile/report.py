@@ -24,8 +24,8 @@ _MAX_FUNCTIONS = 12
 _GROWTH_HEADINGS = ("law", "exponent")
 CAVEAT = (
     "GPU work, topology search and connections to peers are in no plan. A law carries what was "
-    "measured here far beyond the sizes that were run; seconds of virtual time are simulated at the "
-    "target itself, with the cluster's values."
+    "measured here far beyond the sizes that were run; seconds of virtual time are simulated at "
+    "the target itself, with the cluster's values."
 )
 _PROGRAM_CAVEAT = (
     "Growth that does not show at the sizes that were run or simulated is in no law. The time of "
