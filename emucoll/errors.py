@@ -92,9 +92,12 @@ class AlgorithmError(UsageError):
     started. Its exit code is that of a rank that fails in a run.
     """
 
-    def __init__(self, what: str, evidence: str, line: str, rank: int, peer: int | None) -> None:
+    def __init__(
+        self, what: str, evidence: str, line: str, rank: int, peer: int | None, nranks: int
+    ) -> None:
         """`line` is the place to look at, as FILE:LINE."""
-        super().__init__(what, evidence, line, rank, peer)
+        super().__init__(what, evidence, line, rank, peer, nranks)
+        self.nranks = nranks
         self.what, self.evidence, self.line, self.rank, self.peer = what, evidence, line, rank, peer
 
     def __str__(self) -> str:

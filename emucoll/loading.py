@@ -270,7 +270,8 @@ def _check_object(kind: str, path: str, found: Any) -> None:
 
 def _import_module(kind: str, path: str, module_name: str) -> Any:
     """Import the module that `path` names. Raises UsageError with the cause if that fails."""
-    if not all(part.isidentifier() for part in module_name.split(".")):
+    is_file = module_name.endswith(".py") and os.path.isfile(module_name)
+    if is_file or not all(part.isidentifier() for part in module_name.split(".")):
         raise UsageError(
             f"{kind} {path}: {module_name!r} is no name of a module: expected package.module:name, "
             "without a path or .py"

@@ -121,7 +121,8 @@ class Comm:
         if self._unawaited is not None:
             self._unawaited.close()  # or Python would warn of it as well
             self._unawaited = None
-            raise CommMisuse("does not await a call of comm before it goes on", self._line)
+            text = "does not await a call of comm before it goes on (calls cannot be gathered)"
+            raise CommMisuse(text, self._line)
 
     # -- the checks of a call
 
@@ -138,7 +139,8 @@ class Comm:
         try:
             number = operator.index(peer)
         except TypeError:
-            number = -1
+            text = f"names the peer {peer!r}: expected an integer"
+            raise CommMisuse(text, self._line) from None
         if number == self.rank:
             raise CommMisuse("names itself as its peer", self._line)
         if not 0 <= number < self.nranks:

@@ -40,7 +40,6 @@ class NetworkComm(Comm):
         self._rank, self._function = rank, allgather.function
         self._script = unpack_operations(operations)
         self._channels, self._table, self._wrong = channels, table, wrong
-        self._receives = 0
         self._came_wrong: dict[int, bytearray] = {}
         """Wrong blocks by their position in the table. They are sent on as they were received."""
         self._unsent: dict[int, deque[Blocks]] = {}
@@ -80,13 +79,13 @@ class NetworkComm(Comm):
         segments, got = list(self._segments(expected.blocks))[::-1], 0
         while got < total:
             data = await recv_piece(channel, source, got, total)
-            self._verify(data, segments, source)
+            self._verify(data, segments, expected)
             got += len(data)
-        self._receives += 1
         self._have |= expected.blocks
         return expected.blocks
 
     def _deviation(self, action: str, expected: Operation | None) -> CommMisuse:
+        self._rank.peer = None  # that of its last receive has nothing to do with this
         return CommMisuse(
             f"{action}, where in the dry run it {expected or 'returns'}: an AllGather must do the "
             "same each time that it runs",
@@ -101,7 +100,7 @@ class NetworkComm(Comm):
 
     # -- receiving
 
-    def _verify(self, data: Buffer, segments: list[range], source: int) -> None:
+    def _verify(self, data: Buffer, segments: list[range], receive: Operation) -> None:
         """Compare the next bytes of a message with the table, and take them off `segments`, which
         has the next one last.
         """
@@ -112,14 +111,14 @@ class NetworkComm(Comm):
             if len(piece) < len(segment):
                 segments.append(segment[len(piece) :])
             if not self._table.matches(segment.start, piece):
-                self._note_wrong_blocks(segment.start, piece, source)
+                self._note_wrong_blocks(segment.start, piece, receive)
 
-    def _note_wrong_blocks(self, at: int, piece: memoryview, source: int) -> None:
+    def _note_wrong_blocks(self, at: int, piece: memoryview, receive: Operation) -> None:
         table = self._table
         for block in table.differences(at, piece):
             start = table.stream(block)
             if start not in self._came_wrong:
-                self._wrong.add(Wrong(self.rank, block, "data differs", source, self._receives))
+                self._wrong.add(Wrong(self.rank, block, "data differs", receive.peer, receive.step))
                 self._came_wrong[start] = bytearray(table.record(block))
             received = with_patches(bytes(self._came_wrong[start]), start, {at: bytearray(piece)})
             self._came_wrong[start][:] = received

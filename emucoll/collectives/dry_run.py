@@ -34,6 +34,7 @@ MAX_SENDS_BASE, MAX_SENDS_PER_RANK = 10_000, 16
 STUCK_S = 5.0
 """The seconds for which a rank may run without sending, receiving or returning."""
 _MAX_RANKS_SHOWN = 6
+_USES_ASYNCIO = "uses asyncio: an AllGather awaits only comm's send, recv and sendrecv"
 _WAITING = object()
 """What a rank's coroutine yields while it waits for a message."""
 
@@ -68,7 +69,7 @@ class _DryComm(Comm):
             if self._sends_left < 0:
                 sent = MAX_SENDS_BASE + MAX_SENDS_PER_RANK * self.nranks
                 raise CommMisuse(f"has sent {sent:,} messages: its loop does not end", self._line)
-            message = run.script.add_send(self.rank, peer, blocks)
+            message = run.script.add_send(self.rank, peer, blocks, self._chain)
             receiver = run.comms[peer]
             receiver._inbox.setdefault(self.rank, []).append(
                 (message, blocks, self._chain + 1, self._line)
@@ -167,6 +168,8 @@ class DryRun:
         except _ForeignAwait as error:
             raise self._mistake(rank, str(error), self._raising_line(error)) from None
         except (Exception, SystemExit) as error:
+            if isinstance(error, RuntimeError) and "event loop" in str(error):
+                raise self._mistake(rank, _USES_ASYNCIO, self._raising_line(error)) from None
             self._check_warnings(rank)
             text = f"raised {type(error).__name__}: {error}".partition("\n")[0].removesuffix(": ")
             raise self._mistake(rank, text, self._raising_line(error), _traceback(error)) from error
@@ -231,7 +234,9 @@ class DryRun:
     ) -> AlgorithmError:
         """Return the error for a mistake of `rank`, which `text` describes."""
         what = f"AllGather {self._name}: rank {rank} of {self.nranks} {text}"
-        return AlgorithmError(what, evidence or _quote(line), _name_line(line), rank, peer)
+        return AlgorithmError(
+            what, evidence or _quote(line), _name_line(line), rank, peer, self.nranks
+        )
 
     def _last_line(self, comm: Comm) -> SourceLine:
         """Return the line of a rank's latest call, or the function's first if it has made none."""

@@ -23,6 +23,8 @@ class Operation(NamedTuple):
     is_send: bool
     peer: int
     blocks: Blocks
+    step: int = 0
+    """Of a receive, the number of messages in the longest chain that leads to this one."""
 
     def __str__(self) -> str:
         """Return words that continue "the rank"."""
@@ -40,6 +42,8 @@ class Script:
         self.senders, self.receivers = array("i"), array("i")
         self.sizes = array("i")
         """The number of blocks of each message."""
+        self.steps = array("i")
+        """The `Operation.step` of each message."""
         self.order = array("i")
         """All operations, each after all that it waits for: m sends message m, ~m receives it."""
         self.rounds = 0
@@ -48,12 +52,13 @@ class Script:
         """The `Blocks.bounds` of all messages, one after another."""
         self._bounds_starts = array("i", [0])
 
-    def add_send(self, sender: int, receiver: int, blocks: Blocks) -> int:
+    def add_send(self, sender: int, receiver: int, blocks: Blocks, step: int) -> int:
         """Record that a message is sent, and return its number."""
         message = len(self.sizes)
         self.senders.append(sender)
         self.receivers.append(receiver)
         self.sizes.append(len(blocks))
+        self.steps.append(step)
         self.bounds.extend(blocks.bounds)
         self._bounds_starts.append(len(self.bounds))
         self.order.append(message)
@@ -92,7 +97,8 @@ class Script:
             sender, receiver = self.senders[message], self.receivers[message]
             owner, peer = (sender, receiver) if entry >= 0 else (receiver, ~sender)
             bounds = self.bounds[self._bounds_starts[message] : self._bounds_starts[message + 1]]
-            packed[owner - ranks.start].extend((peer, len(bounds), *bounds))
+            step = 0 if entry >= 0 else self.steps[message]
+            packed[owner - ranks.start].extend((peer, step, len(bounds), *bounds))
         return [numbers.tobytes() for numbers in packed]
 
 
@@ -104,13 +110,13 @@ def all_pairs(scripts: Iterable[Script]) -> npt.NDArray[np.int64]:
 
 def unpack_operations(packed: bytes) -> Iterator[Operation]:
     """Yield one rank's operations in their order. Each is packed as its peer (inverted for a
-    receive), the number of its blocks' bounds, and these bounds.
+    receive), its step, the number of its blocks' bounds, and these bounds.
     """
     numbers, at = memoryview(packed).cast("i"), 0
     while at < len(numbers):
-        peer, start = numbers[at], at + 2
-        at = start + numbers[at + 1]
-        yield Operation(peer >= 0, max(peer, ~peer), Blocks.from_bounds(numbers[start:at]))
+        peer, step, start = numbers[at], numbers[at + 1], at + 3
+        at = start + numbers[at + 2]
+        yield Operation(peer >= 0, max(peer, ~peer), Blocks.from_bounds(numbers[start:at]), step)
 
 
 def peers_in(packed: bytes) -> list[int]:

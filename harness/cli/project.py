@@ -68,7 +68,8 @@ _OPTIONS = {
 def project(invocation: Invocation, **options: Any) -> Output:
     """Project how long whole initializations take on a cluster, phase by phase, with an interval.
 
-    Exit codes: 0 ok, 2 usage, 4 the model of a part was never checked against a run.
+    Exit codes: 0 ok, 1 your AllGather is wrong, 2 usage, 4 the model of a part was never checked
+    against a run.
     """
     from emucoll.harness.results.saving import lock_directory
     from emucoll.harness.results.storage import PROJECTION_FILE

@@ -137,6 +137,18 @@ def test_a_flipped_byte_is_found_wherever_it_travels(
     assert found == [(block, rank) for rank in sorted(receivers)]
 
 
+def test_a_corrupting_rank_is_blamed_and_not_one_that_passes_the_block_on() -> None:
+    options = {"allgather": "hierarchical", "ranks_per_host": 4}
+    result = api.run(api.spec(np=8, inject="rank=4:corrupt=forwarded", **options, **VIRTUAL))
+    assert (result.error.rank, result.error.peer) == (0, 4)  # the leaders of the two hosts
+
+
+def test_what_a_function_prints_is_kept_out_of_the_result(capsys) -> None:
+    assert api.run(api.spec(np=1, allgather=f"{PLANTED}:prints", **VIRTUAL)).ok
+    out, err = capsys.readouterr()
+    assert not out and "hello" in err
+
+
 def test_a_function_that_departs_from_its_dry_run_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TEST_PID", str(os.getpid()))
     result = api.run(api.spec(np=2, allgather=f"{PLANTED}:differs_in_a_worker", driver="python"))

@@ -18,6 +18,10 @@ from emucoll.plans import PYTORCH
 from emucoll.plans.steps import RING, Barrier, Gather, Lookup, Plan, Published
 
 
+async def prints(comm):
+    print("hello")
+
+
 async def ring(comm: Comm) -> None:
     after, before = (comm.rank + 1) % comm.nranks, (comm.rank - 1) % comm.nranks
     newest = comm.have

@@ -125,7 +125,7 @@ def _flip_in_script(
     [packed] = allgather.script(spec.nranks).pack(range(rank, rank + 1))
     sent_blocks: Counter[int] = Counter()
     chosen = None
-    for is_send, peer, blocks in unpack_operations(packed):
+    for is_send, peer, blocks, _ in unpack_operations(packed):
         for block in reversed(list(blocks)) if is_send else ():  # sent in descending order
             sent_blocks[peer] += 1
             if fault.where != "forwarded" or block != rank:

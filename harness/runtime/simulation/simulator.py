@@ -8,8 +8,9 @@ in the same form as in a measured run.
 import asyncio
 import hashlib
 import inspect
+import sys
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, redirect_stdout, suppress
 from typing import Any
 
 import msgspec
@@ -47,6 +48,7 @@ from emucoll.harness.spec.faults import RankCrash
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.harness.spec.start_times import start_delay_s
+from emucoll.loading import is_path
 from emucoll.net.waits import DirectTask
 from emucoll.programs.ports import SimulatedPorts
 from emucoll.programs.process import Stopped
@@ -85,6 +87,7 @@ class VirtualRun(SimulatedCluster):
         with (
             pause_gc(),
             self._cleanup,
+            redirect_stdout(sys.stderr) if self._runs_users_code() else nullcontext(),
             report_missing_awaits(self._fail_forgotten_await),
             interrupt_between_events(self.loop, self._interrupt),
             # This answers `emucoll stacks` and SIGQUIT.
@@ -104,6 +107,11 @@ class VirtualRun(SimulatedCluster):
             with suppress(Deadlock):  # raised if ranks go on waiting after they were cancelled
                 runner.close()
         return self.outcome
+
+    def _runs_users_code(self) -> bool:
+        """Return whether ranks may print. In this process stdout is for the result."""
+        spec = self.spec
+        return any(is_path(name or "") for name in (spec.plan, spec.formation, spec.allgather))
 
     async def _run(self) -> None:
         """Run all processes, then stop those that are left and report what the servers did."""

@@ -9,7 +9,8 @@ servers and loops at both sizes. All results are marked `projected`.
 
 import math
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
@@ -17,6 +18,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from emucoll.errors import AlgorithmError
 from emucoll.harness.results.analysis.exact_growth import fit_exact_growth
 from emucoll.harness.results.environment import read_environment
 from emucoll.harness.results.phases import NCCL_INIT_PHASES, left_out_phases
@@ -171,7 +173,7 @@ def project(
     _check_runs(spec, cluster)
     order_warnings = rank_order_warnings(spec)
     sizes = _sizes_for_growth(spec) if detailed else sorted(spec.n)
-    with Simulators() as simulators:
+    with _explain_other_sizes(spec), Simulators() as simulators:
         simulations = _Simulations(spec, cluster, simulators, progress)
         # Simulate with the cluster's most likely values, and then, for the intervals, with
         # `spec.draws` random samples of its uncertain ones.
@@ -204,6 +206,20 @@ def project(
         grounds=validations.evidence,
         published=published_points(spec.plan),
     )
+
+
+@contextmanager
+def _explain_other_sizes(spec: ProjectSpec) -> Iterator[None]:
+    """Say why an AllGather has failed at a size that the user has not asked for."""
+    try:
+        yield
+    except AlgorithmError as error:
+        if error.nranks not in spec.n:
+            error.evidence += (
+                f"\nproject also simulates {error.nranks:,} ranks, to fit the growth; "
+                "`emucoll run --world virtual` simulates one size alone"
+            )
+        raise
 
 
 def _check_runs(spec: ProjectSpec, cluster: Cluster) -> None:

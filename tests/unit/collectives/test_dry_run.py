@@ -25,7 +25,7 @@ def assert_each_block_arrives_once(script: Script) -> None:
     n = script.nranks
     for rank, packed in enumerate(script.pack(range(n))):
         have = [rank]
-        for is_send, _, blocks in unpack_operations(packed):
+        for is_send, _, blocks, _ in unpack_operations(packed):
             if is_send:
                 assert set(blocks) <= set(have)
             else:
