@@ -170,13 +170,15 @@ def find_program(path: str) -> Program:
     """
     # Imported here, since runs without a program need no greenlets.
     from emucoll.programs.emulation import emulate
+    from emucoll.programs.modules import FirstImport
 
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
         raise UsageError(f"program {path!r}: expected package.module:function, as in mine:main")
-    with emulate():
+    with emulate(path), (first_import := FirstImport(module_name)).watching():
         module = _import_module("program", path, module_name)
-    return Program.of(path, _find_attribute("program", path, module, attribute))
+    function = _find_attribute("program", path, module, attribute)
+    return Program.of(path, function, first_import.modules_to_copy())
 
 
 @lru_cache

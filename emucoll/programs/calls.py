@@ -10,6 +10,7 @@ from emucoll.source_files import is_users_file
 
 STARTED_AT: ContextVar[tuple[CodeType, int] | None] = ContextVar("started at", default=None)
 """The line of the user's code that has started the running thread."""
+MAX_HELPER_DEPTH = 4
 _is_users_file = cache(is_users_file)
 
 
@@ -28,6 +29,8 @@ class CallSite:
     received_bytes: int = 0
     wait_s: float = 0.0
     """The time until the calls returned."""
+    is_background: bool = False
+    """Whether the calls are made by other threads than a rank's main one."""
     retries: int = 0
     """Calls that came too early or lost a race, so that their number depends on timing: a
     `compare_set` that did not write, a `check` that failed, a timeout, a refused connection.
@@ -46,9 +49,13 @@ class CallLog:
         """All sites, in the order of their first call."""
         return list(self._sites.values())
 
-    def count(self, operation: str) -> CallSite:
-        """Count a call at the line that `users_line` returns."""
-        frame = _innermost_users_frame()
+    def count(self, operation: str, is_method: bool = False) -> CallSite:
+        """Count a call at the line that `users_line` returns. The call of a method counts for the
+        function that names it, as in `retry(store.get, key)`, and not for the helper that calls it.
+        """
+        frame = innermost_users_frame()
+        if is_method and frame is not None and operation not in frame.f_code.co_names:
+            frame = _caller_that_names(operation, frame) or frame
         if frame is None:
             code, line = users_line()
             key = id(code), -line, operation
@@ -56,22 +63,35 @@ class CallLog:
             key = id(frame.f_code), frame.f_lasti, operation
         site = self._sites.get(key)
         if site is None:
-            site = self._sites[key] = CallSite(*users_line(), operation)
+            place = users_line() if frame is None else (frame.f_code, frame.f_lineno)
+            site = self._sites[key] = CallSite(*place, operation)
         site.calls += 1
         return site
+
+
+def _caller_that_names(name: str, frame: FrameType) -> FrameType | None:
+    caller = frame
+    for _ in range(MAX_HELPER_DEPTH):
+        if caller.f_back is None:
+            break
+        caller = caller.f_back
+        if name in caller.f_code.co_names and _is_users_file(caller.f_code.co_filename):
+            return caller
+    return None
 
 
 def users_line() -> tuple[CodeType, int]:
     """Return the innermost line of the stack that is neither emucoll's nor Python's own. A thread
     or task without one, such as an idle worker of a pool, has the line that started it.
     """
-    frame = _innermost_users_frame()
+    frame = innermost_users_frame()
     if frame is None:
         return STARTED_AT.get() or (users_line.__code__, users_line.__code__.co_firstlineno)
     return frame.f_code, frame.f_lineno
 
 
-def _innermost_users_frame() -> FrameType | None:
+def innermost_users_frame() -> FrameType | None:
+    """Return the innermost frame of the stack that is neither emucoll's nor Python's own."""
     frame: FrameType | None = sys._getframe(2)
     while frame is not None and not _is_users_file(frame.f_code.co_filename):
         frame = frame.f_back

@@ -16,6 +16,13 @@ EPOCH_S, UPTIME_S = 1.8e9, 1000.0
 """What `time.time` and `time.monotonic` show when virtual time begins. They are constants, so that
 a run replays exactly.
 """
+_ZEROS_BY_CLOCK = {
+    time.CLOCK_REALTIME: EPOCH_S,
+    **dict.fromkeys(
+        (time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, time.CLOCK_BOOTTIME), UPTIME_S
+    ),
+}
+_real_clock_gettime = time.clock_gettime
 MIN_SLEEP_S = 50e-6
 """Linux's timer slack. Without it, a loop around `sleep(0)` would never let virtual time pass."""
 
@@ -27,6 +34,8 @@ def patch_clocks(patches: Patches) -> None:
     for name, zero_s in clocks.items():
         redirects.append(_clock(getattr(time, name), zero_s, float))
         redirects.append(_clock(getattr(time, f"{name}_ns"), zero_s, lambda s: round(s * 1e9)))
+    redirects += [_calendar(time.gmtime), _calendar(time.localtime)]
+    redirects.append(Redirect(time.clock_gettime, _clock_gettime))
     patches.rebind(redirects)
     _patch_datetime(patches)
 
@@ -56,6 +65,21 @@ def _clock(real: Callable[[], Any], zero_s: float, convert: Callable[[float], An
         return convert(zero_s + _virtual_now_s(process)) if process.shared.is_virtual else real()
 
     return Redirect(real, read)
+
+
+def _calendar(real: Callable[[float | None], time.struct_time]) -> Redirect:
+    def convert(process: EmulatedProcess, seconds: float | None = None) -> time.struct_time:
+        if seconds is None and process.shared.is_virtual:
+            seconds = EPOCH_S + _virtual_now_s(process)
+        return real(seconds)
+
+    return Redirect(real, convert)
+
+
+def _clock_gettime(process: EmulatedProcess, clock: int) -> float:
+    if not process.shared.is_virtual or clock not in _ZEROS_BY_CLOCK:
+        return _real_clock_gettime(clock)
+    return _ZEROS_BY_CLOCK[clock] + _virtual_now_s(process)
 
 
 def _patch_datetime(patches: Patches) -> None:

@@ -1,5 +1,7 @@
 """Puts all emulations in place, while a program is imported and while it runs."""
 
+import sys
+
 from emucoll.programs.clocks import patch_clocks
 from emucoll.programs.coroutines import patch_asyncio
 from emucoll.programs.environment import patch_environment
@@ -8,14 +10,15 @@ from emucoll.programs.pytorch import patch_pytorch
 from emucoll.programs.threads import patch_threads, separate_global_locks
 
 
-def emulate() -> Patches:
-    """Patch the standard library and PyTorch until the result is closed. Code that no rank runs
-    behaves as before.
+def emulate(program: str) -> Patches:
+    """Patch the standard library and PyTorch for `program`, until the result is closed. Code that
+    no rank runs behaves as before.
 
     A program is also imported in this state, so that whatever it binds at import, such as a base
     class or a `functools.partial`, leads to the emulation.
     """
     patches = Patches()
+    patches.set(sys, "argv", [program])  # the arguments of this process are emucoll's
     patch_clocks(patches)
     patch_threads(patches)
     separate_global_locks(patches)

@@ -6,8 +6,14 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from contextvars import Context
+from multiprocessing.process import BaseProcess
+from subprocess import Popen
+from types import SimpleNamespace
 from typing import Any, NoReturn, TextIO
 
+from emucoll.programs.modules import is_asked_at_import
 from emucoll.programs.patching import Patches, Redirect, refuse
 from emucoll.programs.process import CURRENT, EmulatedProcess
 
@@ -17,6 +23,7 @@ MAX_PRINTED_LINES = 200
 """How many lines the ranks of one worker may print. Further ones are only counted."""
 MAX_LINE_LENGTH = 10_000
 _HOST_PREFIX = "host-"
+_SHARED = "thousands of ranks share this process"
 
 _VARIABLES: dict[str, Callable[[EmulatedProcess], object]] = {
     "RANK": lambda process: process.rank.rank,
@@ -29,6 +36,14 @@ _VARIABLES: dict[str, Callable[[EmulatedProcess], object]] = {
     "MASTER_PORT": lambda _process: MASTER_PORT,
 }
 """The variables that torchrun sets. They are computed when asked for, so they take no memory."""
+
+
+_VARIABLES_AT_FIRST_IMPORT = {
+    **{name: "1" if "SIZE" in name else "0" for name in _VARIABLES},
+    "MASTER_ADDR": f"{_HOST_PREFIX}00000",
+    "MASTER_PORT": str(MASTER_PORT),
+}
+"""Those of a job of one rank. The module that reads them is only inspected, and never run."""
 
 
 def _ranks_on_host(process: EmulatedProcess) -> range:
@@ -78,6 +93,8 @@ class _RankEnvironment(os._Environ[str]):
             return value
         if process is not None and key in _VARIABLES:
             return str(_VARIABLES[key](process))
+        if key in _VARIABLES and is_asked_at_import():
+            return _VARIABLES_AT_FIRST_IMPORT[key]
         return super().__getitem__(key)
 
     def __setitem__(self, key: str, value: str) -> None:
@@ -124,8 +141,37 @@ class _RankOutput:
             show_line(process, line)
         return len(text)
 
+    @property
+    def buffer(self) -> Any:
+        """Where bytes are written."""
+        if CURRENT.get() is None:
+            return self._stream.buffer
+        return SimpleNamespace(write=self._write_bytes, flush=self._stream.flush)
+
+    def _write_bytes(self, data: bytes) -> int:
+        self.write(bytes(data).decode(errors="backslashreplace"))
+        return len(data)
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
+
+
+def divert_stdout(patches: Patches) -> None:
+    """Lead descriptor 1 to stderr. In a simulation it is that of the result, and subprocesses and C
+    code would write into that.
+    """
+
+    def flush() -> None:
+        if sys.__stdout__ is not None:
+            sys.__stdout__.flush()
+
+    with suppress(OSError):  # there is no stdout, or no stderr
+        flush()
+        stdout = os.dup(1)
+        patches.callback(os.close, stdout)
+        os.dup2(2, 1)
+        patches.callback(os.dup2, stdout, 1)
+        patches.callback(flush)
 
 
 def show_line(process: EmulatedProcess, line: str) -> None:
@@ -150,6 +196,17 @@ def patch_environment(patches: Patches) -> None:
     patches.rebind([*_host_name_redirects(), *_process_redirects()])
     for name in ("connect", "connect_ex", "listen", "sendto"):
         patches.method(socket.socket, name, _use_real_socket)
+    patches.method(BaseProcess, "start", refuse("multiprocessing", f"{_SHARED}; use threads"))
+    for name in ("wait", "communicate"):
+        patches.method(Popen, name, _wait_for_subprocess)
+
+
+class _HostName(Redirect):
+    """A function that returns the host's name, which a module may ask for at import."""
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        is_asked_at_import()
+        return super().__call__(*arguments, **keywords)
 
 
 def _host_name_redirects() -> list[Redirect]:
@@ -175,10 +232,10 @@ def _host_name_redirects() -> list[Redirect]:
         return Redirect(real, resolve)
 
     return [
-        Redirect(socket.gethostname, own_name),
-        Redirect(platform.node, own_name),
-        Redirect(real_uname, uname),
-        Redirect(real_getfqdn, getfqdn),
+        _HostName(socket.gethostname, own_name),
+        _HostName(platform.node, own_name),
+        _HostName(real_uname, uname),
+        _HostName(real_getfqdn, getfqdn),
         resolver(socket.gethostbyname),
         resolver(socket.getaddrinfo),
     ]
@@ -195,20 +252,25 @@ def _process_redirects() -> list[Redirect]:
         return previous
 
     real_kill = os.kill
-    shared = "thousands of ranks share this process"
 
     def kill(_process: EmulatedProcess, pid: int, number: int) -> None:
         if pid == os.getpid() and number:
-            refuse("os.kill of a rank's own process", f"{shared}; use sys.exit")()
+            refuse("os.kill of a rank's own process", f"{_SHARED}; use sys.exit")()
         real_kill(pid, number)
 
     return [
         Redirect(os._exit, exit_rank),
         Redirect(signal.signal, set_handler),
         Redirect(real_kill, kill),
-        Redirect(os.abort, refuse("os.abort", f"{shared}; use sys.exit")),
-        Redirect(os.fork, refuse("os.fork", f"{shared}; use a thread")),
+        Redirect(os.abort, refuse("os.abort", f"{_SHARED}; use sys.exit")),
+        Redirect(os.chdir, refuse("os.chdir", f"{_SHARED}; use absolute paths")),
+        Redirect(os.fork, refuse("os.fork", f"{_SHARED}; use a thread")),
     ]
+
+
+def _wait_for_subprocess(_process: object, original: Any, *arguments: Any, **keywords: Any) -> Any:
+    """Wait by the real clock, by which the subprocess runs."""
+    return Context().run(original, *arguments, **keywords)
 
 
 def _use_real_socket(process: EmulatedProcess, original: Any, *arguments: Any) -> Any:

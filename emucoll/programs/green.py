@@ -6,6 +6,7 @@ loop's own stack.
 """
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, TypeVar
 
@@ -79,6 +80,8 @@ async def run_thread(thread: GreenThread, function: Callable[..., Any], *argumen
     uncharged_s = 0.0
     try:
         while True:
+            if thread.process.modules is not None:
+                sys.modules.update(thread.process.modules)
             shared.begin_turn()
             try:
                 awaited = resume(*arguments)
@@ -154,6 +157,7 @@ def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T
     try:
         return suspend(awaitable)
     finally:
+        site.is_background = not thread.is_main
         site.wait_s += rank.clock.now() - began_s
         if span is not None:
             span.__exit__(None)  # also after an exception, which the program may well expect

@@ -123,13 +123,14 @@ def _rebind(replacements: dict[int, Any]) -> None:
                 names[name] = replacements.get(id(value), value)
         # Searching the functions of all installed packages would take seconds with PyTorch.
         file = str(names.get("__file__") or "<frozen>")
-        if is_users_file(file) and not _is_installed(file, names):
+        if is_users_file(file) and not is_installed(file, str(names.get("__name__"))):
             for value in list(names.values()):
                 _rebind_within(value, names.get("__name__"), replacements)
 
 
-def _is_installed(file: str, names: dict[str, Any]) -> bool:
-    return "site-packages" in file or str(names.get("__name__")).partition(".")[0] == "torch"
+def is_installed(path: str, module_name: str) -> bool:
+    """Return whether a module belongs to a library, and not to the user's own source."""
+    return "-packages" in path or module_name.partition(".")[0] == "torch"
 
 
 def _rebind_within(value: Any, module_name: object, replacements: dict[int, Any]) -> None:

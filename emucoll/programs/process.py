@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from types import ModuleType
 from typing import Any, Protocol
 
 from emucoll.hosts import HostMap
@@ -102,7 +103,15 @@ class Shared:
 class EmulatedProcess:
     """One rank of a program."""
 
-    __slots__ = ("environment", "main_thread", "partial_line", "private", "rank", "shared")
+    __slots__ = (
+        "environment",
+        "main_thread",
+        "modules",
+        "partial_line",
+        "private",
+        "rank",
+        "shared",
+    )
 
     def __init__(self, rank: Rank, shared: Shared) -> None:
         self.rank, self.shared = rank, shared
@@ -110,6 +119,8 @@ class EmulatedProcess:
         """The variables that the rank has set, or deleted (None)."""
         self.main_thread: Any = None
         """What `threading.main_thread` returns, once it has been asked for."""
+        self.modules: dict[str, ModuleType] | None = None
+        """The rank's own copies of modules, which are in `sys.modules` while it runs."""
         self.partial_line = ""
         """What the rank has printed since its last line break."""
         self.private: dict[object, Any] | None = None

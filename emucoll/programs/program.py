@@ -1,8 +1,9 @@
 """A user's program: its function, and what it needs of the machine."""
 
 import inspect
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from types import ModuleType
 from typing import Any
 
 from emucoll.errors import UsageError
@@ -24,9 +25,11 @@ class Program:
     """`module:function`, as the user has named it."""
     function: Callable[..., Any]
     is_async: bool
+    copied_modules: Mapping[str, ModuleType] = field(default_factory=dict, compare=False)
+    """The modules that each rank imports for itself (see `emucoll.programs.modules`)."""
 
     @classmethod
-    def of(cls, path: str, function: object) -> "Program":
+    def of(cls, path: str, function: object, copied: Mapping[str, ModuleType]) -> "Program":
         """Return the program of the function that was loaded from `path`. Raises UsageError if it
         has neither of the two signatures.
         """
@@ -37,17 +40,18 @@ class Program:
             raise UsageError(f"program {path}: it is of type {kind}: {expected}")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"program {path}: it is a generator: {expected}")
-        is_async = inspect.iscoroutinefunction(function)
+        # A decorator may be a plain function that returns the coroutine of the one it wraps.
+        is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
         try:
             signature = inspect.signature(function)
         except ValueError:  # a function in C need not describe itself
-            return cls(path, function, is_async)
+            return cls(path, function, is_async, copied)
         try:
             signature.bind(*range(2 if is_async else 3))
         except TypeError:
             found = f"{'async def' if is_async else 'def'} {name}{signature}"
             raise UsageError(f"program {path}: it is `{found}`: {expected}") from None
-        return cls(path, function, is_async)
+        return cls(path, function, is_async, copied)
 
     @property
     def plan(self) -> Plan:

@@ -6,13 +6,15 @@ import random
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from emucoll.errors import EmucollError, UsageError
 from emucoll.programs.coroutines import run_main
 from emucoll.programs.emulation import emulate
-from emucoll.programs.environment import show_line
+from emucoll.programs.environment import divert_stdout, show_line
 from emucoll.programs.green import GreenThread, run_thread
+from emucoll.programs.modules import ModuleCopier
 from emucoll.programs.process import EmulatedProcess, Shared
 from emucoll.programs.program import PROGRAM, Program
 from emucoll.programs.store import TCPStore
@@ -30,11 +32,13 @@ class ProgramRun:
         self.program, self.shared = program, shared
         self.exits: dict[str, int] = {}
         """The number of ranks that have exited with status 0 instead of returning, by line."""
-        self._patches = emulate()
+        self._patches = emulate(program.path)
+        self._copier = ModuleCopier(program.copied_modules, self._patches)
         self._patches.enter_context(watch(shared))
         if shared.is_virtual:
             self._patches.callback(random.setstate, random.getstate())
             random.seed(seed)
+            divert_stdout(self._patches)
         self._globals = getattr(inspect.unwrap(program.function), "__globals__", {})
         self._globals_before = {name: _state(value) for name, value in self._globals.items()}
 
@@ -49,6 +53,8 @@ class ProgramRun:
             with rank.span(PROGRAM):
                 try:
                     main = self.program.function
+                    if self.program.copied_modules:
+                        main = partial(self._call_own_copy, process)
                     if self.program.is_async:
                         call = run_main, process, main
                     else:
@@ -59,9 +65,26 @@ class ProgramRun:
                 except SystemExit as exit_request:
                     self._note_exit(exit_request)
             rank.phase = rank.trace.phase(PROGRAM)  # for what it has left running
+        except Exception as error:
+            self._mention_real_sockets(error)
+            raise
         finally:
             if process.partial_line:
                 show_line(process, process.partial_line)
+
+    def _call_own_copy(self, process: EmulatedProcess, *arguments: object) -> object:
+        module_name, _, name = self.program.path.partition(":")
+        return getattr(self._copier.import_for(process, module_name), name)(*arguments)
+
+    def _mention_real_sockets(self, error: Exception) -> None:
+        """A failed run has no warnings about its calls, but this one may explain the failure."""
+        for site in self.shared.calls.sites:
+            if site.operation == "socket":
+                error.add_note(
+                    f"The program uses a real socket at {site.code.co_filename}:{site.line}. While "
+                    "one blocks, no other thread or rank of its worker runs."
+                )
+                return
 
     def _note_exit(self, request: SystemExit) -> None:
         """Count a rank that has exited successfully. Raises `request` for any other status."""
@@ -119,6 +142,11 @@ def _call(main: Callable[..., object], *arguments: object) -> object:
         return main(*arguments)
     except asyncio.CancelledError as error:  # this would pass for emucoll's own cancellation
         raise RuntimeError("the program's main task was cancelled") from error
+    except KeyboardInterrupt as error:
+        if not is_users_file(traceback.extract_tb(error.__traceback__)[-1].filename):
+            raise  # emucoll's handler of Ctrl-C has raised it
+        failure = RuntimeError("the program has raised KeyboardInterrupt")
+        raise failure.with_traceback(error.__traceback__) from None
 
 
 def _state(value: object) -> tuple[int, int]:

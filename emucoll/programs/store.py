@@ -298,7 +298,7 @@ def call(
     connection = store._emucoll_connection
     timeout = store._emucoll_timeout if timeout is None else timeout
     with connection.lock:
-        site = connection.site = connection.process.shared.calls.count(operation)
+        site = connection.site = connection.process.shared.calls.count(operation, is_method=True)
         exchange = connection.exchange(
             wait_for, arrivals, timeout.total_seconds(), encode, read_reply, further_strings
         )

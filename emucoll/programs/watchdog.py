@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
+from emucoll.programs.green import current_thread
 from emucoll.programs.process import CURRENT, Shared, Stopped
 from emucoll.watchdog import interrupt_when_stuck
 
@@ -41,7 +42,7 @@ def watch(shared: Shared) -> AbstractContextManager[None]:
     most_s = limit_s(shared)
 
     def make_error() -> Blocked | None:
-        if CURRENT.get() is None or _is_paused:  # outside of a rank, the worker is only idle
+        if current_thread() is None or _is_paused:  # outside of a rank, the worker is only idle
             return None
         return Blocked(f"it has run or blocked for {most_s:g} s without letting other ranks run")
 

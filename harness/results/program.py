@@ -23,6 +23,8 @@ class ProgramCall(msgspec.Struct, frozen=True, kw_only=True):
     received_bytes: int = 0
     wait_s: float = 0.0
     """The time until the calls returned."""
+    is_background: bool = False
+    """Whether the calls are made by other threads than a rank's main one."""
     retries: int = 0
     """Calls that came too early or lost a race, so that their number depends on timing."""
 

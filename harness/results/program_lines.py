@@ -30,7 +30,7 @@ SENT = Quantity("bytes sent", attrgetter("sent_bytes"))
 RECEIVED = Quantity("bytes received", attrgetter("received_bytes"))
 TRAFFIC = (REQUESTS, SENT, RECEIVED, CONNECTIONS)
 """The quantities that are counted for each line."""
-_WAITING = Quantity("the waiting of all ranks", attrgetter("wait_s"), "s")
+_WAITING = Quantity("the waiting of all ranks", lambda call: _causal_wait_s(call), "s")
 QUANTITY_BY_COUNT = {
     "ranks.requests": REQUESTS,
     "store.requests": REQUESTS,
@@ -42,6 +42,11 @@ QUANTITY_BY_COUNT = {
     "ranks.messages": Quantity("messages", lambda call: _messages(call, call.sent_bytes)),
     "store.messages": Quantity("replies", lambda call: _messages(call, call.received_bytes)),
 }
+
+
+def _causal_wait_s(call: ProgramCall) -> float:
+    """Leave out the pauses of a heartbeat or the like, which last as long as the run does."""
+    return 0.0 if call.is_background and call.operation in ("lock", "sleep") else call.wait_s
 
 
 def _messages(call: ProgramCall, nbytes: int) -> int:

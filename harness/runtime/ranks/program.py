@@ -86,5 +86,6 @@ def _describe_site(site: CallSite) -> ProgramCall:
         sent_bytes=site.sent_bytes,
         received_bytes=site.received_bytes,
         wait_s=site.wait_s,
+        is_background=site.is_background,
         retries=site.retries,
     )

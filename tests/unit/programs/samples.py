@@ -1,9 +1,11 @@
 """Programs for the tests beside this file. Most assert by themselves what a rank should see."""
 
+import argparse
 import contextlib
 import datetime
 import io
 import json
+import multiprocessing
 import os
 import pickle
 import platform
@@ -11,6 +13,7 @@ import queue
 import random
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -87,6 +90,8 @@ def sleeps_a_minute(store, rank, world_size, clock=monotonic):
     sleep(60)
     assert round(clock() - before[0], 3) == round(time.time() - before[1], 3) == 60
     assert round((time.perf_counter_ns() - before[2]) / 1e9, 3) == 60
+    assert time.clock_gettime(time.CLOCK_MONOTONIC) == clock()
+    assert time.gmtime() == time.gmtime(time.time())
     now = datetime.datetime.now(datetime.UTC)
     assert round((now - before[3]).total_seconds(), 3) == 60
     assert pickle.loads(pickle.dumps(now)) == now
@@ -217,6 +222,29 @@ def changes_a_global(store, rank, world_size):
 def chatters(store, rank, world_size):
     for line in range(100):
         print(line)
+
+
+def retry(function, *arguments):
+    return function(*arguments)
+
+
+def calls_through_a_helper(store, rank, world_size):
+    retry(store.add, "key", 1)
+
+
+def behaves_like_a_script(store, rank, world_size):
+    argparse.ArgumentParser().parse_args()
+    sys.stdout.buffer.write(b"bytes\n")
+    subprocess.run(["sh", "-c", "sleep 0.1; echo child"], timeout=30, check=True)
+
+
+def starts_a_process(store, rank, world_size):
+    multiprocessing.get_context("spawn").Process(target=print).start()
+
+
+def interrupts_itself(store, rank, world_size):
+    if rank == 2:
+        raise KeyboardInterrupt
 
 
 def takes_two(rank, world_size):

@@ -121,6 +121,51 @@ def test_each_rank_has_its_own_variables_and_host(world, capfd) -> None:
     assert [lacks_path for *_, lacks_path in seen] == [False, True, False, False, False]
 
 
+SETTINGS = """
+import os, socket
+RANK, SIZE, HOST = int(os.environ["RANK"]), int(os.getenv("WORLD_SIZE", 1)), socket.gethostname()
+class Card:
+    rank = RANK
+"""
+START_UP = """
+import pickle
+from {0}.settings import HOST, RANK, SIZE
+seen = []
+
+def main(store, rank, world_size):
+    seen.append(store.add("arrived", 1))
+    from {0} import settings
+    card = pickle.loads(pickle.dumps(settings.Card()))
+    assert (RANK, card.rank, SIZE, HOST) == (rank, rank, world_size, f"host-{{rank // 2:05}}")
+    assert len(seen) == 1
+"""
+
+
+@in_both_worlds
+def test_modules_that_ask_at_import_who_they_are(world, tmp_path, monkeypatch) -> None:
+    package = f"asks_at_import_{len(world)}"  # a name for each world: a program is loaded once
+    (tmp_path / package).mkdir()
+    (tmp_path / package / "settings.py").write_text(SETTINGS)
+    (tmp_path / package / "start_up.py").write_text(START_UP.format(package))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    result = api.run(api.spec(np=5, ranks_per_host=2, program=f"{package}.start_up:main", **world))
+    assert not warnings_of(result)
+    assert [call.calls for call in result.program.calls] == [5]
+
+
+def test_a_call_through_a_helper_counts_for_the_line_that_names_it() -> None:
+    [call] = run(samples.calls_through_a_helper, **VIRTUAL).program.calls
+    assert call.line == line_of(samples.calls_through_a_helper, "store.add")
+
+
+def test_arguments_subprocesses_and_their_output(capfd) -> None:
+    result = run(samples.behaves_like_a_script, np=1, **VIRTUAL)
+    assert result.ok, result.error
+    out, err = capfd.readouterr()
+    assert not out and sorted(err.splitlines()) == ["[rank 0] bytes", "child"]
+
+
 def test_nothing_stays_patched() -> None:
     def state() -> list[object]:
         return [
@@ -185,6 +230,8 @@ def test_an_exception_is_reported_with_rank_and_traceback(world) -> None:
     [
         (samples.raises_in_a_thread, 2, "KeyError"),
         (samples.exits_with_3, 2, "SystemExit: 3"),
+        (samples.interrupts_itself, 2, "KeyboardInterrupt"),
+        (samples.starts_a_process, 0, "multiprocessing cannot be emulated"),
         (samples.forks, 0, "os.fork cannot be emulated"),
     ],
 )

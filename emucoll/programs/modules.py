@@ -1,0 +1,127 @@
+"""Gives each rank its own copy of a program's modules, if these ask at import who they are.
+
+`RANK = int(os.environ["RANK"])` at the top of a module is common, and one shared import would give
+all ranks the same value. Other programs are imported once, which saves time and memory.
+"""
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import copy
+from functools import cache
+from importlib.machinery import ModuleSpec
+from types import CodeType, ModuleType
+from typing import Any
+
+from emucoll.programs.calls import innermost_users_frame
+from emucoll.programs.patching import Patches, is_installed, namespace
+from emucoll.programs.process import EmulatedProcess
+
+_first_import: "FirstImport | None" = None
+
+
+class FirstImport:
+    """Watches the import of a program, which happens before any rank exists."""
+
+    def __init__(self, module_name: str) -> None:
+        self._package = module_name.partition(".")[0]
+        self._known_before = set(sys.modules)
+        self._askers: set[str] = set()
+        """The top-level packages whose code has asked for a rank's variables or host name."""
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Return the context in which to import the program."""
+        global _first_import
+        _first_import = self
+        try:
+            yield
+        finally:
+            _first_import = None
+
+    def note_question(self) -> bool:
+        """Note who is asking, and return True unless that is a library such as PyTorch."""
+        frame = innermost_users_frame()
+        if frame is None:
+            return False
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package != self._package and is_installed(frame.f_code.co_filename, package):
+            return False
+        self._askers.add(package)
+        return True
+
+    def modules_to_copy(self) -> dict[str, ModuleType]:
+        """Return the modules that each rank has to import for itself: none, or all new ones that
+        lie beside the program or beside a module that has asked.
+        """
+        if not self._askers:
+            return {}
+        packages = {self._package, *self._askers}
+        roots = {_root_of(package) for package in packages}
+        for name in sys.modules.keys() - self._known_before:
+            root = _root_of(package := name.partition(".")[0])
+            if root and root in roots and not is_installed(root, package):
+                packages.add(package)
+        return {
+            name: module
+            for name, module in sys.modules.items()
+            if name.partition(".")[0] in packages
+            and name not in self._known_before
+            and not str(namespace(module).get("__file__")).endswith(".so")
+        }
+
+
+def _root_of(package: str) -> str:
+    """Return the folder of `sys.path` in which a top-level module or package was found."""
+    names = namespace(sys.modules[package]) if package in sys.modules else {}
+    location = next(iter(names.get("__path__") or ()), None) or names.get("__file__") or ""
+    return str(location).rpartition("/")[0]
+
+
+def is_asked_at_import() -> bool:
+    """Return whether the program's own code is asking who it is during its first import."""
+    return _first_import is not None and _first_import.note_question()
+
+
+class ModuleCopier:
+    """An entry of `sys.meta_path` that imports modules again from code that is compiled once."""
+
+    def __init__(self, originals: Mapping[str, ModuleType], patches: Patches) -> None:
+        """Stay in place until `patches` is closed, which also puts the originals back."""
+        self._originals = originals
+        self._code: Callable[[str], CodeType] = cache(self._compile)
+        sys.meta_path.insert(0, self)
+        patches.callback(sys.meta_path.remove, self)
+        patches.callback(sys.modules.update, originals)
+
+    def import_for(self, process: EmulatedProcess, module_name: str) -> ModuleType:
+        """Import the program's module for the running rank, and return it."""
+        for name in self._originals:
+            sys.modules.pop(name, None)
+        module = importlib.import_module(module_name)
+        process.modules = {
+            name: sys.modules[name] for name in self._originals if name in sys.modules
+        }
+        return module
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        """See `importlib.abc.MetaPathFinder`."""
+        spec: ModuleSpec | None = getattr(self._originals.get(name), "__spec__", None)
+        if spec is None or not spec.has_location or not hasattr(spec.loader, "get_code"):
+            return None  # Python finds it as before
+        spec = copy(spec)
+        spec.loader = self  # type: ignore[assignment]
+        return spec
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        """See `importlib.abc.Loader`."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """See `importlib.abc.Loader`."""
+        exec(self._code(module.__name__), vars(module))
+
+    def _compile(self, name: str) -> CodeType:
+        spec: Any = self._originals[name].__spec__
+        code: CodeType = spec.loader.get_code(name)
+        return code
