@@ -39,6 +39,7 @@ ERROR = {
     *("what", "evidence", "cause", "next", "rank", "ranks", "phase", "peer", "worker"),
     "waiting",
     "stacks",
+    "traceback",
     "host",
 }
 
@@ -121,7 +122,7 @@ def test_names(emucoll: Commands, command: str) -> None:
             "formations": {"tcpstore", "nccl-root", "nccl-root-2.22", "nccl-multiroot"},
             "allgathers": {
                 *("ring", "ring-bidir", "ring-bidir-headerless", "ring-pipelined"),
-                "bruck",
+                *("bruck", "recursive-doubling", "hierarchical"),
             },
         }[command]
     )

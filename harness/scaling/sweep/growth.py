@@ -13,7 +13,7 @@ def fit_metric(series: str, metric: str, unit: str, by_size: Mapping[int, Sequen
     """
     sizes = sorted(by_size)
     growth = fit_growth(sizes, [by_size[n] for n in sizes])
-    if not growth.fits and not unit and sizes[0] > 2:
+    if not growth.fits and not unit and sizes and sizes[0] > 2:
         # A count of all ranks but one, such as a server's clients, fits no term at small sizes.
         of_others = fit_growth([n - 1 for n in sizes], [by_size[n] for n in sizes])
         growth = of_others if of_others.fits else growth
