@@ -40,6 +40,7 @@ projection = "total_s"
 """
 
 
+@pytest.mark.broad
 def test_the_old_barrier_fails_against_todays(tmp_path: Path) -> None:
     try:
         torch, old = fetch_torch(), fetch_old_barrier().read_text()

@@ -42,6 +42,7 @@ def test_the_old_barrier_is_quadratic_at_its_own_line(tmp_path: Path) -> None:
     assert requests == 2 * 98_304**2 + 4 * 98_304
 
 
+@pytest.mark.broad
 def test_todays_barrier_is_linear(tmp_path: Path) -> None:
     try:
         torch = fetch_torch()
