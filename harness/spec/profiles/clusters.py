@@ -66,10 +66,10 @@ _KIND_BY_KEY |= dict.fromkeys((f"{LOOPS_PREFIX}{name}" for name in KNOWN_LOOPS),
 NEW_GROUP_S = {"pytorch.new_group": 10e-6, "pytorch.new_group_rank": 160e-9}
 """The time of a call of `new_group`, and for each rank that it lists, unless a file has others."""
 BATCH_S = {
-    "store.parse": 110e-9,
-    "store.lookup": 160e-9,
-    "store.client_send": 280e-9,
-    "store.client_receive": 3.2e-6,
+    "store.parse": 120e-9,
+    "store.lookup": 370e-9,
+    "store.client_send": 550e-9,
+    "store.client_receive": 4.3e-6,
 }
 """The times of a key in a program's batch (see `BatchCosts`), unless a file has others."""
 _KIND_BY_KEY |= dict.fromkeys(BATCH_S, "time")
