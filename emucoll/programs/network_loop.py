@@ -96,7 +96,13 @@ class NetworkLoop(RankLoop):
         return server
 
     def _start_serving(
-        self, factory: ProtocolFactory, sock: ServerSocket, _ssl: None, server: Any, *_: object
+        self,
+        factory: ProtocolFactory,
+        sock: ServerSocket,
+        _ssl: None,
+        server: Any,
+        *_arguments: object,
+        **_keywords: object,  # Python 3.15 adds one
     ) -> None:
         """Pass the socket's connections to the program. `asyncio.Server` calls this."""
         site, context = self.process.shared.calls.count("listen"), copy_context()
