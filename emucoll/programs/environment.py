@@ -143,7 +143,7 @@ class _RankOutput:
 
     @property
     def buffer(self) -> Any:
-        """Where bytes are written."""
+        """The binary stream, as in `sys.stdout.buffer`."""
         if CURRENT.get() is None:
             return self._stream.buffer
         return SimpleNamespace(write=self._write_bytes, flush=self._stream.flush)

@@ -197,7 +197,9 @@ def _wait_for_workers(store: TCPStore, world_size: int, timeout_s: float) -> Non
 
 
 class _NoConnection:
-    """That of the store that torchrun opens for the trainers, and only asks for its port."""
+    """A connection that refuses every use. torchrun opens a second store for the trainers, but
+    its rendezvous only reads that store's port.
+    """
 
     def __getattr__(self, name: str) -> NoReturn:
         raise NotEmulated("a second torch.distributed.TCPStore, a C++ store,", _USE_THE_STORE)

@@ -36,15 +36,15 @@ _MASTER = host_name(0), MASTER_PORT
 
 
 class DistStoreError(RuntimeError):
-    """In place of PyTorch's exception, for a program that does not import PyTorch."""
+    """A store operation has failed. A program that imports PyTorch gets its class instead."""
 
 
 class QueueEmptyError(DistStoreError):
-    """In place of PyTorch's exception, likewise."""
+    """A queue had no value to pop. A program that imports PyTorch gets its class instead."""
 
 
 class DistNetworkError(RuntimeError):
-    """In place of PyTorch's exception, likewise."""
+    """The store's connection has failed. A program that imports PyTorch gets its class instead."""
 
 
 def pytorch_class(own: type[T]) -> type[T]:
@@ -381,7 +381,7 @@ class PrefixStore(Store):
 
     @property
     def timeout(self) -> timedelta:
-        """That of the underlying store."""
+        """The timeout of the underlying store."""
         return _innermost(self)._emucoll_timeout
 
     def set_timeout(self, timeout: timedelta, /) -> None:

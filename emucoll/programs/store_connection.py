@@ -117,7 +117,7 @@ class StoreConnection:
         return reply
 
     def _compute(self, sent_strings: int = 0, received_strings: int = 0) -> Awaitable[None]:
-        """In virtual time, let the CPU time pass that PyTorch's client needs for a batch."""
+        """Charge the client's CPU time for a batch of keys. This does nothing over sockets."""
         if not isinstance(self._channel, VirtualChannel):
             return READY
         network = self._channel.network

@@ -104,22 +104,7 @@ class Worker:
         self._skew_phase = self._trace.phase(START_SKEW)
         self._skew_timers: list[asyncio.TimerHandle] = []
 
-        # The ranks. A rank's slot is its index within this worker.
-        # The large factor gives each pair of seed and worker random numbers of its own.
-        jitter = random.Random(self._spec.seed * 1_000_003 + setup.first)
-        self._ranks = [
-            Rank(
-                number,
-                slot,
-                self._network,
-                self._clock,
-                self._trace,
-                jitter,
-                self._faults.slowdown_factor(number),
-                self._admission_phase,
-            )
-            for slot, number in enumerate(range(setup.first, setup.first + setup.count))
-        ]
+        self._ranks = self._create_ranks()
         self._in_ring_order = self._spec.serve == "in-ring-order"
         self._engine_obstacle: str | None = None
         engine = self._make_engine()
@@ -169,6 +154,25 @@ class Worker:
         """When the last rank returned from a user's program."""
         # The CPU time of tasks that a rank creates is to count as that rank's.
         asyncio.get_running_loop().set_task_factory(_metered_task)
+
+    def _create_ranks(self) -> list[Rank]:
+        """Return the worker's ranks. A rank's slot is its index in this list."""
+        setup = self._setup
+        # The large factor gives each pair of seed and worker random numbers of its own.
+        jitter = random.Random(self._spec.seed * 1_000_003 + setup.first)
+        return [
+            Rank(
+                number,
+                slot,
+                self._network,
+                self._clock,
+                self._trace,
+                jitter,
+                self._faults.slowdown_factor(number),
+                self._admission_phase,
+            )
+            for slot, number in enumerate(range(setup.first, setup.first + setup.count))
+        ]
 
     def _make_engine(self) -> Engine | None:
         """Return the compiled engine, which runs ring AllGathers in machine code. Return None if
