@@ -132,10 +132,9 @@ class Client:
     __slots__ = ("_read_until_s", "account", "now_s", "program", "queue")
     program: Program
 
-    def __init__(self, queue: StoreQueue) -> None:
-        """Begin at 0 s."""
+    def __init__(self, queue: StoreQueue, start_s: float = 0.0) -> None:
         self.queue = queue
-        self.now_s = self._read_until_s = 0.0
+        self.now_s, self._read_until_s = start_s, 0.0
         self.account = ""
         """The name under which spans and requests are counted."""
 

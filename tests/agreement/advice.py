@@ -37,10 +37,15 @@ def check_advice(options: str, expected: str) -> ProjectResult:
     assert savings_s == sorted(savings_s, reverse=True)
     projected_s = result.plans[0].total_s
     simulated_s = full_run_s(f"emucoll run --world virtual {options}")
+    promised_s, saved_s = {}, {}
     for advice in filter(None, (*result.advice, result.advice_together)):
         assert advice.saves_s >= 0.01 * projected_s
         (changed,) = project(parse_project(advice.command), detailed=False).plans
         assert changed.total_s == pytest.approx(projected_s - advice.saves_s), advice
-        saved_s = simulated_s - full_run_s(advice.check)
-        assert saved_s == pytest.approx(advice.saves_s, rel=0.1), advice
+        promised_s[advice.change] = advice.saves_s
+        saved_s[advice.change] = simulated_s - full_run_s(advice.check)
+        print(
+            f"{advice.change}: {advice.saves_s:.4f} s promised, {saved_s[advice.change]:.4f} saved"
+        )
+    assert saved_s == pytest.approx(promised_s, rel=0.1)
     return result

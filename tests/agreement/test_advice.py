@@ -3,6 +3,7 @@
 import json
 import shlex
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -15,7 +16,7 @@ from emucoll.harness.scaling.project.projection import project
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.plans.releases import later_releases
-from tests.agreement.advice import check_advice, parse_project
+from tests.agreement.advice import check_advice, full_run_s, parse_project
 
 CLUSTER = "--cluster h100-roce-16k"
 SHORT_QUEUE = f"--plan pytorch-2.13 -np 32 {CLUSTER}+somaxconn=16"
@@ -41,6 +42,14 @@ def test_advice_keeps_its_promise(options: str, expected: str) -> None:
     check_advice(options, expected)
 
 
+def test_early_ranks_begin_their_groups_without_the_late_ones() -> None:
+    """If all began together, the projection would be 2 % too long, and so would miss savings."""
+    options = f"--plan nccl-2.28.9 -np 64 {CLUSTER} --groups tp=8,dp=* --group-init new"
+    (plan,) = project(parse_project(f"emucoll project {options} --draws 0"), detailed=False).plans
+    simulated_s = full_run_s(f"emucoll run --world virtual {options}")
+    assert plan.total_s == pytest.approx(simulated_s, rel=0.003)
+
+
 def test_commands_carry_all_options(tmp_path: Path) -> None:
     """The second kind repeats the first in another order, and the third the default group."""
     path = tmp_path / "my groups.json"
@@ -60,10 +69,10 @@ def test_commands_carry_all_options(tmp_path: Path) -> None:
 
 
 def test_a_change_whose_simulation_fails_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail_with_long_queue(resolved: Resolved, setting: Setting) -> RunResult:
+    def fail_with_long_queue(resolved: Resolved, setting: Setting, **options: Any) -> RunResult:
         if setting.costs.somaxconn > 16:
             raise HarnessError("connections gave up")
-        return run_on_cluster(resolved, setting)
+        return run_on_cluster(resolved, setting, **options)
 
     monkeypatch.setattr(simulate, "run_on_cluster", fail_with_long_queue)
     result = project(parse_project(f"emucoll project {SHORT_QUEUE} --draws 0"))

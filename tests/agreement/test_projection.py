@@ -9,17 +9,16 @@ import pytest
 
 from emucoll.collectives.rings import Ring
 from emucoll.harness.scaling.project import projection as engine
-from emucoll.harness.scaling.project.projection import (
+from emucoll.harness.scaling.project.projection import project
+from emucoll.harness.scaling.project.simulate import Simulators, Task, simulate
+from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.tasks import make_run_spec, make_setting
+from emucoll.harness.scaling.project.uncertainty import (
     exclusive_times,
-    make_run_spec,
-    make_setting,
     phase_factors,
-    project,
     sample_clusters,
     total_time_per_sample,
 )
-from emucoll.harness.scaling.project.simulate import Simulators, Task, simulate
-from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 
 CLUSTER = "h100-roce-98k"

@@ -14,7 +14,7 @@ import pytest
 from emucoll.formation.store_client import StoreClient
 from emucoll.harness.runtime.simulation.run import run
 from emucoll.harness.scaling.project.groups import GroupProjection
-from emucoll.harness.scaling.project.projection import make_setting
+from emucoll.harness.scaling.project.tasks import make_setting
 from emucoll.harness.spec import frameworks
 from emucoll.harness.spec.layouts import make_group_kinds, parse_grouping
 from emucoll.harness.spec.options.grids import expand_options

@@ -11,6 +11,11 @@ JOBS = {
     "accept queue": "--plan pytorch-2.13 --cluster h100-roce-16k+somaxconn=1024",
     "a root for every": "--plan nccl-2.27.7 --cluster h100-roce-16k",
     "stagger off": "--plan nccl-2.30.7 --cluster h100-roce-16k --uid-stagger-rate 1000",
+    "stagger at": "--plan nccl-2.30.7 --cluster h100-roce-16k+somaxconn=1024 "
+    "--uid-stagger-rate 1000",
+    "by default": "--plan nccl-2.30.7 --cluster h100-roce-16k+somaxconn=1024 "
+    "--uid-stagger-threshold 4096",
+    "fewer roots": "--plan pytorch-2.13 --cluster h100-roce-16k --roots 1024",
     "upgrade": "--plan nccl-2.22.3 --cluster h100-roce-16k",
     "members": "--plan pytorch-2.13 --cluster h100-roce-16k --groups tp=8,cp=1,ep=1,dp=* "
     "--used-groups tp",
@@ -18,37 +23,24 @@ JOBS = {
     "--group-barrier on --group-callers members",
     "new groups": "--plan pytorch-2.16 --cluster h100-roce-16k --groups tp=8,dp=* "
     "--group-init split_group",
+    "new communicators": "--plan nccl-2.28.9 --cluster h100-roce-16k --groups tp=8,dp=* "
+    "--group-init split",
+    "split the groups": "--plan pytorch-2.13 --cluster h100-roce-16k+cpu.store_read=100us "
+    "--groups tp=8,dp=*",
+    "split the communicators": "--plan nccl-2.22.3 --cluster h100-roce-16k --groups tp=4,dp=* "
+    "--group-init new",
     "one group": "--plan pytorch-2.13 --cluster h100-roce-16k --groups megatron:tp=8,pp=16",
     "gloo": "--plan pytorch-2.13 --cluster h100-roce-16k --groups megatron-0.19:tp=8,pp=64 "
     "--used-groups tp",
 }
 """The options of a job, by words of the advice that it provokes."""
 
-KNOWN_MISS = pytest.mark.xfail(
-    reason="advice about groups misses by more than 10 %; see Advice in docs/commands/project.md",
-    raises=AssertionError,
-    strict=True,
-)
-JOBS_THAT_MISS = ("new groups", "gloo")
 
-
-@pytest.mark.parametrize(
-    "expected",
-    [pytest.param(words, marks=KNOWN_MISS) if words in JOBS_THAT_MISS else words for words in JOBS],
-)
+@pytest.mark.parametrize("expected", JOBS)
 def test_advice_keeps_its_promise(expected: str, bounded_scale: bool) -> None:
     if bounded_scale and expected != "accept queue":
         pytest.skip("tests/agreement/test_advice.py does this with fewer ranks")
     check_advice(f"-np 4096 {JOBS[expected]}", expected)
-
-
-@KNOWN_MISS
-def test_advice_against_nccls_own_split_keeps_its_promise(bounded_scale: bool) -> None:
-    """A run simulates this split message by message, which would take an hour at 4,096 ranks."""
-    if bounded_scale:
-        pytest.skip("it takes minutes")
-    options = "--plan nccl-2.28.9 --cluster h100-roce-16k --groups tp=8,dp=* --group-init split"
-    check_advice(f"-np 512 {options}", "new communicators")
 
 
 def test_the_default_queue_is_too_short_for_16384_ranks(bounded_scale: bool) -> None:

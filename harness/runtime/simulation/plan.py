@@ -56,6 +56,10 @@ NO_PEERS: Peers = np.array([NO_PEER], dtype=np.int32)
 """The peers of spans in which no rank waits for another one."""
 ALL_FORMED = "bootstrap.barrier"
 """The phase in which ranks that look up their peers first wait until all have formed."""
+MAX_VERIFIED_NCCL_GROUP_BLOCKS = 1 << 19
+"""The number of blocks above which AllGathers of `--group-init split` and `new` are vectorized.
+Users check their `wrong`, so they are verified for as long as that takes only minutes.
+"""
 
 
 class VectorizedInitialization(Initialization):
@@ -111,7 +115,7 @@ class VectorizedInitialization(Initialization):
         self.start(job, cluster.group_ids)
         self._make_tables()
         # Groups' AllGathers may be vectorized if no ranks share a CPU and no fault is injected.
-        if cluster.resolved.groups.runs_full_init and not (setting.sharing or spec.inject):
+        if not (setting.sharing or spec.inject):
             self._groups.vectorize = self._park_in_group
         self._barriers: VectorizedBarriers | None = None
         # One host's barrier stands for the others' only if nothing random or faulty happens.
@@ -321,7 +325,10 @@ class VectorizedInitialization(Initialization):
         """
         rounds = gather.rounds(len(members), self._spec.steps)
         # All groups of a kind run this AllGather, so the blocks of all ranks of the job count.
-        if self._spec.nranks * rounds <= self._cluster.setting.vectorize_above:
+        most_blocks = self._cluster.setting.vectorize_above
+        if not self._cluster.resolved.groups.runs_full_init:
+            most_blocks = max(most_blocks, MAX_VERIFIED_NCCL_GROUP_BLOCKS)
+        if self._spec.nranks * rounds <= most_blocks:
             return None
         key = f"{rank.phase} {members[0]}"  # a group is known by its first member
         # While a rank acts for a group, `rank.rank` is its position among the members.

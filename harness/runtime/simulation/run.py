@@ -3,6 +3,7 @@ result whose numbers are all marked as simulated.
 """
 
 import time
+from collections.abc import Callable
 
 import msgspec
 
@@ -98,20 +99,26 @@ def _check_memory(nranks: int, record_bytes: int = 0) -> None:
 
 
 def run_on_cluster(
-    resolved: Resolved, setting: Setting, progress: Progress | None = None
+    resolved: Resolved,
+    setting: Setting,
+    progress: Progress | None = None,
+    on_success: Callable[[VirtualRun], None] | None = None,
 ) -> RunResult:
     """Run a resolved spec on a given cluster, as a part of a larger command. Raises UsageError if
     its folder cannot be written to, and KeyboardInterrupt if the run was interrupted, so that the
-    larger command ends, too.
+    larger command ends, too. `on_success` may take from the simulator what the result lacks.
     """
-    result = _simulate_without_gc(resolved, setting, progress)
+    result = _simulate_without_gc(resolved, setting, progress, on_success)
     if result.exit_code == INTERRUPTED:
         raise KeyboardInterrupt
     return result
 
 
 def _simulate_without_gc(
-    resolved: Resolved, setting: Setting, progress: Progress | None
+    resolved: Resolved,
+    setting: Setting,
+    progress: Progress | None,
+    on_success: Callable[[VirtualRun], None] | None = None,
 ) -> RunResult:
     """Simulate with the garbage collector off.
 
@@ -119,10 +126,15 @@ def _simulate_without_gc(
     are released before the collector is on again and would search them.
     """
     with pause_gc():
-        return _simulate(resolved, setting, progress)
+        return _simulate(resolved, setting, progress, on_success)
 
 
-def _simulate(resolved: Resolved, setting: Setting, progress: Progress | None) -> RunResult:
+def _simulate(
+    resolved: Resolved,
+    setting: Setting,
+    progress: Progress | None,
+    on_success: Callable[[VirtualRun], None] | None,
+) -> RunResult:
     """Lock and empty the folder of the result, run the simulation, and return its result."""
     with lock_directory(resolved.spec.out):
         if resolved.spec.out is not None:
@@ -132,7 +144,10 @@ def _simulate(resolved: Resolved, setting: Setting, progress: Progress | None) -
             SimulatedProgress(simulator, progress)  # attaches itself to the simulator
             simulator.on_output = progress.show_output
         with abandon_on_interrupt(simulator):
-            return _run_and_collect(simulator)
+            result = _run_and_collect(simulator)
+        if result.ok and on_success is not None:
+            on_success(simulator)
+        return result
 
 
 def _run_and_collect(simulator: VirtualRun) -> RunResult:

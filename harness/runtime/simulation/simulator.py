@@ -327,6 +327,12 @@ class VirtualRun(SimulatedCluster):
         if self.store is not None and self.store_network is not None:
             servers["store"] = report_servers([self.store], _total_work([self.store_network]))
 
+    def ends_s(self) -> Times:
+        """Return when each rank has finished, in a run that was completed."""
+        skew, seed = self.spec.start_skew, self.spec.seed
+        starts_s = [start_delay_s(skew, rank, seed) for rank in range(self.spec.nranks)]
+        return np.frombuffer(self.totals) + starts_s
+
     def digest(self) -> str:
         """Return a hash of every rank's time in every phase and of everything that was sent. It is
         the same for equal runs.

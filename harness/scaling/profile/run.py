@@ -75,7 +75,9 @@ from emucoll.harness.scaling.profile.simulate import (
 )
 from emucoll.harness.scaling.profile.source_lines import plan_locations, users_functions
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress, check_profile
-from emucoll.harness.scaling.project.projection import list_inputs, make_setting, with_values
+from emucoll.harness.scaling.project.assemble import list_inputs
+from emucoll.harness.scaling.project.tasks import make_setting
+from emucoll.harness.scaling.project.uncertainty import with_values
 from emucoll.harness.spec.plan_file import content_of
 from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve

@@ -26,7 +26,7 @@ from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.profile.schema import PathSegment
 from emucoll.harness.scaling.profile.source_lines import span_location
 from emucoll.harness.scaling.profile.spec import ProfileSpec, Progress
-from emucoll.harness.scaling.project.projection import make_setting
+from emucoll.harness.scaling.project.tasks import make_setting
 from emucoll.harness.spec.profiles.clusters import Cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
 from emucoll.programs.program import PROGRAM

@@ -1,11 +1,10 @@
 """Try the changes that a user can make to a job, and rank them by the seconds that they save.
 
-A job's time is that of the communicator of all ranks plus that of its process groups. Most changes
-affect only one of the two, so each is simulated by itself, and only with inputs that are new.
+A job's time is that of the communicator of all ranks plus that of its process groups. A change that
+affects only the groups reuses the first.
 """
 
-import math
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -16,13 +15,12 @@ from emucoll.harness.scaling.project.changes import (
     Change,
     apply_changes,
     propose_changes,
-    ranks_per_group_root,
 )
 from emucoll.harness.scaling.project.command_lines import project_command, run_command
 from emucoll.harness.scaling.project.schema import Advice
 from emucoll.harness.scaling.project.simulate import Simulators, Task, Times
 from emucoll.harness.scaling.project.spec import ProjectSpec
-from emucoll.harness.spec.resolved import resolve
+from emucoll.harness.spec.run import Spec
 
 
 class _Trial(NamedTuple):
@@ -92,7 +90,7 @@ def first_job(spec: ProjectSpec) -> ProjectSpec:
 
 
 class _Trials:
-    """Simulates changes to one job, and remembers the time of each part."""
+    """Simulates changes to one job."""
 
     def __init__(
         self,
@@ -103,9 +101,7 @@ class _Trials:
     ) -> None:
         self._job, self._prepare, self._simulators = job, prepare, simulators
         self.base = prepare(job)
-        # A job without groups has only the first part.
-        parts_s = times.total_s - times.groups_s, times.groups_s
-        self._seconds = dict(zip(_parts(self.base), parts_s, strict=False))
+        self._all_ranks = Times(times.total_s - times.groups_s, {}, {}, leads_s=times.leads_s)
 
     def run(
         self, proposals: Sequence[Sequence[Change]], progress: Callable[[float], None]
@@ -120,48 +116,22 @@ class _Trials:
                 task = self._prepare(job)
             except UsageError:  # such as --used-groups with a release that has no lazy groups
                 continue
-            prepared.append((changes, job, task, _parts(task)))
-        new = {
-            key: part
-            for *_, parts in prepared
-            for key, part in parts.items()
-            if key not in self._seconds
-        }
+            if _without_groups(task.spec) == _without_groups(self.base.spec):
+                task = task._replace(all_ranks=self._all_ranks)
+            prepared.append((changes, job, task._replace(may_fail=True)))
         results = self._simulators.simulate_all(
-            list(new.values()), lambda done: progress(done / len(new))
+            [task for *_, task in prepared], lambda done: progress(done / len(prepared))
         )
-        for key, times in zip(new, results, strict=True):
-            self._seconds[key] = math.inf if times.has_failed else times.total_s
-        trials = (
-            _Trial(changes, job, task, sum(self._seconds[key] for key in parts))
-            for changes, job, task, parts in prepared
+        finished = (
+            _Trial(*trial, times.total_s)
+            for trial, times in zip(prepared, results, strict=True)
+            if not times.has_failed
         )
-        finished = (trial for trial in trials if trial.total_s < math.inf)
         return sorted(finished, key=lambda trial: trial.total_s)
 
 
-def _parts(task: Task) -> dict[Hashable, Task]:
-    """Return the simulation of the communicator of all ranks and, if there are any, that of the
-    groups. Each has a key, which is equal for simulations that must take the same time.
-    """
-    spec = task.spec
-    without_groups = msgspec.structs.replace(
+def _without_groups(spec: Spec) -> Spec:
+    """Return what decides the time of the communicator of all ranks."""
+    return msgspec.structs.replace(
         spec, groups=(), group_init=None, group_callers="all", group_barrier="off", used_groups=None
     )
-    parts: dict[Hashable, Task] = {
-        without_groups: task._replace(spec=without_groups, may_fail=True)
-    }
-    if spec.groups:
-        # Changes alter nothing of a cluster but its accept queue. To groups, that and the stagger
-        # matter only if enough of their ranks connect to one root, or to a rank of their host.
-        ranks = ranks_per_group_root(resolve(spec))
-        is_staggered = ranks > spec.uid_stagger_threshold
-        key = (
-            (spec.plan, spec.formation),
-            tuple(kind.name for kind in spec.groups),
-            (spec.group_init, spec.group_callers, spec.group_barrier, spec.used_groups),
-            (spec.uid_stagger_rate, spec.uid_stagger_threshold) if is_staggered else None,
-            min(task.setting.costs.somaxconn, ranks + spec.host_map.most),
-        )
-        parts[key] = task._replace(groups_only=True, may_fail=True)
-    return parts

@@ -83,7 +83,7 @@ def propose_changes(job: ProjectSpec, task: Task, times: Times) -> list[Change]:
     ]
 
 
-def ranks_per_group_root(run: Resolved) -> int:
+def _ranks_per_group_root(run: Resolved) -> int:
     """Return the most ranks that check in with one root of a process group."""
     return max(
         (
@@ -100,7 +100,7 @@ def ranks_per_group_root(run: Resolved) -> int:
 def _ranks_per_root(run: Resolved) -> int:
     """Return the most ranks that check in with one root of the job or of a group."""
     of_all_ranks = -(-run.spec.nranks // run.nroots) if run.nroots else 0
-    return max(of_all_ranks, ranks_per_group_root(run))
+    return max(of_all_ranks, _ranks_per_group_root(run))
 
 
 def _may_matter(times: Times, seconds: float) -> bool:

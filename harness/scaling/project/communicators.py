@@ -1,9 +1,10 @@
-"""Simulates how long one communicator of a process group takes once all its members have arrived,
-and what it opens. Groups that are placed alike on their hosts share one simulation.
+"""Simulates how long one communicator of a process group takes after its last member has arrived,
+and what it opens. Groups of a kind that are placed alike on their hosts share one simulation.
 """
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -18,19 +19,37 @@ from emucoll.harness.runtime.state_machine import Interruption
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.profiles.clusters import Hosts, Setting
 from emucoll.harness.spec.resolved import Resolved
+from emucoll.harness.spec.skew import LateRanks
 from emucoll.plans.local import Extent
 from emucoll.plans.steps import Barrier
 from emucoll.sim.rounds import play, wires
 
 
-class Communicator(NamedTuple):
-    """The initialization of one group, without what its members ask of the store."""
+class Durations(NamedTuple):
+    """The time that a communicator takes after its last member has arrived."""
 
     formation_s: float
-    steps_s: float
-    """The time of AllGathers, loops and barrier."""
+    steps_s: Sequence[float]
+    """Each member's time for AllGathers, loops and barrier."""
+
+
+@dataclass(slots=True)
+class Communicator:
+    """The initialization of one group, without what its members ask of the store."""
+
     connections: int
     descriptors: int
+    simulate: Callable[[Sequence[float]], Durations]
+    _durations: Durations | None = None
+
+    def durations(self, arrivals_s: Sequence[float]) -> Durations:
+        """Return the durations for members that arrive at these times. A root serves the early
+        members while it waits for the late ones, so the times matter. They are similar in all
+        groups that share this object, and only those of the first one to ask are simulated.
+        """
+        if self._durations is None:
+            self._durations = self.simulate(arrivals_s)
+        return self._durations
 
 
 class Communicators:
@@ -40,7 +59,7 @@ class Communicators:
         """`setting` is that of all ranks."""
         self._resolved, self._setting = resolved, setting
         self._hosts: list[int] = setting.hosts.tolist()
-        self._by_shape: dict[tuple[Extent, int, bool], Communicator] = {}
+        self._by_shape: dict[tuple[str | None, Extent, int, bool], Communicator] = {}
 
     def for_kind(self, kind: GroupKind) -> list[Communicator | None]:
         """Return the communicator or gloo mesh of each group of a kind; None where it has none."""
@@ -48,7 +67,7 @@ class Communicators:
             return [self._full_mesh(kind.members(index)) for index in range(kind.count)]
         has_communicator = self._resolved.groups.has_communicator
         return [
-            self._for_members(kind.members(index)) if has_communicator(kind, size) else None
+            self._for_group(kind, index) if has_communicator(kind, size) else None
             for index, size in enumerate(kind.sizes)
         ]
 
@@ -59,19 +78,20 @@ class Communicators:
         """
         size = len(members)
         mesh_s = (size - 1) / 2 * self._connection_s(self._setting.hosts[list(members)])
-        return Communicator(mesh_s, 0.0, size * (size - 1) // 2, descriptors=size * size)
+        return Communicator(size * (size - 1) // 2, size * size, lambda _: Durations(mesh_s, ()))
 
-    def _for_members(self, members: Sequence[int]) -> Communicator:
-        """Return the communicator of the ranks `members`. It is simulated once for all groups that
-        are placed alike.
-        """
-        extent = self._resolved.groups.group_extent(members)
+    def _for_group(self, kind: GroupKind, index: int) -> Communicator:
+        """Return the communicator of one group, which it shares with those placed alike."""
+        groups, members = self._resolved.groups, kind.members(index)
+        extent = groups.group_extent(members)
         hosts = {self._hosts[member] for member in members}
         per_rack = self._setting.costs.hosts_per_rack
         is_in_one_rack = min(hosts) // per_rack == max(hosts) // per_rack
-        shape = extent, len(hosts), is_in_one_rack  # groups that agree in these count as alike
+        # The members of different kinds arrive differently, which matters only to a root.
+        name = kind.name if isinstance(groups.formation, NcclRoot) else None
+        shape = name, extent, len(hosts), is_in_one_rack
         if shape not in self._by_shape:
-            self._by_shape[shape] = self._simulate(extent, self._setting.hosts[list(members)])
+            self._by_shape[shape] = self._prepare(extent, self._setting.hosts[list(members)])
         return self._by_shape[shape]
 
     def colors_s(self) -> float:
@@ -86,10 +106,8 @@ class Communicators:
         simulated = play(schedule, schedule.rounds(n), SPLIT_INFO_BYTES, starts_s, costs, latencies)
         return float(simulated.finish.max())
 
-    def _simulate(self, extent: Extent, hosts: Hosts) -> Communicator:
-        """Simulate the initialization of one group, whose members are on `hosts`, as a job of its
-        own. Raises HarnessError if that fails.
-        """
+    def _prepare(self, extent: Extent, hosts: Hosts) -> Communicator:
+        """Return the communicator of a group whose members are on `hosts`, as a job of its own."""
         groups, n = self._resolved.groups, extent.nranks
         # A group whose ring forms by a split or through a store is simulated with NCCL's roots all
         # the same. Only the time of its later steps is used; that of its formation is calculated.
@@ -107,27 +125,42 @@ class Communicators:
         )
         nroots = count_roots(formation, n, asked=None)
         job = Resolved(spec, plan, formation.name, extent, nroots)
-        outcome = VirtualRun(job, replace(self._setting, hosts=hosts)).run()
-        if isinstance(outcome.trouble, Interruption):
-            raise KeyboardInterrupt
-        if outcome.trouble is not None or outcome.formation_s is None:
-            raise HarnessError(f"a group of {n} ranks in virtual time failed: {outcome.trouble}")
-        (finished,) = outcome.finished.values()
         # In a barrier, each of a host's ranks connects once in each of its ceil(log2(size)) rounds.
         per_barrier = sum(size * (size - 1).bit_length() for size in extent.host_map.sizes)
         barriers = sum(isinstance(step, Barrier) for step in plan.steps)
         # Each rank also opens two connections to form the ring: to learn its neighbour, and to it.
         connections = 2 * n + per_barrier * barriers
-        if formation is groups.formation:  # the group's own formation was simulated
-            formation_s = outcome.formation_s
-            # With several roots, the first rank of each also checks in with the previous root.
-            connections += nroots if nroots > 1 else 0
-        elif groups.formation is None:  # a split connects once for the address, then for the ring
+        if formation is groups.formation and nroots > 1:
+            connections += nroots  # the first rank of each root also checks in with the one before
+        simulate = partial(self._simulate, job, hosts)
+        return Communicator(connections, n * plan.held_descriptors, simulate)
+
+    def _simulate(self, job: Resolved, hosts: Hosts, arrivals_s: Sequence[float]) -> Durations:
+        """Simulate the `job` that stands for a group. Raises HarnessError if that fails."""
+        own_formation = self._resolved.groups.formation
+        has_roots = job.plan.formation is own_formation
+        last_s = 0.0
+        if has_roots:
+            first_s = min(arrivals_s)
+            late_s = {member: at_s - first_s for member, at_s in enumerate(arrivals_s)}
+            spec = msgspec.structs.replace(job.spec, start_skew=LateRanks(late_s=late_s))
+            job, last_s = replace(job, spec=spec), max(late_s.values())
+        simulator = VirtualRun(job, replace(self._setting, hosts=hosts))
+        outcome = simulator.run()
+        if isinstance(outcome.trouble, Interruption):
+            raise KeyboardInterrupt
+        if outcome.trouble is not None or outcome.formation_s is None:
+            raise HarnessError(
+                f"a group of {len(hosts)} ranks in virtual time failed: {outcome.trouble}"
+            )
+        if has_roots:
+            formation_s = outcome.formation_s - last_s
+        elif own_formation is None:  # a split connects once for the address, then for the ring
             formation_s = 2 * self._connection_s(hosts)
         else:  # the address comes from the store, so only the ring's connection remains
             formation_s = self._connection_s(hosts)
-        steps_s = finished.total_s - outcome.formation_s
-        return Communicator(formation_s, steps_s, connections, n * plan.held_descriptors)
+        steps_s = np.maximum(simulator.ends_s() - outcome.formation_s, 0.0)
+        return Durations(formation_s, steps_s.tolist())
 
     def _connection_s(self, hosts: Hosts) -> float:
         """Return the time from connecting to the farthest member until it has read a message."""

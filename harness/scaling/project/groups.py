@@ -1,4 +1,4 @@
-"""Projects the process groups of a job, from when its first communicator is up.
+"""Projects the process groups of a job, which each rank begins when its first communicator is up.
 
 Groups share nothing but the store. So every rank's calls and requests are simulated on a queue,
 while a communicator takes the time of one that was simulated alone. Barriers of all ranks put the
@@ -60,6 +60,8 @@ class _Group(NamedTuple):
     keys: tuple[bytes, ...]
     """The keys of its unique ids, or of its members' addresses if it is a gloo group."""
     meeting: Meeting
+    arrivals_s: list[float]
+    """When each member was ready to form the ring."""
 
 
 class _SimulatedKind(NamedTuple):
@@ -95,9 +97,6 @@ class GroupProjection:
     """The projection of one spec's groups."""
 
     def __init__(self, resolved: Resolved, setting: Setting) -> None:
-        """Simulate the communicator of each process group by itself, for `run` to combine with the
-        requests to the store. Raises HarnessError if that fails.
-        """
         self._spec, self._groups, self._costs = resolved.spec, resolved.groups, setting.costs
         self._local_work_s = local_work_seconds(resolved, setting)
         cache = Communicators(resolved, setting)
@@ -109,22 +108,32 @@ class GroupProjection:
         self._weighted_queues: list[tuple[StoreQueue, float]] = []
         """Each queue that has run, and how many times it counts."""
 
-    def run(self) -> tuple[float, list[KindFigures]]:
-        """Return the seconds until the last rank has all its groups, and each kind's figures."""
+    def run(self, leads_s: Sequence[float] = ()) -> tuple[float, list[KindFigures]]:
+        """Return the seconds that the groups add to the last rank's time, and each kind's figures.
+        Raises HarnessError if the simulation of a communicator fails.
+
+        `leads_s` has how long before the last rank each one has its first communicator. The early
+        ranks use the store and the roots while the late ones do not need them yet.
+        """
         spec, total_s = self._spec, 0.0
+        # A queue's time begins at 0, so that is when the first rank starts.
+        spread_s = max(leads_s, default=0.0)
+        starts_s = [spread_s - lead_s for lead_s in leads_s] or [0.0] * spec.nranks
         if self._groups.called_kinds and self._groups.plan.front is None:
             # Without a framework start-up, ranks have yet to connect to the store.
             queue = StoreQueue(self._costs)
-            clients = [Client(queue) for _ in range(spec.nranks)]
-            total_s += queue.run((client, client.open()) for client in clients)
+            clients = [Client(queue, start_s) for start_s in starts_s]
+            total_s += queue.run((client, client.open()) for client in clients) - spread_s
+            starts_s = [client.now_s for client in clients]
         # A barrier of all ranks after each new_group call serializes the groups, so a few
         # simulated groups can stand for all of their kind.
         one_by_one = spec.group_callers == "all" and spec.group_barrier != "off"
         if one_by_one:
+            starts_s = [0.0] * spec.nranks  # the first barrier ends every lead
             for kind in spec.groups:
                 chosen = _representative_groups(kind, max(1, MAX_SIMULATED_CALLS // spec.nranks))
                 called = [self._prepare_kind(kind, chosen)]
-                total_s += self._simulate(called, lazy=[], weight=kind.count / len(chosen))
+                total_s += self._simulate(called, [], starts_s, weight=kind.count / len(chosen))
         # Simulate all groups together for what the above has not covered: the calls of new_group,
         # the communicators that are initialized after these calls, or both.
         if not (one_by_one and self._inits_in_new_group):
@@ -132,7 +141,7 @@ class GroupProjection:
             called = [kind for kind in kinds if kind.is_gloo or self._groups.calls_new_group]
             called = [] if one_by_one else called
             lazy = [] if self._inits_in_new_group else [kind for kind in kinds if not kind.is_gloo]
-            total_s += self._simulate(called, lazy, weight=1.0)
+            total_s += self._simulate(called, lazy, starts_s, weight=1.0)
         return total_s, [self._sum_figures(kind) for kind in spec.groups]
 
     def _prepare_kind(self, kind: GroupKind, indices: Sequence[int]) -> _SimulatedKind:
@@ -148,7 +157,8 @@ class GroupProjection:
             keys = self._groups.pytorch.id_keys(attempt=0, group=calls.names[index], nroots=nroots)
             if is_gloo:
                 keys = gloo.address_keys(attempt=0, group=calls.names[index], size=size)
-            group = _Group(number, size, self._communicators[kind.name][index], keys, Meeting(size))
+            communicator = self._communicators[kind.name][index]
+            group = _Group(number, size, communicator, keys, Meeting(size), [0.0] * size)
             for position, rank in enumerate(members):
                 memberships[rank] = group, position
         # Only a split sorts the ranks, after an AllGather of their colors.
@@ -159,11 +169,15 @@ class GroupProjection:
         return _SimulatedKind(kind.name, is_gloo, calls, memberships, all_ranks, split_s)
 
     def _simulate(
-        self, called: list[_SimulatedKind], lazy: list[_SimulatedKind], weight: float
+        self,
+        called: list[_SimulatedKind],
+        lazy: list[_SimulatedKind],
+        starts_s: Sequence[float],
+        weight: float,
     ) -> float:
         """Simulate all ranks on one store: they call `new_group` for the kinds `called`, then
         initialize the communicators of the kinds `lazy`. The result counts `weight` times; return
-        its weighted time.
+        its weighted time from the last of `starts_s`.
         """
 
         async def run_rank(client: Client, rank: int) -> None:
@@ -185,9 +199,9 @@ class GroupProjection:
 
         queue = StoreQueue(self._costs)
         self._weighted_queues.append((queue, weight))
-        clients = [Client(queue) for _ in range(self._spec.nranks)]
+        clients = [Client(queue, start_s) for start_s in starts_s]
         programs = ((client, run_rank(client, rank)) for rank, client in enumerate(clients))
-        return weight * queue.run(programs)
+        return weight * (queue.run(programs) - max(starts_s))
 
     async def _initialize(self, client: Client, rank: int, kind: _SimulatedKind) -> None:
         """Simulate one rank's part in initializing the communicator of its group of this `kind`."""
@@ -210,11 +224,14 @@ class GroupProjection:
                 await client.open()
                 await client.set(address_key(name, position), bytes(ADDRESS_BYTES))
                 await client.get(address_key(name, (position + 1) % group.size), ADDRESS_BYTES)
-        # The rest was simulated beforehand. Its time passes once all members have arrived.
+        # The rest is simulated by itself. Its time passes once all members have arrived.
         with client.span("formation"):
-            await group.meeting.join(client, group.communicator.formation_s)
+            group.arrivals_s[position] = client.now_s
+            await group.meeting.join(client, 0.0)
+            durations = group.communicator.durations(group.arrivals_s)
+            await client.sleep(durations.formation_s)
         with client.span("steps"):
-            await client.sleep(group.communicator.steps_s)
+            await client.sleep(durations.steps_s[position])
 
     async def _connect_gloo(self, client: Client, rank: int, kind: _SimulatedKind) -> None:
         """Simulate one rank's part in connecting the full mesh of its gloo group of this `kind`."""
@@ -235,7 +252,7 @@ class GroupProjection:
             for key in keys:
                 await gloo.fetch_value(client, key, group.size)
         with client.span("formation"):
-            await group.meeting.join(client, group.communicator.formation_s)
+            await group.meeting.join(client, group.communicator.durations(()).formation_s)
 
     def _sum_figures(self, kind: GroupKind) -> KindFigures:
         """Return the time, connections, requests and descriptors of one kind of groups, from the

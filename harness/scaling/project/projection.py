@@ -8,68 +8,66 @@ servers and loops at both sizes. All results are marked `projected`.
 """
 
 import math
-import random
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
 
-import msgspec
 import numpy as np
-import numpy.typing as npt
 
 from emucoll.errors import AlgorithmError
-from emucoll.harness.results.analysis.exact_growth import fit_exact_growth
 from emucoll.harness.results.environment import read_environment
-from emucoll.harness.results.phases import NCCL_INIT_PHASES, left_out_phases
+from emucoll.harness.results.phases import NCCL_INIT_PHASES
 from emucoll.harness.results.schema import RunWarning
 from emucoll.harness.runtime.processes.event_loop import LOOP
 from emucoll.harness.runtime.result.warnings import group_warnings, plan_warnings
-from emucoll.harness.runtime.validation import check_group_options, check_root_count, validate_run
 from emucoll.harness.scaling.project.advice import advise
+from emucoll.harness.scaling.project.assemble import (
+    PlanAndSize,
+    compare_plans,
+    list_inputs,
+    project_plan,
+)
 from emucoll.harness.scaling.project.carried import (
     calibration_warnings,
     carried_phases,
     with_default_plan,
 )
-from emucoll.harness.scaling.project.groups import KindFigures
 from emucoll.harness.scaling.project.held_out_error import (
     ModelEvidence,
-    evidence_parts,
     find_evidence,
 )
 from emucoll.harness.scaling.project.limits import failure_warnings, find_failures
-from emucoll.harness.scaling.project.published import published_points, published_ratio
+from emucoll.harness.scaling.project.published import published_points
 from emucoll.harness.scaling.project.schema import (
-    Evidence,
     Failure,
-    ProjectedGroups,
-    ProjectedPhase,
-    ProjectedPlan,
     ProjectResult,
     Sensitivity,
-    SpeedUp,
 )
-from emucoll.harness.scaling.project.simulate import Simulators, Task, Times, simulate
+from emucoll.harness.scaling.project.simulate import Simulators, Times, simulate
 from emucoll.harness.scaling.project.spec import (
-    DEADLINE_S,
     ProjectSpec,
-    assign_hosts,
     check,
     rank_order_warnings,
 )
-from emucoll.harness.spec.calibrated import cluster_defaults
-from emucoll.harness.spec.group_plan import default_group_init
-from emucoll.harness.spec.layouts import Grouping, make_group_kinds, scalable_layout
-from emucoll.harness.spec.plan_file import content_of, load_plan
-from emucoll.harness.spec.profiles.clusters import Cluster, Hosts, Setting, find_cluster
-from emucoll.harness.spec.profiles.inputs import Input, Origin
-from emucoll.harness.spec.profiles.job_keys import INIT_KINDS, SKEW, VERSION
-from emucoll.harness.spec.profiles.loader import Value
-from emucoll.harness.spec.resolved import has_nvls, resolve
-from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.run import check as check_run
+from emucoll.harness.scaling.project.tasks import (
+    check_runs,
+    checked_task,
+    make_run_spec,
+    make_task,
+    with_retries_enforced,
+)
+from emucoll.harness.scaling.project.uncertainty import (
+    PhaseFactors,
+    is_uncertain,
+    phase_factors,
+    sample_clusters,
+    total_time_per_sample,
+    with_values,
+)
+from emucoll.harness.spec.layouts import Grouping, scalable_layout
+from emucoll.harness.spec.plan_file import content_of
+from emucoll.harness.spec.profiles.clusters import Cluster, find_cluster
 
 MAX_SAMPLED_RANKS = 2048
 """The largest number of ranks with which sampled values are simulated."""
@@ -79,66 +77,12 @@ requested one.
 """
 MIN_SIZES_TO_FIT = 5
 """The number of sizes that are simulated at least, to fit complexities."""
-LOW_QUANTILE, HIGH_QUANTILE = 0.05, 0.95
-"""The quantiles of the samples that limit the interval."""
 _MIN_SAMPLES = 20
 """The fewest samples for which one is expected to fall beyond each end of the interval."""
 _VALUE_CHANGE = 0.02
 """The relative change of a value with which its influence is measured."""
 _MIN_ELASTICITY_SHOWN = 0.01
 """The smallest influence that is reported."""
-_MIN_SHARE_TO_SCALE = 1e-6
-"""Parts below this share of the total are not scaled: their factor would be meaningless."""
-_SIMULATED_SECTIONS = ("latency", "cpu", "network", "loops", "pytorch", "start", *INIT_KINDS)
-"""The sections of a cluster profile whose values influence a simulation."""
-
-Array: TypeAlias = npt.NDArray[np.float64]
-PhaseFactors: TypeAlias = dict[str, Array]
-"""By phase, the factor by which each variant of the cluster changes the phase's exclusive time."""
-PlanAndSize: TypeAlias = tuple[str, int]
-
-
-def make_run_spec(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Spec:
-    """Return the spec of a simulated run of `plan`, one of `spec.names`, with `n` ranks on
-    `cluster` and the options of `spec`. Raises UsageError if the groups do not fit.
-    """
-    # Besides the requested sizes (`spec.n`), others are simulated to fit growth. These get the
-    # process groups only if their layout can be scaled to another number of ranks.
-    grouping = spec.groups if n in spec.n else (scalable_layout(spec.groups) or ())
-    per_host = cluster.gpus_per_host if spec.ranks_per_host is None else spec.ranks_per_host
-    algorithms = spec.pairs.get(plan) or Spec(
-        nranks=n,
-        plan=plan,
-        plan_file=content_of(plan),
-        formation=load_plan(plan).formation.name,
-        allgather=None,  # a plan has AllGathers of its own
-        record_bytes=None,
-    )
-    calibrated = cluster_defaults(cluster, algorithms.plan, n)
-    roots = spec.roots
-    if roots is not None and n not in spec.n:  # as many ranks for each root as at the largest size
-        roots = math.ceil(roots * n / max(spec.n))
-    return msgspec.structs.replace(
-        algorithms,
-        roots=roots,
-        uid_stagger_rate=spec.uid_stagger_rate,
-        uid_stagger_threshold=spec.uid_stagger_threshold,
-        nranks=n,
-        channels=spec.channels or calibrated["channels"],
-        start_skew=calibrated["start_skew"],
-        ranks_per_host=per_host,
-        nvls=has_nvls(algorithms.plan, cluster.has_nvls if spec.nvls is None else spec.nvls),
-        groups=make_group_kinds(grouping, n),
-        group_init=spec.group_init or (default_group_init(algorithms.plan) if grouping else None),
-        group_callers=spec.group_callers,
-        group_barrier=spec.group_barrier,
-        used_groups=spec.used_groups,
-        seed=spec.seed,
-        deadline_s=DEADLINE_S,
-        handshake_s=DEADLINE_S,
-        world="virtual",
-        cluster=spec.cluster,
-    )
 
 
 def projection_warnings(spec: ProjectSpec) -> list[RunWarning]:
@@ -161,8 +105,8 @@ def simulate_start_up(spec: ProjectSpec) -> Times:
     check(spec)
     find_evidence(spec)  # only to raise Undecided if a part of the plan was never validated
     cluster = find_cluster(spec.cluster, n)
-    _check_runs(spec, cluster)
-    return simulate(_with_retries_enforced(make_task(plan, n, spec, cluster)))
+    check_runs(spec, cluster)
+    return simulate(with_retries_enforced(make_task(plan, n, spec, cluster)))
 
 
 def start_up_failures(spec: ProjectSpec, times: Times) -> list[Failure]:
@@ -172,25 +116,6 @@ def start_up_failures(spec: ProjectSpec, times: Times) -> list[Failure]:
     task_of_size = partial(make_task, plan, spec=spec, cluster=cluster)
     failures = find_failures(spec, cluster, {n: times}, task_of_size, searched_ranks=0)
     return [failure for failure in failures if failure.from_n <= n]
-
-
-def make_task(plan: str, n: int, spec: ProjectSpec, cluster: Cluster) -> Task:
-    """Return the simulation of `plan` with `n` ranks on `cluster`, placed as `spec` asks. No
-    limit ends it: `find_failures` compares its times with them.
-    """
-    hosts = assign_hosts(spec.rank_order, n, cluster, spec.seed, spec.ranks_per_host)
-    setting = make_setting(cluster, hosts)
-    setting = replace(setting, limits=replace(setting.limits, never_gives_up=True))
-    return Task(make_run_spec(plan, n, spec, cluster), setting)
-
-
-def make_setting(cluster: Cluster, hosts: Hosts) -> Setting:
-    """Return the simulator's setting for ranks on `hosts` of the cluster. All AllGathers are
-    vectorized, whatever their size, and nothing but times is recorded. Descriptors and the store's
-    timeout do not limit the simulation.
-    """
-    limits = replace(cluster.limits, nofile=None, store_timeout_s=None)
-    return replace(cluster.setting(hosts), vectorize_above=0, times_only=True, limits=limits)
 
 
 def project(
@@ -209,7 +134,7 @@ def project(
     check(spec)
     cluster = find_cluster(spec.cluster, max(spec.n))
     validations = find_evidence(spec)
-    _check_runs(spec, cluster)
+    check_runs(spec, cluster)
     order_warnings = rank_order_warnings(spec)
     sizes = _sizes_for_growth(spec) if detailed else sorted(spec.n)
     with _explain_other_sizes(spec), Simulators() as simulators:
@@ -221,7 +146,7 @@ def project(
         sensitivities = simulations.sensitivities(nominal) if spec.draws and detailed else []
         failures = simulations.failures(nominal) if detailed else []
         advice, together = (
-            advise(spec, nominal[spec.names[0], max(spec.n)], _checked_task, simulators, progress)
+            advise(spec, nominal[spec.names[0], max(spec.n)], checked_task, simulators, progress)
             if spec.advice and detailed
             else ([], None)
         )
@@ -229,7 +154,7 @@ def project(
     for plan in spec.names:
         by_size = {n: nominal[plan, n] for n in sizes}
         plans += [
-            _project_plan(spec, plan, n, by_size, sampled.get((plan, n)), validations.evidence)
+            project_plan(spec, plan, n, by_size, sampled.get((plan, n)), validations.evidence)
             for n in spec.n
         ]
     return ProjectResult(
@@ -254,7 +179,7 @@ def project(
         carried=carried_phases(make_run_spec(spec.names[0], max(spec.n), spec, cluster), cluster),
         advice=advice,
         advice_together=together,
-        speed_ups=_speed_ups(spec, nominal, sampled),
+        speed_ups=compare_plans(spec, nominal, sampled),
         sensitivities=sensitivities,
         grounds=validations.evidence,
         published=published_points(spec.plan),
@@ -273,34 +198,6 @@ def _explain_other_sizes(spec: ProjectSpec) -> Iterator[None]:
                 "`emucoll run --world virtual` simulates one size alone"
             )
         raise
-
-
-def _check_runs(spec: ProjectSpec, cluster: Cluster) -> None:
-    """Raise UsageError for hosts and groups that do not fit, before the long simulations."""
-    for plan in spec.names:
-        for n in spec.n:
-            check_run(run := make_run_spec(plan, n, spec, cluster))
-            cluster.check_room(n, run.ranks_per_host)
-            check_root_count(resolve(run))
-            check_group_options(resolve(run))
-            if plan in spec.pairs:  # each simulation makes its own dry run
-                validate_run(resolve(run), with_dry_runs=False)
-    # Placing the ranks raises if the rank order is invalid; the result is not needed.
-    assign_hosts(spec.rank_order, max(spec.n), cluster, spec.seed, spec.ranks_per_host)
-
-
-def _checked_task(spec: ProjectSpec) -> Task:
-    """Return the simulation of a spec with one plan and size. Raises UsageError."""
-    cluster = find_cluster(spec.cluster, spec.n[0])
-    _check_runs(spec, cluster)
-    # A change with which ranks would give up connecting is no advice.
-    return _with_retries_enforced(make_task(spec.names[0], spec.n[0], spec, cluster))
-
-
-def _with_retries_enforced(task: Task) -> Task:
-    """Return the same simulation, which fails if a rank needs more tries than it has."""
-    limits = replace(task.setting.limits, never_gives_up=False)
-    return task._replace(setting=replace(task.setting, limits=limits))
 
 
 def _sampling_size(n: int, groups: Grouping) -> int:
@@ -370,7 +267,7 @@ class _Simulations:
         raised = {
             key: value._replace(value=value.value * (1 + _VALUE_CHANGE))
             for key, value in values.items()
-            if _is_uncertain(key, value)
+            if is_uncertain(key, value)
         }
         clusters = [with_values(self.cluster, {**values, key: raised[key]}) for key in raised]
         changes = self._simulate_variants("sensitivities", [max(self.spec.n)], clusters)
@@ -426,245 +323,6 @@ class _Simulations:
         # The times come in the order of the tasks: for each run, one per cluster.
         times = iter(self.simulators.simulate_all(tasks, report_progress))
         return {run: [next(times) for _ in clusters] for run in runs}
-
-
-def _is_uncertain(key: str, value: Value) -> bool:
-    """Return whether a value of a cluster profile has a range and influences a simulation."""
-    section = key.partition(".")[0]  # `cpu` of `cpu.connect`
-    return value.low < value.high and section in _SIMULATED_SECTIONS
-
-
-def sample_clusters(cluster: Cluster, count: int, seed: int) -> list[Cluster]:
-    """Return `count` copies of the cluster whose uncertain values are sampled from their ranges
-    (see `quantile`), independently of each other.
-
-    The samples form a Latin hypercube: the distribution of each value is divided into `count`
-    equally likely sections, and one sample lies in each. So even few samples cover both ends.
-    """
-    rng = random.Random(f"project {seed}")
-    samples = [dict(cluster.profile.values) for _ in range(count)]
-    for key, value in cluster.profile.values.items():
-        if _is_uncertain(key, value):
-            for values, probability in zip(samples, _stratified_sample(count, rng), strict=True):
-                values[key] = quantile(value, probability)
-    return [with_values(cluster, values) for values in samples]
-
-
-def _stratified_sample(count: int, rng: random.Random) -> list[float]:
-    """Return `count` random numbers in random order, one from each of `count` equal sections
-    between 0 and 1.
-    """
-    sections = list(range(count))
-    rng.shuffle(sections)
-    return [(section + rng.random()) / count for section in sections]
-
-
-def quantile(value: Value, probability: float) -> Value:
-    """Return an uncertain value at the quantile `probability`, from 0 to 1, of its distribution.
-
-    Half of the distribution lies on either side of the most likely value, and is uniform there on a
-    logarithmic scale, or on a linear one if the range reaches 0. If the range extends to one side
-    only, the other half lies at the value itself.
-    """
-    if probability < 0.5:
-        low, high, fraction = value.low, value.value, 2 * probability
-    else:
-        low, high, fraction = value.value, value.high, 2 * probability - 1
-    amount = low * (high / low) ** fraction if low > 0 else low + (high - low) * fraction
-    return value._replace(value=amount)
-
-
-def with_values(cluster: Cluster, values: dict[str, Value]) -> Cluster:
-    """Return the cluster with other values."""
-    return replace(cluster, profile=cluster.profile._replace(values=values))
-
-
-def phase_factors(nominal: Times, variants: Sequence[Times]) -> PhaseFactors:
-    """Return by phase the ratio of its exclusive time in each of `variants` to that in `nominal`,
-    the run with the cluster's nominal values.
-    """
-    variants_s = [exclusive_times(times) for times in variants]
-    min_s = _MIN_SHARE_TO_SCALE * nominal.total_s
-    factors = {}
-    for phase, nominal_s in exclusive_times(nominal).items():
-        varied_s = np.array([phase_s.get(phase, 0.0) for phase_s in variants_s])
-        # The ratio of a phase that takes almost no time would be meaningless, so it counts as 1.
-        factors[phase] = varied_s / nominal_s if nominal_s > min_s else np.ones(len(variants))
-    return factors
-
-
-def exclusive_times(times: Times) -> dict[str, float]:
-    """Return the mean time of each phase without the phases within it. These parts add up to the
-    mean of the ranks' total times.
-    """
-    nested_s: dict[str, float] = {}
-    for name, outer in times.within.items():
-        if outer is not None:
-            nested_s[outer] = nested_s.get(outer, 0.0) + times.phases[name]
-    return {name: seconds - nested_s.get(name, 0.0) for name, seconds in times.phases.items()}
-
-
-def _project_plan(
-    spec: ProjectSpec,
-    plan: str,
-    n: int,
-    by_size: dict[int, Times],
-    factors: PhaseFactors | None,
-    evidence: Sequence[Evidence],
-) -> ProjectedPlan:
-    """Return the prediction for one plan with `n` ranks.
-
-    `by_size` has the plan's simulated times at `n` and at the other sizes, to which complexities
-    are fitted. `factors` are the effects of the sampled clusters; None if there are no intervals.
-    """
-    times = by_size[n]
-    phases = []
-    for name, outer in times.within.items():
-        low = high = None
-        if factors is not None:
-            low, high = quantile_interval(_phase_time_per_sample(times, factors, name))
-        complexity = fit_exact_growth(
-            list(by_size), [run.phases.get(name, 0.0) for run in by_size.values()]
-        )
-        phases.append(
-            ProjectedPhase(
-                name=name,
-                seconds=times.phases[name],
-                low_s=low,
-                high_s=high,
-                law=complexity.text,
-                within=outer,
-            )
-        )
-    total_low_s = total_high_s = None
-    if factors is not None:
-        total_low_s, total_high_s = quantile_interval(total_time_per_sample(times, factors))
-    # The model's errors in the runs that validated this plan's formation and AllGathers.
-    parts = evidence_parts(spec, plan, evidence)
-    errors = [checked.error for checked in evidence if checked.part in parts]
-    groups = [_project_groups(figures, by_size) for figures in times.groups]
-    # `within` maps each phase to the one that contains it, so a leaf is not among its values.
-    leaf_phases = [name for name in times.phases if name not in times.within.values()]
-    return ProjectedPlan(
-        groups=groups,
-        group_init=(spec.group_init or default_group_init(None if plan in spec.pairs else plan))
-        if groups
-        else None,
-        dominant_kind=max(groups, key=lambda group: group.seconds).kind if groups else None,
-        name=plan,
-        n=n,
-        total_s=times.total_s,
-        low_s=total_low_s,
-        high_s=total_high_s,
-        held_out_error=max(errors, default=None),
-        largest_phase=max(leaf_phases, key=lambda name: times.phases[name]),
-        phases=phases,
-        left_out=left_out_phases(times.phases),
-    )
-
-
-def _project_groups(figures: KindFigures, by_size: dict[int, Times]) -> ProjectedGroups:
-    """Return the `figures` of one kind of process groups, with the complexity of each over the
-    simulated sizes.
-    """
-    figures_by_size = {
-        n: at_size
-        for n, times in by_size.items()
-        for at_size in times.groups
-        if at_size.kind == figures.kind
-    }
-
-    def complexity_of(field: str) -> str:
-        values = [getattr(at_size, field) for at_size in figures_by_size.values()]
-        return fit_exact_growth(list(figures_by_size), values).text
-
-    return ProjectedGroups(
-        kind=figures.kind,
-        count=figures.groups,
-        size=figures.size,
-        seconds=figures.seconds,
-        connections=figures.connections,
-        requests=figures.requests,
-        descriptors=figures.descriptors,
-        laws={
-            field: complexity_of(field)
-            for field in ("seconds", "connections", "requests", "descriptors")
-        },
-    )
-
-
-def _phase_time_per_sample(times: Times, factors: PhaseFactors, phase: str) -> Array:
-    """Return the time of `phase`, including the phases within it, in each sample of the cluster."""
-    # `factors` come from a smaller size, which may lack some of the phases.
-    scaled = (
-        seconds * factors[name]
-        for name, seconds in exclusive_times(times).items()
-        if name in factors and (name == phase or name.startswith(f"{phase}."))
-    )
-    return sum(scaled, start=np.zeros(1))
-
-
-def total_time_per_sample(times: Times, factors: PhaseFactors) -> Array:
-    """Return the total of `times` in each sample of the cluster, after scaling each phase by that
-    sample's factor.
-    """
-    phase_s = exclusive_times(times)
-    # `factors` come from a smaller size, which may lack some of the phases.
-    scaled = (seconds * factors[name] for name, seconds in phase_s.items() if name in factors)
-    scaled_mean_s: Array = sum(scaled, start=np.zeros(1))
-    # The phases add up to the mean over the ranks, but the total is the time of the last rank.
-    mean_s = sum(phase_s.values())
-    return scaled_mean_s * (times.total_s / mean_s) if mean_s else scaled_mean_s
-
-
-def quantile_interval(samples: Array | Sequence[float]) -> tuple[float, float]:
-    """Return the interval from LOW_QUANTILE to HIGH_QUANTILE of the samples."""
-    low, high = np.quantile(samples, (LOW_QUANTILE, HIGH_QUANTILE))
-    return float(low), float(high)
-
-
-def _speed_ups(
-    spec: ProjectSpec, nominal: dict[PlanAndSize, Times], sampled: dict[PlanAndSize, PhaseFactors]
-) -> list[SpeedUp]:
-    """Compare each plan with the slowest one at the same size. The interval is that of the ratios
-    sample by sample, since all plans were simulated on the same sampled clusters.
-    """
-    speed_ups = []
-    for n in spec.n:
-        base = max(spec.names, key=lambda plan: nominal[plan, n].total_s)
-        for plan in spec.names:
-            if plan == base:
-                continue
-            low = high = None
-            if sampled:
-                base_s = total_time_per_sample(nominal[base, n], sampled[base, n])
-                plan_s = total_time_per_sample(nominal[plan, n], sampled[plan, n])
-                low, high = quantile_interval(base_s / plan_s)
-            ratio = nominal[base, n].total_s / nominal[plan, n].total_s
-            published = published_ratio(base, plan, n)
-            speed_ups.append(
-                SpeedUp(
-                    plan=plan, base=base, n=n, ratio=ratio, low=low, high=high, published=published
-                )
-            )
-    return speed_ups
-
-
-def list_inputs(values: Mapping[str, Value], origin: Origin = "profile") -> list[Input]:
-    """Return a cluster's values, each with its range and its source."""
-    return [
-        Input(
-            name=key,
-            value=value.value,
-            low=value.low,
-            high=value.high,
-            unit=None,
-            origin=origin,
-            because=value.why if value.source is not None else f"assumed: {value.why}",
-        )
-        for key, value in values.items()
-        if key not in ("nvlink_multicast", SKEW, VERSION)  # words, and an input is a number
-    ]
 
 
 def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -> list[RunWarning]:

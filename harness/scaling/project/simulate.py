@@ -12,6 +12,7 @@ from emucoll.harness.runtime.processes.skip_cleanup import pause_gc
 from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.result.assemble import OUTSIDE
 from emucoll.harness.runtime.simulation.run import run_on_cluster
+from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.scaling.project.groups import GroupProjection, KindFigures
 from emucoll.harness.spec.calibrated import with_calibrated_phases
 from emucoll.harness.spec.profiles.clusters import Setting
@@ -22,17 +23,6 @@ MAX_RANKS_IN_PROCESS = 1024
 """The most ranks, in all runs together, that are simulated in this process: the runs are over
 before a helper process would have loaded its modules.
 """
-
-
-class Task(NamedTuple):
-    """One run, and the cluster on which it is simulated."""
-
-    spec: Spec
-    setting: Setting
-    groups_only: bool = False
-    """Whether the communicator of all ranks is left out."""
-    may_fail: bool = False
-    """Whether a failure is a result (`Times.has_failed`), and no error."""
 
 
 class Times(NamedTuple):
@@ -50,6 +40,19 @@ class Times(NamedTuple):
     has_failed: bool = False
     longest_s: Mapping[str, float] = {}
     """The longest time of any rank in each phase of the communicator of all ranks."""
+    leads_s: Sequence[float] = ()
+    """How long before the last rank each one has that communicator, if groups follow it."""
+
+
+class Task(NamedTuple):
+    """One run, and the cluster on which it is simulated."""
+
+    spec: Spec
+    setting: Setting
+    all_ranks: Times | None = None
+    """The times of the communicator of all ranks, if they are known already."""
+    may_fail: bool = False
+    """Whether a failure is a result (`Times.has_failed`), and no error."""
 
 
 class Simulators(ProcessPool):
@@ -84,12 +87,12 @@ def simulate(task: Task) -> Times:
             return simulate(task._replace(may_fail=False))
         except EmucollError:
             return Times(0.0, {}, {}, has_failed=True)
-    times = Times(0.0, {}, {}) if task.groups_only else simulate_all_ranks(task)
+    times = task.all_ranks or simulate_all_ranks(task)
     if not task.spec.groups:
         return times
     with pause_gc():
         resolved = with_calibrated_phases(resolve(task.spec), task.setting.init_s)
-        groups_s, kinds = GroupProjection(resolved, task.setting).run()
+        groups_s, kinds = GroupProjection(resolved, task.setting).run(times.leads_s)
     # Add the phases "groups", "groups.KIND" and "groups.KIND.PART", for kinds such as tp and dp.
     phases = {"groups": 0.0}
     for kind in kinds:
@@ -111,9 +114,15 @@ def simulate(task: Task) -> Times:
 def simulate_all_ranks(task: Task) -> Times:
     """Simulate the communicator of all ranks, without process groups."""
     spec = msgspec.structs.replace(task.spec, groups=(), group_init=None)
-    result = run_on_cluster(
-        with_calibrated_phases(resolve(spec), task.setting.init_s), task.setting
-    )
+    leads_s: list[float] = []
+
+    def note_leads(simulator: VirtualRun) -> None:
+        if task.spec.groups:
+            ends_s = simulator.ends_s()
+            leads_s.extend((ends_s.max() - ends_s).tolist())
+
+    resolved = with_calibrated_phases(resolve(spec), task.setting.init_s)
+    result = run_on_cluster(resolved, task.setting, on_success=note_leads)
     if not result.ok or result.total_s is None:
         reason = "no word why" if result.error is None else result.error.what
         raise HarnessError(
@@ -131,4 +140,5 @@ def simulate_all_ranks(task: Task) -> Times:
         phases={phase.name: phase.mean_s or 0.0 for phase in phases},
         within={phase.name: phase.within for phase in phases},
         longest_s={phase.name: phase.max_s or 0.0 for phase in phases},
+        leads_s=leads_s,
     )

@@ -20,13 +20,7 @@ sample.
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
-from emucoll.harness.scaling.project.projection import (
-    MAX_SAMPLED_RANKS,
-    exclusive_times,
-    make_task,
-    quantile_interval,
-    sample_clusters,
-)
+from emucoll.harness.scaling.project.projection import MAX_SAMPLED_RANKS
 from emucoll.harness.scaling.project.published import (
     PLAN_BY_SYSTEM,
     PREDICTED_BOOTSTRAP,
@@ -40,6 +34,12 @@ from emucoll.harness.scaling.project.published import (
 )
 from emucoll.harness.scaling.project.simulate import Simulators, Times, simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.tasks import make_task
+from emucoll.harness.scaling.project.uncertainty import (
+    exclusive_times,
+    quantile_interval,
+    sample_clusters,
+)
 from emucoll.harness.scaling.validate_schema import PublishedPhase, PublishedRatio, PublishedRow
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.profiles.loader import Value

@@ -17,7 +17,6 @@ from emucoll.harness.runtime.simulation.cluster import local_work_seconds
 from emucoll.harness.scaling.gallery import store_patterns
 from emucoll.harness.scaling.gallery.schema import GallerySpec
 from emucoll.harness.scaling.gallery.stories import STORIES
-from emucoll.harness.scaling.project.projection import make_task
 from emucoll.harness.scaling.project.published import (
     PREDICTED_BOOTSTRAP,
     RECONSTRUCTED_AFTER_BOOTSTRAP,
@@ -28,6 +27,7 @@ from emucoll.harness.scaling.project.published import (
 )
 from emucoll.harness.scaling.project.simulate import simulate
 from emucoll.harness.scaling.project.spec import ProjectSpec
+from emucoll.harness.scaling.project.tasks import make_task
 from emucoll.harness.scaling.validate.published import CLUSTER
 from emucoll.harness.scaling.validate_schema import (
     Basis,
