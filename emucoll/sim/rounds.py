@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import groupby
-from typing import Any, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from emucoll.collectives.rings import HEADER_BYTES
-from emucoll.collectives.schedule import NEXT, Exchange, Line, Part, Schedule, both_ways
+from emucoll.collectives.schedule import NEXT, PREV, Exchange, Line, Part, Schedule, both_ways
 from emucoll.errors import UsageError
 from emucoll.sim.cost import Costs
 from emucoll.sim.steady import Band, Hop, band, predict
@@ -210,12 +210,12 @@ class _RoundShape:
             self._play_one_way(times, cpu, costs, wiring)
             heard(times)
             return
-        nothing, now = np.zeros(n), _FIRST_ROUNDS
+        no_noise, now = np.zeros(0), _FIRST_ROUNDS
         one = self._band(n, costs, wiring, slow) if times > now else None
         while times:
             now = min(times, now)
             places = np.zeros((now, count), dtype=np.int64)
-            self._play(cpu, wire, costs, wiring, nothing, places, slow)
+            self._play(cpu, wire, costs, wiring, no_noise, places, slow)
             heard(now)
             times -= now
             now *= 2
@@ -288,7 +288,10 @@ class _RoundShape:
         places: npt.NDArray[np.int64],
         slow: Mapping[int, float],
     ) -> None:
-        """Simulate as many rounds as `places` has rows."""
+        """Simulate as many rounds as `places` has rows. `pool` is empty if there is no noise."""
+        # numba takes 64 to 100 MiB, so it is imported only when rounds are simulated.
+        from emucoll.sim import round_kernels
+
         n = len(cpu)
         exchanges = np.array(self.exchanges, dtype=np.int64)
         sources = np.array([-line % n for line in self.lines], dtype=np.int64)
@@ -297,8 +300,20 @@ class _RoundShape:
         slow_ranks = np.array(list(slow), dtype=np.int64)
         slower = np.array(list(slow.values()), dtype=np.float64) - 1.0
         at_once = max(1, _MAX_MESSAGES_PER_CALL // (n * len(self.lines)))
+        if (
+            self.lines == (PREV,)
+            and not (len(pool) or slow)
+            and _stays_free(cpu, wire, busy_s, costs)
+        ):
+            # The last round is left to the general kernel, which also updates `wire`.
+            places, skipped = places[-1:], len(places) - 1
+            for first in range(0, skipped, at_once):
+                rounds = min(at_once, skipped - first)
+                round_kernels.play_backward(
+                    cpu, latency_s[0], rounds, costs.send_s, busy_s[0], costs.recv_s
+                )
         for first in range(0, len(places), at_once):
-            _compiled_play()(
+            round_kernels.play(
                 cpu,
                 wire,
                 exchanges,
@@ -312,6 +327,14 @@ class _RoundShape:
                 slow_ranks,
                 slower,
             )
+
+
+def _stays_free(cpu: Times, wire: Times, busy_s: Times, costs: Costs) -> bool:
+    """Return whether no message ever waits for the network interface, in rounds of one message.
+    The bound is low enough to hold however sums are rounded.
+    """
+    is_short = busy_s.max() <= max(costs.send_s, costs.recv_s)
+    return bool(is_short and np.all(wire <= cpu + costs.send_s))
 
 
 def _window_max(values: Times, first: int, last: int, width: int) -> Times:
@@ -354,94 +377,3 @@ def _shape(exchanges: tuple[Exchange, ...], record_bytes: int, lane: int) -> _Ro
                 sizes.append(size)
         counts.append(len(lines) - before)
     return _RoundShape(tuple(counts), tuple(lines), tuple(sizes))
-
-
-_RANKS_PER_BLOCK = 1024
-"""The number of ranks to process together, so that their numbers stay in a core's first-level
-cache.
-"""
-
-
-def _play(
-    cpu: Any,
-    wire: Any,
-    exchanges: Any,
-    sources: Any,
-    busy_s: Any,
-    latency_s: Any,
-    pool: Any,
-    places: Any,
-    send_s: float,
-    recv_s: float,
-    slow: Any,
-    slower: Any,
-) -> None:
-    """Simulate rounds of one shape; numba compiles this function. The loops over ranks are written
-    such that they become vector instructions.
-    """
-    n = len(cpu)
-    leaves = np.empty((exchanges.max(), n + 1))
-    for step in range(len(places)):
-        first = 0
-        for count in exchanges:
-            if count == 1 and sources[first] == n - 1 and not len(slow):
-                # Everything comes from the rank before: process as many ranks together as fit into
-                # the first-level cache.
-                busy, place = busy_s[first], places[step, first]
-                before = cpu[n - 1] + send_s
-                if busy > 0.0:
-                    before = max(wire[n - 1], before) + busy
-                for start in range(0, n, _RANKS_PER_BLOCK):
-                    its = cpu[start : start + _RANKS_PER_BLOCK]
-                    late = latency_s[first, start : start + len(its)]
-                    more = pool[place + start : place + start + len(its)]
-                    left = leaves[0, : len(its) + 1]
-                    left[0] = before
-                    for r in range(len(its)):
-                        its[r] += send_s
-                    if busy > 0.0:
-                        its_wire = wire[start : start + len(its)]
-                        for r in range(len(its)):
-                            its_wire[r] = max(its_wire[r], its[r]) + busy
-                            left[r + 1] = its_wire[r]
-                    else:
-                        for r in range(len(its)):
-                            left[r + 1] = its[r]
-                    before = left[len(its)]
-                    for r in range(len(its)):
-                        its[r] = max(its[r], left[r] + (late[r] + more[r])) + recv_s
-                first += 1
-                continue
-            for k in range(count):
-                busy, left = busy_s[first + k], leaves[k]
-                for r in range(n):
-                    cpu[r] += send_s
-                for j in range(len(slow)):
-                    cpu[slow[j]] += send_s * slower[j]
-                if busy > 0.0:
-                    for r in range(n):
-                        wire[r] = max(wire[r], cpu[r]) + busy
-                        left[r] = wire[r]
-                else:
-                    for r in range(n):
-                        left[r] = cpu[r]
-            for k in range(count):
-                left, late = leaves[k], latency_s[first + k]
-                source, place = sources[first + k], places[step, first + k]
-                more = pool[place : place + n]
-                for r in range(n - source):
-                    cpu[r] = max(cpu[r], left[r + source] + (late[r] + more[r])) + recv_s
-                back = source - n
-                for r in range(n - source, n):
-                    cpu[r] = max(cpu[r], left[r + back] + (late[r] + more[r])) + recv_s
-                for j in range(len(slow)):
-                    cpu[slow[j]] += recv_s * slower[j]
-            first += count
-
-
-@lru_cache(maxsize=1)
-def _compiled_play() -> Callable[..., None]:
-    # numba takes 64 to 100 MiB, so it is imported only when rounds are simulated.
-    from emucoll.sim.kernels import cached_kernel
-
-    return cached_kernel(_play)

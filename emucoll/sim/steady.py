@@ -29,6 +29,8 @@ itself, and a rank with its neighbour in turns.
 """
 _MAX_SWEEPS = 64
 """The most passes over all ranks in the search for the longest ways."""
+_ROUNDING_OF_MEAN = 1e-6
+"""A generous bound on the relative rounding error of a mean of weights."""
 
 
 class Hop(NamedTuple):
@@ -123,6 +125,10 @@ def _predict_cycles(turn: Band, times: int, starts: Floats, same: float) -> Floa
     own = turn.weights[:, turn.reach]
     pace = float(own.max())
     weights = turn.weights - pace
+    # The entries of one column form cycles around the ring. If these gain on the pace by more than
+    # rounding explains, the search would only use up its sweeps.
+    if any(column.mean() > 2 * same + _ROUNDING_OF_MEAN * pace for column in weights.T):
+        return None
     upper, length = starts.copy(), np.zeros(len(starts), dtype=np.int64)
     if not _compiled_search()(upper, length, weights, turn.reach, same, _MAX_SWEEPS):
         return None  # a longer cycle than those tried sets the pace
