@@ -8,7 +8,7 @@ servers and loops at both sizes. All results are marked `projected`.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -139,11 +139,7 @@ def project(
     sizes = _sizes_for_growth(spec) if detailed else sorted(spec.n)
     with _explain_other_sizes(spec), Simulators() as simulators:
         simulations = _Simulations(spec, cluster, simulators, progress)
-        # Simulate with the cluster's most likely values, and then, for the intervals, with
-        # `spec.draws` random samples of its uncertain ones.
-        nominal = simulations.simulate_sizes(sizes)
-        sampled = simulations.simulate_samples() if spec.draws else {}
-        sensitivities = simulations.sensitivities(nominal) if spec.draws and detailed else []
+        nominal, sampled, sensitivities = simulations.run(sizes, detailed)
         failures = simulations.failures(nominal) if detailed else []
         advice, together = (
             advise(spec, nominal[spec.names[0], max(spec.n)], checked_task, simulators, progress)
@@ -247,41 +243,46 @@ class _Simulations:
     simulators: Simulators
     progress: Callable[[str, float], None]
 
-    def simulate_sizes(self, sizes: Sequence[int]) -> dict[PlanAndSize, Times]:
-        """Simulate every plan at every size with the cluster's nominal values."""
-        results = self._simulate(stage="sizes", sizes=sizes, clusters=[self.cluster])
-        return {key: times for key, (times,) in results.items()}
-
-    def simulate_samples(self) -> dict[PlanAndSize, PhaseFactors]:
-        """Simulate every plan with samples of the cluster's uncertain values, and return by plan
-        and requested size how each sample changes the phases.
+    def run(
+        self, sizes: Sequence[int], detailed: bool
+    ) -> tuple[dict[PlanAndSize, Times], dict[PlanAndSize, PhaseFactors], list[Sensitivity]]:
+        """Return the times of every plan at every size with the cluster's nominal values, how each
+        sample of its uncertain values changes the phases at the requested sizes, and the influence
+        of each such value if `detailed`.
         """
-        clusters = sample_clusters(self.cluster, self.spec.draws, self.spec.seed)
-        return self._simulate_variants(stage="draws", sizes=self.spec.n, variants=clusters)
+        spec, largest = self.spec, max(self.spec.n)
+        samples = sample_clusters(self.cluster, spec.draws, spec.seed)
+        raised = self._raise_each_value() if spec.draws and detailed else {}
+        # Large sizes take the factors of a smaller one, which is cheaper to simulate.
+        stand_ins = {n: _sampling_size(n, spec.groups) for n in spec.n} if spec.draws else {}
+        clusters = {n: [self.cluster] for n in {*sizes, *stand_ins.values()}}
+        for n in set(stand_ins.values()):
+            clusters[n] += samples
+        if raised:
+            clusters[stand_ins[largest]] += raised.values()
+        results = self._simulate(clusters)
+        nominal = {(plan, n): times[0] for (plan, n), times in results.items() if n in sizes}
+        sampled, sensitivities = {}, []
+        for plan in spec.names:
+            for n, stand_in in stand_ins.items():
+                unchanged, *varied = results[plan, stand_in]
+                sampled[plan, n] = phase_factors(unchanged, varied[: spec.draws])
+                if n == largest and raised:
+                    factors = phase_factors(unchanged, varied[spec.draws :])
+                    sensitivities += _sensitivities(plan, n, nominal[plan, n], raised, factors)
+        return nominal, sampled, sensitivities
 
-    def sensitivities(self, nominal: dict[PlanAndSize, Times]) -> list[Sensitivity]:
-        """Return the influence of each uncertain value on each plan's total at the largest size, by
-        raising one value at a time. `nominal` has the times with the unchanged values.
-        """
+    def _raise_each_value(self) -> dict[str, Cluster]:
+        """Return for each uncertain value the cluster in which it alone is a little higher."""
         values = self.cluster.profile.values
-        raised = {
-            key: value._replace(value=value.value * (1 + _VALUE_CHANGE))
+        return {
+            key: with_values(
+                self.cluster,
+                {**values, key: value._replace(value=value.value * (1 + _VALUE_CHANGE))},
+            )
             for key, value in values.items()
             if is_uncertain(key, value)
         }
-        clusters = [with_values(self.cluster, {**values, key: raised[key]}) for key in raised]
-        changes = self._simulate_variants("sensitivities", [max(self.spec.n)], clusters)
-        influential = []
-        for (plan, n), factors in changes.items():
-            times = nominal[plan, n]
-            for key, total_s in zip(raised, total_time_per_sample(times, factors), strict=True):
-                # The elasticity is the total's change in percent if the value changes by 1 %.
-                elasticity = math.log(float(total_s) / times.total_s) / math.log(1 + _VALUE_CHANGE)
-                if abs(elasticity) >= _MIN_ELASTICITY_SHOWN:
-                    influential.append(
-                        Sensitivity(plan=plan, n=n, value=key, elasticity=elasticity)
-                    )
-        return influential
 
     def failures(self, nominal: dict[PlanAndSize, Times]) -> list[Failure]:
         """Return the ways in which the first plan fails. `nominal` has its times so far."""
@@ -292,37 +293,37 @@ class _Simulations:
         # Searching for the sizes may add a fifth to the ranks that are simulated anyway.
         return find_failures(spec, self.cluster, by_size, task_of_size, simulated_ranks // 5)
 
-    def _simulate_variants(
-        self, stage: str, sizes: Sequence[int], variants: Sequence[Cluster]
-    ) -> dict[PlanAndSize, PhaseFactors]:
-        """Return by plan and size how each of the cluster's `variants` changes the phases. Large
-        sizes take the factors of a smaller one, which is cheaper to simulate. `stage` is the name
-        that the progress display shows.
-        """
-        stand_ins = {n: _sampling_size(n, self.spec.groups) for n in sizes}
-        results = self._simulate(stage, set(stand_ins.values()), [self.cluster, *variants])
-        factors = {
-            key: phase_factors(nominal, varied) for key, (nominal, *varied) in results.items()
-        }
-        return {(plan, n): factors[plan, stand_ins[n]] for plan in self.spec.names for n in sizes}
+    def _simulate(self, clusters: Mapping[int, list[Cluster]]) -> dict[PlanAndSize, list[Times]]:
+        """Simulate every plan on the `clusters` of each size, and return the times in their order.
 
-    def _simulate(
-        self, stage: str, sizes: Iterable[int], clusters: Sequence[Cluster]
-    ) -> dict[PlanAndSize, list[Times]]:
-        """Simulate every plan at every size on each of `clusters`, and return the times in the
-        order of the clusters. `stage` is the name that the progress display shows.
+        All runs form one batch with the largest first, so that the other cores simulate the samples
+        meanwhile.
         """
-        # The largest runs come first, so that none of them occupies a single core at the end.
-        runs = [(plan, n) for n in sorted(sizes, reverse=True) for plan in self.spec.names]
-        tasks = [make_task(plan, n, self.spec, cluster) for plan, n in runs for cluster in clusters]
-        ranks_done = np.cumsum([task.spec.nranks for task in tasks])
+        runs = [(plan, n) for n in sorted(clusters, reverse=True) for plan in self.spec.names]
+        tasks = [
+            make_task(plan, n, self.spec, cluster) for plan, n in runs for cluster in clusters[n]
+        ]
+        # Only the number of finished runs is known. They are taken to be the smallest.
+        ranks_done = np.cumsum([task.spec.nranks for task in reversed(tasks)])
 
         def report_progress(tasks_done: int) -> None:
-            self.progress(stage, float(ranks_done[tasks_done - 1] / ranks_done[-1]))
+            self.progress("simulations", float(ranks_done[tasks_done - 1] / ranks_done[-1]))
 
-        # The times come in the order of the tasks: for each run, one per cluster.
         times = iter(self.simulators.simulate_all(tasks, report_progress))
-        return {run: [next(times) for _ in clusters] for run in runs}
+        return {(plan, n): [next(times) for _ in clusters[n]] for plan, n in runs}
+
+
+def _sensitivities(
+    plan: str, n: int, times: Times, keys: Iterable[str], factors: PhaseFactors
+) -> Iterator[Sensitivity]:
+    """Yield the influence of the cluster's values on a plan that takes `times`, where it is worth
+    showing. `factors` has how the phases change if the value of each of `keys` is raised.
+    """
+    for key, total_s in zip(keys, total_time_per_sample(times, factors), strict=True):
+        # The elasticity is the total's change in percent if the value changes by 1 %.
+        elasticity = math.log(float(total_s) / times.total_s) / math.log(1 + _VALUE_CHANGE)
+        if abs(elasticity) >= _MIN_ELASTICITY_SHOWN:
+            yield Sensitivity(plan=plan, n=n, value=key, elasticity=elasticity)
 
 
 def _warnings(spec: ProjectSpec, cluster: Cluster, validations: ModelEvidence) -> list[RunWarning]:

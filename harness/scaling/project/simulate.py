@@ -19,7 +19,7 @@ from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 
-MAX_RANKS_IN_PROCESS = 1024
+MAX_RANKS_IN_PROCESS = 3072
 """The most ranks, in all runs together, that are simulated in this process: the runs are over
 before a helper process would have loaded its modules.
 """
