@@ -1,7 +1,7 @@
 """Which ranks share an emulated host. Hosts are filled one after another. This module is pure."""
 
 from bisect import bisect_right
-from itertools import accumulate
+from itertools import accumulate, cycle, islice
 from typing import TypeAlias
 
 RanksPerHost: TypeAlias = int | tuple[int, ...]
@@ -35,7 +35,7 @@ class HostMap:
     @property
     def sizes(self) -> list[int]:
         """The number of ranks of each host."""
-        return [len(self.ranks_of(host)) for host in range(self.count)]
+        return [*islice(cycle(self._sizes), self.count - 1), len(self.ranks_of(self.count - 1))]
 
     @property
     def most(self) -> int:

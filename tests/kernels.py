@@ -16,7 +16,7 @@ from emucoll.plans.local import compiled, split_sort
 from emucoll.plans.steps import Local
 
 CLUSTER = "h100-roce-98k"
-PLAYED = {"nccl-2.28.9": 300, "pytorch": 129}
+PLAYED = {"nccl-2.28.9": 1024, "ncclx-2025": 16, "pytorch": 129}
 """Plans, and of how many ranks, that need every kernel of virtual time: who asks the store for the
 ids of several roots is one of them, and who is in a steady state after some rounds.
 """

@@ -69,6 +69,11 @@ class Ring:
         messages = (header_bytes > 0) + (block_bytes > 0)
         return Traffic(blocks * messages, blocks * (header_bytes + block_bytes), blocks)
 
+    def alike_rounds(self, n: int, rounds: int) -> list[range]:
+        """Divide the first `rounds` into ranges of steps that differ only in their blocks."""
+        backward = self._count_backward_steps(n, rounds)
+        return [steps for steps in (range(backward), range(backward, rounds)) if steps]
+
     def _count_backward_steps(self, n: int, rounds: int) -> int:
         """Return how many of the first `rounds` steps also go backward."""
         return min(rounds, (n - 1) // 2) if self.both_ways else 0

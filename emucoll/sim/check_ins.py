@@ -3,45 +3,56 @@
 This gives the times of `emucoll.formation.nccl` and `emucoll.servers.root` over
 `emucoll.sim.network`, to the last digit. Only the way into a root's accept queue needs events. A
 root serves one connection at a time and never waits for a rank's CPU, so all that follows from a
-check-in is known as soon as it has its place in that queue. That leaves so few events that nothing
-needs to be compiled. Pure: costs and hosts in, times out.
+check-in is known as soon as it has its place in that queue. Pure: costs and hosts in, times out.
 """
 
 import heapq
-from collections import deque
+import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from itertools import count
-from typing import NamedTuple
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
-from emucoll.servers.root_state import CollectingRootState, RootState, state_of_root
 from emucoll.sim.clients import Seconds
 from emucoll.sim.cost import Costs
-from emucoll.wire.address import Address
-from emucoll.wire.nccl import (
-    HELLO_BYTES,
-    LENGTH_BYTES,
-    CheckIn,
-    CheckInLayout,
-    check_in_with_previous_root,
-    root_of,
-)
+from emucoll.sim.rounds import latencies_between
+from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES, CheckInLayout, root_ranks
+
+MIN_COMPILED_RANKS = 1024
+"""The fewest ranks for which the simulation is compiled. Fewer are done long before numba would be
+imported.
+"""
+_START, _CONNECT, _SYN, _SYN_ACK, _ESTABLISHED = range(5)
+"""The events of a visit, which is a rank's connection to a root for one check-in."""
 
 
-class Newcomer(NamedTuple):
-    """A rank that is to check in."""
+class Newcomers(NamedTuple):
+    """The ranks that are to check in, with one value for each."""
 
-    host: int
-    start_s: float
+    hosts: npt.NDArray[np.int64]
+    starts_s: Seconds
     """When it opens its two listeners."""
-    stagger_s: float
+    staggers_s: Seconds
     """How long it waits after that."""
 
 
+class _Prices(NamedTuple):
+    """What `_simulate` needs of `Costs`, and the seconds for which each message is on the wire."""
+
+    listen_s: float
+    connect_s: float
+    accept_s: float
+    send_s: float
+    recv_s: float
+    hello_s: float
+    check_in_s: float
+    answer_s: float
+
+
 def check_in_all(
-    ranks: Sequence[Newcomer],
+    ranks: Newcomers,
     order: Sequence[int],
     root_hosts: Sequence[int],
     layout: CheckInLayout,
@@ -55,202 +66,172 @@ def check_in_all(
     would not be exact: when a rank gives up connecting, and when a SYN meets a full queue at the
     very moment at which the root takes a connection from it.
     """
-    try:
-        return _CheckIns(ranks, root_hosts, layout, costs, backlog).play(order)
-    except _NotExact:
-        return None
+    n, nroots = len(ranks.hosts), len(root_hosts)
+    firsts = np.array([*(root_ranks(n, nroots, iroot).start for iroot in range(nroots)), n])
+    # Visit r is that of rank r to its own root. With several roots, the first rank of each then
+    # checks in with the root before: visit n + i is the one that root i gets in this way.
+    visitors, roots = np.arange(n), np.repeat(np.arange(nroots), np.diff(firsts))
+    if nroots > 1:
+        visitors, roots = np.append(visitors, firsts[1:] % n), np.append(roots, np.arange(nroots))
+    latency_s = latencies_between(ranks.hosts[visitors], np.array(root_hosts)[roots], costs)
+    handshake_s = latency_s
+    if costs.handshake_latency_s is not None:
+        handshake_s = np.full(len(visitors), float(costs.handshake_latency_s))
+    prices = _Prices(
+        *map(float, (costs.listen_s, costs.connect_s, costs.accept_s, costs.send_s, costs.recv_s)),
+        hello_s=float(costs.byte_s * HELLO_BYTES),
+        check_in_s=float(costs.byte_s * (LENGTH_BYTES + layout.size)),
+        answer_s=float(costs.byte_s * (LENGTH_BYTES + layout.connect_info_bytes)),
+    )
+    checked_in_s, answered_s = np.zeros(n), np.zeros(n)
+    inputs = (
+        *(np.array(order), ranks.starts_s, ranks.staggers_s, firsts, visitors, roots),
+        *(latency_s, handshake_s, np.array(costs.syn_retries_s, dtype=np.float64)),
+    )
+    # The interpreter is faster with lists than with arrays.
+    is_compiled = n >= MIN_COMPILED_RANKS
+    is_exact = (_compiled_simulate() if is_compiled else _simulate)(
+        *(values if is_compiled else values.tolist() for values in inputs),
+        prices,
+        min(backlog, costs.somaxconn),
+        layout.collects,
+        checked_in_s,
+        answered_s,
+    )
+    return (checked_in_s, answered_s) if is_exact else None
 
 
-class _NotExact(Exception):
-    """Only a simulation of all events can tell how the run goes on."""
+def _simulate(
+    order: Any,
+    starts_s: Any,
+    staggers_s: Any,
+    firsts: Any,
+    visitors: Any,
+    roots: Any,
+    latency_s: Any,
+    handshake_s: Any,
+    syn_retries_s: Any,
+    prices: _Prices,
+    backlog: int,
+    collects: bool,
+    checked_in_s: Any,
+    answered_s: Any,
+) -> bool:
+    """Fill `checked_in_s` and `answered_s`, and return whether they are exact. `firsts` has each
+    root's first rank, and then the number of ranks. `visitors` and the next three are by visit.
 
+    The steps are inner functions, so that the same code runs with numba and without it.
+    """
+    n, nroots, nvisits = len(order), len(firsts) - 1, len(visitors)
+    # By process: rank r is process r, and root i is process n + i.
+    cpu_free_s = [starts_s[rank] + prices.listen_s + prices.listen_s for rank in range(n)]
+    cpu_free_s.extend([prices.listen_s] * nroots)
+    wire_free_s = [0.0] * (n + nroots)
+    # By root. It has served all connections that are established so far at `ready_s`.
+    ready_s, half_open, served = [0.0] * nroots, [0] * nroots, [0] * nroots
+    # When each connection in a root's queue is taken from it. The queues lie in one list.
+    queued_until_s = [0.0] * (n + nroots)
+    heads = [firsts[root] + root for root in range(nroots)]
+    tails = heads.copy()
+    # By visit. A delivery is when a connection, its hello and its only frame reach the listener.
+    began_s, dropped_syns, is_served = [0.0] * nvisits, [0] * nvisits, [False] * nvisits
+    check_ins, answers = [(0.0, 0.0, 0.0)] * nvisits, [(0.0, 0.0, 0.0)] * n
+    # Events at the same time happen in the order in which they were scheduled.
+    events = [(starts_s[order[place]], place, _START, order[place]) for place in range(n)]
+    heapq.heapify(events)
+    scheduled = [n]
 
-class _Delivery(NamedTuple):
-    """When a connection, its hello and its only frame reach the listener's machine."""
+    def schedule(when: float, what: int, visit: int) -> None:
+        scheduled[0] += 1
+        heapq.heappush(events, (when, scheduled[0], what, visit))
 
-    established_s: float
-    hello_s: float
-    frame_s: float
+    def spend(process: int, now: float, seconds: float) -> float:
+        """Keep the CPU busy as soon as it is free, and return when that is done."""
+        cpu_free_s[process] = max(cpu_free_s[process], now) + seconds
+        return cpu_free_s[process]  # type: ignore[no-any-return]
 
-
-@dataclass(slots=True)
-class _Process:
-    """A rank or a root, whose CPU and network interface each do one thing at a time."""
-
-    costs: Costs
-    host: int
-    cpu_free_s: float
-    wire_free_s: float = 0.0
-
-    def spend(self, now: float, s: float) -> float:
-        """Keep the CPU busy for `s` seconds as soon as it is free, and return when that is done."""
-        self.cpu_free_s = max(self.cpu_free_s, now) + s
-        return self.cpu_free_s
-
-    def latencies_to(self, other: "_Process") -> tuple[float, float]:
-        """Return the latency of a message, and that of the packets that establish a connection."""
-        latency_s = self.costs.latency_between(self.host, other.host)
-        handshake_s = self.costs.handshake_latency_s
-        return latency_s, latency_s if handshake_s is None else handshake_s
-
-    def deliver(self, now: float, to: "_Process", payload_bytes: int) -> _Delivery:
-        """Write a hello and a frame to a connection that this process has got just `now`."""
-        latency_s, handshake_s = self.latencies_to(to)
-        hello_s = self._send(now, HELLO_BYTES) + latency_s
-        frame_s = self._send(now, LENGTH_BYTES + payload_bytes) + latency_s
-        return _Delivery(now + handshake_s, hello_s, frame_s)
-
-    def _send(self, now: float, size_bytes: int) -> float:
+    def send(process: int, now: float, wire_s: float) -> float:
         """Write to a connection, and return when the last byte leaves the machine."""
-        written = self.spend(now, self.costs.send_s)
-        self.wire_free_s = max(self.wire_free_s, written) + self.costs.byte_s * size_bytes
-        return self.wire_free_s
+        written = spend(process, now, prices.send_s)
+        wire_free_s[process] = max(wire_free_s[process], written) + wire_s
+        return wire_free_s[process]
 
-    def receive(self, since: float, delivery: _Delivery) -> float:
+    def deliver(process: int, now: float, visit: int, frame_s: float) -> tuple[float, float, float]:
+        """Write a hello and a frame to a connection that this process has got just `now`."""
+        hello_arrives = send(process, now, prices.hello_s) + latency_s[visit]
+        frame_arrives = send(process, now, frame_s) + latency_s[visit]
+        return now + handshake_s[visit], hello_arrives, frame_arrives
+
+    def receive(process: int, since: float, delivery: tuple[float, float, float]) -> float:
         """Accept a connection that is awaited `since` then, and return when all of it is read."""
-        self.spend(max(since, delivery.established_s), self.costs.accept_s)
-        self.spend(delivery.hello_s, self.costs.recv_s)
-        has_length = self.spend(delivery.frame_s, self.costs.recv_s)
-        return self.spend(has_length, self.costs.recv_s)
+        established, hello_arrives, frame_arrives = delivery
+        spend(process, max(since, established), prices.accept_s)
+        spend(process, hello_arrives, prices.recv_s)
+        has_length = spend(process, frame_arrives, prices.recv_s)
+        return spend(process, has_length, prices.recv_s)
+
+    def answer(rank: int) -> None:
+        """Let a rank's root connect to it and send it its successor's address."""
+        root = roots[rank]
+        began = spend(n + root, ready_s[root], prices.connect_s)
+        ready_s[root] = began + handshake_s[rank] + handshake_s[rank]
+        answers[rank] = deliver(n + root, ready_s[root], rank, prices.answer_s)
+
+    while len(events):
+        now, _, what, visit = heapq.heappop(events)
+        rank, root = visitors[visit], roots[visit]
+        if what == _START and staggers_s[rank] > 0:
+            schedule(now + staggers_s[rank], _CONNECT, visit)
+        elif what in (_START, _CONNECT):
+            began_s[visit] = spend(rank, now, prices.connect_s)
+            schedule(began_s[visit] + handshake_s[visit], _SYN, visit)
+        elif what == _SYN:
+            while heads[root] < tails[root] and queued_until_s[heads[root]] < now:
+                heads[root] += 1
+            next_taken = queued_until_s[heads[root]] if heads[root] < tails[root] else math.inf
+            if half_open[root] + tails[root] - heads[root] <= backlog:
+                half_open[root] += 1
+                schedule(now + handshake_s[visit], _SYN_ACK, visit)
+            elif dropped_syns[visit] == len(syn_retries_s) or next_taken == now:
+                return False
+            else:
+                again = began_s[visit] + syn_retries_s[dropped_syns[visit]]
+                dropped_syns[visit] += 1
+                schedule(again + handshake_s[visit], _SYN, visit)
+        elif what == _SYN_ACK:  # the rank checks in, and waits for the acknowledgement
+            check_ins[visit] = deliver(rank, now, visit, prices.check_in_s)
+            schedule(check_ins[visit][0], _ESTABLISHED, visit)
+            acknowledged = check_ins[visit][2] + latency_s[visit]
+            checked_in_s[rank] = acknowledged
+            if nroots > 1 and visit == firsts[root]:
+                schedule(acknowledged, _CONNECT, n + (root - 1) % nroots)
+        else:  # queue the connection, and work out all that the root will do about it
+            half_open[root] -= 1
+            if ready_s[root] >= now:
+                queued_until_s[tails[root]] = ready_s[root]
+                tails[root] += 1
+            ready_s[root] = receive(n + root, ready_s[root], check_ins[visit])
+            is_served[visit] = True
+            served[root] += 1
+            # The answers are those of `emucoll.servers.root_state`, in the same order.
+            if collects:
+                for waiting in range(n if served[root] == n else 0):
+                    answer(waiting)
+                continue
+            predecessor = (rank - 1) % n
+            if roots[predecessor] == root and is_served[predecessor]:
+                answer(predecessor)
+            is_last_of_root = nroots > 1 and visit + 1 == firsts[root + 1]
+            if visit < n and is_served[n + root if is_last_of_root else (visit + 1) % n]:
+                answer(rank)
+    for rank in range(n):
+        answered_s[rank] = receive(rank, checked_in_s[rank], answers[rank])
+    return True
 
 
-@dataclass(slots=True)
-class _Root:
-    """A root and its accept queue."""
+@lru_cache(maxsize=1)
+def _compiled_simulate() -> Callable[..., bool]:
+    # numba takes 64 to 100 MiB, so it is imported only when it is needed.
+    from emucoll.sim.kernels import cached_kernel
 
-    process: _Process
-    state: RootState | CollectingRootState
-    ready_s: float = 0.0
-    """When it has served all connections that are established so far."""
-    half_open: int = 0
-    queued_until_s: deque[float] = field(default_factory=deque)
-    """When each connection in the queue is taken from it."""
-
-
-@dataclass(slots=True)
-class _Visit:
-    """A rank's connection to a root, for one check-in."""
-
-    rank: int
-    check_in: CheckIn
-    second: CheckIn | None = None
-    """The check-in that the rank makes after this one."""
-    tries: int = 0
-    """The number of SYNs that were dropped."""
-    began_s: float = field(init=False)
-    latency_s: float = field(init=False)
-    handshake_s: float = field(init=False)
-    delivery: _Delivery = field(init=False)
-
-
-class _CheckIns:
-    """The simulation of `check_in_all`."""
-
-    def __init__(
-        self,
-        ranks: Sequence[Newcomer],
-        root_hosts: Sequence[int],
-        layout: CheckInLayout,
-        costs: Costs,
-        backlog: int,
-    ) -> None:
-        self._newcomers, self._layout, self._costs = ranks, layout, costs
-        self._backlog = min(backlog, costs.somaxconn)
-        self._ranks = [
-            _Process(costs, each.host, each.start_s + costs.listen_s + costs.listen_s)
-            for each in ranks
-        ]
-        self._roots = [
-            _Root(
-                _Process(costs, host, costs.listen_s),
-                state_of_root(layout, len(ranks), iroot, len(root_hosts)),
-            )
-            for iroot, host in enumerate(root_hosts)
-        ]
-        self._now = 0.0
-        self._numbers = count()
-        self._events: list[tuple[float, int, Callable[[_Visit], None], _Visit]] = []
-        self._checked_in_s = [0.0] * len(ranks)
-        self._answers: dict[int, _Delivery] = {}
-
-    def play(self, order: Sequence[int]) -> tuple[Seconds, Seconds]:
-        """Return the times of `check_in_all`. Raises _NotExact."""
-        n, nroots = len(self._ranks), len(self._roots)
-        for rank in order:
-            address = Address("", rank)  # the root's state only hands it back
-            own = CheckIn(rank, n, root_of(rank, n, nroots), nroots, 0, address, address)
-            visit = _Visit(rank, own, check_in_with_previous_root(own))
-            self._schedule(self._newcomers[rank].start_s, self._start, visit)
-        while self._events:
-            self._now, _, happen, visit = heapq.heappop(self._events)
-            happen(visit)
-        answered_s = [
-            process.receive(self._checked_in_s[rank], self._answers[rank])
-            for rank, process in enumerate(self._ranks)
-        ]
-        return np.array(self._checked_in_s), np.array(answered_s)
-
-    def _schedule(self, when: float, happen: Callable[[_Visit], None], visit: _Visit) -> None:
-        """Schedule an event, after all that are scheduled for the same time."""
-        heapq.heappush(self._events, (when, next(self._numbers), happen, visit))
-
-    def _start(self, visit: _Visit) -> None:
-        """Let a rank connect, after its stagger if it has one."""
-        stagger_s = self._newcomers[visit.rank].stagger_s
-        if stagger_s > 0:
-            self._schedule(self._now + stagger_s, self._connect, visit)
-        else:
-            self._connect(visit)
-
-    def _connect(self, visit: _Visit) -> None:
-        """Let a rank ask for its connection."""
-        rank, root = self._ranks[visit.rank], self._roots[visit.check_in.iroot]
-        visit.latency_s, visit.handshake_s = rank.latencies_to(root.process)
-        visit.began_s = rank.spend(self._now, self._costs.connect_s)
-        self._schedule(visit.began_s + visit.handshake_s, self._handle_syn, visit)
-
-    def _handle_syn(self, visit: _Visit) -> None:
-        """Answer a SYN if the root's backlog has room; if not, the rank sends another one later."""
-        root, retries_s = self._roots[visit.check_in.iroot], self._costs.syn_retries_s
-        queue = root.queued_until_s
-        while queue and queue[0] < self._now:
-            queue.popleft()
-        if root.half_open + len(queue) <= self._backlog:
-            root.half_open += 1
-            self._schedule(self._now + visit.handshake_s, self._send_check_in, visit)
-            return
-        if visit.tries == len(retries_s) or (queue and queue[0] == self._now):
-            raise _NotExact
-        again = visit.began_s + retries_s[visit.tries]
-        visit.tries += 1
-        self._schedule(again + visit.handshake_s, self._handle_syn, visit)
-
-    def _send_check_in(self, visit: _Visit) -> None:
-        """Let a rank that has its connection check in, and wait for the acknowledgement."""
-        rank, root = self._ranks[visit.rank], self._roots[visit.check_in.iroot]
-        visit.delivery = rank.deliver(self._now, root.process, self._layout.size)
-        self._schedule(visit.delivery.established_s, self._serve, visit)
-        acknowledged = self._checked_in_s[visit.rank] = visit.delivery.frame_s + visit.latency_s
-        if visit.second is not None:
-            self._schedule(acknowledged, self._connect, _Visit(visit.rank, visit.second))
-
-    def _serve(self, visit: _Visit) -> None:
-        """Queue an established connection, and work out all that the root will do about it."""
-        root = self._roots[visit.check_in.iroot]
-        root.half_open -= 1
-        if root.ready_s >= self._now:
-            root.queued_until_s.append(root.ready_s)
-        root.ready_s = root.process.receive(root.ready_s, visit.delivery)
-        due = root.state.check_in(visit.check_in)
-        if root.state.complete:
-            due += root.state.finish()
-        for reply, _ in due:
-            self._answer(root, reply.port)
-
-    def _answer(self, root: _Root, rank: int) -> None:
-        """Let a root connect to a rank and send it its successor's address."""
-        process, to = root.process, self._ranks[rank]
-        _, handshake_s = process.latencies_to(to)
-        began = process.spend(root.ready_s, self._costs.connect_s)
-        root.ready_s = began + handshake_s + handshake_s
-        self._answers[rank] = process.deliver(root.ready_s, to, self._layout.connect_info_bytes)
+    return cached_kernel(_simulate)

@@ -20,7 +20,7 @@ Seconds = npt.NDArray[np.float64]
 class Ask(NamedTuple):
     """A request that every client makes, and its answer."""
 
-    request_bytes: int | Sequence[int]
+    request_bytes: int | Sequence[int] | npt.NDArray[np.int64]
     """One size for all clients, or one for each."""
     answer_bytes: int | Sequence[int]
     """Likewise."""

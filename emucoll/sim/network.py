@@ -67,6 +67,8 @@ class VirtualWorld:
         self.clock = VirtualClock(loop)
         self.listeners: dict[Address, VirtualListener] = {}
         self.networks: list[VirtualNetwork] = []
+        self.next_number = 0
+        """The number of the next process."""
         self.dropped_syns: dict[VirtualListener, int] = {}
         """The number of connection requests that each listener dropped because its backlog was
         full.
@@ -79,7 +81,8 @@ class VirtualWorld:
         """Return the network as one more process on `host` sees it. `cpu` is given where processes
         share one.
         """
-        network = VirtualNetwork(self, len(self.networks), host, cpu or Serial())
+        network = VirtualNetwork(self, self.next_number, host, cpu or Serial())
+        self.next_number += 1
         self.networks.append(network)
         if self.path is not None:
             self.path.add("")

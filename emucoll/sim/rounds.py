@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.collectives.rings import HEADER_BYTES
+from emucoll.collectives.rings import HEADER_BYTES, Ring
 from emucoll.collectives.schedule import NEXT, PREV, Exchange, Line, Part, Schedule, both_ways
 from emucoll.errors import UsageError
 from emucoll.sim.cost import Costs
@@ -80,16 +80,22 @@ def wires(hosts: npt.NDArray[np.int64], costs: Costs) -> Wiring:
 
     @lru_cache(maxsize=64)
     def latency(line: Line) -> Times:
-        before = np.roll(hosts, line)
-        between = np.full(len(hosts), costs.latency_s)
-        if costs.intra_rack_latency_s is not None:
-            racks = hosts // costs.hosts_per_rack == before // costs.hosts_per_rack
-            between[racks] = costs.intra_rack_latency_s
-        if costs.intra_host_latency_s is not None:
-            between[hosts == before] = costs.intra_host_latency_s
-        return between
+        return latencies_between(hosts, np.roll(hosts, line), costs)
 
     return latency
+
+
+def latencies_between(
+    hosts: npt.NDArray[np.int64], others: npt.NDArray[np.int64] | int, costs: Costs
+) -> Times:
+    """Return `Costs.latency_between` for each of `hosts` and its counterpart in `others`."""
+    between = np.full(len(hosts), costs.latency_s, dtype=np.float64)
+    if costs.intra_rack_latency_s is not None:
+        racks = hosts // costs.hosts_per_rack == others // costs.hosts_per_rack
+        between[racks] = costs.intra_rack_latency_s
+    if costs.intra_host_latency_s is not None:
+        between[hosts == others] = costs.intra_host_latency_s
+    return between
 
 
 class Stretch(NamedTuple):
@@ -104,6 +110,9 @@ def stretches_of(schedule: Schedule, n: int, rounds: int) -> list[Stretch]:
     """Ask a schedule of `n` ranks for its first `rounds`. The result holds for all its lanes, and
     for records of any size.
     """
+    if type(schedule) is Ring:  # a subclass may change any round
+        alike_rounds = schedule.alike_rounds(n, rounds)
+        return [Stretch(schedule.exchanges(n, steps[0]), len(steps)) for steps in alike_rounds]
     exchanges = (schedule.exchanges(n, step) for step in range(rounds))
     return [_stretch(alike) for _, alike in groupby(exchanges, _without_block_numbers)]
 

@@ -58,7 +58,7 @@ class Band(NamedTuple):
         ranks that are all alike.
         """
         n, reach = len(self.weights), self.reach + abs(k)
-        weights = np.full((n, 2 * reach + 1), -np.inf)
+        weights = _no_effect(n, reach)
         first = reach - self.reach - k
         weights[:, first : first + 2 * self.reach + 1] = self.weights
         return Band(reach, weights)
@@ -66,12 +66,19 @@ class Band(NamedTuple):
     def then(self, other: "Band") -> "Band":
         """Return the effect of these rounds followed by those of `other`."""
         n, reach = len(self.weights), self.reach + other.reach
-        weights = np.full((n, 2 * reach + 1), -np.inf)
+        weights = _no_effect(n, reach)
         for k in range(2 * other.reach + 1):
             before = np.roll(self.weights, k - other.reach, axis=0)
             part = weights[:, k : k + 2 * self.reach + 1]
             np.maximum(part, before + other.weights[:, k, None], out=part)
         return Band(reach, weights)
+
+
+def _no_effect(n: int, reach: int) -> Floats:
+    """Return the weights of a band in which no rank affects any. They are stored by columns, since
+    numpy is slow on many short rows.
+    """
+    return np.full((n, 2 * reach + 1), -np.inf, order="F")
 
 
 def band(exchanges: Sequence[Sequence[Hop]], send_s: Floats, recv_s: Floats) -> Band | None:
@@ -83,7 +90,7 @@ def band(exchanges: Sequence[Sequence[Hop]], send_s: Floats, recv_s: Floats) -> 
     whole = Band(0, np.zeros((n, 1)))
     for hops in exchanges:
         reach = max((abs(hop.line) for hop in hops), default=0)
-        weights = np.full((n, 2 * reach + 1), -np.inf)
+        weights = _no_effect(n, reach)
         weights[:, reach] = len(hops) * send_s
         left = np.zeros(n)
         for number, hop in enumerate(hops, start=1):

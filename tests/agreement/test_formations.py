@@ -23,6 +23,7 @@ from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.skew import UniformSkew
 from emucoll.plans import PLANS
+from emucoll.sim import check_ins
 from emucoll.sim.cost import Costs
 from emucoll.trace import IDLE
 
@@ -61,6 +62,7 @@ def observe(spec: Spec, setting: Setting) -> tuple[list[object], bool]:
     phases = [each for each in zip(run.trace.names, run.trace.wall, strict=True) if each[0] != IDLE]
     servers = [*run.roots] or [run.store]
     is_played = not any(server and server.connections for server in servers)
+    assert bool(run.ranks) != is_played  # ranks are created only to run
     return [*phases, run.totals, outcome.formation_s, type(outcome.trouble)], is_played
 
 
@@ -70,6 +72,10 @@ def compare(spec: Spec, setting: Setting) -> bool:
     assert not is_played
     in_numbers, is_played = observe(spec, setting)
     assert in_numbers == by_events
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(check_ins, "MIN_COMPILED_RANKS", 2)
+        if is_played and resolve(spec).nroots:
+            assert observe(spec, setting) == (by_events, True)
     return is_played
 
 

@@ -145,7 +145,7 @@ class Groups:
         self._run_local_work, self._engine = work, engine
         self._unique_ids: tuple[UniqueId, ...] = ()
         self._kind_states: list[_KindState] = []
-        local_ranks, first_ids = range(ranks[0].rank, ranks[-1].rank + 1), [0]
+        first_ids = [0]
         for number, kind in enumerate(self._spec.groups):
             nroots = (self._group_plan.nroots(kind, size) for size in kind.sizes)
             # Each root has a unique id, and those of all kinds are in one list. This is where each
@@ -155,7 +155,7 @@ class Groups:
             calls = self._group_plan.calls(kind, call_s, attempt)
             phase_prefix = group_phase_name(kind, "")  # such as "groups.tp."
             trace = ranks[0].trace.within(phase_prefix)  # all ranks share one trace
-            memberships = kind.places(local_ranks)
+            memberships = kind.places(range(ranks[0].rank, ranks[-1].rank + 1))
             self._kind_states.append(_KindState(kind, number, trace, memberships, calls, first_ids))
 
     def start(self, ids: tuple[UniqueId, ...]) -> None:

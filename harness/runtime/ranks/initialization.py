@@ -143,7 +143,7 @@ class Initialization:
         """The point-to-point connections by the rank's slot and the listener's name. There is one
         object for each, since it keeps the connections that come before they are expected.
         """
-        self._listeners: list[tuple[Listener, ...]] = [()] * len(ranks)
+        self._listeners: list[tuple[Listener, ...]] = [()] * setup.count
         """The listeners of each rank by its slot, in the order of `Plan.published`; empty until the
         rank has formed.
         """
@@ -156,7 +156,7 @@ class Initialization:
             setup.charges,
             setup.attempt,
         )
-        self.rings: list[Ring | None] = [None] * len(ranks)
+        self.rings: list[Ring | None] = [None] * setup.count
         self._job: Job | None = None
 
     def start(self, job: Job, group_ids: tuple[UniqueId, ...]) -> None:

@@ -43,7 +43,7 @@ from emucoll.sim.faults import Links
 from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
 from emucoll.sim.path import Path
-from emucoll.sim.rounds import Noise, Times, wires
+from emucoll.sim.rounds import Noise, Times, latencies_between, wires
 from emucoll.spans import PER_CLIENT, SpanLog
 from emucoll.trace import Timed, Unmetered
 from emucoll.wire.nccl import UniqueId, root_ranks
@@ -112,8 +112,20 @@ class SimulatedCluster:
         """The number of ranks that have formed the ring."""
         self._failed: asyncio.Future[None] = self.loop.create_future()
 
-    def _create_ranks(self) -> None:
-        """Create every rank with its CPU. The ranks do not run yet."""
+    def may_do_without_ranks(self) -> bool:
+        """Return whether the ranks need to be created only if they turn out to run. Creating them
+        takes longer than computing their times.
+        """
+        spec = self.spec
+        has_peers = any(gather.has_peers(spec.nranks) for gather in self.plan.gathers)
+        needs_ranks = has_peers or spec.groups or spec.program or self.world.path is not None
+        return self.setting.times_only and not needs_ranks
+
+    def create_ranks(self) -> None:
+        """Create every rank with its CPU, unless that is done. The ranks do not run yet."""
+        if self.ranks:
+            return
+        self.world.next_number = 0
         rng = random.Random(self.spec.seed * 1_000_003)
         host_factors = {fault.host: fault.factor for fault in self.spec.faults(HostSlow)}
         shared_cpus: dict[int, Serial] = {}
@@ -126,28 +138,27 @@ class SimulatedCluster:
             # There is only one worker, so a rank's slot in it (the second argument) is its number.
             self.ranks.append(Rank(number, number, network, self.world.clock, self.trace, rng))
 
-    def ranks_in_start_order(self) -> list[Rank]:
+    def start_order(self) -> list[int]:
         """Return the ranks in the order in which a worker starts them: first the leaders of the
         framework's start-up, for which all others wait.
         """
+        ranks = range(self.spec.nranks)
         if (startup := self.plan.front) is None:
-            return self.ranks
+            return list(ranks)
         nroots = max(1, self.resolved.nroots)
         leaders = set(startup.leaders(self.spec.nranks, nroots))
-        return sorted(self.ranks, key=lambda rank: rank.rank not in leaders)
+        return sorted(ranks, key=lambda rank: rank not in leaders)
 
     def store_latencies_s(self) -> Times:
         """Return the latency between each rank and the store."""
-        costs = self.world.costs
-        return np.array(
-            [costs.latency_between(network.host, STORE_HOST) for network in self.networks]
-        )
+        return latencies_between(self.setting.hosts, STORE_HOST, self.world.costs)
 
     def _start_servers(self) -> Job:
         """Start the roots and the store that the run needs, and return what ranks have to know to
         join.
         """
         n, nroots = self.spec.nranks, self.resolved.nroots
+        self.world.next_number = n  # servers come after the ranks, which may not exist yet
         first_ranks = [root_ranks(n, nroots, iroot).start for iroot in range(nroots)]
         unique_ids = tuple(
             self._start_root(n, iroot, nroots, owner=first_rank, spans=self._root_spans)

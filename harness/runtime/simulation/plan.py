@@ -210,7 +210,7 @@ class VectorizedInitialization(Initialization):
             # Some ranks store bytes first, for which request number `awaiting` has to wait.
             told=script.told_bytes,
             awaiting=script.awaiting,
-            order=[rank.slot for rank in cluster.ranks_in_start_order()],
+            order=cluster.start_order(),
             latency_s=cluster.store_latencies_s(),
             costs=cluster.world.costs,
             backlog=LISTEN_BACKLOG,
@@ -391,7 +391,6 @@ class VectorizedInitialization(Initialization):
             finish = self.vectorized_coroutines.compute(script, gather.record_bytes, starts)
             cluster.on_rounds(script.rounds)
             return np.maximum(finish, starts.max()), 0.0  # each rank's CPU time is booked already
-        slowdowns = (cluster.networks[member].cpu.slow for member in members or range(n))
         rounds = gather.rounds(n, self._spec.steps)
         # Stretches are runs of rounds that have the same shape. They are cached by the schedule's
         # `id`, since a user's schedule need not be hashable.
@@ -407,7 +406,7 @@ class VectorizedInitialization(Initialization):
             costs,
             wiring=wiring,  # the latencies between the ranks
             noise=cluster.noise,
-            slow={slot: factor for slot, factor in enumerate(slowdowns) if factor != 1},
+            slow=self._slowdowns(members or range(n)),
             heard=cluster.on_rounds,  # reports the progress
             stretches=self._stretches_cache[key],
         )
@@ -417,6 +416,13 @@ class VectorizedInitialization(Initialization):
         # the past, so it goes on when the last one has come.
         finish = np.maximum(result.finish, starts.max())
         return finish, result.messages / n * (costs.send_s + costs.recv_s)
+
+    def _slowdowns(self, members: Sequence[int]) -> dict[int, float]:
+        """Return the factors of the members whose CPUs are slow, by their position."""
+        if not self._spec.inject:
+            return {}
+        factors = (self._cluster.networks[member].cpu.slow for member in members)
+        return {position: factor for position, factor in enumerate(factors) if factor != 1}
 
     # -- all steps at once
 
@@ -458,6 +464,7 @@ class VectorizedInitialization(Initialization):
                 if timer != REST:
                     _add_spans(trace, timer, NO_PEERS, begins_s, times)
         except Exception as error:  # the schedule may be the user's own code
+            cluster.create_ranks()
             cluster.rank_failed(cluster.ranks[int(formed_s.argmax())], error)
             return None
         return times
@@ -495,9 +502,10 @@ class VectorizedInitialization(Initialization):
         finish, cpu_s = self._compute_rounds(call.gather, begins_s)
         call.began_s, call.ended_s = float(begins_s.min()), float(finish.max())
         call.ranks_left = 0
-        for network, free_at in zip(self._cluster.networks, finish.tolist(), strict=True):
-            network.cpu.free_at = free_at
-            network.cpu.busy_s += cpu_s
+        if self.formed_s is None:  # otherwise no rank runs, and only times are wanted
+            for network, free_at in zip(self._cluster.networks, finish.tolist(), strict=True):
+                network.cpu.free_at = free_at
+                network.cpu.busy_s += cpu_s
         return finish
 
     def _compute_barriers(self, begins_s: Times) -> Times:
@@ -505,6 +513,9 @@ class VectorizedInitialization(Initialization):
         `begins_s` has when each rank begins.
         """
         assert self._barriers is not None
+        if self.formed_s is not None:  # no rank runs, and only times are wanted
+            sizes, hosts = self._extent.host_map.sizes, self._cluster.setting.hosts
+            return self._barriers.compute_times(sizes, hosts, begins_s)
         networks, starts = self._cluster.networks, begins_s.tolist()
         finish: list[float] = []
         while len(finish) < len(starts):

@@ -211,7 +211,8 @@ def _mark_as_simulated(result: RunResult, simulator: VirtualRun, simulation: Sim
         for gather in simulator.plan.gathers
         if is_vectorized(spec, simulator.setting, gather)
     }
-    result.kind, result.trace_hash = "simulated", simulator.digest()
+    result.kind = "simulated"
+    result.trace_hash = None if simulator.setting.times_only else simulator.digest()
     result.workers, result.saturated, result.memory = None, None, Memory()
     result.phases = [
         msgspec.structs.replace(phase, kind="simulated", cpu_s=None)

@@ -130,7 +130,8 @@ class VirtualRun(SimulatedCluster):
     async def _run_all(self) -> None:
         """Start all servers and ranks, and wait for the last rank, or for a failure."""
         LimitWatch(self)  # attaches itself to the network and the loop
-        self._create_ranks()
+        if not self.may_do_without_ranks():
+            self.create_ranks()
         self._job = self._start_servers()
         initialization = VectorizedInitialization(self, self._job)
         if self.spec.program is not None:
@@ -174,7 +175,8 @@ class VirtualRun(SimulatedCluster):
         faults keep a rank from starting, or schedule its crash.
         """
         crashes_s = {fault.rank: fault.at_s for fault in self.spec.faults(RankCrash)}
-        for rank in self.ranks_in_start_order():
+        self.create_ranks()
+        for rank in map(self.ranks.__getitem__, self.start_order()):
             if self.faults.never_starts(rank.rank):
                 rank.phase = self.trace.phase(NEVER_STARTED)
                 continue
@@ -278,6 +280,7 @@ class VirtualRun(SimulatedCluster):
 
     def _record_who_waits(self) -> None:
         """Record which peer each rank waits for, and the store's keys that clients wait for."""
+        self.create_ranks()
         self.outcome.waiting[WORKER] = waiting_ranks(self.ranks, self.trace, self.totals)
         self.outcome.stacks = self._collect_stacks()
         if self.store is not None:
@@ -313,7 +316,9 @@ class VirtualRun(SimulatedCluster):
             ended=ended_s,
             program=None if self._program is None else self._program.report(),
             cpu_s={},
-            peak_descriptors=max(network.peak_descriptors for network in self.networks),
+            peak_descriptors=max(
+                (network.peak_descriptors for network in self.networks), default=0
+            ),
             held_descriptors=sum(network.held_descriptors for network in self.networks)
             + initialization.vectorized_coroutines.descriptors,
         )

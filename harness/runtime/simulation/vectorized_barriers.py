@@ -12,6 +12,9 @@ from collections.abc import Awaitable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
+import numpy as np
+
+from emucoll.harness.spec.profiles.clusters import Hosts
 from emucoll.net.counters import Counters
 from emucoll.net.waits import wait_readable
 from emucoll.p2p import PointToPoint, barrier
@@ -20,6 +23,7 @@ from emucoll.sim.cost import Costs
 from emucoll.sim.loop import VirtualLoop
 from emucoll.sim.naps import Nap
 from emucoll.sim.network import Serial, VirtualNetwork, VirtualWorld
+from emucoll.sim.rounds import Times
 from emucoll.trace import Trace
 
 _ROUNDING_DIGITS = 12
@@ -124,19 +128,12 @@ class VectorizedBarriers:
         it at `starts`, and their CPUs are free at `free_s`. The work that it costs them is added
         to their counters.
         """
-        # With times relative to the first arrival, most hosts are the same case: simulate it once.
         first = min(starts)
-        hosts = tuple(network.host for network in networks)
-        case = _BarrierCase(
-            starts=tuple(round(time - first, _ROUNDING_DIGITS) for time in starts),
-            cpu_free_s=tuple(round(time - first, _ROUNDING_DIGITS) for time in free_s),
-            # If all ranks are on one host, it does not matter which.
-            hosts=hosts if len(set(hosts)) > 1 else (0,) * len(hosts),
+        outcomes = self._outcomes(
+            [time - first for time in starts],
+            [time - first for time in free_s],
+            [network.host for network in networks],
         )
-        outcomes = self._known.get(case)
-        if outcomes is None:
-            with ThreadPoolExecutor(1) as executor:  # an event loop cannot run within another
-                outcomes = self._known[case] = executor.submit(self._run, case).result()
         for network, outcome in zip(networks, outcomes, strict=True):
             network.cpu.free_at = first + outcome.free_s
             network.cpu.busy_s += outcome.busy_s
@@ -145,6 +142,46 @@ class VectorizedBarriers:
                 network.peak_descriptors, network.held_descriptors + outcome.descriptors
             )
         return [first + outcome.finish_s for outcome in outcomes]
+
+    def compute_times(self, sizes: Sequence[int], hosts: Hosts, starts: Times) -> Times:
+        """Return when each rank of the job has passed its barrier, without counting any work.
+        `sizes` has the number of ranks in each barrier. Rank r is on `hosts[r]`, and reaches the
+        barrier at `starts[r]` with a free CPU.
+        """
+        counts = np.array(sizes)
+        first_ranks = np.cumsum(counts) - counts
+        finish = np.empty_like(starts)
+        for size in set(sizes):
+            ranks = first_ranks[counts == size, None] + np.arange(size)  # a row for each barrier
+            first_s = starts[ranks].min(axis=1, keepdims=True)
+            is_spread = np.ptp(hosts[ranks], axis=1, keepdims=True) > 0
+            rows = np.hstack([starts[ranks] - first_s, hosts[ranks] * is_spread])
+            # Rows are compared as bytes, which is much faster than `np.unique(axis=0)`.
+            packed = rows.view(f"V{rows[0].nbytes}").ravel()
+            _, examples, case_of_row = np.unique(packed, return_index=True, return_inverse=True)
+            passed_s = []
+            for row in rows[examples].tolist():
+                outcomes = self._outcomes(row[:size], row[:size], list(map(int, row[size:])))
+                passed_s.append([outcome.finish_s for outcome in outcomes])
+            finish[ranks] = first_s + np.array(passed_s)[case_of_row]
+        return finish
+
+    def _outcomes(
+        self, starts: Sequence[float], free_s: Sequence[float], hosts: Sequence[int]
+    ) -> list[_RankOutcome]:
+        """Return the outcomes of a barrier whose times are relative to the first arrival. Most
+        hosts are then the same case, which is simulated once.
+        """
+        case = _BarrierCase(
+            starts=tuple(round(time, _ROUNDING_DIGITS) for time in starts),
+            cpu_free_s=tuple(round(time, _ROUNDING_DIGITS) for time in free_s),
+            # If all ranks are on one host, it does not matter which.
+            hosts=tuple(hosts) if len(set(hosts)) > 1 else (0,) * len(hosts),
+        )
+        if case not in self._known:
+            with ThreadPoolExecutor(1) as executor:  # an event loop cannot run within another
+                self._known[case] = executor.submit(self._run, case).result()
+        return self._known[case]
 
     def _run(self, case: _BarrierCase) -> list[_RankOutcome]:
         """Simulate one case in a virtual world of its own."""

@@ -16,7 +16,7 @@ from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.net.base import LISTEN_BACKLOG
 from emucoll.rank import Job
-from emucoll.sim.check_ins import Newcomer, check_in_all
+from emucoll.sim.check_ins import Newcomers, check_in_all
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import Times
@@ -73,20 +73,21 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job, starts: Times) 
     the store, set the rank's own address (unanswered), wait for the next rank's key, and get it.
     """
     costs = cluster.world.costs
-    keys = [address_key(job.comm, rank) for rank in range(job.nranks)]
-    next_keys, address = keys[1:] + keys[:1], bytes(ADDRESS_BYTES)
+    key_bytes = [len(address_key(job.comm, rank)) for rank in range(job.nranks)]
+    next_key_bytes = np.roll(key_bytes, -1)
+    set_bytes = len(tcpstore.set_request(b"", bytes(ADDRESS_BYTES)))  # without the key
     value_bytes = tcpstore.LENGTH_BYTES + ADDRESS_BYTES
     # Only the sizes of requests and answers matter here, not their content.
     greet = Ask(len(tcpstore.validate() + tcpstore.ping(0)), answer_bytes=tcpstore.NONCE_BYTES)
-    wait = Ask([len(tcpstore.wait_request((key,))) for key in next_keys], answer_bytes=1)
-    get_bytes = [len(tcpstore.get_request(key)) for key in next_keys]
+    wait = Ask(len(tcpstore.wait_request((b"",))) + next_key_bytes, answer_bytes=1)
+    get_bytes = len(tcpstore.get_request(b"")) + next_key_bytes
     get = Ask(get_bytes, answer_bytes=value_bytes, reads=2)  # the length, then the value
     answered = ask_all(
         [greet, wait, get],
         # Each rank sends its SET before request 1, the WAIT, which the next rank's SET answers.
-        told={rank: len(tcpstore.set_request(key, address)) for rank, key in enumerate(keys)},
+        told={rank: set_bytes + size for rank, size in enumerate(key_bytes)},
         awaiting=1,
-        order=[rank.slot for rank in cluster.ranks_in_start_order()],
+        order=cluster.start_order(),
         latency_s=cluster.store_latencies_s(),
         costs=costs,
         backlog=LISTEN_BACKLOG,
@@ -122,8 +123,8 @@ def _compute_root_check_ins(cluster: SimulatedCluster, job: Job, starts: Times) 
         for local_id in range(ranks_of_root)
     ]
     times = check_in_all(
-        ranks=list(map(Newcomer, cluster.setting.hosts.tolist(), starts.tolist(), staggers_s)),
-        order=[rank.slot for rank in cluster.ranks_in_start_order()],
+        ranks=Newcomers(cluster.setting.hosts, starts, np.array(staggers_s)),
+        order=cluster.start_order(),
         root_hosts=[network.host for network in cluster.root_networks],
         layout=formation.check_in,
         costs=cluster.world.costs,

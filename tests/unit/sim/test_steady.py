@@ -136,3 +136,19 @@ def test_a_bidirectional_ring_is_hardly_played(
     word_goes_round = slow or (order, costs, skew_s) == ("random", COSTS, 0.3)
     if not word_goes_round:  # from the one rank that sets the pace, or of the last that came
         assert hardly < whole / 2
+
+
+@pytest.mark.parametrize("n", [3, 63, 130, 1100])
+@pytest.mark.parametrize("record_bytes", [28, 100_000])
+def test_a_backward_lane_in_blocks_equals_one_round_at_a_time(n: int, record_bytes: int) -> None:
+    """Noise, even of zero, takes the general kernel. The large records queue for the wire."""
+    shape = rounds._RoundShape(exchanges=(1,), lines=(-1,), sizes=(record_bytes,))
+    wiring = wires(np.arange(n) // 8, COSTS)
+    no_delay = Noise(np.zeros(2 * n), lambda _, count: np.zeros(count, dtype=np.int64))
+
+    def cpu_and_wire(noise: Noise | None) -> list[list[float]]:
+        cpu, wire = np.random.default_rng(n).uniform(0.0, 0.01, n), np.zeros(n)
+        shape.play(300 if n > 8 else 60, cpu, wire, COSTS, wiring, noise, {}, lambda _: None)
+        return [cpu.tolist(), wire.tolist()]
+
+    assert cpu_and_wire(None) == cpu_and_wire(no_delay)
