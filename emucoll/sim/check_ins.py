@@ -78,20 +78,24 @@ def check_in_all(
     if costs.handshake_latency_s is not None:
         handshake_s = np.full(len(visitors), float(costs.handshake_latency_s))
     prices = _Prices(
-        *map(float, (costs.listen_s, costs.connect_s, costs.accept_s, costs.send_s, costs.recv_s)),
+        listen_s=float(costs.listen_s),
+        connect_s=float(costs.connect_s),
+        accept_s=float(costs.accept_s),
+        send_s=float(costs.send_s),
+        recv_s=float(costs.recv_s),
         hello_s=float(costs.byte_s * HELLO_BYTES),
         check_in_s=float(costs.byte_s * (LENGTH_BYTES + layout.size)),
         answer_s=float(costs.byte_s * (LENGTH_BYTES + layout.connect_info_bytes)),
     )
     checked_in_s, answered_s = np.zeros(n), np.zeros(n)
-    inputs = (
-        *(np.array(order), ranks.starts_s, ranks.staggers_s, firsts, visitors, roots),
-        *(latency_s, handshake_s, np.array(costs.syn_retries_s, dtype=np.float64)),
-    )
-    # The interpreter is faster with lists than with arrays.
-    is_compiled = n >= MIN_COMPILED_RANKS
-    is_exact = (_compiled_simulate() if is_compiled else _simulate)(
-        *(values if is_compiled else values.tolist() for values in inputs),
+    inputs: list[Any] = [np.array(order), ranks.starts_s, ranks.staggers_s, firsts, visitors, roots]
+    inputs += [latency_s, handshake_s, np.array(costs.syn_retries_s, dtype=np.float64)]
+    if n >= MIN_COMPILED_RANKS:
+        simulate = _compiled_simulate()
+    else:  # the interpreter is faster with lists than with arrays
+        simulate, inputs = _simulate, [values.tolist() for values in inputs]
+    is_exact = simulate(
+        *inputs,
         prices,
         min(backlog, costs.somaxconn),
         layout.collects,

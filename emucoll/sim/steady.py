@@ -132,10 +132,8 @@ def _predict_cycles(turn: Band, times: int, starts: Floats, same: float) -> Floa
     own = turn.weights[:, turn.reach]
     pace = float(own.max())
     weights = turn.weights - pace
-    # The entries of one column form cycles around the ring. If these gain on the pace by more than
-    # rounding explains, the search would only use up its sweeps.
-    if any(column.mean() > 2 * same + _ROUNDING_OF_MEAN * pace for column in weights.T):
-        return None
+    if _has_simple_cycle_above(Band(turn.reach, weights), 2 * same + _ROUNDING_OF_MEAN * pace):
+        return None  # the search would only use up its sweeps
     upper, length = starts.copy(), np.zeros(len(starts), dtype=np.int64)
     if not _compiled_search()(upper, length, weights, turn.reach, same, _MAX_SWEEPS):
         return None  # a longer cycle than those tried sets the pace
@@ -146,6 +144,18 @@ def _predict_cycles(turn: Band, times: int, starts: Floats, same: float) -> Floa
     if length.max() > times or not np.all(lower >= upper - same):
         return None
     return lower + times * pace
+
+
+def _has_simple_cycle_above(turn: Band, mean_s: float) -> bool:
+    """Return whether a cycle that is quick to find has a mean weight above `mean_s`: one that goes
+    around the ring in equal steps, or back and forth between two ranks.
+    """
+    reach, weights = turn
+    for k in range(1, reach + 1):
+        forth, back = weights[:, reach + k], weights[:, reach - k]
+        if max(forth.mean(), back.mean(), np.max(forth + np.roll(back, k)) / 2) > mean_s:
+            return True
+    return False
 
 
 def _find_longest_paths(

@@ -262,7 +262,8 @@ class _Simulations:
             clusters[stand_ins[largest]] += raised.values()
         results = self._simulate(clusters)
         nominal = {(plan, n): times[0] for (plan, n), times in results.items() if n in sizes}
-        sampled, sensitivities = {}, []
+        sampled = {}
+        sensitivities: list[Sensitivity] = []
         for plan in spec.names:
             for n, stand_in in stand_ins.items():
                 unchanged, *varied = results[plan, stand_in]

@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 
 from emucoll.collectives import ALLGATHERS
+from emucoll.collectives.rings import Ring
 from emucoll.sim import rounds
 from emucoll.sim.cost import Costs
-from emucoll.sim.rounds import Noise, Times, play, wires
+from emucoll.sim.rounds import Noise, Times, play, stretches_of, wires
 from emucoll.sim.steady import Band, Hop, band, predict
 
 US = 1e-6
@@ -152,3 +153,14 @@ def test_a_backward_lane_in_blocks_equals_one_round_at_a_time(n: int, record_byt
         return [cpu.tolist(), wire.tolist()]
 
     assert cpu_and_wire(None) == cpu_and_wire(no_delay)
+
+
+@pytest.mark.parametrize("name", ["ring", "ring-bidir", "ring-bidir-headerless"])
+def test_a_ring_knows_its_stretches_without_listing_its_rounds(name: str) -> None:
+    class Listed(Ring):
+        """A subclass is asked for every round."""
+
+    ring = ALLGATHERS[name]
+    for n in range(1, 10):
+        for count in range(ring.rounds(n) + 1):
+            assert stretches_of(ring, n, count) == stretches_of(Listed(**vars(ring)), n, count)
