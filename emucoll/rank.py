@@ -187,7 +187,7 @@ class Rank:
         """
         if self.members is not None and isinstance(peer, int):
             peer = self.members[peer]
-        return Span(self, self.trace.phase(name), peer)
+        return Span(self, self.trace.indexes.get(name) or self.trace.phase(name), peer)
 
     @contextmanager
     def member(

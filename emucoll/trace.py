@@ -56,13 +56,15 @@ class Trace:
         """`now` reads the ranks' clock, in seconds."""
         self.count = count
         self.now = now
+        self.counts_cpu = True
         self.names: list[str] = [LOOP]
         """The names of the phases, by index."""
         self.wall: list[array[float]] = [array("d", bytes(8 * count))]
         """For each phase, each rank's seconds of wall time, by slot."""
         self.cpu: list[float] = [0.0]
         """The seconds of CPU time of each phase, summed over the ranks. Whole after `to_loop`."""
-        self._index = {LOOP: 0}
+        self.indexes = {LOOP: 0}
+        """The results of `phase` so far."""
         self._resumptions: dict[int, Callable[[], None]] = {}
         self._slot = 0
         self._stretches: dict[int, float] = {}
@@ -83,9 +85,9 @@ class Trace:
 
     def phase(self, name: str) -> int:
         """Return the index of the phase `name`, which is created on first use."""
-        index = self._index.get(name)
+        index = self.indexes.get(name)
         if index is None:
-            index = self._index[name] = len(self.names)
+            index = self.indexes[name] = len(self.names)
             self.names.append(name)
             self.wall.append(array("d", bytes(8 * self.count)))
             self.cpu.append(0.0)
@@ -147,6 +149,10 @@ class Unmetered(Trace):
     rank's.
     """
 
+    def __init__(self, count: int, now: Callable[[], float] = monotonic) -> None:
+        super().__init__(count, now)
+        self.counts_cpu = False
+
     def switch(self, phase: int) -> None:
         """Do nothing: there is no CPU time to count."""
 
@@ -160,14 +166,16 @@ class _PrefixedTrace(Trace):
     def __init__(self, whole: Trace, prefix: str) -> None:
         self._whole = whole
         self._prefix = prefix
-        self.count, self.now = whole.count, whole.now
+        self.count, self.now, self.counts_cpu = whole.count, whole.now, whole.counts_cpu
+        self.indexes = {}
         self.names, self.wall, self.cpu = whole.names, whole.wall, whole.cpu
         self.moved, self.spans = whole.moved, whole.spans
         self.retries = self.requests = 0
         self.dropped = whole.dropped
 
     def phase(self, name: str) -> int:
-        return self._whole.phase(self._prefix + name.rpartition(".")[2])
+        index = self.indexes[name] = self._whole.phase(self._prefix + name.rpartition(".")[2])
+        return index
 
     def switch(self, phase: int) -> None:
         self._whole.switch(phase)
@@ -221,7 +229,8 @@ class Span:
         self._open = True
         rank.youngest, rank.phase, rank.peer = self, self._phase, self._peer
         trace = rank.trace
-        trace.switch(self._phase)
+        if trace.counts_cpu:
+            trace.switch(self._phase)
         if trace.moved is not None:
             trace.moved(rank)
         self._start = self._since = trace.now()
@@ -240,7 +249,7 @@ class Span:
         """Leave `s` seconds out of the phase's wall time."""
         self._start += s
 
-    def __exit__(self, kind: object, *_: object) -> None:
+    def __exit__(self, kind: object, _error: object, _traceback: object) -> None:
         """End the span. After an error the rank stays in the phase, so that reports can name it."""
         rank = self._rank
         trace = rank.trace

@@ -96,14 +96,16 @@ def count_roots(formation: Formation, nranks: int, asked: int | None) -> int:
     return asked or -(-nranks // formation.ranks_per_root)
 
 
-async def connect(rank: Rank, address: Address, job: Job, backoff: Backoff) -> Channel:
-    """Connect to `address`, and try again after the pauses that `backoff` has for the error. Raises
-    ConnectFailed when there are none left.
+async def connect(rank: Rank, address: Address, job: Job, backoff: Backoff | None) -> Channel:
+    """Connect to `address`, and try again after the pauses that `backoff` has for the error; with
+    None, after those of NCCL 2.24 and later. Raises ConnectFailed when there are none left.
     """
     while True:
         try:
             return await rank.network.connect(address, job.deadline_s)
         except ConnectFailed as error:
+            if backoff is None:  # made only now, since nearly every first try succeeds
+                backoff = nccl_backoff()
             wait_s = pause_s(backoff, error.code)
             if wait_s is None:
                 raise
@@ -123,7 +125,7 @@ async def connect_bootstrap(
     Without `backoff`, connecting is tried again as in NCCL 2.24 and later. Without `magic`, the
     hello has the job's.
     """
-    channel = await connect(rank, address, job, nccl_backoff() if backoff is None else backoff)
+    channel = await connect(rank, address, job, backoff)
     await channel.send(pack_hello(job.magic if magic is None else magic, SocketType.BOOTSTRAP))
     return channel
 

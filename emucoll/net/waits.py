@@ -9,7 +9,7 @@ import asyncio
 import types
 from asyncio.tasks import _enter_task, _leave_task  # asyncio provides them for other Task classes
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
-from typing import Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from emucoll.errors import DriveError
 
@@ -19,8 +19,12 @@ T = TypeVar("T")
 class _Ready:
     """An awaitable that never suspends its caller."""
 
-    def __await__(self) -> Generator[object, None, None]:
-        return iter(())  # type: ignore[return-value]
+    if TYPE_CHECKING:
+
+        def __await__(self) -> Generator[object, None, None]: ...
+
+    else:
+        __await__ = ().__iter__  # a built-in method, which costs a fraction of one in Python
 
 
 READY = _Ready()
@@ -65,9 +69,10 @@ def wait_readable(channel: Pollable) -> Generator[object, None, None]:
     """Suspend until the network calls `channel.reader.step()`. Only one coroutine may wait to read
     from a channel.
     """
-    waits_for = begin_read_wait(channel)
+    assert channel.reader is None, "two readers wait on one channel"
+    channel.reader = waiter = _Waiter() if _running is None else _running
     try:
-        yield waits_for
+        yield waiter.waits_for
     finally:
         channel.reader = None
 
@@ -268,7 +273,7 @@ class DirectTask(asyncio.Future[Any]):
     def step(self, _: object = None) -> None:
         """Resume the coroutine until its next wait."""
         global _running
-        loop, around = self.get_loop(), None
+        loop, around = self._loop, None
         try:
             _enter_task(loop, self)  # type: ignore[arg-type]
         except RuntimeError:  # another task is running, and has woken this one by closing a channel
@@ -449,13 +454,12 @@ class Deadline:
 
     def __init__(self, limit_s: float) -> None:
         """Cancel the running Task in `limit_s` seconds, unless `over` is called before."""
-        loop = asyncio.get_running_loop()
-        task = asyncio.current_task(loop)
+        task = asyncio.current_task()
         assert task is not None, "only a Task can be ended"
         self._task = task
         self._cancels = task.cancelling()
         self._passed = False
-        self._timer = loop.call_later(limit_s, self._expire)
+        self._timer = task.get_loop().call_later(limit_s, self._expire)
 
     def _expire(self) -> None:
         self._passed = True
@@ -475,11 +479,11 @@ def within(limit_s: float, coroutine: Awaitable[T]) -> Generator[Any, Any, T]:
     A timer is set only if the coroutine has to wait. This function is a single generator, since
     every resumption passes through it.
     """
-    steps = cast("Coroutine[Any, Any, T]", coroutine)
+    steps: Coroutine[Any, Any, T] = coroutine  # type: ignore[assignment]
     try:
         waits_for = steps.send(None)
     except StopIteration as stop:
-        return cast("T", stop.value)
+        return stop.value  # type: ignore[no-any-return]
     deadline = Deadline(limit_s)
     try:
         while True:
@@ -491,7 +495,7 @@ def within(limit_s: float, coroutine: Awaitable[T]) -> Generator[Any, Any, T]:
                 waits_for = steps.send(value)
     except StopIteration as stop:
         deadline.over()
-        return cast("T", stop.value)
+        return stop.value  # type: ignore[no-any-return]
     except BaseException as error:
         if deadline.over() and isinstance(error, asyncio.CancelledError):
             raise TimeoutError from error

@@ -19,6 +19,7 @@ from emucoll.sim.process import SimulatedProcess
 
 SEND_BOUND_BYTES = 256 * 1024
 """Bytes queued beyond the connection's window above which `send` suspends its caller."""
+_NEVER = math.inf
 
 
 class VirtualChannel(Pollable):
@@ -47,7 +48,8 @@ class VirtualChannel(Pollable):
         """Make one end for the process of `network`. Whoever makes both ends sets `peer` on
         each.
         """
-        super().__init__()
+        self.reader = self.writer = None  # as in Pollable, without the cost of a call
+        self.both_ways = False
         self.network = network
         self.latency_s = latency_s
         self.peer: VirtualChannel = self
@@ -80,59 +82,62 @@ class VirtualChannel(Pollable):
         """See Channel.send."""
         if self._closed or self._broken:
             raise ConnectionClosed("the connection was lost: it is closed")
-        counters = self.network.counters
+        network, size = self.network, len(data)
+        counters = network.counters
         counters.messages += messages
-        counters.bytes_sent += len(data)
+        counters.bytes_sent += size
         counters.writes += 1
+        if type(data) is not bytes:
+            data = bytes(data)
         if self._queue is None:
-            if self._free_window_bytes() >= len(data):
-                self._transmit(bytes(data))
+            if self.peer.unread + size <= network.costs.window_bytes:
+                self._transmit(data, size)
                 return READY
             self._queue = deque()
-        self._queue.append(bytes(data))
-        self._queued_bytes += len(data)
+        self._queue.append(data)
+        self._queued_bytes += size
         self._transmit_queue()
         return READY if self._queued_bytes <= self.bound else self._drained(self.bound)
 
-    def _free_window_bytes(self) -> int:
-        return self.network.costs.window_bytes - self.peer.unread
-
-    def _transmit(self, data: bytes) -> None:
+    def _transmit(self, data: bytes, size: int) -> None:
         """Send data at once: determine when it leaves this process and when it arrives, and
         schedule its arrival at the peer.
         """
-        network, costs, loop = self.network, self.network.costs, self.network.loop
-        now = loop.time()
-        leaves = now
-        world = network.world
-        before = None
-        if world.path is not None:
-            before = world.path.close(network.number, now, network.cpu.done_s(now))
-        send_s = costs.send_s + costs.contention_s if self.both_ways else costs.send_s
-        if send_s:
-            leaves = network.cpu.spend(now, send_s)
-        written = leaves
+        network, peer = self.network, self.peer
+        costs, loop, world = network.costs, network.loop, network.world
+        written = loop.now
+        if (path := world.path) is not None:
+            before = path.close(network.number, written, network.cpu.done_s(written))
+        # `Serial.spend` is written out here and in `_read`, which run for every message.
+        if seconds := costs.send_s + costs.contention_s if self.both_ways else costs.send_s:
+            cpu = network.cpu
+            seconds *= cpu.slow
+            cpu.busy_s += seconds
+            cpu.free_at = written = (cpu.free_at if cpu.free_at > written else written) + seconds
+        leaves = written
         if costs.byte_s:
-            leaves = network.wire.spend(leaves, costs.byte_s * len(data))
+            wire, seconds = network.wire, costs.byte_s * size
+            wire.busy_s += seconds
+            wire.free_at = leaves = (wire.free_at if wire.free_at > leaves else leaves) + seconds
         arrives = leaves + self.latency_s
         if world.jitter is not None:
             arrives += world.jitter()
         if world.links is not None:
-            late_s = world.links.late_s(network.host, self.peer.network.host, leaves)
-            arrives = math.inf if late_s is None else arrives + late_s
+            late_s = world.links.late_s(network.host, peer.network.host, leaves)
+            arrives = _NEVER if late_s is None else arrives + late_s
         if arrives < self._last_arrival_s:
             arrives = self._last_arrival_s
         self._last_arrival_s = arrives
-        self.peer.unread += len(data)
-        if arrives < math.inf:
-            if world.path is not None:
+        peer.unread += size
+        if arrives < _NEVER:
+            if path is not None:
                 ends: tuple[tuple[float, What], ...] = (
                     (written, "cpu"),
                     (leaves, "bytes"),
                     (arrives, "latency"),
                 )
-                self.peer.add_cause(world.path.goes_on(before, network.number, ends))
-            loop.at(arrives, VirtualChannel._arrive, self.peer, data)
+                peer.add_cause(path.goes_on(before, network.number, ends))
+            loop.at(arrives, _ARRIVE, peer, data)
 
     def add_cause(self, cause: Piece | None) -> None:
         """Note the cause of a message that is on its way to this end."""
@@ -143,16 +148,16 @@ class VirtualChannel(Pollable):
     def _transmit_queue(self) -> None:
         """Transmit as much of the queue as fits into the window."""
         queue = self._queue
-        while queue and (room := self._free_window_bytes()) > 0:
+        while queue and (room := self.network.costs.window_bytes - self.peer.unread) > 0:
             data = queue[0]
             if len(data) <= room:
                 queue.popleft()
                 self._queued_bytes -= len(data)
-                self._transmit(data)
+                self._transmit(data, len(data))
             else:
                 queue[0] = data[room:]
                 self._queued_bytes -= room
-                self._transmit(data[:room])
+                self._transmit(data[:room], room)
         if not queue:
             self._queue = None
             if self.writer is not None:
@@ -178,7 +183,7 @@ class VirtualChannel(Pollable):
         """See Channel.acknowledged."""
         await self.flush()
         loop = self.network.loop
-        if self._last_arrival_s == math.inf:
+        if self._last_arrival_s == _NEVER:
             await loop.create_future()  # the data never arrives, so no acknowledgement ever comes
         await until(loop, self._last_arrival_s + self.latency_s)
         if self._broken or self._closed:
@@ -201,18 +206,13 @@ class VirtualChannel(Pollable):
         if self._closed:
             self._answer_with_reset()
             return
-        here = self._arrived
-        if not here:
-            self._arrived = data
-        elif isinstance(here, bytearray):
+        if here := self._arrived:
+            if not isinstance(here, bytearray):
+                self._arrived = here = bytearray(here)
             here += data
         else:
-            self._arrived = bytearray(here) + data
-        if (
-            self.reader is not None
-            and not self._is_reading
-            and len(self._arrived) >= self._wanted_bytes
-        ):
+            self._arrived = here = data
+        if self.reader is not None and not self._is_reading and len(here) >= self._wanted_bytes:
             if cause is not None and (path := self.network.world.path) is not None:
                 self.network.woken(path, cause)
             self._read()
@@ -220,17 +220,23 @@ class VirtualChannel(Pollable):
     def _read(self) -> None:
         """Spend the CPU time of a read, then resume the reader, whose data has arrived."""
         network = self.network
-        recv_s = self._recv_s()
-        if recv_s:
+        costs, loop = network.costs, network.loop
+        if seconds := costs.recv_s + costs.contention_s if self.both_ways else costs.recv_s:
             self._is_reading = True
-            done = network.cpu.spend(network.loop.time(), recv_s)
-            network.loop.at(done, VirtualChannel._finish_read, self)
+            cpu, now = network.cpu, loop.now
+            seconds *= cpu.slow
+            cpu.busy_s += seconds
+            cpu.free_at = done = (cpu.free_at if cpu.free_at > now else now) + seconds
+            loop.at(done, _FINISH_READ, self)
         else:
             self._finish_read()
 
-    def _recv_s(self) -> float:
+    def _is_reading_free(self) -> bool:
+        """Return whether a read takes no time. Its caller is then not suspended for data that is
+        there, since it can't be resumed from inside its own call.
+        """
         costs = self.network.costs
-        return costs.recv_s + costs.contention_s if self.both_ways else costs.recv_s
+        return not (costs.recv_s or (self.both_ways and costs.contention_s))
 
     def _finish_read(self, _: None = None) -> None:
         self._is_reading = False
@@ -238,10 +244,12 @@ class VirtualChannel(Pollable):
             self.reader.step()
 
     def _wait_to_read(self, wanted: int) -> Generator[object, None, None]:
-        """Wait until `wanted` bytes have arrived and are read, or until no more can come."""
+        """Wait until `wanted` bytes have arrived and are read, or until no more can come. `recv`
+        and `recv_some` have these lines in themselves, which saves a generator for each message.
+        """
         are_here = len(self._arrived) >= wanted
-        if are_here and not self._recv_s():
-            return  # it takes no time, and the caller can't be resumed from inside its own call
+        if are_here and self._is_reading_free():
+            return
         self._wanted_bytes = wanted
         waits_for = begin_read_wait(self)
         if are_here:
@@ -254,16 +262,23 @@ class VirtualChannel(Pollable):
     @types.coroutine
     def recv(self, n: int) -> Generator[object, None, bytes]:
         """See Channel.recv."""
-        most = max(1, self.network.costs.window_bytes // 2)
-        if n > most:
-            return (yield from self._recv_in_parts(n, most))
-        if not n or (len(self._arrived) >= n and not self._recv_s()):
+        if n + n > self.network.costs.window_bytes and n > 1:
+            return (yield from self._recv_in_parts(n, max(1, self.network.costs.window_bytes // 2)))
+        are_here = len(self._arrived) >= n
+        if are_here and (not n or self._is_reading_free()):
             return self._take_arrived(n)
         while True:
-            if len(self._arrived) < n and (self._ended or self._closed):
+            if not are_here and (self._ended or self._closed):
                 raise self._short_read_error(len(self._arrived), n)
-            yield from self._wait_to_read(n)
-            if len(self._arrived) >= n:
+            self._wanted_bytes = n
+            waits_for = begin_read_wait(self)
+            if are_here:
+                self._read()
+            try:
+                yield waits_for
+            finally:
+                self.reader = None
+            if are_here := len(self._arrived) >= n:
                 return self._take_arrived(n)
 
     def _recv_in_parts(self, n: int, part_bytes: int) -> Generator[object, None, bytes]:
@@ -302,7 +317,16 @@ class VirtualChannel(Pollable):
                     return b""
                 if self._closed:
                     raise ConnectionClosed("the channel was closed")
-            yield from self._wait_to_read(1)
+            elif self._is_reading_free():
+                return self._take_arrived(limit)
+            self._wanted_bytes = 1
+            waits_for = begin_read_wait(self)
+            if self._arrived:
+                self._read()
+            try:
+                yield waits_for
+            finally:
+                self.reader = None
             if self._arrived:
                 return self._take_arrived(limit)
 
@@ -311,18 +335,18 @@ class VirtualChannel(Pollable):
         window has room again.
         """
         here = self._arrived
-        data = bytes(here[:limit])
         if limit >= len(here):
-            self._arrived = b""
+            data, self._arrived = here if type(here) is bytes else bytes(here), b""
         elif isinstance(here, bytearray):
+            data = bytes(here[:limit])
             del here[:limit]
         else:
-            self._arrived = here[limit:]
+            data, self._arrived = here[:limit], here[limit:]
         self.unread -= len(data)
         self.network.counters.reads += 1
         if data and self.peer._queue is not None:
             loop = self.network.loop
-            loop.at(loop.time() + self.latency_s, VirtualChannel._on_window_freed, self.peer)
+            loop.at(loop.now + self.latency_s, VirtualChannel._on_window_freed, self.peer)
         return data
 
     # -- the end
@@ -331,7 +355,7 @@ class VirtualChannel(Pollable):
         """See Channel.close. The peer sees a reset if bytes were left unread here, as with the
         kernel.
         """
-        self._close(reset=bool(self._arrived))
+        self._close(bool(self._arrived))
 
     def abort(self) -> None:
         """Close the connection with a reset."""
@@ -351,6 +375,10 @@ class VirtualChannel(Pollable):
             del peer.peer, self.peer  # no event follows; this avoids a reference cycle
         else:
             self._send_end(reset)
+        if self.writer is not None or self.reader is not None:
+            self._resume_waiting()
+
+    def _resume_waiting(self) -> None:
         for waits in (self.writer, self.reader):
             if waits is not None:
                 waits.step()
@@ -362,9 +390,9 @@ class VirtualChannel(Pollable):
 
     def _send_end(self, reset: bool) -> None:
         loop = self.network.loop
-        when = max(self._last_arrival_s, loop.time() + self.latency_s + self._end_delay_s())
+        when = max(self._last_arrival_s, loop.now + self.latency_s + self._end_delay_s())
         self._last_arrival_s = when
-        if when < math.inf:
+        if when < _NEVER:
             end = VirtualChannel._on_reset if reset else VirtualChannel._on_peer_closed
             loop.at(when, end, self.peer)
 
@@ -376,8 +404,8 @@ class VirtualChannel(Pollable):
         if links is None:
             return 0.0
         hosts = self.network.host, self.peer.network.host
-        late_s = links.late_s(*hosts, self.network.loop.time())
-        return math.inf if late_s is None else late_s
+        late_s = links.late_s(*hosts, self.network.loop.now)
+        return _NEVER if late_s is None else late_s
 
     def _on_peer_closed(self, _: None = None) -> None:
         """Note that the peer has closed the connection. This comes after all data that it sent
@@ -395,12 +423,14 @@ class VirtualChannel(Pollable):
         if self._error is None:
             self._error = ConnectionClosed("the connection was lost: reset by the peer")
         self._queue, self._queued_bytes = None, 0
-        for waits in (self.writer, self.reader):
-            if waits is not None:
-                waits.step()
+        self._resume_waiting()
 
     def _answer_with_reset(self) -> None:
         peer: VirtualChannel | None = getattr(self, "peer", None)
         if peer is not None:
             loop = self.network.loop
-            loop.at(loop.time() + self.latency_s, VirtualChannel._on_reset, peer)
+            loop.at(loop.now + self.latency_s, VirtualChannel._on_reset, peer)
+
+
+# The events of every message. A module's name is found faster than a class's attribute.
+_ARRIVE, _FINISH_READ = VirtualChannel._arrive, VirtualChannel._finish_read

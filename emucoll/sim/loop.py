@@ -10,10 +10,10 @@ real socket, thread, signal or process raises NotInVirtualTime.
 
 import asyncio
 import contextvars
-import heapq
 import math
 from collections import deque
 from collections.abc import Callable
+from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import Any, TypeAlias, TypeVarTuple, Unpack
 
@@ -70,8 +70,9 @@ class _TimeoutQueue:
 
     def clear_cancelled(self) -> None:
         """Remove cancelled timeouts from the front."""
-        while self.timers and self.timers[0].cancelled():
-            self.timers.popleft()
+        timers = self.timers
+        while timers and timers[0]._cancelled:
+            timers.popleft()
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
@@ -81,7 +82,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Make a loop for which timeouts of `weak_s` seconds or more are deadlines."""
         super().__init__()
         self._weak_s = weak_s
-        self._now = 0.0
+        self.now = 0.0
+        """What `time` returns. The network reads it directly, some forty times for each rank."""
         self._numbers = count()
         self._times: list[float] = []
         """A heap of the times at which something is due."""
@@ -95,11 +97,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """All timeouts, by their duration in seconds."""
         self._deadlines: list[tuple[float, int, _TimeoutQueue]] = []
         """A heap with the time at which each queue of deadlines is to be checked."""
+        self._next_deadline_s = math.inf
+        """The first time in that heap."""
         self._cancelled = 0
         self.events = 0
         """The number of events so far."""
-        self.looks_at: float = math.inf
-        """The number of events after which `looks` is called next."""
+        self.looks_at: float = -1
+        """The number of events after which `looks` is called next; at first never."""
         self.looks: Callable[[int], float] = lambda events: math.inf
         """A callback that gets the number of events so far, and returns the number at which to call
         it again.
@@ -107,7 +111,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def time(self) -> float:
         """Return the virtual time in seconds."""
-        return self._now
+        return self.now
 
     def at(
         self, when: float, call: Callable[[Any, Any], object], subject: Any, argument: Any = None
@@ -117,12 +121,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         method would be one more object for each event, and a hundred thousand ranks have as many
         events pending.
         """
-        if when < self._now:
-            when = self._now
-        event = (call, subject, argument)
-        due = self._due.setdefault(when, event)
-        if due is event:
-            heapq.heappush(self._times, when)
+        event: Any = (call, subject, argument)
+        if when < self.now:
+            when = self.now
+        if (due := self._due.setdefault(when, event)) is event:
+            heappush(self._times, when)
         elif isinstance(due, list):
             due.append(event)
         else:
@@ -151,33 +154,33 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.TimerHandle:
         """See asyncio."""
         if _is_timeout(callback):
-            timeout = _Timeout(when, callback, args)
-            self._add_timeout(timeout)
-            return timeout
+            return self._add_timeout(_Timeout(when, callback, args), when - self.now)
         timer = asyncio.TimerHandle(when, callback, args, self, context)
         self.at(when, VirtualLoop._expire, self, timer)
         return timer
 
-    def _add_timeout(self, timer: _Timeout) -> None:
+    def _add_timeout(self, timer: _Timeout, duration_s: float) -> _Timeout:
         """Add a timeout to the queue of its duration, and first remove cancelled ones from that
         queue's front. Timeouts of one duration are due in the order in which they were requested,
         and nearly all are cancelled soon, so the queue stays short.
         """
-        duration_s = round(timer.when() - self._now, 9)
         queue = self._timeout_queues.get(duration_s)
-        if queue is None:
-            queue = self._timeout_queues[duration_s] = _TimeoutQueue(duration_s)
+        if queue is None:  # only now is it worth rounding, which is slow
+            duration_s = round(duration_s, 9)
+            queue = self._timeout_queues.setdefault(duration_s, _TimeoutQueue(duration_s))
         queue.clear_cancelled()
         queue.timers.append(timer)
         if not queue.is_check_scheduled:
             self._schedule_check(queue)
+        return timer
 
     def _schedule_check(self, queue: "_TimeoutQueue") -> None:
         """Schedule a check of `queue` for when its first timeout is due."""
         queue.is_check_scheduled = True
         when = queue.timers[0].when()
         if queue.duration_s >= self._weak_s:
-            heapq.heappush(self._deadlines, (when, next(self._numbers), queue))
+            heappush(self._deadlines, (when, next(self._numbers), queue))
+            self._next_deadline_s = self._deadlines[0][0]
         else:
             self.at(when, VirtualLoop._expire_due, self, queue)
 
@@ -186,7 +189,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         queue.is_check_scheduled = False
         queue.clear_cancelled()
         timers, expired = queue.timers, False
-        while timers and timers[0].when() <= self._now:
+        while timers and timers[0].when() <= self.now:
             self._ready.append(timers.popleft())  # type: ignore[attr-defined]
             expired = True
             queue.clear_cancelled()
@@ -204,7 +207,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """See asyncio."""
-        return self.call_at(self._now + delay, callback, *args, context=context)
+        if type(getattr(callback, "__self__", None)) is Deadline:  # several for each rank
+            return self._add_timeout(_Timeout(self.now + delay, callback, args), delay)
+        return self.call_at(self.now + delay, callback, *args, context=context)
 
     def _expire(self, timer: asyncio.TimerHandle) -> None:
         if not timer.cancelled():
@@ -224,7 +229,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             if not due or (isinstance(due, tuple) and _is_cancelled(due)):
                 del self._due[when]
         self._times[:] = self._due
-        heapq.heapify(self._times)
+        heapify(self._times)
 
     def _run_once(self) -> None:
         """Run one iteration of the loop, as asyncio's loops do: everything that is ready to run, or
@@ -239,41 +244,49 @@ class VirtualLoop(asyncio.BaseEventLoop):
             if not handle._cancelled:
                 handle._run()
 
+    def stop(self) -> None:
+        """See asyncio."""
+        super().stop()
+        self.call_first(_do_nothing)  # `_advance` looks for nothing but ready callbacks
+
     def _advance(self) -> None:
         """Process events until a callback is ready. This is a single function for speed: each rank
         has some fifty events.
         """
-        ready, times, due_at = self._ready, self._times, self._due  # type: ignore[attr-defined]
-        while not ready and not self._stopping:  # type: ignore[attr-defined]
-            if self._current:
-                call, subject, argument = self._current.pop()
+        ready, times, current = self._ready, self._times, self._current  # type: ignore[attr-defined]
+        take_due = self._due.pop
+        due: Any
+        for events in count(self.events + 1):
+            if ready:
+                return
+            if current:
+                call, subject, argument = current.pop()
+            elif not times:
+                raise Deadlock(self.now)
+            elif self._next_deadline_s < times[0]:
+                self._check_next_deadline()
+                return
             else:
-                if not times:
-                    raise Deadlock(self._now)
-                if self._deadlines and self._deadlines[0][0] < times[0]:
-                    self._check_next_deadline()
-                    continue
-                self._now = heapq.heappop(times)
-                due = due_at.pop(self._now)
-                if isinstance(due, tuple):
-                    call, subject, argument = due
-                else:
-                    due.reverse()
-                    call, subject, argument = due.pop()
-                    self._current = due
-            self.events += 1
-            if self.events == self.looks_at:
-                self.looks_at = self.looks(self.events)
+                self.now = now = heappop(times)
+                due = take_due(now)
+                if due.__class__ is list:
+                    current += reversed(due)
+                    due = current.pop()
+                call, subject, argument = due
+            self.events = events
+            if events == self.looks_at:
+                self.looks_at = self.looks(events)
             call(subject, argument)
 
     def _check_next_deadline(self) -> None:
         """Check the queue whose first deadline comes next. If none of its timeouts expires, the
         clock stays where it was.
         """
-        when, _, queue = heapq.heappop(self._deadlines)
-        before, self._now = self._now, when
+        when, _, queue = heappop(self._deadlines)
+        self._next_deadline_s = self._deadlines[0][0] if self._deadlines else math.inf
+        before, self.now = self.now, when
         if not self._expire_due(queue):
-            self._now = before
+            self.now = before
 
     def _write_to_self(self) -> None:
         """Do nothing: the loop never waits in the kernel, so there is nothing to wake."""

@@ -11,6 +11,9 @@ class Nap(Pollable):
 
     __slots__ = ()
 
+    def __init__(self) -> None:
+        self.reader = None  # all that is used of Pollable
+
     def end(self, _: None = None) -> None:
         """Resume the coroutine that sleeps."""
         if self.reader is not None:

@@ -41,7 +41,7 @@ class VirtualClock:
 
     async def sleep(self, s: float) -> None:
         """Suspend for `s` virtual seconds."""
-        await until(self._loop, self._loop.time() + s)
+        await until(self._loop, self._loop.now + s)
 
 
 class VirtualWorld:
@@ -130,9 +130,9 @@ class VirtualNetwork:
     def hold(self, what: "VirtualChannel | VirtualListener") -> None:
         """Count `what` as one more open descriptor."""
         self.open[what] = None
-        if len(self.open) > self.peak_descriptors:
-            self.peak_descriptors = len(self.open)
-            if self.peak_descriptors > self.world.max_descriptors:
+        if (held := len(self.open)) > self.peak_descriptors:
+            self.peak_descriptors = held
+            if held > self.world.max_descriptors:
                 self.world.on_too_many_descriptors(self)
 
     def listen(self, backlog: int = LISTEN_BACKLOG) -> "VirtualListener":
@@ -141,7 +141,7 @@ class VirtualNetwork:
             raise ListenFailed(f"no listener on {self.source}: all ports of this address are taken")
         address = Address(self.source, self._ports)
         self._ports += 1
-        self.cpu.spend(self.loop.time(), self.costs.listen_s)
+        self.cpu.spend(self.loop.now, self.costs.listen_s)
         listener = VirtualListener(self, address, min(backlog, self.costs.somaxconn))
         self.world.listeners[address] = listener
         self.hold(listener)
@@ -151,7 +151,7 @@ class VirtualNetwork:
         """See Network.connect."""
         never_inside_drive("Network.connect")
         self.counters.connects += 1
-        now = self.loop.time()
+        now = self.loop.now
         path = self.world.path
         before = None if path is None else path.close(self.number, now, self.cpu.done_s(now))
         connecting = _Connecting(self, address, self.cpu.spend(now, self.costs.connect_s))
@@ -163,7 +163,7 @@ class VirtualNetwork:
         finally:
             connecting.over = True
         if path is not None:
-            now = self.loop.time()
+            now = self.loop.now
             path.woken(self.number, connecting.path_until(now), self.cpu.done_s(now))
         if connecting.error is not None:
             raise connecting.error
@@ -174,7 +174,7 @@ class VirtualNetwork:
         """Record that a wait ended because of `cause`. Where the CPU is still busy with other work,
         nothing is recorded: that work is then the reason.
         """
-        now = self.loop.time()
+        now = self.loop.now
         if self.cpu.free_at <= now:
             path.woken(self.number, cause, self.cpu.done_s(now))
 
@@ -202,7 +202,7 @@ class _Connecting(Pollable):
     )
 
     def __init__(self, network: VirtualNetwork, address: Address, began: float) -> None:
-        super().__init__()
+        self.reader = None  # all that is used of Pollable
         self.network = network
         self.address = address
         self.began = began
@@ -230,7 +230,7 @@ class _Connecting(Pollable):
             # A longer backlog would not have saved the time in which the server was busy with
             # other clients: the request would have waited in the queue instead.
             server, cpu_s, wire_s = self.server
-            clock_s = self.network.loop.time()
+            clock_s = self.network.loop.now
             busy: dict[What, float] = {
                 "cpu": server.cpu.done_s(clock_s) - cpu_s,
                 "bytes": server.wire.done_s(clock_s) - wire_s,
@@ -275,42 +275,41 @@ class _Connecting(Pollable):
 
     def _resend_syn(self, _: None) -> None:
         if not self.over:
-            self._send_syn(self.network.loop.time())
+            self._send_syn(self.network.loop.now)
 
     def _syn_arrives(self, latency_s: float) -> None:
         """Let the listener's side handle a request that has arrived there."""
         if self.over:
             return
-        network, loop = self.network, self.network.loop
+        network = self.network
+        loop, links = network.loop, network.world.links
         listener = network.world.listeners.get(self.address)
         if listener is None:
-            loop.at(loop.time() + latency_s, _Connecting._fail, self, errno.ECONNREFUSED)
+            loop.at(loop.now + latency_s, _Connecting._fail, self, errno.ECONNREFUSED)
         elif listener.is_full():
             dropped = network.world.dropped_syns
             dropped[listener] = dropped.get(listener, 0) + 1
             if self.server is None and network.world.path is not None:
-                server, now = listener.network, loop.time()
+                server, now = listener.network, loop.now
                 self.server = server, server.cpu.done_s(now), server.wire.done_s(now)
             self._schedule_retry()
-        elif not self._syn_ack_passes(listener.network.host):
+        elif links is not None and not self._syn_ack_passes(links, listener.network.host):
             self._schedule_retry()
         else:
             late_s = self.message_latency_s
-            if network.world.links is not None:
-                late_s += network.world.links.delay_s(network.host, listener.network.host)
+            if links is not None:
+                late_s += links.delay_s(network.host, listener.network.host)
             near = VirtualChannel(network, late_s)
             far = VirtualChannel(listener.network, late_s)
             near.peer, far.peer = far, near
             listener.half_open += 1
             loop.at(
-                loop.time() + latency_s, _Connecting._established, self, (near, listener, latency_s)
+                loop.now + latency_s, _Connecting._established, self, (near, listener, latency_s)
             )
 
-    def _syn_ack_passes(self, there: int) -> bool:
-        links = self.network.world.links
-        if links is None or not links.has_one_way_rule:
-            return True
-        return links.passes(there, self.network.host, self.network.loop.time())
+    def _syn_ack_passes(self, links: Links, there: int) -> bool:
+        network = self.network
+        return not links.has_one_way_rule or links.passes(there, network.host, network.loop.now)
 
     def _established(self, made: "tuple[VirtualChannel, VirtualListener, float]") -> None:
         """Hand the connection to both sides: to the process that asked now, and to the listener a
@@ -319,8 +318,8 @@ class _Connecting(Pollable):
         near, listener, latency_s = made
         loop = self.network.loop
         if self.network.world.path is not None:
-            near.peer.causes = deque([self.path_until(loop.time() + latency_s)])
-        loop.at(loop.time() + latency_s, VirtualListener.established, listener, near.peer)
+            near.peer.causes = deque([self.path_until(loop.now + latency_s)])
+        loop.at(loop.now + latency_s, VirtualListener.established, listener, near.peer)
         if self.over:
             near.abort()
             return
@@ -354,7 +353,7 @@ class VirtualListener(Pollable):
 
     def __init__(self, network: VirtualNetwork, address: Address, backlog: int) -> None:
         """Make a listener that is bound to the address of its process."""
-        super().__init__()
+        self.reader = None  # all that is used of Pollable
         self.network = network
         self.address = address
         self.backlog = backlog
@@ -404,7 +403,7 @@ class VirtualListener(Pollable):
         network.hold(channel)
         costs = network.costs
         if costs.accept_s:
-            await until(network.loop, network.cpu.spend(network.loop.time(), costs.accept_s))
+            await until(network.loop, network.cpu.spend(network.loop.now, costs.accept_s))
         return channel
 
     def close(self) -> None:

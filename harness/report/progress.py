@@ -53,6 +53,11 @@ class Progress:
         """
         self._bar = _Bar(self._out) if enabled and self._out.can_redraw() else None
 
+    @property
+    def is_watched(self) -> bool:
+        """Whether updates are shown anywhere: on stderr, or on a live page."""
+        return self._enabled or current_board() is not None
+
     def update(
         self,
         phase_counts: Mapping[str, int],

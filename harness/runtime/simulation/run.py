@@ -141,7 +141,8 @@ def _simulate(
             prepare_directory(resolved.spec.out)
         simulator = VirtualRun(resolved, setting)
         if progress is not None:
-            SimulatedProgress(simulator, progress)  # attaches itself to the simulator
+            if progress.is_watched:
+                SimulatedProgress(simulator, progress)  # attaches itself to the simulator
             simulator.on_output = progress.show_output
         with abandon_on_interrupt(simulator):
             result = _run_and_collect(simulator)

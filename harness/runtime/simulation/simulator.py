@@ -75,6 +75,7 @@ class VirtualRun(SimulatedCluster):
         """The rank that finished last."""
         self._tasks: dict[int, DirectTask] = {}
         """The task of each rank that was started, in the order of their start."""
+        self._all_done: asyncio.Future[None] = self.loop.create_future()
         self._job: Job | None = None
         self._program: ProgramRanks | None = None
         self._cleanup = ExitStack()
@@ -121,7 +122,9 @@ class VirtualRun(SimulatedCluster):
         finally:
             if self._program is not None:
                 await self._program.stop()
-            tasks = [*self._tasks.values(), *self._server_tasks]
+            # Gathering costs each task a turn of the loop, so finished ones are left out.
+            all_tasks = (*self._tasks.values(), *self._server_tasks)
+            tasks = [task for task in all_tasks if not _has_returned(task)]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -170,8 +173,8 @@ class VirtualRun(SimulatedCluster):
         return until(self.loop, self.networks[rank.slot].cpu.spend(self.loop.time(), seconds))
 
     def _start_ranks(self, initialization: VectorizedInitialization) -> asyncio.Future[Any]:
-        """Start a task for each rank, and return a future that is done when all are. Injected
-        faults keep a rank from starting, or schedule its crash.
+        """Start a task for each rank, and return a future that is done when all have finished.
+        Injected faults keep a rank from starting, or schedule its crash.
         """
         crashes_s = {fault.rank: fault.at_s for fault in self.spec.faults(RankCrash)}
         for rank in self.ranks_in_start_order():
@@ -181,7 +184,7 @@ class VirtualRun(SimulatedCluster):
             self._tasks[rank.slot] = DirectTask(self._run_rank(rank, initialization))
             if rank.rank in crashes_s:
                 self.loop.at(crashes_s[rank.rank], VirtualRun._crash, self, rank)
-        return asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        return self._all_done
 
     async def _skip_ahead(self, initialization: VectorizedInitialization, formed_s: Times) -> None:
         """Advance the clock through an initialization that is computed without running any rank.
@@ -211,6 +214,8 @@ class VirtualRun(SimulatedCluster):
         self.totals[rank.slot] = self.loop.time() - began
         self.done += 1
         self.last_done = rank.rank
+        if self.done == self.spec.nranks:
+            self._all_done.set_result(None)
 
     def rank_failed(self, rank: Rank, error: BaseException) -> None:
         """End the run with a rank's exception. If a program has timed out, record where the other
@@ -347,6 +352,10 @@ class VirtualRun(SimulatedCluster):
             digest.update(repr(sent).encode())
         digest.update(repr((self.loop.events, self.loop.time())).encode())
         return digest.hexdigest()
+
+
+def _has_returned(task: DirectTask) -> bool:
+    return task.done() and not task.cancelled() and task.exception() is None
 
 
 def _total_work(networks: list[VirtualNetwork]) -> Work:
