@@ -130,7 +130,7 @@ $(VENV)/.compiled: tests/kernels.py emucoll/code_cache.py emucoll/machine_code.p
 	@$(VENV)/bin/python -m tests.kernels
 	@touch $@
 
-$(BUILD)/98e21c2:
+$(BUILD)/98e21c2 $(BUILD)/bf5692b:
 	@mkdir -p $(@D)
 	git archive --prefix=$(@F)/ $(@F) | tar -x -C $(@D)
 

@@ -12,7 +12,8 @@ import json
 import sys
 from pathlib import Path
 
-from benchmarks.run import emucoll, phase
+from benchmarks.pairs import emucoll
+from benchmarks.run import phase
 from tests.interop.fetch import fetch_nccl
 
 VERSIONS = {

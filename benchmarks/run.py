@@ -1,112 +1,37 @@
 """What emucoll reaches of the physical limit, as ratios from one run: `make bench`.
 
-Each figure pairs emucoll with a C program, with its first release, or with itself at another size;
-the two sides run in turns, in the same minutes, and the median of the pairs' ratios is printed with
-its range. CPU seconds are compared where one side could have been disturbed; wall time where a
-core's idling counts.
+Each figure pairs emucoll with a C program, a SimPy model, an earlier commit, or itself at another
+size. The two sides run in turns, and the median of the pairs' ratios is printed with its range. CPU
+seconds are compared where one side could have been disturbed, and wall time where a core's idling
+counts.
 """
 
 import argparse
-import json
-import os
-import statistics
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
-from pathlib import Path
 
 import numpy as np
 
+from benchmarks.commands import COMMANDS
+from benchmarks.pairs import (
+    BASE,
+    RELEASE,
+    Benchmarks,
+    Figure,
+    c_program,
+    command_of,
+    emucoll,
+    now_and_then,
+    side_by_side,
+)
 from emucoll.collectives import ALLGATHERS
-from emucoll.harness.scaling.check.core_swapping import rotate_cores
 from emucoll.sim.cost import Costs
 from emucoll.sim.rounds import Noise, play, wires
 
-BUILD = Path("build/bench")
-RELEASE = "98e21c2"
-"""The first release, which `make bench` unpacks into BUILD."""
-
 ASKED_TRANSFERS_PER_S = 1.5e8
-
-
-@dataclass
-class Figure:
-    """One line of the report."""
-
-    name: str
-    bound: str
-    unit: str
-    pairs: list[tuple[float, float]] = field(default_factory=list)
-
-    def line(self) -> str:
-        """Ours, theirs, and the ratio, as medians over the pairs."""
-        ours, theirs = ([pair[side] for pair in self.pairs] for side in (0, 1))
-        ratios = sorted(a / b for a, b in self.pairs)
-        our, their = statistics.median(ours), statistics.median(theirs)
-        return (
-            f"{self.name:<62} {our:>12,.4g} {their:>12,.4g} "
-            f"{self.unit:<14} {statistics.median(ratios):6.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f})  "
-            f"{self.bound}"
-        )
-
-
-def c_program(name: str, *arguments: object) -> dict[str, float]:
-    """Run one C program; its `name=value` pairs."""
-    command = [str(BUILD / name), *map(str, arguments)]
-    output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    pairs = (word.split("=", 1) for word in output.split() if "=" in word)
-    return {key: float(value) for key, value in pairs}
-
-
-def emucoll(nranks: int, *arguments: object) -> dict:
-    """Run `emucoll run`; its result."""
-    return side_by_side(nranks, arguments)[0]
-
-
-def side_by_side(nranks: int, *runs: Sequence[object]) -> list[dict]:
-    """Run `emucoll run` with the arguments of each, at the same time, on cores that they exchange:
-    their results.
-    """
-    command = [sys.executable, "-m", "emucoll.harness.cli.main", "run", "-np", str(nranks)]
-    with ExitStack() as open_files:
-        files = [open_files.enter_context(tempfile.TemporaryFile()) for _ in runs]
-        processes = [
-            subprocess.Popen([*command, "--json", "--quiet", *map(str, arguments)], stdout=file)
-            for arguments, file in zip(runs, files, strict=True)
-        ]
-        rotate_cores(processes)
-        results = []
-        for process, file in zip(processes, files, strict=True):
-            process.wait()
-            file.seek(0)
-            results.append(json.loads(file.read()))
-    for result in results:
-        if not result["ok"]:
-            raise SystemExit(f"emucoll run -np {nranks} failed: {result['error']}")
-    return results
-
-
-def now_and_released(*arguments: object, only_now: tuple[str, ...] = ()) -> list[dict]:
-    """Run a command of this checkout, then the same of RELEASE; their results, with `wall_s`.
-    `{module}` in an argument differs between the two, and RELEASE lacks the flags `only_now`.
-    """
-    results = []
-    for folder, module in ((Path(), "emucoll"), (BUILD / RELEASE, "harness.cli.main")):
-        words = (str(each).format(module=module) for each in arguments)
-        command = [sys.executable, "-m", module, *words, "--json", "--quiet"]
-        if module == "emucoll":
-            command += only_now
-        environment = {**os.environ, "PYTHONPATH": str(folder.resolve())}
-        began = time.monotonic()
-        done = subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True)
-        results.append(json.loads(done.stdout) | {"wall_s": time.monotonic() - began})
-    return results
 
 
 def phase(result: dict, name: str) -> dict:
@@ -143,8 +68,8 @@ def lockstep(one_way: Figure, both_ways: Figure, in_ring_order: Figure) -> None:
 
 def lockstep_released(allgather: str, figure: Figure) -> None:
     """CPU seconds of the first 50 steps of 1,000 ranks."""
-    pair = now_and_released(
-        "run", "-np", 1000, "--allgather", allgather, "--steps=50", "--workers=1"
+    pair = now_and_then(
+        RELEASE, "run", "-np", 1000, "--allgather", allgather, "--steps=50", "--workers=1"
     )
     now, released = (phase(each, "bootstrap.ring")["cpu_s"] for each in pair)
     figure.pairs.append((now, released))
@@ -152,12 +77,12 @@ def lockstep_released(allgather: str, figure: Figure) -> None:
 
 def pipelined(by_c: Figure, by_release: Figure) -> None:
     """Bytes a second of one core: cut-through, 6,000 ranks, 28 bytes, one worker."""
-    now, released = map(bytes_per_s, now_and_released("run", "-np", 6000, "--workers", 1))
+    now, released = map(bytes_per_s, now_and_then(RELEASE, "run", "-np", 6000, "--workers", 1))
     by_c.pairs.append((now, c_program("ring_limit", 6000, 5999, 28, 262144)["bytes_per_s"]))
     by_release.pairs.append((now, released))
 
 
-def cpu_per_rank(by_c: Figure, by_release: Figure) -> None:
+def cpu_per_rank(by_c: Figure, by_base: Figure, by_release: Figure) -> None:
     """CPU of a formed rank, its share of the store's and of the event loop's included. As in the
     main job no process has a core to itself. The harness's barrier and the AllGather come after.
     """
@@ -168,9 +93,11 @@ def cpu_per_rank(by_c: Figure, by_release: Figure) -> None:
         forming -= sum(phase(result, f"bootstrap.{name}")["cpu_s"] for name in ("barrier", "ring"))
         return (forming + result["work"]["store"]["cpu_s"]) / n * 1e6
 
-    now, released = map(
-        us_per_rank, now_and_released("run", "-np", n, "--workers", workers, "--steps", 1)
+    now, base, released = (
+        us_per_rank(command_of(commit, "run", "-np", n, "--workers", workers, "--steps", 1))
+        for commit in (None, BASE, RELEASE)
     )
+    by_base.pairs.append((now, base))
     by_c.pairs.append((now, c_program("bare_connect", n // workers)["cpu_us_per_rank"]))
     by_release.pairs.append((now, released))
 
@@ -194,7 +121,10 @@ def main_job(
 ) -> None:
     """The run of `make demo`, against the release and against fewer ranks."""
     with tempfile.TemporaryDirectory() as folder:
-        now, released = now_and_released("run", "-np", 98304, "--out", f"{folder}/{{module}}")
+        now, released = (
+            command_of(commit, "run", "-np", 98304, "--out", f"{folder}/{commit}")
+            for commit in (None, RELEASE)
+        )
     wall.pairs.append((now["wall_s"], released["wall_s"]))
     bandwidth.pairs.append((bytes_per_s(now), bytes_per_s(released)))
     memory.pairs.append(
@@ -206,12 +136,17 @@ def main_job(
     scaling.pairs.append((bytes_per_s(now), bytes_per_s(emucoll(12288))))
 
 
+def demo_allgather(figure: Figure) -> None:
+    """Wall seconds of the AllGather of `make demo`, against the C program with the same bytes."""
+    ours = emucoll(98304)["allgathers"][0]["seconds"]
+    figure.pairs.append((ours, c_program("allgather_limit", 98304)["seconds"]))
+
+
 def projection(plan: str, figure: Figure) -> None:
     """Wall seconds of a projection to 98,304 ranks, when both sides have compiled their loops."""
     flags = "project", "--plan", plan, "--cluster", "h100-roce-98k", "--draws", 0, "-np"
-    if not figure.pairs:
-        now_and_released(*flags, 8192, only_now=("--no-advice",))
-    now, released = now_and_released(*flags, 98304, only_now=("--no-advice",))
+    for n in (98304,) if figure.pairs else (8192, 98304):
+        now, released = command_of(None, *flags, n, "--no-advice"), command_of(RELEASE, *flags, n)
     figure.pairs.append((now["wall_s"], released["wall_s"]))
 
 
@@ -231,8 +166,6 @@ def vectorised_ring(figure: Figure) -> None:
     figure.pairs.append((n * rounds / (time.process_time() - began), ASKED_TRANSFERS_PER_S))
 
 
-Benchmarks = dict[Callable[..., None], list[Figure]]
-"""Each function adds one pair to each of its figures."""
 SMALL: Benchmarks = {
     lockstep: [
         Figure("ring: messages/s per core ÷ C with headers", ">= 0.95", "messages/s"),
@@ -249,6 +182,7 @@ SMALL: Benchmarks = {
     ],
     cpu_per_rank: [
         Figure("CPU per formed rank, store included ÷ bare connect", "<= 12", "us"),
+        Figure(f"CPU per formed rank, store included ÷ {BASE}", "<= 0.8", "us"),
         Figure(f"CPU per formed rank, store included ÷ {RELEASE}", "<= 0.85", "us"),
     ],
     recording: [Figure("CPU with every span kept ÷ without", "<= 1.05", "s")],
@@ -257,6 +191,8 @@ SMALL: Benchmarks = {
     ],
 }
 LARGE: Benchmarks = {
+    **COMMANDS,
+    demo_allgather: [Figure("the demo's AllGather: wall ÷ C", "<= 1.25", "s")],
     main_job: [
         Figure(f"the demo's run: wall ÷ {RELEASE}", "<= 0.5", "s"),
         Figure(f"ring-pipelined, 98,304 ranks: bytes/s ÷ {RELEASE}", ">= 2", "bytes/s"),
@@ -275,7 +211,7 @@ def main() -> None:
     """Run the figures and print them."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeat", type=int, default=5, help="pairs of the small figures [5]")
-    parser.add_argument("--large", type=int, default=1, help="pairs of those at 98,304 ranks [1]")
+    parser.add_argument("--large", type=int, default=1, help="pairs of those that take minutes [1]")
     parser.add_argument("--only", default="", help="figures whose name has this in it [all]")
     options = parser.parse_args()
     for benchmarks, repeat in ((SMALL, options.repeat), (LARGE, options.large)):
@@ -284,7 +220,8 @@ def main() -> None:
                 measure(*figures)
                 for figure in figures:
                     ours, theirs = figure.pairs[-1]
-                    print(f"  {figure.name}: {ours / theirs:.2f}", file=sys.stderr)
+                    pair = f"{ours:,.4g} ÷ {theirs:,.4g} = {ours / theirs:.2f}"
+                    print(f"  {figure.name}: {pair}", file=sys.stderr)
     print(f"{'figure':<62} {'emucoll':>12} {'against':>12} {'':<14} ratio (range)     asked")
     for figure in chain(*SMALL.values(), *LARGE.values()):
         if figure.pairs:

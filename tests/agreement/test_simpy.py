@@ -3,10 +3,10 @@
 import pytest
 
 from benchmarks.simpy_root import CLUSTER, cluster_costs, formation_s
-from emucoll.api import run
+from emucoll.api import run, spec
 
 
 @pytest.mark.parametrize("n", [64, 300], ids=["at once", "staggered"])
 def test_simpy_forms_the_ring_at_the_same_time(n: int) -> None:
-    result = run(np=n, world="virtual", cluster=CLUSTER, formation="nccl-root", allgather="none")
-    assert result.total_s == pytest.approx(formation_s(n, cluster_costs(n)), rel=1e-9)
+    job = spec(np=n, world="virtual", cluster=CLUSTER, formation="nccl-root", allgather="none")
+    assert run(job).total_s == pytest.approx(formation_s(n, cluster_costs(n)), rel=1e-9)

@@ -1,0 +1,106 @@
+"""Runs the two sides of a benchmark, and collects their ratios."""
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from emucoll.harness.scaling.check.core_swapping import rotate_cores
+
+BUILD = Path("build/bench")
+RELEASE = "98e21c2"
+"""The first release, which `make bench` unpacks into BUILD."""
+BASE = "bf5692b"
+"""The commit against which the speed of whole commands is measured. It is unpacked, too."""
+
+
+@dataclass
+class Figure:
+    """One line of the report."""
+
+    name: str
+    bound: str
+    unit: str
+    pairs: list[tuple[float, float]] = field(default_factory=list)
+
+    def line(self) -> str:
+        """Ours, theirs, and the ratio, as medians over the pairs."""
+        ours, theirs = ([pair[side] for pair in self.pairs] for side in (0, 1))
+        ratios = sorted(a / b for a, b in self.pairs)
+        our, their = statistics.median(ours), statistics.median(theirs)
+        return (
+            f"{self.name:<62} {our:>12,.4g} {their:>12,.4g} "
+            f"{self.unit:<14} {statistics.median(ratios):6.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f})  "
+            f"{self.bound}"
+        )
+
+
+def c_program(name: str, *arguments: object) -> dict[str, float]:
+    """Run one C program, and return its figures."""
+    return figures_of(str(BUILD / name), *map(str, arguments))
+
+
+def figures_of(*command: str) -> dict[str, float]:
+    """Run a program, and return the `name=value` pairs that it prints."""
+    output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    pairs = (word.split("=", 1) for word in output.split() if "=" in word)
+    return {key: float(value) for key, value in pairs}
+
+
+def emucoll(nranks: int, *arguments: object) -> dict:
+    """Run `emucoll run`; its result."""
+    return side_by_side(nranks, arguments)[0]
+
+
+def side_by_side(nranks: int, *runs: Sequence[object]) -> list[dict]:
+    """Run `emucoll run` with the arguments of each, at the same time, on cores that they exchange:
+    their results.
+    """
+    command = [sys.executable, "-m", "emucoll.harness.cli.main", "run", "-np", str(nranks)]
+    with ExitStack() as open_files:
+        files = [open_files.enter_context(tempfile.TemporaryFile()) for _ in runs]
+        processes = [
+            subprocess.Popen([*command, "--json", "--quiet", *map(str, arguments)], stdout=file)
+            for arguments, file in zip(runs, files, strict=True)
+        ]
+        rotate_cores(processes)
+        results = []
+        for process, file in zip(processes, files, strict=True):
+            process.wait()
+            file.seek(0)
+            results.append(json.loads(file.read()))
+    for result in results:
+        if not result["ok"]:
+            raise SystemExit(f"emucoll run -np {nranks} failed: {result['error']}")
+    return results
+
+
+def command_of(commit: str | None, *arguments: object) -> dict:
+    """Run a command of an earlier commit, or with None of this checkout. Return its result, with
+    the `wall_s` and `cpu_s` of all its processes.
+    """
+    folder = Path() if commit is None else BUILD / commit
+    module = "harness.cli.main" if commit == RELEASE else "emucoll"
+    command = [sys.executable, "-m", module, *map(str, arguments), "--json", "--quiet"]
+    environment = {**os.environ, "PYTHONPATH": str(folder.resolve())}
+    before = os.times()
+    done = subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True)
+    after = os.times()
+    cpu_s = after.children_user + after.children_system
+    cpu_s -= before.children_user + before.children_system
+    return json.loads(done.stdout) | {"wall_s": after.elapsed - before.elapsed, "cpu_s": cpu_s}
+
+
+def now_and_then(commit: str, *arguments: object) -> tuple[dict, dict]:
+    """Run a command of this checkout, then the same of `commit`, and return their results."""
+    return command_of(None, *arguments), command_of(commit, *arguments)
+
+
+Benchmarks = dict[Callable[..., None], list[Figure]]
+"""Each function adds one pair to each of its figures."""
