@@ -14,6 +14,8 @@ from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_host
 from emucoll.plans import PLANS
 from emucoll.plans.local import compiled, split_sort
 from emucoll.plans.steps import Local
+from emucoll.sim.cost import Costs
+from emucoll.sim.store_queue import Stage, serve
 
 CLUSTER = "h100-roce-98k"
 PLAYED = {"nccl-2.28.9": 300, "pytorch": 129}
@@ -30,6 +32,7 @@ def use_all() -> None:
     loops = {step.work.code: step.work for step in steps if isinstance(step, Local)}
     for work in (*loops.values(), split_sort(np.zeros((2, 2), dtype=np.int32), 2)):
         compiled(work)
+    serve([Stage([])], [0.0], Costs())
     for plan, n in PLAYED.items():
         spec, cluster = ProjectSpec(plan=(plan,), n=(n,), cluster=CLUSTER), find_cluster(CLUSTER, n)
         simulate(

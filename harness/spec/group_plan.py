@@ -95,7 +95,8 @@ class GroupPlan:
         """The kinds of servers, "root" and "store", that the groups need. The store serves the
         calls of `new_group`, and NCCLX's ring formation.
         """
-        servers = ["root"] if self.roots else []
+        has_roots = any(self.nroots(kind, kind.size) for kind in self.initialized)
+        servers = ["root"] if has_roots else []
         if self.called_kinds or self.spec.group_init == "ncclx":
             servers.append("store")
         return tuple(servers)

@@ -6,13 +6,16 @@ import socket
 import subprocess
 import sys
 from collections import defaultdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from emucoll.formation.store_client import StoreClient
 from emucoll.harness.runtime.simulation.run import run
+from emucoll.harness.scaling.project import groups as projected_groups
 from emucoll.harness.scaling.project.groups import GroupProjection
 from emucoll.harness.scaling.project.tasks import make_setting
 from emucoll.harness.spec import frameworks
@@ -20,7 +23,8 @@ from emucoll.harness.spec.layouts import make_group_kinds, parse_grouping
 from emucoll.harness.spec.options.grids import expand_options
 from emucoll.harness.spec.profiles.clusters import find_cluster, sequential_hosts
 from emucoll.harness.spec.resolved import resolve
-from emucoll.sim.store_queue import Client
+from emucoll.sim.store_programs import Client, Program
+from emucoll.sim.store_queue import Teams
 from tests.agreement.commands import emucoll_run
 from tests.interop.fetch import FRAMEWORKS, FetchError, fetch_framework, fetch_torch
 from tests.interop.store_proxy import ADD, GET, SET, WAIT, recorded_requests
@@ -149,6 +153,29 @@ def spy_on(client_type: type, monkeypatch: pytest.MonkeyPatch) -> dict[object, l
     return requests
 
 
+def record_every_rank(monkeypatch: pytest.MonkeyPatch) -> dict[Client, int]:
+    """Make projections record each group's own programs, with its own keys. Return a dictionary
+    that fills with the rank that each recording client stands for.
+    """
+    ranks = {}
+
+    class NotedTeams(Teams):
+        def __new__(cls, members: np.ndarray, program: Any, *others: Any) -> Teams:
+            (team,) = members
+            return Teams(members, partial(note_rank, team, program), *others)
+
+    def note_rank(team: np.ndarray, program: Any, client: Client, position: int) -> Program:
+        ranks[client] = int(team[position])
+        return program(client, position)
+
+    def single_rows(names: np.ndarray, _numbers: np.ndarray) -> np.ndarray:
+        return np.arange(len(names))[:, None]
+
+    monkeypatch.setattr(projected_groups, "Teams", NotedTeams)
+    monkeypatch.setattr(projected_groups, "_rows_with_equal_keys", single_rows)
+    return ranks
+
+
 @pytest.mark.parametrize("sizes", [{"ep": 2}, {"tp": 2, "cp": 2, "ep": 4}], ids=str)
 def test_store_requests_equal_those_of_real_gloo(
     sizes: dict[str, int], monkeypatch: pytest.MonkeyPatch, bounded_scale: bool
@@ -171,10 +198,14 @@ def test_store_requests_equal_those_of_real_gloo(
 
     options = {"np": 8, "plan": "pytorch-2.13", "groups": groups}
     (spec,) = expand_options(options | {"world": "virtual", "cluster": "ethernet-64"})
-    in_virtual_time, in_projection = spy_on(StoreClient, monkeypatch), spy_on(Client, monkeypatch)
-    virtual = run(spec)
     setting = make_setting(find_cluster("ethernet-64", 1), sequential_hosts(8, 8))
-    _, projected = GroupProjection(resolve(spec), setting).run()
+    projected_s, projected = GroupProjection(resolve(spec), setting).run()
+    in_virtual_time, in_recordings = spy_on(StoreClient, monkeypatch), spy_on(Client, monkeypatch)
+    virtual, ranks = run(spec), record_every_rank(monkeypatch)
+    assert GroupProjection(resolve(spec), setting).run() == (projected_s, projected)
+    in_projection = defaultdict(list)
+    for client, its_requests in in_recordings.items():
+        in_projection[ranks[client]] += its_requests
     assert sorted(in_virtual_time.values()) == sorted(in_projection.values()) == real
 
     for kinds in (over_sockets.groups, virtual.groups, projected):

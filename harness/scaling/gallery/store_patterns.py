@@ -7,8 +7,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
+
 from emucoll.sim.cost import Costs
-from emucoll.sim.store_queue import Client, Program, StoreQueue
+from emucoll.sim.store_programs import Client, Program
+from emucoll.sim.store_queue import Stage, Teams, serve
 from emucoll.wire.tcpstore import Op, Request
 
 SCAN_S = 0.18e-6
@@ -28,9 +31,8 @@ def _simulate(
     """Return the seconds until `n` clients of one store have run `program(client, rank)`. `scan_s`
     is the store's time per open connection whenever it accepts another.
     """
-    queue = StoreQueue(costs, scan_s)
-    clients = [Client(queue) for _ in range(n)]
-    return queue.run((client, program(client, rank)) for rank, client in enumerate(clients))
+    stage = Stage([Teams(np.arange(n)[None, :], program)])
+    return max(serve([stage], [0.0] * n, costs, scan_s).ends_s)
 
 
 def _extrapolate_requests(

@@ -9,12 +9,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
+import numpy as np
 
 from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
+from emucoll.harness.scaling.project.members import members_by_size
 from emucoll.harness.scaling.project.simulate import Task, Times
 from emucoll.harness.scaling.project.spec import ProjectSpec
 from emucoll.harness.spec.group_plan import default_group_init
-from emucoll.harness.spec.groups import GroupKind
+from emucoll.harness.spec.groups import Grid, GroupKind
 from emucoll.harness.spec.layouts import without_gloo
 from emucoll.harness.spec.options.run import DEFAULTS
 from emucoll.harness.spec.profiles.loader import with_change
@@ -229,11 +231,11 @@ def _fewer_communicators(run: Resolved) -> Iterator[Change]:
     """
     if not run.groups.calls_new_group:
         return
-    all_ranks = frozenset({tuple(range(run.spec.nranks))})
-    first_names = {all_ranks: "the default group"}
+    all_ranks = Grid(name="", size=run.spec.nranks, stride=1, count=1)
+    first_names = {_partition(all_ranks, run.spec.nranks): "the default group"}
     kept, repeats = [], dict[str, list[str]]()
     for kind in run.groups.initialized:
-        first = first_names.setdefault(_rank_sets(kind), kind.name)
+        first = first_names.setdefault(_partition(kind, run.spec.nranks), kind.name)
         if first == kind.name:
             kept.append(kind.name)
         else:
@@ -261,8 +263,12 @@ def _without_gloo_groups(job: ProjectSpec) -> Iterator[Change]:
         )
 
 
-def _rank_sets(kind: GroupKind) -> frozenset[tuple[int, ...]]:
-    return frozenset(tuple(sorted(kind.members(index))) for index in range(kind.count))
+def _partition(kind: GroupKind, nranks: int) -> bytes:
+    """Return a value that is equal for kinds whose groups have the same ranks, in any order."""
+    lowest_of_group = np.full(nranks, -1)
+    for _, members in members_by_size(kind):
+        lowest_of_group[members] = members.min(axis=1, keepdims=True)
+    return lowest_of_group.tobytes()
 
 
 def _split_or_new(run: Resolved, times: Times) -> Iterator[Change]:

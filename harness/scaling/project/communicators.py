@@ -16,6 +16,7 @@ from emucoll.formation.nccl import NcclMultiRoot, NcclRoot
 from emucoll.formation.split import SPLIT_INFO_BYTES
 from emucoll.harness.runtime.simulation.simulator import VirtualRun
 from emucoll.harness.runtime.state_machine import Interruption
+from emucoll.harness.scaling.project.members import first_of_equal_rows, members_by_size
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.profiles.clusters import Hosts, Setting
 from emucoll.harness.spec.resolved import Resolved
@@ -23,6 +24,7 @@ from emucoll.harness.spec.skew import LateRanks
 from emucoll.plans.local import Extent
 from emucoll.plans.steps import Barrier
 from emucoll.sim.rounds import play, wires
+from emucoll.sim.store_queue import Integers
 
 
 class Durations(NamedTuple):
@@ -33,7 +35,7 @@ class Durations(NamedTuple):
     """Each member's time for AllGathers, loops and barrier."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Communicator:
     """The initialization of one group, without what its members ask of the store."""
 
@@ -51,6 +53,24 @@ class Communicator:
             self._durations = self.simulate(arrivals_s)
         return self._durations
 
+    def formation_s(self, arrivals_s: Sequence[float]) -> Sequence[float]:
+        """Return each member's time for the ring's formation."""
+        return [self.durations(arrivals_s).formation_s] * len(arrivals_s)
+
+    def steps_s(self, arrivals_s: Sequence[float]) -> Sequence[float]:
+        """Return each member's time for the steps after it."""
+        return self.durations(arrivals_s).steps_s
+
+
+class SimilarGroups(NamedTuple):
+    """The groups of a kind that have the same size and share a communicator's simulation."""
+
+    indices: Integers
+    members: Integers
+    """The ranks, by group and position."""
+    communicator: Communicator | None
+    """Their communicator or gloo mesh; None if they have neither."""
+
 
 class Communicators:
     """The communicators of one run's groups."""
@@ -58,18 +78,39 @@ class Communicators:
     def __init__(self, resolved: Resolved, setting: Setting) -> None:
         """`setting` is that of all ranks."""
         self._resolved, self._setting = resolved, setting
-        self._hosts: list[int] = setting.hosts.tolist()
         self._by_shape: dict[tuple[str | None, Extent, int, bool], Communicator] = {}
+        self._meshes: dict[tuple[int, float], Communicator] = {}
+        # The hosts on which a group's extent depends are counted in the order of the ranks.
+        host_sizes = list(resolved.groups.extent.host_map.sizes)
+        self._counted_hosts = np.repeat(np.arange(len(host_sizes)), host_sizes)
 
-    def for_kind(self, kind: GroupKind) -> list[Communicator | None]:
-        """Return the communicator or gloo mesh of each group of a kind; None where it has none."""
-        if kind.backend == "gloo":
-            return [self._full_mesh(kind.members(index)) for index in range(kind.count)]
-        has_communicator = self._resolved.groups.has_communicator
-        return [
-            self._for_group(kind, index) if has_communicator(kind, size) else None
-            for index, size in enumerate(kind.sizes)
-        ]
+    def for_kind(self, kind: GroupKind) -> list[SimilarGroups]:
+        """Return all groups of a kind, with their communicators."""
+        similar = []
+        for indices, members in members_by_size(kind):
+            is_gloo = kind.backend == "gloo"
+            if not (is_gloo or self._resolved.groups.has_communicator(kind, members.shape[1])):
+                similar.append(SimilarGroups(indices, members, None))
+                continue
+            # There may be 100,000 groups, so only the first of each placement is looked at.
+            firsts = first_of_equal_rows(self._placements(members))
+            prepare = self._full_mesh if is_gloo else partial(self._for_group, kind)
+            placements: dict[Communicator, list[int]] = {}
+            for first in np.unique(firsts).tolist():
+                placements.setdefault(prepare(members[first].tolist()), []).append(first)
+            for communicator, its_firsts in placements.items():
+                rows = np.isin(firsts, its_firsts)
+                similar.append(SimilarGroups(indices[rows], members[rows], communicator))
+        return similar
+
+    def _placements(self, members: Integers) -> Integers:
+        """Return a row for each group, which is equal in groups that differ only by a shift of
+        their hosts, and that both lie in one rack or both do not.
+        """
+        hosts, counted = self._setting.hosts[members], self._counted_hosts[members]
+        racks = hosts // self._setting.costs.hosts_per_rack
+        is_in_one_rack = (racks == racks[:, :1]).all(axis=1, keepdims=True)
+        return np.hstack([hosts - hosts[:, :1], counted - counted[:, :1], is_in_one_rack])
 
     def _full_mesh(self, members: Sequence[int]) -> Communicator:
         """Return the connections of a gloo group. Addresses are taken to rise with the ranks, so
@@ -78,13 +119,14 @@ class Communicators:
         """
         size = len(members)
         mesh_s = (size - 1) / 2 * self._connection_s(self._setting.hosts[list(members)])
-        return Communicator(size * (size - 1) // 2, size * size, lambda _: Durations(mesh_s, ()))
+        mesh = Communicator(size * (size - 1) // 2, size * size, lambda _: Durations(mesh_s, ()))
+        return self._meshes.setdefault((size, mesh_s), mesh)
 
-    def _for_group(self, kind: GroupKind, index: int) -> Communicator:
+    def _for_group(self, kind: GroupKind, members: Sequence[int]) -> Communicator:
         """Return the communicator of one group, which it shares with those placed alike."""
-        groups, members = self._resolved.groups, kind.members(index)
+        groups = self._resolved.groups
         extent = groups.group_extent(members)
-        hosts = {self._hosts[member] for member in members}
+        hosts = set(self._setting.hosts[list(members)].tolist())
         per_rack = self._setting.costs.hosts_per_rack
         is_in_one_rack = min(hosts) // per_rack == max(hosts) // per_rack
         # The members of different kinds arrive differently, which matters only to a root.

@@ -4,22 +4,29 @@ Groups share nothing but the store. So every rank's calls and requests are simul
 while a communicator takes the time of one that was simulated alone. Barriers of all ranks put the
 groups one after another: then only some are simulated, and stand for the others. The members
 of a large gloo group read all but one of their addresses in a single event.
+
+Groups that differ only in their names and ranks run the same programs, which are recorded from the
+first of them.
 """
 
-from collections.abc import Sequence
-from functools import lru_cache, partial
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
+
+import numpy as np
 
 from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.harness.runtime.simulation.cluster import local_work_seconds
-from emucoll.harness.scaling.project.communicators import Communicator, Communicators
+from emucoll.harness.scaling.project.communicators import Communicator, Communicators, SimilarGroups
+from emucoll.harness.scaling.project.members import first_of_equal_rows
 from emucoll.harness.spec.group_plan import group_phase_name
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.resolved import Resolved
 from emucoll.plans import gloo
 from emucoll.plans.new_group import Calls, OwnGroup
-from emucoll.sim.store_queue import Client, Meeting, StoreQueue
+from emucoll.sim.store_programs import Client
+from emucoll.sim.store_queue import Integers, Served, Stage, Teams, serve
 from emucoll.wire.address import ADDRESS_BYTES
 from emucoll.wire.nccl import UNIQUE_ID_BYTES, root_of, root_ranks
 from emucoll.wire.tcpstore import LENGTH_BYTES
@@ -52,35 +59,32 @@ class KindFigures(NamedTuple):
 
 
 class _Group(NamedTuple):
-    """A group while it is simulated."""
+    """A group from which programs are recorded."""
 
     number: int
     size: int
     communicator: Communicator | None
     keys: tuple[bytes, ...]
     """The keys of its unique ids, or of its members' addresses if it is a gloo group."""
-    meeting: Meeting
-    arrivals_s: list[float]
-    """When each member was ready to form the ring."""
 
 
 class _SimulatedKind(NamedTuple):
-    """Some or all groups of a kind while they are simulated."""
+    """How the groups of a kind are made in one stage of a simulation."""
 
     name: str
     is_gloo: bool
-    calls: Calls
-    memberships: dict[int, tuple[_Group, int]]
-    """The group of each member, and its number there."""
-    all_ranks: Meeting
+    calls: Calls | None
+    """The calls of `new_group`; None in the stage that initializes lazy communicators."""
+    initializes: bool
     split_s: float | None
     """The time of a split's AllGather and sort; None without one."""
 
 
-@lru_cache(maxsize=4)
-def _shared_zeros(count: int) -> bytes:
-    """Return a value of which only the size counts, and that all ranks hold at the same time."""
-    return bytes(count)
+def _rows_with_equal_keys(names: Integers, numbers: Integers) -> Iterator[Integers]:
+    """Partition groups by the length of their keys, which contain their names or numbers."""
+    digits = np.searchsorted(10 ** np.arange(1, 19), np.stack([names, numbers], 1), side="right")
+    firsts = first_of_equal_rows(digits)
+    return (np.flatnonzero(firsts == first) for first in np.unique(firsts))
 
 
 def _representative_groups(kind: GroupKind, max_count: int) -> list[int]:
@@ -100,13 +104,13 @@ class GroupProjection:
         self._spec, self._groups, self._costs = resolved.spec, resolved.groups, setting.costs
         self._local_work_s = local_work_seconds(resolved, setting)
         cache = Communicators(resolved, setting)
-        self._communicators = {kind.name: cache.for_kind(kind) for kind in self._spec.groups}
+        self._similar = {kind.name: cache.for_kind(kind) for kind in self._spec.groups}
         is_split = self._groups.formation is None  # by ncclCommSplit, which first gathers colors
         self._colors_s = cache.colors_s() if is_split else 0.0
         self._inits_in_new_group = self._spec.group_init == "new_group"
         """Whether the call of `new_group` initializes the communicator, and not its first use."""
-        self._weighted_queues: list[tuple[StoreQueue, float]] = []
-        """Each queue that has run, and how many times it counts."""
+        self._weighted_results: list[tuple[Served, float]] = []
+        """The result of each simulation, and how many times it counts."""
 
     def run(self, leads_s: Sequence[float] = ()) -> tuple[float, list[KindFigures]]:
         """Return the seconds that the groups add to the last rank's time, and each kind's figures.
@@ -121,10 +125,9 @@ class GroupProjection:
         starts_s = [spread_s - lead_s for lead_s in leads_s] or [0.0] * spec.nranks
         if self._groups.called_kinds and self._groups.plan.front is None:
             # Without a framework start-up, ranks have yet to connect to the store.
-            queue = StoreQueue(self._costs)
-            clients = [Client(queue, start_s) for start_s in starts_s]
-            total_s += queue.run((client, client.open()) for client in clients) - spread_s
-            starts_s = [client.now_s for client in clients]
+            connect = Stage([Teams.of_equals(np.arange(spec.nranks), Client.open)])
+            starts_s = serve([connect], starts_s, self._costs).ends_s
+            total_s += max(starts_s) - spread_s
         # A barrier of all ranks after each new_group call serializes the groups, so a few
         # simulated groups can stand for all of their kind.
         one_by_one = spec.group_callers == "all" and spec.group_barrier != "off"
@@ -132,83 +135,121 @@ class GroupProjection:
             starts_s = [0.0] * spec.nranks  # the first barrier ends every lead
             for kind in spec.groups:
                 chosen = _representative_groups(kind, max(1, MAX_SIMULATED_CALLS // spec.nranks))
-                called = [self._prepare_kind(kind, chosen)]
-                total_s += self._simulate(called, [], starts_s, weight=kind.count / len(chosen))
+                stage = self._stage(kind, is_called=True, chosen=chosen)
+                total_s += self._simulate([stage], starts_s, weight=kind.count / len(chosen))
         # Simulate all groups together for what the above has not covered: the calls of new_group,
         # the communicators that are initialized after these calls, or both.
         if not (one_by_one and self._inits_in_new_group):
-            kinds = [self._prepare_kind(kind, range(kind.count)) for kind in spec.groups]
-            called = [kind for kind in kinds if kind.is_gloo or self._groups.calls_new_group]
-            called = [] if one_by_one else called
-            lazy = [] if self._inits_in_new_group else [kind for kind in kinds if not kind.is_gloo]
-            total_s += self._simulate(called, lazy, starts_s, weight=1.0)
+            called = () if one_by_one else self._groups.called_kinds
+            stages = [self._stage(kind, is_called=True) for kind in called]
+            if not self._inits_in_new_group:
+                lazy = (kind for kind in spec.groups if kind.backend != "gloo")
+                stages += [self._stage(kind, is_called=False) for kind in lazy]
+            total_s += self._simulate(stages, starts_s, weight=1.0)
         return total_s, [self._sum_figures(kind) for kind in spec.groups]
 
-    def _prepare_kind(self, kind: GroupKind, indices: Sequence[int]) -> _SimulatedKind:
-        """Return the state in which the groups of `kind` with these `indices` are simulated."""
+    def _simulate(self, stages: list[Stage], starts_s: Sequence[float], weight: float) -> float:
+        """Simulate all ranks on one store. The result counts `weight` times; return its weighted
+        time from the last of `starts_s`.
+        """
+        served = serve(stages, starts_s, self._costs)
+        self._weighted_results.append((served, weight))
+        return weight * (max(served.ends_s) - max(starts_s))
+
+    def _stage(self, kind: GroupKind, is_called: bool, chosen: Sequence[int] = ()) -> Stage:
+        """Return the stage in which ranks call `new_group` for a kind, or else initialize its lazy
+        communicators. With a barrier of all ranks after each call, only the `chosen` groups exist.
+        """
         call_s = self._local_work_s.get(group_phase_name(kind, "calls"), 0.0)
         calls = self._groups.calls(kind, call_s)
-        memberships, is_gloo = {}, kind.backend == "gloo"
-        for number, index in enumerate(indices):
-            members = kind.members(index)
-            size = len(members)
-            # Only `new_group` passes unique ids through the store, under one key for each root.
-            nroots = self._groups.nroots(kind, size) if self._groups.calls_new_group else 0
-            keys = self._groups.pytorch.id_keys(attempt=0, group=calls.names[index], nroots=nroots)
-            if is_gloo:
-                keys = gloo.address_keys(attempt=0, group=calls.names[index], size=size)
-            communicator = self._communicators[kind.name][index]
-            group = _Group(number, size, communicator, keys, Meeting(size), [0.0] * size)
-            for position, rank in enumerate(members):
-                memberships[rank] = group, position
+        names = np.arange(calls.names.start, calls.names.stop, calls.names.step)
+        numbers = np.arange(kind.count)  # by index; -1 for groups that are left out
+        if chosen:
+            calls = calls._replace(names=calls.names[: len(chosen)])
+            numbers[:] = -1
+            numbers[list(chosen)] = range(len(chosen))
         # Only a split sorts the ranks, after an AllGather of their colors.
         sort_s = self._local_work_s.get(group_phase_name(kind, "sort"))
-        split_s = None if sort_s is None else self._colors_s + sort_s
-        calls = calls._replace(names=calls.names[: len(indices)])  # one call per simulated group
-        all_ranks = Meeting(self._spec.nranks)
-        return _SimulatedKind(kind.name, is_gloo, calls, memberships, all_ranks, split_s)
+        is_gloo = kind.backend == "gloo"
+        simulated = _SimulatedKind(
+            name=kind.name,
+            is_gloo=is_gloo,
+            calls=calls if is_called else None,
+            initializes=not is_called or is_gloo or self._inits_in_new_group,
+            split_s=None if sort_s is None else self._colors_s + sort_s,
+        )
+        teams, is_outsider = [], np.ones(self._spec.nranks, bool)
+        for similar in self._similar[kind.name]:
+            its_names, its_numbers = names[similar.indices], numbers[similar.indices]
+            # Among barriers of all ranks, each group has its turn and so a program of its own.
+            singles = np.flatnonzero(its_numbers >= 0)[:, None]
+            for rows in singles if chosen else _rows_with_equal_keys(its_names, its_numbers):
+                first = rows[0]
+                group = self._group(kind, similar, int(its_names[first]), int(its_numbers[first]))
+                program = partial(self._run_rank, simulated, group)
+                roles = self._roles(simulated, group)
+                teams.append(Teams(similar.members[rows], program, roles, its_numbers[rows]))
+                is_outsider[similar.members[rows]] = False
+        if is_outsider.any():
+            outsiders = np.flatnonzero(is_outsider)
+            teams.append(Teams.of_equals(outsiders, partial(self._run_rank, simulated, None)))
+        return Stage(teams, account=kind.name, shares_keys=bool(chosen))
 
-    def _simulate(
-        self,
-        called: list[_SimulatedKind],
-        lazy: list[_SimulatedKind],
-        starts_s: Sequence[float],
-        weight: float,
-    ) -> float:
-        """Simulate all ranks on one store: they call `new_group` for the kinds `called`, then
-        initialize the communicators of the kinds `lazy`. The result counts `weight` times; return
-        its weighted time from the last of `starts_s`.
-        """
+    def _group(self, kind: GroupKind, similar: SimilarGroups, name: int, number: int) -> _Group:
+        """Return the one of these groups that has this name and number."""
+        size = similar.members.shape[1]
+        if kind.backend == "gloo":
+            keys = gloo.address_keys(attempt=0, group=name, size=size)
+        else:
+            # Only `new_group` passes unique ids through the store, under one key for each root.
+            nroots = self._groups.nroots(kind, size) if self._groups.calls_new_group else 0
+            keys = self._groups.pytorch.id_keys(attempt=0, group=name, nroots=nroots)
+        return _Group(number, size, similar.communicator, keys)
 
-        async def run_rank(client: Client, rank: int) -> None:
-            """Make one rank's calls of `new_group`, then initialize its lazy communicators."""
-            for kind in called:
-                client.account = kind.name  # time and requests are booked on this name
-                own_group = None
-                if rank in kind.memberships:
-                    group, _ = kind.memberships[rank]
-                    make = self._connect_gloo if kind.is_gloo else self._initialize
-                    is_eager = self._inits_in_new_group or kind.is_gloo
-                    eager = partial(make, client, rank, kind) if is_eager else None
-                    own_group = OwnGroup(group.number, group.size, eager)
-                # The simulated client is both the caller, whose time passes, and its store.
-                await kind.calls.make(client, client, own_group)
-            for kind in lazy:
-                client.account = kind.name
-                await self._initialize(client, rank, kind)
+    def _roles(self, kind: _SimulatedKind, group: _Group) -> Integers | None:
+        """Return for each member the position of one that does the same; None if all differ."""
+        roles = np.zeros(group.size, np.int64)
+        if not kind.initializes or group.communicator is None:
+            return roles
+        if kind.is_gloo or type(self._groups.formation) is TcpStoreRing:
+            return None
+        nroots = len(group.keys)
+        owners = [root_ranks(group.size, nroots, iroot).start for iroot in range(nroots)]
+        roles[:] = min(set(range(nroots + 1)).difference(owners))  # the first that owns no root
+        roles[owners] = owners
+        return roles
 
-        queue = StoreQueue(self._costs)
-        self._weighted_queues.append((queue, weight))
-        clients = [Client(queue, start_s) for start_s in starts_s]
-        programs = ((client, run_rank(client, rank)) for rank, client in enumerate(clients))
-        return weight * (queue.run(programs) - max(starts_s))
+    async def _run_rank(
+        self, kind: _SimulatedKind, group: _Group | None, client: Client, position: int = 0
+    ) -> None:
+        """Do one rank's part in a stage, as the member at `position` or as one of no group."""
+        make = self._connect_gloo if kind.is_gloo else self._initialize
+        initialize, calls = partial(make, client, kind, group, position), kind.calls
+        if calls is None:
+            await initialize()
+        elif group is None:
+            # The simulated client is both the caller, whose time passes, and its store.
+            await calls.make(client, client, None)
+        else:
+            own = OwnGroup(group.number, group.size, initialize if kind.initializes else None)
+            if calls.callers == "members" or calls.barrier != "off":
+                await calls.make(client, client, own)
+                return
+            # The calls for other groups only take time. How many of them come before its own
+            # depends on the number of the group that runs this program.
+            with client.span("calls"):
+                await client.sleep_repeatedly(calls.call_s, times=0, times_number=1)
+            await calls._replace(callers="members").make(client, client, own)
+            with client.span("calls"):
+                await client.sleep_repeatedly(calls.call_s, len(calls.names) - 1, times_number=-1)
 
-    async def _initialize(self, client: Client, rank: int, kind: _SimulatedKind) -> None:
-        """Simulate one rank's part in initializing the communicator of its group of this `kind`."""
+    async def _initialize(
+        self, client: Client, kind: _SimulatedKind, group: _Group | None, position: int
+    ) -> None:
+        """Simulate one rank's part in initializing the communicator of its group."""
         if kind.split_s is not None:  # all ranks take part in a split, members or not
             with client.span("colors"):
-                await kind.all_ranks.join(client, kind.split_s)
-        group, position = kind.memberships.get(rank, (None, 0))
+                await client.meet_all(kind.split_s)
         # The rank may be in no group, and PyTorch initializes neither unused nor one-rank groups.
         if group is None or group.communicator is None:
             return
@@ -226,22 +267,22 @@ class GroupProjection:
                 await client.get(address_key(name, (position + 1) % group.size), ADDRESS_BYTES)
         # The rest is simulated by itself. Its time passes once all members have arrived.
         with client.span("formation"):
-            group.arrivals_s[position] = client.now_s
-            await group.meeting.join(client, 0.0)
-            durations = group.communicator.durations(group.arrivals_s)
-            await client.sleep(durations.formation_s)
+            await client.meet(group.number, group.size, 0.0)
+            await client.sleep_computed(group.communicator.formation_s, group.size)
         with client.span("steps"):
-            await client.sleep(durations.steps_s[position])
+            await client.sleep_computed(group.communicator.steps_s, group.size)
 
-    async def _connect_gloo(self, client: Client, rank: int, kind: _SimulatedKind) -> None:
-        """Simulate one rank's part in connecting the full mesh of its gloo group of this `kind`."""
-        group, position = kind.memberships[rank]
+    async def _connect_gloo(
+        self, client: Client, _kind: _SimulatedKind, group: _Group | None, position: int, /
+    ) -> None:
+        """Simulate one rank's part in connecting the full mesh of its gloo group."""
+        assert group is not None
         assert group.communicator is not None
         keys, value_bytes = group.keys, gloo.value_bytes(group.size)
         with client.span("store"):
-            await client.set(keys[position], _shared_zeros(value_bytes))
+            await client.set(keys[position], bytes(value_bytes))
             if group.size > MAX_EXACT_GLOO_SIZE:
-                await group.meeting.join(client, 0.0)  # then no request has to wait for a key
+                await client.meet(group.number, group.size, 0.0)  # then no request has to wait
                 count = gloo.REQUESTS_PER_MEMBER * (group.size - 1)
                 await client.round_trips(
                     count,
@@ -252,24 +293,29 @@ class GroupProjection:
             for key in keys:
                 await gloo.fetch_value(client, key, group.size)
         with client.span("formation"):
-            await group.meeting.join(client, group.communicator.durations(()).formation_s)
+            mesh_s = group.communicator.durations(()).formation_s
+            await client.meet(group.number, group.size, mesh_s)
 
     def _sum_figures(self, kind: GroupKind) -> KindFigures:
         """Return the time, connections, requests and descriptors of one kind of groups, from the
         weighted simulations.
         """
-        name, n, queues = kind.name, self._spec.nranks, self._weighted_queues
-        communicators = [comm for comm in self._communicators[name] if comm is not None]
+        name, n, results = kind.name, self._spec.nranks, self._weighted_results
+        communicators = [
+            (len(similar.indices), similar.communicator)
+            for similar in self._similar[name]
+            if similar.communicator is not None
+        ]
         return KindFigures(
             kind=name,
             groups=kind.count,
             size=kind.size,
             parts_s={
-                # A queue sums the seconds of all ranks, and this is the mean of one.
-                part: sum(weight * queue.seconds[name, part] for queue, weight in queues) / n
+                # A result sums the seconds of all ranks, and this is the mean of one.
+                part: sum(weight * served.seconds[name, part] for served, weight in results) / n
                 for part in GROUP_PHASES
             },
-            connections=sum(comm.connections for comm in communicators),
-            requests=round(sum(weight * queue.requests[name] for queue, weight in queues)),
-            descriptors=sum(comm.descriptors for comm in communicators),
+            connections=sum(count * comm.connections for count, comm in communicators),
+            requests=round(sum(weight * served.requests[name] for served, weight in results)),
+            descriptors=sum(count * comm.descriptors for count, comm in communicators),
         )
