@@ -48,7 +48,7 @@ def _record(integers: str, seconds: str) -> np.dtype[Any]:
     return np.dtype(fields + [(name, "f8") for name in seconds.split()])
 
 
-OPERATION = _record("code tally slot count argument sent_bytes received_bytes", "seconds")
+OPERATION = _record("code tally slot amount argument sent_bytes received_bytes", "seconds")
 """The fields of `store_programs.Operation`."""
 PART = np.dtype([(name, "i4") for name in ("program", "first_slot", "number", "position")])
 """A client's part in one stage: its first operation, its team, and its position there."""
@@ -180,7 +180,7 @@ def _end_meeting(
 @cached_kernel
 def _serve(store: Record, client: Record, operation: Record, key: Record) -> None:
     """Answer a request that waits for nothing."""
-    code, count = operation["code"], operation["count"]
+    code, count = operation["code"], operation["amount"]
     if code == Code.OPEN:
         store["cpu_free_s"] += store["accept_s"] + store["scan_s"] * store["connections"]
         store["connections"] += 1
@@ -202,18 +202,18 @@ def _step_alone(client: Record, operation: Record, part: Record, tally: Record) 
     """Carry out an operation that concerns no other client."""
     code = operation["code"]
     if code == Code.SLEEP:
-        times = operation["count"] + operation["argument"] * part["number"]
+        times = operation["amount"] + operation["argument"] * part["number"]
         client["now_s"] += times * operation["seconds"]
     elif code == Code.BEGIN_SPAN:
         client["span_began_s"] = client["now_s"]
     elif code == Code.END_SPAN:
         tally["seconds"] += client["now_s"] - client["span_began_s"]
     elif code == Code.COMPARE:
-        client["is_equal"] = client["counted"] == operation["count"]
+        client["is_equal"] = client["counted"] == operation["amount"]
     elif (
         code == Code.JUMP
         or (code == Code.JUMP_UNLESS_EQUAL and not client["is_equal"])
-        or (code == Code.JUMP_UNLESS_LESS and client["counted"] >= operation["count"])
+        or (code == Code.JUMP_UNLESS_LESS and client["counted"] >= operation["amount"])
     ):
         client["operation"] = operation["argument"]
 
@@ -246,7 +246,7 @@ def advance(
         code, slot = operation["code"], client["first_slot"] + operation["slot"]
         if code >= Code.OPEN and not client["has_sent"]:
             is_batch = code == Code.ROUND_TRIPS or code == Code.OPEN
-            tallies[operation["tally"]]["requests"] += operation["count"] if is_batch else 1
+            tallies[operation["tally"]]["requests"] += operation["amount"] if is_batch else 1
             client["has_sent"], client["arrived_s"] = True, client["now_s"]
             client["now_s"] += store["send_s"] + operation["sent_bytes"] * store["byte_s"]
             _schedule(store, events, index, client["now_s"] + store["latency_s"])
@@ -265,7 +265,7 @@ def advance(
                 client["read_until_s"] = store["cpu_free_s"]
             if code == Code.WAIT and not slots[slot]["is_known"]:
                 keys = awaited_keys[
-                    operation["argument"] : operation["argument"] + operation["count"]
+                    operation["argument"] : operation["argument"] + operation["amount"]
                 ]
                 _begin_wait(store, slots, links, keys, client["first_slot"], slot)
             if code == Code.SET:
@@ -281,7 +281,7 @@ def advance(
             meeting["latest_s"] = max(meeting["latest_s"], client["now_s"])
             meeting["count"] += 1
             _append(links, meeting, 1 + index, index)
-            if meeting["count"] == (operation["count"] if code == Code.MEET else len(clients)):
+            if meeting["count"] == (operation["amount"] if code == Code.MEET else len(clients)):
                 ends_s = meeting["latest_s"] + operation["seconds"]
                 _end_meeting(store, events, clients, links, meeting, ends_s)
             index = NOBODY

@@ -31,7 +31,7 @@ class Operation(NamedTuple):
     """The name of a `store_events.Code`."""
     tally: int = 0
     slot: int = 0
-    count: int = 0
+    amount: int = 0
     argument: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
@@ -110,7 +110,7 @@ class Client:
 
     async def sleep_repeatedly(self, s: float, times: int, times_number: int) -> None:
         """Sleep for `s`, multiplied by `times + times_number * (the number of the team)`."""
-        self._operations.append(Operation("SLEEP", count=times, argument=times_number, seconds=s))
+        self._operations.append(Operation("SLEEP", amount=times, argument=times_number, seconds=s))
 
     async def sleep_computed(self, compute: ComputeSeconds, size: int) -> None:
         """Sleep for this client's element of what `compute` returns for its team of `size`, which
@@ -137,7 +137,7 @@ class Client:
         the store. They may then meet again.
         """
         slot = self._slots.number(("meeting", name))
-        self._operations.append(Operation("MEET", slot=slot, count=size, seconds=takes_s))
+        self._operations.append(Operation("MEET", slot=slot, amount=size, seconds=takes_s))
 
     async def meet_all(self, takes_s: float) -> None:
         """Meet the clients of all teams."""
@@ -156,7 +156,7 @@ class Client:
         unhindered_s = count * (costs.send_s + store_s + 2 * costs.latency_s + costs.recv_s)
         self._request(
             "ROUND_TRIPS",
-            count=count,
+            amount=count,
             argument=sent_bytes,
             received_bytes=received_bytes,
             seconds=unhindered_s,
@@ -166,7 +166,7 @@ class Client:
         """See StoreClient.open."""
         costs = self._recording.costs
         await self.sleep(costs.connect_s + 2 * costs.latency_s)
-        self._request("OPEN", count=2)  # VALIDATE and PING are one write
+        self._request("OPEN", amount=2)  # VALIDATE and PING are one write
 
     async def set(self, key: bytes, value: bytes) -> None:
         """See Store.set."""
@@ -174,7 +174,7 @@ class Client:
 
     async def add(self, key: bytes, delta: int) -> Any:
         """See Store.add. The result stands for the number, and can only be compared."""
-        self._request("ADD", slot=self._slots.number(key), count=delta)
+        self._request("ADD", slot=self._slots.number(key), amount=delta)
         return _Number(self)
 
     async def wait(self, keys: tuple[bytes, ...]) -> None:
@@ -186,7 +186,7 @@ class Client:
             awaited.extend(map(slots.number, keys))
         listed = slots.waits[slot]
         self._request(
-            "WAIT", slot=slot, count=len(listed), argument=listed.start, sent_bytes=_size(keys)
+            "WAIT", slot=slot, amount=len(listed), argument=listed.start, sent_bytes=_size(keys)
         )
 
     async def get(self, key: bytes, limit: int) -> bytes:
@@ -205,7 +205,7 @@ class Client:
         operations, start = self._operations, self._loop_start
         if start is None:
             self._loop_start = len(operations)
-            operations.append(Operation("JUMP_UNLESS_LESS", count=limit))
+            operations.append(Operation("JUMP_UNLESS_LESS", amount=limit))
             return True
         operations.append(Operation("JUMP", argument=start))
         operations[start] = operations[start]._replace(argument=len(operations))
@@ -222,7 +222,7 @@ class _Number:
         self._client = client
 
     def __eq__(self, count: Any) -> Any:
-        self._client._operations.append(Operation("COMPARE", count=count))
+        self._client._operations.append(Operation("COMPARE", amount=count))
         return _IsEqual(self._client._operations)
 
     def __lt__(self, limit: int) -> bool:

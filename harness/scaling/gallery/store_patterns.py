@@ -26,12 +26,18 @@ _RANKS_OF_A_NODE = 16
 
 
 def _simulate(
-    n: int, costs: Costs, program: Callable[[Client, int], Program], scan_s: float = 0.0
+    n: int,
+    costs: Costs,
+    program: Callable[[Client, int], Program],
+    alike_from: int,
+    scan_s: float = 0.0,
 ) -> float:
-    """Return the seconds until `n` clients of one store have run `program(client, rank)`. `scan_s`
-    is the store's time per open connection whenever it accepts another.
+    """Return the seconds until `n` clients of one store have run `program(client, rank)`. The
+    ranks above `alike_from` do as that one does. `scan_s` is the store's time per open connection
+    whenever it accepts another.
     """
-    stage = Stage([Teams(np.arange(n)[None, :], program)])
+    ranks = np.arange(n)
+    stage = Stage([Teams(ranks[None, :], program, roles=np.minimum(ranks, alike_from))])
     return max(serve([stage], [0.0] * n, costs, scan_s).ends_s)
 
 
@@ -47,7 +53,11 @@ def _extrapolate_requests(
         for _ in range(repeats):
             await request(client)
 
-    once, twice = (_simulate(n, costs, partial(program, repeats)) for repeats in (1, 2))
+    # No request reads a key beyond the first batch, so the later clients may all set the same.
+    once, twice = (
+        _simulate(n, costs, partial(program, repeats), alike_from=_GLOO_KEYS_PER_REQUEST)
+        for repeats in (1, 2)
+    )
     return once + (count - 1) * (twice - once)
 
 
@@ -60,7 +70,7 @@ def connect_all(n: int, costs: Costs, scan_s: float = 0.0) -> float:
         await client.open()
         await client.add(b"init/", 1)
 
-    return _simulate(n, costs, program, scan_s)
+    return _simulate(n, costs, program, alike_from=0, scan_s=scan_s)
 
 
 def set_wait_get(n: int, costs: Costs) -> float:
@@ -88,7 +98,7 @@ def get_batch(n: int, costs: Costs) -> float:
 
     # The client sends the keys twice, since it waits for them first.
     store_s = sum(costs.batch.store_s(Request(op, keys)) for op in (Op.WAIT, Op.MULTI_GET))
-    return _simulate(1, costs, program) + store_s + costs.batch.client_s(2 * n, n)
+    return _simulate(1, costs, program, alike_from=0) + store_s + costs.batch.client_s(2 * n, n)
 
 
 def agents_read_all(n: int, costs: Costs) -> float:
@@ -119,7 +129,7 @@ def first_agent_assigns(n: int, costs: Costs) -> float:
             await client.set(b"last", b"")
         await client.get(b"last", 0)
 
-    return connect_all(n, costs) + _simulate(n, costs, program)
+    return connect_all(n, costs) + _simulate(n, costs, program, alike_from=n)
 
 
 def mesh_key_by_key(n: int, costs: Costs) -> float:
