@@ -8,6 +8,7 @@ import operator
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache
+from types import CodeType
 from typing import Any, TypeAlias
 
 from emucoll.collectives.blocks import Blocks, BlocksLike
@@ -17,6 +18,8 @@ from emucoll.hosts import HostMap, RanksPerHost
 AllGatherFunction: TypeAlias = Callable[["Comm"], Coroutine[Any, Any, object]]
 SourceLine: TypeAlias = tuple[str, int]
 """The name of a file, and the number of a line in it."""
+CallSite: TypeAlias = tuple[CodeType, int] | None
+"""A function's code and the offset of an instruction in it. That is cheaper to get than a line."""
 NO_BLOCKS = Blocks()
 
 
@@ -65,7 +68,7 @@ class Comm:
         self.host_ranks = hosts[self.host]
         """The ranks of this rank's host, itself among them."""
         self._have = Blocks.from_bounds((rank, rank + 1))
-        self._line: SourceLine = ("", 0)
+        self._call_site: CallSite = None
         """Where the latest call was made."""
         self._unawaited: Coroutine[Any, Any, Blocks] | None = None
 
@@ -90,12 +93,15 @@ class Comm:
         receive, however large the message is.
         """
         self._begin_call()
-        return self._prepare(self._checked_peer(peer), self._checked_blocks(blocks), None)
+        call = self._exchange(self._checked_peer(peer), self._checked_blocks(blocks), None)
+        self._unawaited = call
+        return call
 
     def recv(self, peer: int) -> Awaitable[Blocks]:
         """Wait for the next message from `peer`, add its blocks to `have`, and return them."""
         self._begin_call()
-        return self._prepare(None, NO_BLOCKS, self._checked_peer(peer))
+        call = self._unawaited = self._exchange(None, NO_BLOCKS, self._checked_peer(peer))
+        return call
 
     def sendrecv(
         self, peer: int, blocks: BlocksLike, source: int | None = None
@@ -106,9 +112,15 @@ class Comm:
         self._begin_call()
         peer = self._checked_peer(peer)
         source = peer if source is None else self._checked_peer(source)
-        return self._prepare(peer, self._checked_blocks(blocks), source)
+        call = self._unawaited = self._exchange(peer, self._checked_blocks(blocks), source)
+        return call
 
     # -- for subclasses
+
+    @property
+    def _line(self) -> SourceLine:
+        """The line of the latest call."""
+        return line_of(self._call_site)
 
     async def _exchange(self, peer: int | None, blocks: Blocks, source: int | None) -> Blocks:
         """Send `blocks` to `peer`, then receive from `source`; None leaves that half out. An
@@ -127,13 +139,10 @@ class Comm:
     # -- the checks of a call
 
     def _begin_call(self) -> None:
-        self._check_awaited()
+        if self._unawaited is not None:
+            self._check_awaited()
         caller = sys._getframe(2)
-        self._line = caller.f_code.co_filename, caller.f_lineno
-
-    def _prepare(self, peer: int | None, blocks: Blocks, source: int | None) -> Awaitable[Blocks]:
-        self._unawaited = self._exchange(peer, blocks, source)
-        return self._unawaited
+        self._call_site = caller.f_code, caller.f_lasti
 
     def _checked_peer(self, peer: int) -> int:
         try:
@@ -163,6 +172,15 @@ class Comm:
                 text = f"sends {lacking}, which it does not have: it has {self._have}"
             raise CommMisuse(text, self._line)
         return blocks
+
+
+def line_of(site: CallSite) -> SourceLine:
+    """Return the line of a call, or no file and line 0 for None."""
+    if site is None:
+        return "", 0
+    code, offset = site
+    lines = (line for start, stop, line in code.co_lines() if start <= offset < stop)
+    return code.co_filename, next(lines, None) or code.co_firstlineno
 
 
 @lru_cache(maxsize=4)  # all ranks share the tuples

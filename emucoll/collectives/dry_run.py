@@ -19,7 +19,15 @@ from contextlib import redirect_stdout, suppress
 from typing import Any, TypeAlias
 
 from emucoll.collectives.blocks import Blocks
-from emucoll.collectives.comm import NO_BLOCKS, AllGatherFunction, Comm, CommMisuse, SourceLine
+from emucoll.collectives.comm import (
+    NO_BLOCKS,
+    AllGatherFunction,
+    CallSite,
+    Comm,
+    CommMisuse,
+    SourceLine,
+    line_of,
+)
 from emucoll.collectives.script import Script
 from emucoll.errors import AlgorithmError, TooManyMessages
 from emucoll.hosts import RanksPerHost
@@ -38,8 +46,8 @@ _USES_ASYNCIO = "uses asyncio: an AllGather awaits only comm's send, recv and se
 _WAITING = object()
 """What a rank's coroutine yields while it waits for a message."""
 
-_Message: TypeAlias = tuple[int, Blocks, int, SourceLine]
-"""A message's number, its blocks, its place in the longest chain that leads to it, and the line
+_Message: TypeAlias = tuple[int, Blocks, int, CallSite]
+"""A message's number, its blocks, its place in the longest chain that leads to it, and the call
 that sent it.
 """
 
@@ -72,7 +80,7 @@ class _DryComm(Comm):
             message = run.script.add_send(self.rank, peer, blocks, self._chain)
             receiver = run.comms[peer]
             receiver._inbox.setdefault(self.rank, []).append(
-                (message, blocks, self._chain + 1, self._line)
+                (message, blocks, self._chain + 1, self._call_site)
             )
             if receiver._waits_for == self.rank:
                 receiver._waits_for = None
@@ -142,7 +150,7 @@ class DryRun:
         with interrupt_when_stuck(lambda: (len(script.order), len(ready)), STUCK_S):
             while ready:
                 self._resume(ready.popleft())
-                if len(script.sizes) > MAX_MESSAGES or len(script.bounds) > 4 * MAX_MESSAGES:
+                if len(script.senders) > MAX_MESSAGES or len(script.bounds) > 4 * MAX_MESSAGES:
                     raise too_many_messages(self._name, self.nranks, "more than that")
 
     def _resume(self, rank: int) -> None:
@@ -159,7 +167,8 @@ class DryRun:
             except StopIteration:
                 del self._coroutines[rank]
             finally:
-                comm._check_awaited()  # this is also the cause of any exception that followed
+                if comm._unawaited is not None:
+                    comm._check_awaited()  # this is also the cause of any exception that followed
         except CommMisuse as error:
             raise self._mistake(rank, error.text, error.line) from None
         except Stuck as error:
@@ -201,9 +210,9 @@ class DryRun:
             text = f"returns without {everything - comm.have}"
             raise self._mistake(comm.rank, text, line, "\n".join(evidence))
         for comm in self.comms:
-            for sender, ((_, blocks, _, line), *_) in comm._inbox.items():
+            for sender, ((_, blocks, _, site), *_) in comm._inbox.items():
                 text = f"sends {blocks} to rank {comm.rank}, which never receives that message"
-                raise self._mistake(sender, text, line, peer=comm.rank)
+                raise self._mistake(sender, text, line_of(site), peer=comm.rank)
 
     def _deadlock(self, rank: int) -> AlgorithmError:
         """Return the error for ranks that wait for ever. It follows the waits from `rank` to their

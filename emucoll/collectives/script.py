@@ -34,14 +34,14 @@ class Operation(NamedTuple):
 
 
 class Script:
-    """The messages of all ranks. They are numbered in the order in which they were sent."""
+    """The messages of all ranks. They are numbered in the order in which they were sent. The
+    properties may be read only when all are recorded.
+    """
 
     def __init__(self, nranks: int) -> None:
         """Begin without a message."""
         self.nranks = nranks
         self.senders, self.receivers = array("i"), array("i")
-        self.sizes = array("i")
-        """The number of blocks of each message."""
         self.steps = array("i")
         """The `Operation.step` of each message."""
         self.order = array("i")
@@ -54,10 +54,9 @@ class Script:
 
     def add_send(self, sender: int, receiver: int, blocks: Blocks, step: int) -> int:
         """Record that a message is sent, and return its number."""
-        message = len(self.sizes)
+        message = len(self.senders)
         self.senders.append(sender)
         self.receivers.append(receiver)
-        self.sizes.append(len(blocks))
         self.steps.append(step)
         self.bounds.extend(blocks.bounds)
         self._bounds_starts.append(len(self.bounds))
@@ -65,10 +64,16 @@ class Script:
         return message
 
     @cached_property
+    def sizes(self) -> npt.NDArray[np.int64]:
+        """The number of blocks of each message."""
+        bounds = np.asarray(self.bounds, dtype=np.int64)
+        blocks_before_range = np.concatenate(([0], np.cumsum(bounds[1::2] - bounds[::2])))
+        return np.diff(blocks_before_range[np.asarray(self._bounds_starts) // 2])
+
+    @cached_property
     def totals(self) -> tuple[int, int]:
         """The number of all messages that are not empty, and of the blocks in them."""
-        sizes = np.asarray(self.sizes)
-        return int(np.count_nonzero(sizes)), int(sizes.sum(dtype=np.int64))
+        return int(np.count_nonzero(self.sizes)), int(self.sizes.sum())
 
     @cached_property
     def pairs(self) -> npt.NDArray[np.int64]:
@@ -76,7 +81,7 @@ class Script:
         ascending. Each has one connection, which the higher rank opens.
         """
         ends = np.array([self.senders, self.receivers], dtype=np.int64)
-        return np.unique(ends.max(axis=0) * self.nranks + ends.min(axis=0))
+        return _distinct(ends.max(axis=0) * self.nranks + ends.min(axis=0))
 
     def lower_peers(self, rank: int) -> list[int]:
         """Return the ranks to which `rank` opens a connection, ascending."""
@@ -105,7 +110,13 @@ class Script:
 def all_pairs(scripts: Iterable[Script]) -> npt.NDArray[np.int64]:
     """Return the `pairs` of several AllGathers together, which share their connections."""
     none = np.zeros(0, dtype=np.int64)
-    return np.unique(np.concatenate([none, *(script.pairs for script in scripts)]))
+    return _distinct(np.concatenate([none, *(script.pairs for script in scripts)]))
+
+
+def _distinct(pairs: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    """Return what `np.unique` does, which from NumPy 2.3 on hashes and takes many times as long."""
+    pairs = np.sort(pairs)
+    return pairs[np.diff(pairs, prepend=-1) != 0]
 
 
 def unpack_operations(packed: bytes) -> Iterator[Operation]:

@@ -1,22 +1,69 @@
-"""The times of an AllGather that is written as a coroutine, computed message by message from its
-script, without connections or bytes as objects.
+"""The times of an AllGather in which ranks connect to peers, computed message by message, without
+connections or bytes as objects. The costs and their order are those of `emucoll.sim.channel` and
+`emucoll.sim.network`.
 
-The costs and their order are those that `emucoll.sim.channel` and `emucoll.sim.network` charge to
-`emucoll.p2p.connect_peers` and `emucoll.collectives.comm_driver`. For messages of one chunk the
-times are the same; the chunks of a longer message, and its waits for the window, are summed in
-closed form. Accept queues never overflow here, and every rank has a CPU of its own. Pure.
+A coroutine's rank does one thing after another, so its script can be followed in any order that
+sends a message before it is received. For messages of one chunk the times are those of
+`emucoll.p2p.connect_peers` and `emucoll.collectives.comm_driver`; the chunks of a longer message,
+and its waits for the window, are summed in closed form.
+
+A schedule's rank connects and sends while it accepts and receives, on one CPU, and peers that are
+ahead connect early. What the CPU does first depends on the times, so here the events of
+`emucoll.collectives.driver` are handled in their order, and the times are equal to the last digit.
+
+Accept queues never overflow here, and every rank has a CPU of its own. The loops are in
+`emucoll.sim.message_kernels`, which is imported only when needed. Pure.
 """
 
-from array import array
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from emucoll.collectives.driver import CHUNK_BYTES, PEER_CHUNK_BYTES
+from emucoll.collectives.schedule import Schedule, keeps_connections
 from emucoll.collectives.script import Script
 from emucoll.sim.cost import Costs
-from emucoll.wire.nccl import HELLO_BYTES
+from emucoll.wire.nccl import HELLO_BYTES, LENGTH_BYTES
+
+_EVENTS_PER_CALL = 1 << 22
+"""Compiled code returns after so many events, about a second's, for progress and Ctrl-C."""
+_MAX_SCHEDULE_DELAYS = 1 << 22
+"""The most delays of jitter that are sampled for a schedule. Further writes use them again."""
+
+
+class Message(NamedTuple):
+    """What every rank sends in one transfer of a schedule with peers."""
+
+    size: int
+    """In bytes."""
+    distance: int
+    """It goes to rank + distance (mod n)."""
+    last_block: int
+    """Its highest block is rank + last_block (mod n)."""
+    opened_by: int
+    """The index of the message that opens its connection: its own, or an earlier one."""
+
+
+def messages_of(schedule: Schedule, n: int, rounds: int, record_bytes: int) -> list[Message]:
+    """Return the messages of a rank in the first `rounds` rounds, in their order."""
+    messages: list[Message] = []
+    kept: dict[int, int] = {}
+    for step in range(rounds if record_bytes else 0):
+        for exchange in schedule.exchanges(n, step):
+            for transfer in exchange:
+                distance, opened_by = transfer.to % n, len(messages)
+                if keeps_connections(schedule):
+                    opened_by = kept.setdefault(distance, opened_by)
+                size, last = transfer.blocks * record_bytes, transfer.sends + transfer.blocks - 1
+                messages.append(Message(size, distance, last % n, opened_by))
+    return messages
+
+
+def count_connections(messages: Sequence[Message]) -> int:
+    """Return how many connections a rank opens for these messages."""
+    return len({message.opened_by for message in messages})
 
 
 class MessageSimulation:
@@ -24,119 +71,133 @@ class MessageSimulation:
 
     def __init__(
         self,
-        starts_s: Sequence[float],
-        hosts: Sequence[int],
+        starts_s: npt.ArrayLike,
+        hosts: npt.NDArray[np.int64],
         costs: Costs,
         slowdowns: Sequence[float],
+        frames: Sequence[int],
         jitter: Callable[[], float] | None = None,
     ) -> None:
         """Each rank begins at its time in `starts_s`, and its CPU is slower by its factor in
-        `slowdowns`. `jitter` samples the seconds that a message takes beyond its latency.
+        `slowdowns`. `frames` has the bytes of the messages that follow the hello on a connection.
+        `jitter` samples the seconds that a message takes beyond its latency.
         """
-        self.now_s = list(starts_s)
-        """When each rank has finished what was simulated so far."""
-        self._cpu_free_s = list(starts_s)
-        """When its CPU has: a rank does not wait for its writes."""
-        self.busy_s = [0.0] * len(starts_s)
-        self._wire_free_s = [0.0] * len(starts_s)
-        self._hosts, self._costs, self._slowdowns, self._jitter = hosts, costs, slowdowns, jitter
+        from emucoll.sim import message_kernels as kernels
 
-    def connect(self, pairs: npt.NDArray[np.int64], frames: Sequence[int]) -> None:
+        self._ranks = ranks = np.zeros(len(hosts), kernels.RANK)
+        ranks["now_s"] = ranks["cpu_free_s"] = starts_s
+        ranks["slowdown"] = slowdowns
+        ranks["host"], ranks["rack"] = hosts, hosts // costs.hosts_per_rack
+        self.now_s: npt.NDArray[np.float64] = ranks["now_s"]
+        """When each rank has finished what was simulated so far."""
+        self.busy_s: npt.NDArray[np.float64] = ranks["busy_s"]
+        """The seconds that each rank's CPU has worked."""
+        self._frames, self._jitter = frames, jitter
+        self._opening = np.array([HELLO_BYTES, *frames])
+        rack_s, handshake_s = costs.intra_rack_latency_s, costs.handshake_latency_s
+        # All seconds are floats, since other types would be compiled again.
+        self._prices = kernels.Prices(
+            latency_s=float(costs.latency_s),
+            intra_rack_latency_s=float(costs.latency_s if rack_s is None else rack_s),
+            intra_host_latency_s=float(costs.latency_between(0, 0)),
+            handshake_latency_s=float(-1 if handshake_s is None else handshake_s),
+            connect_s=float(costs.connect_s),
+            accept_s=float(costs.accept_s),
+            send_s=float(costs.send_s),
+            recv_s=float(costs.recv_s),
+            byte_s=float(costs.byte_s),
+            window_bytes=costs.window_bytes,
+            write_bytes=PEER_CHUNK_BYTES,
+            read_bytes=CHUNK_BYTES,
+        )
+
+    def connect(self, pairs: npt.NDArray[np.int64]) -> None:
         """Open the connections of `pairs` (see `Script.pairs`): each rank connects to its lower
-        peers one after another, and then accepts its higher ones as they come. `frames` has
-        the bytes of the messages that follow the hello on each connection.
+        peers one after another, and then accepts its higher ones as they come.
         """
-        costs, now_s, n = self._costs, self.now_s, len(self.now_s)
-        established_s, hello_s, frames_s = array("d"), array("d"), array("d")
-        for pair in pairs.tolist():
-            rank, peer = divmod(pair, n)
-            latency_s = self._latency_s(rank, peer)
-            handshake_s = costs.handshake_latency_s
-            if handshake_s is None:
-                handshake_s = latency_s
-            now_s[rank] = self._spend(rank, now_s[rank], costs.connect_s) + 2 * handshake_s
-            established_s.append(now_s[rank] + handshake_s)
-            hello_s.append(self._write(rank, HELLO_BYTES, latency_s))
-            for size in frames:
-                frames_s.append(self._write(rank, size, latency_s))
-        listeners = (pairs % n).tolist()
-        for index in np.argsort(established_s, kind="stable").tolist():
-            rank = listeners[index]
-            at_s = self._spend(rank, max(now_s[rank], established_s[index]), costs.accept_s)
-            at_s = self._spend(rank, max(at_s, hello_s[index]), costs.recv_s)
-            for arrives_s in frames_s[index * len(frames) : (index + 1) * len(frames)]:
-                # A frame is read as its length and its content.
-                at_s = self._spend(rank, max(at_s, arrives_s), 2 * costs.recv_s)
-            now_s[rank] = at_s
+        from emucoll.sim import message_kernels as kernels
+
+        prices, ranks, opening = self._prices, self._ranks, self._opening
+        delays_s = self._sample_delays(len(pairs) * len(opening))
+        established_s, arrivals_s = kernels.connect_pairs(prices, ranks, pairs, opening, delays_s)
+        order = np.argsort(established_s, kind="stable")
+        arrivals_s = arrivals_s.reshape(len(pairs), len(opening))[order]
+        listeners = pairs[order] % len(ranks)
+        kernels.accept_pairs(prices, ranks, listeners, established_s[order], arrivals_s)
 
     def exchange(self, script: Script, record_bytes: int) -> None:
         """Send and receive all messages of the script."""
-        costs, now_s = self._costs, self.now_s
-        senders, receivers, sizes = script.senders, script.receivers, script.sizes
-        first_arrival_s, last_arrival_s = (array("d", bytes(8 * len(sizes))) for _ in range(2))
-        drained_s: dict[int, float] = {}
-        """When the network has taken a rank's messages that were larger than the window."""
-        for entry in script.order:
-            message = entry if entry >= 0 else ~entry
-            size = sizes[message] * record_bytes
-            if not size:
-                continue
-            sender, receiver = senders[message], receivers[message]
-            if entry >= 0:
-                latency_s = self._latency_s(sender, receiver)
-                arrives_s = self._write(sender, min(size, PEER_CHUNK_BYTES), latency_s)
-                first_arrival_s[message] = arrives_s
-                if size > PEER_CHUNK_BYTES:
-                    arrives_s = max(
-                        arrives_s, self._write_chunks(sender, size - PEER_CHUNK_BYTES, latency_s)
-                    )
-                last_arrival_s[message] = arrives_s
-                continue
-            begins_s = max(now_s[receiver], first_arrival_s[message])
-            arrives_s = last_arrival_s[message]
-            if size > costs.window_bytes:
-                # What the window does not hold leaves only as the receiver's reads are reported.
-                latency_s, held_back = self._latency_s(sender, receiver), size - costs.window_bytes
-                round_trips_s = 2 * latency_s * -(-held_back // costs.window_bytes)
-                held_back_s = max(2 * latency_s + held_back * costs.byte_s, round_trips_s)
-                arrives_s = max(arrives_s, begins_s + held_back_s)
-                in_flight_s = latency_s + min(held_back, costs.window_bytes) * costs.byte_s
-                drained_s[sender] = max(drained_s.get(sender, 0.0), arrives_s - in_flight_s)
-            if size > CHUNK_BYTES:  # all reads but the last
-                begins_s = self._spend(receiver, begins_s, (size - 1) // CHUNK_BYTES * costs.recv_s)
-            now_s[receiver] = self._spend(receiver, max(begins_s, arrives_s), costs.recv_s)
-        for sender, at_s in drained_s.items():
-            now_s[sender] = max(now_s[sender], at_s)
+        from emucoll.sim import message_kernels as kernels
 
-    def _latency_s(self, rank: int, peer: int) -> float:
-        return self._costs.latency_between(self._hosts[rank], self._hosts[peer])
+        sizes = script.sizes * record_bytes
+        # Only the first and the last chunk of a message have a delay.
+        writes = np.count_nonzero(sizes) + np.count_nonzero(sizes > PEER_CHUNK_BYTES)
+        order, senders, receivers = map(
+            np.asarray, (script.order, script.senders, script.receivers)
+        )
+        delays_s = self._sample_delays(int(writes))
+        kernels.follow_script(self._prices, self._ranks, order, senders, receivers, sizes, delays_s)
 
-    def _spend(self, rank: int, at_s: float, seconds: float) -> float:
-        """Keep a rank's CPU busy as soon as it is free after `at_s`, and return when it is done."""
-        if not seconds:
-            return at_s
-        seconds *= self._slowdowns[rank]
-        free_s = self._cpu_free_s[rank]
-        self._cpu_free_s[rank] = free_s = (at_s if at_s > free_s else free_s) + seconds
-        self.busy_s[rank] += seconds
-        return free_s
-
-    def _write(self, rank: int, size: int, latency_s: float) -> float:
-        """Write `size` bytes, and return when they arrive."""
-        written_s = self._spend(rank, self.now_s[rank], self._costs.send_s)
-        leaves_s = max(written_s, self._wire_free_s[rank]) + size * self._costs.byte_s
-        self._wire_free_s[rank] = leaves_s
-        return leaves_s + latency_s + (self._jitter() if self._jitter else 0.0)
-
-    def _write_chunks(self, rank: int, size: int, latency_s: float) -> float:
-        """Write `size` bytes in chunks right after a whole one, and return when the last arrives.
-        CPU and interface work side by side, so the slower of them sets the pace.
+    def run_schedule(
+        self,
+        messages: Sequence[Message],
+        record_bytes: int,
+        keeps: bool,
+        on_progress: Callable[[float], object] = lambda share: None,
+    ) -> npt.NDArray[np.int32]:
+        """Let every rank send and receive these messages, and return the most connections that each
+        has held at once. With `keeps` it closes them only at the end. `on_progress` is called now
+        and then with the share that is done.
         """
-        costs = self._costs
-        whole, last_bytes = divmod(size - 1, PEER_CHUNK_BYTES)
-        written_s = self._spend(rank, self.now_s[rank], whole * costs.send_s)
-        chunk_s = PEER_CHUNK_BYTES * costs.byte_s
-        if whole:
-            on_wire_s = self._wire_free_s[rank] + whole * chunk_s
-            self._wire_free_s[rank] = max(on_wire_s, written_s + chunk_s)
-        return self._write(rank, last_bytes + 1, latency_s)
+        from emucoll.sim import message_kernels as kernels
+
+        n = len(self._ranks)
+        if not messages:
+            return np.zeros(n, np.int32)
+        progress = np.zeros(n, kernels.PROGRESS)
+        for connection in ("outgoing", "incoming", "reading", "first_unaccepted"):
+            progress[connection] = kernels.NONE
+        connections = np.zeros(n * len(messages), kernels.CONNECTION)
+        transfers = np.array(list(map(tuple, messages)), kernels.TRANSFER)
+        # A frame is read as its length and its content.
+        frame_reads = (size for frame in self._frames for size in _length_and_content(frame))
+        opening_reads = np.array([HELLO_BYTES, *frame_reads])
+        writes = count_connections(messages) * len(self._opening)
+        # A message whose blocks wrap around may take one more write.
+        writes += sum(-(-message.size // PEER_CHUNK_BYTES) + 1 for message in messages)
+        delays_s = self._sample_delays(min(n * writes, _MAX_SCHEDULE_DELAYS))
+
+        pending = np.zeros(n, kernels.EVENT)
+        pending["subject"] = order = np.argsort(self.now_s, kind="stable")  # sorted is a heap
+        pending["when_s"], pending["number"] = self.now_s[order], np.arange(n)
+        pending["kind"] = kernels.BEGIN
+        counters = np.array([(n, 0)], kernels.COUNTERS)
+        while len(pending):
+            pending = kernels.run_transfers(
+                self._prices,
+                counters,
+                self._ranks,
+                progress,
+                connections,
+                transfers,
+                record_bytes,
+                keeps,
+                self._opening,
+                opening_reads,
+                delays_s,
+                pending,
+                _EVENTS_PER_CALL,
+            )
+            on_progress(min(1.0, counters["writes"][0] / (n * writes)) if len(pending) else 1.0)
+        peak_descriptors: npt.NDArray[np.int32] = progress["peak_descriptors"]
+        return peak_descriptors
+
+    def _sample_delays(self, writes: int) -> npt.NDArray[np.float64]:
+        """Return the jitter of so many writes; nothing if there is no jitter."""
+        if self._jitter is None:
+            return np.zeros(0)
+        return np.fromiter(iter(self._jitter, None), np.float64, count=writes)
+
+
+def _length_and_content(frame_bytes: int) -> tuple[int, int]:
+    return LENGTH_BYTES, frame_bytes - LENGTH_BYTES

@@ -7,7 +7,7 @@ exchange a rank writes, then reads, and each of these takes its CPU; when it has
 the next exchange begins. Without noise the times are the same as event by event.
 
 Lanes are simulated as if the rank had a CPU for each: lanes that share a CPU are too intricate for
-rounds. Schedules that connect to peers (bruck) are not supported. Pure: times in, times out.
+rounds. Schedules with peers (bruck) are left to `emucoll.sim.messages`. Pure: times in, times out.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

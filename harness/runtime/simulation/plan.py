@@ -1,6 +1,6 @@
 """Runs a plan in virtual time. AllGathers of many transfers are *vectorized*: computed in rounds
-for all ranks at once, instead of event by event. Those that are written as coroutines are computed
-from their scripts, with ranges of blocks in place of bytes.
+for all ranks at once, instead of event by event. Those in which ranks connect to peers are computed
+message by message, with sizes in place of bytes.
 
 Ranks that reach a vectorized AllGather park. When the last one has come, the arrival times of all
 of them are passed to the rounds as one vector, and each rank resumes when it would have finished.
@@ -21,7 +21,6 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.table import RecordTable
 from emucoll.harness.results.phases import AFTER_LAST, WAIT_FOR_LAST
 from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
@@ -30,12 +29,12 @@ from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
-from emucoll.harness.runtime.simulation.vectorized_coroutines import (
-    VectorizedCoroutines,
-    compute_lookup,
-)
 from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation
-from emucoll.harness.spec.faults import HostSlow, RankSlow
+from emucoll.harness.runtime.simulation.vectorized_peers import (
+    VectorizedPeers,
+    compute_lookup,
+    is_worth_computing,
+)
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.start_times import start_delay_s
@@ -111,7 +110,7 @@ class VectorizedInitialization(Initialization):
             gather.phase: np.zeros(spec.nranks) for gather in gathers if gather.is_coroutine
         }
         """When each rank has begun each AllGather that is written as a coroutine."""
-        self.vectorized_coroutines = VectorizedCoroutines(cluster, self._tagged_apart)
+        self.vectorized_peers = VectorizedPeers(cluster, self._tagged_apart)
         self.start(job, cluster.group_ids)
         self._make_tables()
         # Groups' AllGathers may be vectorized if no ranks share a CPU and no fault is injected.
@@ -386,11 +385,8 @@ class VectorizedInitialization(Initialization):
         busy. `starts` has when each rank begins. Empty `members` stand for all ranks.
         """
         cluster, n, costs = self._cluster, len(starts), self._cluster.world.costs
-        if isinstance(gather.schedule, CoroutineAllGather):
-            script = gather.schedule.script(n)
-            finish = self.vectorized_coroutines.compute(script, gather.record_bytes, starts)
-            cluster.on_rounds(script.rounds)
-            return np.maximum(finish, starts.max()), 0.0  # each rank's CPU time is booked already
+        if gather.has_peers(n):
+            return self.vectorized_peers.compute(gather, starts), 0.0  # it books the CPU time
         slowdowns = (cluster.networks[member].cpu.slow for member in members or range(n))
         rounds = gather.rounds(n, self._spec.steps)
         # Stretches are runs of rounds that have the same shape. They are cached by the schedule's
@@ -563,17 +559,12 @@ def _divide_at_last_start(trace: Trace, phase: str, starts: Times) -> None:
 
 def is_vectorized(spec: Spec, setting: Setting, gather: Gather) -> bool:
     """Return whether this AllGather is large enough to be computed in rounds, instead of being
-    simulated event by event. Rounds assume that every rank has a CPU of its own, and that a
-    schedule has no `peers` beyond a rank's two neighbours in the ring.
+    simulated event by event. That assumes that every rank has a CPU of its own.
     """
     n = spec.nranks
     if setting.sharing:  # it lists ranks that share a CPU
         return False
-    if gather.is_coroutine:
-        # Faults other than slow CPUs act on connections and bytes, which only events have.
-        only_slowed = all(isinstance(fault, RankSlow | HostSlow) for fault in spec.inject)
-        return only_slowed and n * (n - 1) > setting.vectorize_above
     if gather.has_peers(n):
-        return False
+        return is_worth_computing(spec, setting, gather)
     delivered_blocks = n * gather.rounds(n, spec.steps)
     return delivered_blocks > setting.vectorize_above

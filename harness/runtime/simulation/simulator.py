@@ -315,7 +315,7 @@ class VirtualRun(SimulatedCluster):
             cpu_s={},
             peak_descriptors=max(network.peak_descriptors for network in self.networks),
             held_descriptors=sum(network.held_descriptors for network in self.networks)
-            + initialization.vectorized_coroutines.descriptors,
+            + initialization.vectorized_peers.descriptors,
         )
 
     def _report_servers(self) -> None:

@@ -1,0 +1,512 @@
+"""The compiled loops of `emucoll.sim.messages`.
+
+The first part has the costs of a rank's operations, the second follows a script, and the third
+simulates a schedule with peers. They share a module because compiled code is kept until the file of
+its outermost function changes, whatever other files do.
+
+Importing this module takes 64 to 100 MiB, for numba.
+"""
+
+import heapq
+from typing import Any, NamedTuple, TypeAlias
+
+import numba
+import numpy as np
+import numpy.typing as npt
+
+from emucoll.sim.kernels import cached_kernel
+
+Seconds: TypeAlias = npt.NDArray[np.float64]
+Integers: TypeAlias = npt.NDArray[np.integer[Any]]
+Records: TypeAlias = Any
+"""A structured numpy array."""
+Record: TypeAlias = Any
+"""One element of a structured array. Compiled code reads and writes its fields by name, in the
+array itself.
+"""
+
+_compiled = numba.njit
+_inlined = numba.njit(inline="always")
+"""For functions that take arrays or lists, whose references numba would count at every call."""
+
+
+# -- the costs of operations
+
+RANK = np.dtype(
+    [
+        ("now_s", np.float64),  # when it has finished what was simulated so far
+        ("cpu_free_s", np.float64),  # when its CPU has: a rank does not wait for its writes
+        ("wire_free_s", np.float64),  # when its network interface has
+        ("busy_s", np.float64),  # the seconds that its CPU has worked
+        ("slowdown", np.float64),  # the factor by which its CPU is slower than others
+        ("host", np.int32),
+        ("rack", np.int32),
+    ],
+    align=True,
+)
+
+
+class Prices(NamedTuple):
+    """The seconds that operations cost (see `emucoll.sim.cost.Costs`), and the sizes that decide
+    how many of them a message takes.
+    """
+
+    latency_s: float
+    intra_rack_latency_s: float
+    intra_host_latency_s: float
+    handshake_latency_s: float  # negative if it is the latency of the connection's messages
+    connect_s: float
+    accept_s: float
+    send_s: float
+    recv_s: float
+    byte_s: float
+    window_bytes: int
+    write_bytes: int  # the most that a rank writes at once
+    read_bytes: int  # the most that it reads at once
+
+
+@_compiled
+def _latency_s(prices: Prices, rank: Record, peer: Record) -> float:
+    if rank.host == peer.host:
+        return prices.intra_host_latency_s
+    return prices.intra_rack_latency_s if rank.rack == peer.rack else prices.latency_s
+
+
+@_compiled
+def _handshake_s(prices: Prices, latency_s: float) -> float:
+    return latency_s if prices.handshake_latency_s < 0 else prices.handshake_latency_s
+
+
+@_compiled
+def _spend(rank: Record, at_s: float, seconds: float) -> float:
+    """Keep a rank's CPU busy as soon as it is free after `at_s`, and return when it is done."""
+    if not seconds:
+        return at_s
+    seconds *= rank.slowdown
+    rank.busy_s += seconds
+    done_s: float = max(at_s, rank.cpu_free_s) + seconds
+    rank.cpu_free_s = done_s
+    return done_s
+
+
+@_compiled
+def _write(prices: Prices, rank: Record, size: int) -> float:
+    """Write `size` bytes, and return when the last of them leaves."""
+    written_s = _spend(rank, rank.now_s, prices.send_s)
+    leaves_s: float = max(written_s, rank.wire_free_s) + size * prices.byte_s
+    rank.wire_free_s = leaves_s
+    return leaves_s
+
+
+@_inlined
+def _jitter_s(delays_s: Seconds, write: int) -> float:
+    """Return the seconds by which the write with this number is late."""
+    return delays_s[write % len(delays_s)] if len(delays_s) else 0.0
+
+
+# -- a script
+
+
+@cached_kernel
+def connect_pairs(
+    prices: Prices, ranks: Records, pairs: Integers, opening: Integers, delays_s: Seconds
+) -> tuple[Seconds, Seconds]:
+    """Let the higher rank of each pair connect, and write messages of the sizes in `opening`.
+    Return when each connection is established at the listener, and when each message arrives.
+    """
+    established_s, arrivals_s = np.empty(len(pairs)), np.empty(len(pairs) * len(opening))
+    for index in range(len(pairs)):
+        rank, peer = ranks[pairs[index] // len(ranks)], ranks[pairs[index] % len(ranks)]
+        latency_s = _latency_s(prices, rank, peer)
+        handshake_s = _handshake_s(prices, latency_s)
+        rank.now_s = _spend(rank, rank.now_s, prices.connect_s) + 2 * handshake_s
+        established_s[index] = rank.now_s + handshake_s
+        for part in range(len(opening)):
+            write = index * len(opening) + part
+            leaves_s = _write(prices, rank, opening[part])
+            arrivals_s[write] = leaves_s + latency_s + _jitter_s(delays_s, write)
+    return established_s, arrivals_s
+
+
+@cached_kernel
+def accept_pairs(
+    prices: Prices, ranks: Records, listeners: Integers, established_s: Seconds, arrivals_s: Seconds
+) -> None:
+    """Let `listeners` accept one connection each, in this order, and read its hello and frames.
+    `arrivals_s` has a row for each connection.
+    """
+    for index in range(len(listeners)):
+        rank = ranks[listeners[index]]
+        at_s = _spend(rank, max(rank.now_s, established_s[index]), prices.accept_s)
+        at_s = _spend(rank, max(at_s, arrivals_s[index, 0]), prices.recv_s)
+        for frame in range(1, arrivals_s.shape[1]):
+            # A frame is read as its length and its content.
+            at_s = _spend(rank, max(at_s, arrivals_s[index, frame]), 2 * prices.recv_s)
+        rank.now_s = at_s
+
+
+@cached_kernel
+def follow_script(
+    prices: Prices,
+    ranks: Records,
+    order: Integers,
+    senders: Integers,
+    receivers: Integers,
+    sizes: Integers,
+    delays_s: Seconds,
+) -> None:
+    """Send and receive the messages of a `Script`, whose `sizes` are in bytes."""
+    first_arrival_s, last_arrival_s = np.empty(len(sizes)), np.empty(len(sizes))
+    # When the network has taken each rank's messages that were larger than the window.
+    drained_s = np.zeros(len(ranks))
+    writes, window = 0, prices.window_bytes
+    for entry in order:
+        message = max(entry, ~entry)
+        size = sizes[message]
+        if not size:
+            continue
+        sender, receiver = ranks[senders[message]], ranks[receivers[message]]
+        latency_s = _latency_s(prices, sender, receiver)
+        if entry >= 0:
+            leaves_s = _write(prices, sender, min(size, prices.write_bytes))
+            arrives_s = leaves_s + latency_s + _jitter_s(delays_s, writes)
+            first_arrival_s[message] = arrives_s
+            writes += 1
+            if size > prices.write_bytes:
+                leaves_s = _write_chunks(prices, sender, size - prices.write_bytes)
+                arrives_s = max(arrives_s, leaves_s + latency_s + _jitter_s(delays_s, writes))
+                writes += 1
+            last_arrival_s[message] = arrives_s
+            continue
+        begins_s = max(receiver.now_s, first_arrival_s[message])
+        arrives_s = last_arrival_s[message]
+        if size > window:
+            # What the window does not hold leaves only as the receiver's reads are reported.
+            held_back = size - window
+            round_trips_s = 2 * latency_s * -(-held_back // window)
+            held_back_s = max(2 * latency_s + held_back * prices.byte_s, round_trips_s)
+            arrives_s = max(arrives_s, begins_s + held_back_s)
+            in_flight_s = latency_s + min(held_back, window) * prices.byte_s
+            drained_s[senders[message]] = max(drained_s[senders[message]], arrives_s - in_flight_s)
+        earlier_reads = (size - 1) // prices.read_bytes
+        begins_s = _spend(receiver, begins_s, earlier_reads * prices.recv_s)
+        receiver.now_s = _spend(receiver, max(begins_s, arrives_s), prices.recv_s)
+    for index in range(len(ranks)):
+        ranks[index].now_s = max(ranks[index].now_s, drained_s[index])
+
+
+@_compiled
+def _write_chunks(prices: Prices, rank: Record, size: int) -> float:
+    """Write `size` bytes in chunks right after a whole one, and return when the last leaves. CPU
+    and interface work side by side, so the slower of them sets the pace.
+    """
+    whole, last_bytes = divmod(size - 1, prices.write_bytes)
+    written_s = _spend(rank, rank.now_s, whole * prices.send_s)
+    chunk_s = prices.write_bytes * prices.byte_s
+    if whole:
+        rank.wire_free_s = max(rank.wire_free_s + whole * chunk_s, written_s + chunk_s)
+    return _write(prices, rank, last_bytes + 1)
+
+
+# -- a schedule with peers
+
+NONE = -1
+"""Stands for no connection."""
+PROGRESS = np.dtype(
+    [
+        ("unsent", np.int64),  # the bytes of its present message that it has not begun to write
+        ("position", np.int64),  # where they begin in the table of records
+        ("unreceived", np.int64),  # the bytes of the message for it that it has not read
+        ("transfers", np.int32),  # the number of transfers that it has begun
+        ("outgoing", np.int32),  # the connection on which it sends; NONE when it has sent all
+        ("incoming", np.int32),  # the connection on which it receives; NONE when it has read all
+        ("reading", np.int32),  # the connection that it accepts or reads, which may be another
+        ("first_unaccepted", np.int32),  # the two ends of its accept queue
+        ("last_unaccepted", np.int32),
+        ("descriptors", np.int32),  # the connections that it holds
+        ("peak_descriptors", np.int32),
+        ("is_receiver_busy", np.bool_),  # does it wait for its CPU to accept or to read?
+    ],
+    align=True,
+)
+"""How far a rank has come in a schedule."""
+CONNECTION = np.dtype(
+    [
+        ("last_arrival_s", np.float64),
+        ("latency_s", np.float64),
+        ("sender", np.int32),
+        ("receiver", np.int32),
+        ("queued", np.int32),  # the bytes of a chunk that wait for room in the window
+        ("unread", np.int32),  # the bytes that were transmitted and are not read
+        ("arrived", np.int32),  # those of them that have arrived
+        ("opening_reads", np.int32),  # the reads so far of its hello and frames
+        ("next_unaccepted", np.int32),  # the connection after it in the accept queue
+    ],
+    align=True,
+)
+"""A connection. That which transfer `t` opens to rank `r` of `n` has the index `t * n + r`."""
+TRANSFER = np.dtype(
+    [
+        ("size", np.int64),  # in bytes
+        ("distance", np.int64),  # each rank sends to rank + distance (mod n)
+        ("last_block", np.int64),  # its highest block is rank + last_block (mod n)
+        ("opened_by", np.int64),  # the transfer that opens its connections: itself, or an earlier
+    ]
+)
+COUNTERS = np.dtype([("events", np.int64), ("writes", np.int64)])
+"""The numbers of events that were scheduled, and of writes."""
+
+BEGIN, SYN, SYN_ACK, ESTABLISHED, ACCEPTED, ARRIVED, READ, WINDOW_FREED = range(8)
+"""The events, which are those of `emucoll.sim.network` and `emucoll.sim.channel`. The subject of
+BEGIN is a rank, and that of the others a connection.
+"""
+EVENT = np.dtype(
+    [
+        ("when_s", np.float64),
+        ("number", np.int64),  # orders the events of the same time
+        ("kind", np.int32),
+        ("subject", np.int32),
+        ("size", np.int32),  # the bytes that arrive
+    ],
+    align=True,
+)
+Events: TypeAlias = list[tuple[float, int, np.int32, np.int32, np.int32]]
+"""A heap of events, each with the fields of EVENT."""
+
+
+@_inlined
+def _schedule(
+    counters: Record, events: Events, when_s: float, kind: int, subject: int, size: int
+) -> None:
+    counters.events += 1
+    event = (when_s, counters.events, np.int32(kind), np.int32(subject), np.int32(size))
+    heapq.heappush(events, event)
+
+
+@_compiled
+def _hold_descriptor(progress: Record) -> None:
+    progress.descriptors += 1
+    progress.peak_descriptors = max(progress.peak_descriptors, progress.descriptors)
+
+
+@_inlined
+def _transmit(
+    prices: Prices, counters: Record, delays_s: Seconds, rank: Record, connection: Record, size: int
+) -> float:
+    """Write `size` bytes that fit into the connection's window, and return when they arrive."""
+    leaves_s = _write(prices, rank, size)
+    arrives_s: float = leaves_s + connection.latency_s + _jitter_s(delays_s, counters.writes)
+    counters.writes += 1
+    connection.unread += size
+    arrives_s = max(arrives_s, connection.last_arrival_s)
+    connection.last_arrival_s = arrives_s
+    return arrives_s
+
+
+@_inlined
+def _send(
+    prices: Prices,
+    counters: Record,
+    events: Events,
+    delays_s: Seconds,
+    rank: Record,
+    progress: Record,
+    connection: Record,
+    table_bytes: int,
+) -> bool:
+    """Write a rank's message until the window is full, and return whether all is written."""
+    while connection.queued or progress.unsent:
+        if not connection.queued:
+            # A chunk is a slice of the table, so it also ends where the blocks wrap around.
+            chunk = min(prices.write_bytes, progress.unsent, table_bytes - progress.position)
+            progress.position = (progress.position + chunk) % table_bytes
+            progress.unsent -= chunk
+            connection.queued = chunk
+        size = min(connection.queued, prices.window_bytes - connection.unread)
+        if size <= 0:
+            return False
+        connection.queued -= size
+        arrives_s = _transmit(prices, counters, delays_s, rank, connection, size)
+        _schedule(counters, events, arrives_s, ARRIVED, progress.outgoing, size)
+    return True
+
+
+@_inlined
+def _receive(
+    prices: Prices,
+    counters: Record,
+    events: Events,
+    connections: Records,
+    opening_reads: Integers,
+    rank: Record,
+    progress: Record,
+    is_read_paid: bool,
+) -> bool:
+    """Accept and read until the rank has to wait, and return whether it has its whole message.
+    `is_read_paid` says that its CPU has just spent the time of the next read.
+
+    As in `emucoll.p2p.PointToPoint.accept`, the rank must also accept and identify the connections
+    of later transfers that have come before the one that it needs.
+    """
+    while True:
+        if progress.reading == NONE:
+            if connections[progress.incoming].opening_reads == len(opening_reads):
+                progress.reading = progress.incoming
+            elif progress.first_unaccepted == NONE:
+                return False
+            else:
+                progress.reading = progress.first_unaccepted
+                progress.first_unaccepted = connections[progress.reading].next_unaccepted
+                _hold_descriptor(progress)
+                if prices.accept_s:
+                    progress.is_receiver_busy = True
+                    done_s = _spend(rank, rank.now_s, prices.accept_s)
+                    _schedule(counters, events, done_s, ACCEPTED, progress.reading, 0)
+                    return False
+        connection = connections[progress.reading]
+        is_identified = connection.opening_reads == len(opening_reads)
+        if is_identified and progress.reading != progress.incoming:
+            progress.reading = NONE
+            continue
+        if is_identified and not progress.unreceived:
+            progress.reading = NONE
+            return True
+        if connection.arrived < (1 if is_identified else opening_reads[connection.opening_reads]):
+            return False
+        if prices.recv_s and not is_read_paid:
+            progress.is_receiver_busy = True
+            done_s = _spend(rank, rank.now_s, prices.recv_s)
+            _schedule(counters, events, done_s, READ, progress.reading, 0)
+            return False
+        is_read_paid = False
+        if is_identified:
+            size = min(prices.read_bytes, progress.unreceived, connection.arrived)
+            progress.unreceived -= size
+        else:
+            size = opening_reads[connection.opening_reads]
+            connection.opening_reads += 1
+        connection.arrived -= size
+        connection.unread -= size
+        if connection.queued:
+            reported_s = rank.now_s + connection.latency_s
+            _schedule(counters, events, reported_s, WINDOW_FREED, progress.reading, 0)
+
+
+@_inlined
+def _begin_transfer(
+    prices: Prices,
+    counters: Record,
+    events: Events,
+    ranks: Records,
+    connections: Records,
+    transfer: Record,
+    index: int,
+    progress: Record,
+) -> bool:
+    """Let rank `index` begin its next transfer, and return whether it is connected already."""
+    n, rank = len(ranks), ranks[index]
+    peer = (index + transfer.distance) % n
+    is_connected: bool = transfer.opened_by < progress.transfers
+    progress.transfers += 1
+    progress.unsent = progress.unreceived = transfer.size
+    progress.outgoing = transfer.opened_by * n + peer
+    progress.incoming = transfer.opened_by * n + index
+    if not is_connected:
+        connection = connections[progress.outgoing]
+        connection.sender, connection.receiver, connection.next_unaccepted = index, peer, NONE
+        connection.latency_s = _latency_s(prices, rank, ranks[peer])
+        began_s = max(_spend(rank, rank.now_s, prices.connect_s), rank.cpu_free_s)
+        arrives_s = began_s + _handshake_s(prices, connection.latency_s)
+        _schedule(counters, events, arrives_s, SYN, progress.outgoing, 0)
+    return is_connected
+
+
+@cached_kernel
+def run_transfers(
+    prices: Prices,
+    all_counters: Records,
+    ranks: Records,
+    all_progress: Records,
+    connections: Records,
+    transfers: Records,
+    record_bytes: int,
+    keeps_connections: bool,
+    opening: Integers,
+    opening_reads: Integers,
+    delays_s: Seconds,
+    pending: Records,
+    max_events: int,
+) -> Records:
+    """Handle at most `max_events` events of the heap `pending`, and return the heap that is left.
+
+    A connection opens with writes of the sizes in `opening`, and reads of those in `opening_reads`.
+    `all_counters` has one element.
+    """
+    counters, n = all_counters[0], len(ranks)
+    events = [(e.when_s, e.number, e.kind, e.subject, e.size) for e in pending]
+    for _ in range(max_events):
+        if not events:
+            break
+        now_s, _, kind, subject, size = heapq.heappop(events)
+        index, sends, receives = subject, False, False
+        if kind != BEGIN:
+            connection = connections[subject]
+            if kind in (SYN, SYN_ACK):
+                answered_s = now_s + _handshake_s(prices, connection.latency_s)
+                _schedule(counters, events, answered_s, kind + 1, subject, 0)
+            if kind == SYN or (kind == WINDOW_FREED and not connection.queued):
+                continue
+            sends = kind in (SYN_ACK, WINDOW_FREED)
+            index = connection.sender if sends else connection.receiver
+        rank, progress = ranks[index], all_progress[index]
+        rank.now_s = now_s  # no event comes to a rank that has finished
+        if kind == SYN_ACK:
+            _hold_descriptor(progress)
+            for part in range(len(opening)):
+                size = opening[part]
+                arrives_s = _transmit(prices, counters, delays_s, rank, connections[subject], size)
+                _schedule(counters, events, arrives_s, ARRIVED, subject, size)
+        elif kind == ESTABLISHED:
+            if progress.first_unaccepted == NONE:
+                progress.first_unaccepted = subject
+            else:
+                connections[progress.last_unaccepted].next_unaccepted = subject
+            progress.last_unaccepted = subject
+            receives = progress.incoming != NONE and progress.reading == NONE
+        elif kind == ARRIVED:
+            connections[subject].arrived += size
+            receives = progress.reading == subject and not progress.is_receiver_busy
+        elif kind in (ACCEPTED, READ):
+            progress.is_receiver_busy, receives = False, True
+        if not (sends or receives or kind == BEGIN):
+            continue
+
+        # The rank goes on, through as many transfers as need no waiting.
+        is_read_paid = kind == READ
+        while True:
+            outgoing = connections[progress.outgoing]
+            if sends and _send(
+                prices, counters, events, delays_s, rank, progress, outgoing, n * record_bytes
+            ):
+                progress.outgoing = NONE
+                progress.descriptors -= not keeps_connections
+            if receives and _receive(
+                prices, counters, events, connections, opening_reads, rank, progress, is_read_paid
+            ):
+                progress.incoming = NONE
+                progress.descriptors -= not keeps_connections
+            is_waiting = progress.outgoing != NONE or progress.incoming != NONE
+            if is_waiting or progress.transfers == len(transfers):
+                break
+            transfer = transfers[progress.transfers]
+            # The table is sorted by descending rank.
+            progress.position = (n - 1 - (index + transfer.last_block) % n) * record_bytes
+            sends = _begin_transfer(
+                prices, counters, events, ranks, connections, transfer, index, progress
+            )
+            receives, is_read_paid = True, False
+    left = np.empty(len(events), EVENT)
+    for position, event in enumerate(events):
+        row = left[position]
+        row.when_s, row.number, row.kind, row.subject, row.size = event
+    return left
