@@ -19,6 +19,7 @@ import numpy as np
 from emucoll.servers.root_state import CollectingRootState, RootState, state_of_root
 from emucoll.sim.clients import Seconds
 from emucoll.sim.cost import Costs
+from emucoll.sim.path import Ends, Piece, extended
 from emucoll.wire.address import Address
 from emucoll.wire.nccl import (
     HELLO_BYTES,
@@ -40,6 +41,22 @@ class Newcomer(NamedTuple):
     """How long it waits after that."""
 
 
+@dataclass(slots=True)
+class Cause:
+    """What has led to the present of one process (see `emucoll.sim.path`)."""
+
+    process: int
+    """The number that its pieces get."""
+    phase: str = ""
+    last: Piece | None = None
+    busy_s: float = 0.0
+    """The seconds that its CPU has worked."""
+
+    def followed_by(self, ends: Ends) -> Piece | None:
+        """Return the chain of causes with more pieces of this process."""
+        return extended(self.last, self.process, self.phase, ends)
+
+
 def check_in_all(
     ranks: Sequence[Newcomer],
     order: Sequence[int],
@@ -47,6 +64,7 @@ def check_in_all(
     layout: CheckInLayout,
     costs: Costs,
     backlog: int,
+    causes: Sequence[Cause] = (),
 ) -> tuple[Seconds, Seconds] | None:
     """Return when each rank has checked in, and when it has read its successor's address.
 
@@ -54,9 +72,12 @@ def check_in_all(
     something, and each message must fit into half the window. Returns None where this simulation
     would not be exact: when a rank gives up connecting, and when a SYN meets a full queue at the
     very moment at which the root takes a connection from it.
+
+    `causes`, if given, has one entry for each rank and then for each root, which are continued.
+    They do not cover dropped SYNs, so any of those makes the result None.
     """
     try:
-        return _CheckIns(ranks, root_hosts, layout, costs, backlog).play(order)
+        return _CheckIns(ranks, root_hosts, layout, costs, backlog, causes).play(order)
     except _NotExact:
         return None
 
@@ -71,6 +92,8 @@ class _Delivery(NamedTuple):
     established_s: float
     hello_s: float
     frame_s: float
+    causes: tuple[Piece | None, ...] = ()
+    """The chains of causes of these three, if they are recorded."""
 
 
 @dataclass(slots=True)
@@ -81,11 +104,20 @@ class _Process:
     host: int
     cpu_free_s: float
     wire_free_s: float = 0.0
+    cause: Cause | None = None
 
     def spend(self, now: float, s: float) -> float:
         """Keep the CPU busy for `s` seconds as soon as it is free, and return when that is done."""
+        if self.cause is not None:
+            self.cause.busy_s += s
         self.cpu_free_s = max(self.cpu_free_s, now) + s
         return self.cpu_free_s
+
+    def enter(self, phase: str, now: float) -> None:
+        """Record that the process has waited for no other until `now`, and then enters `phase`."""
+        if (cause := self.cause) is not None:
+            cause.last = cause.followed_by(((min(self.cpu_free_s, now), "cpu"), (now, "sleep")))
+            cause.phase = phase
 
     def latencies_to(self, other: "_Process") -> tuple[float, float]:
         """Return the latency of a message, and that of the packets that establish a connection."""
@@ -96,9 +128,20 @@ class _Process:
     def deliver(self, now: float, to: "_Process", payload_bytes: int) -> _Delivery:
         """Write a hello and a frame to a connection that this process has got just `now`."""
         latency_s, handshake_s = self.latencies_to(to)
-        hello_s = self._send(now, HELLO_BYTES) + latency_s
-        frame_s = self._send(now, LENGTH_BYTES + payload_bytes) + latency_s
-        return _Delivery(now + handshake_s, hello_s, frame_s)
+        asked_s, established_s = self.cpu_free_s, now + handshake_s
+        hello_leaves_s = self._send(now, HELLO_BYTES)
+        hello_written_s = self.cpu_free_s
+        frame_leaves_s = self._send(now, LENGTH_BYTES + payload_bytes)
+        hello_s, frame_s = hello_leaves_s + latency_s, frame_leaves_s + latency_s
+        if (cause := self.cause) is None:
+            return _Delivery(established_s, hello_s, frame_s)
+        cause.last = cause.followed_by(((asked_s, "cpu"), (now, "latency")))
+        arrivals: tuple[Ends, ...] = (
+            ((established_s, "latency"),),
+            ((hello_written_s, "cpu"), (hello_leaves_s, "bytes"), (hello_s, "latency")),
+            ((self.cpu_free_s, "cpu"), (frame_leaves_s, "bytes"), (frame_s, "latency")),
+        )
+        return _Delivery(established_s, hello_s, frame_s, tuple(map(cause.followed_by, arrivals)))
 
     def _send(self, now: float, size_bytes: int) -> float:
         """Write to a connection, and return when the last byte leaves the machine."""
@@ -108,10 +151,22 @@ class _Process:
 
     def receive(self, since: float, delivery: _Delivery) -> float:
         """Accept a connection that is awaited `since` then, and return when all of it is read."""
-        self.spend(max(since, delivery.established_s), self.costs.accept_s)
-        self.spend(delivery.hello_s, self.costs.recv_s)
+        ready_s = max(since, self.cpu_free_s)
+        accepted = self.spend(max(since, delivery.established_s), self.costs.accept_s)
+        has_hello = self.spend(delivery.hello_s, self.costs.recv_s)
         has_length = self.spend(delivery.frame_s, self.costs.recv_s)
-        return self.spend(has_length, self.costs.recv_s)
+        has_frame = self.spend(has_length, self.costs.recv_s)
+        if (cause := self.cause) is not None:
+            # The last arrival that the process has had to wait for is the cause of what follows.
+            connection, hello, frame = delivery.causes
+            if delivery.frame_s > has_hello:
+                cause.last = frame
+            elif delivery.hello_s > accepted:
+                cause.last = hello
+            elif delivery.established_s > ready_s:
+                cause.last = connection
+            cause.last = cause.followed_by(((has_frame, "cpu"),))
+        return has_frame
 
 
 @dataclass(slots=True)
@@ -153,6 +208,7 @@ class _CheckIns:
         layout: CheckInLayout,
         costs: Costs,
         backlog: int,
+        causes: Sequence[Cause],
     ) -> None:
         self._newcomers, self._layout, self._costs = ranks, layout, costs
         self._backlog = min(backlog, costs.somaxconn)
@@ -167,6 +223,9 @@ class _CheckIns:
             )
             for iroot, host in enumerate(root_hosts)
         ]
+        processes = (*self._ranks, *(root.process for root in self._roots))
+        for process, cause in zip(processes, causes, strict=False):
+            process.cause = cause
         self._now = 0.0
         self._numbers = count()
         self._events: list[tuple[float, int, Callable[[_Visit], None], _Visit]] = []
@@ -184,10 +243,10 @@ class _CheckIns:
         while self._events:
             self._now, _, happen, visit = heapq.heappop(self._events)
             happen(visit)
-        answered_s = [
-            process.receive(self._checked_in_s[rank], self._answers[rank])
-            for rank, process in enumerate(self._ranks)
-        ]
+        answered_s = []
+        for rank, process in enumerate(self._ranks):
+            process.enter("bootstrap.recv", self._checked_in_s[rank])
+            answered_s.append(process.receive(self._checked_in_s[rank], self._answers.pop(rank)))
         return np.array(self._checked_in_s), np.array(answered_s)
 
     def _schedule(self, when: float, happen: Callable[[_Visit], None], visit: _Visit) -> None:
@@ -197,6 +256,7 @@ class _CheckIns:
     def _start(self, visit: _Visit) -> None:
         """Let a rank connect, after its stagger if it has one."""
         stagger_s = self._newcomers[visit.rank].stagger_s
+        self._ranks[visit.rank].enter("bootstrap.delay", self._now)
         if stagger_s > 0:
             self._schedule(self._now + stagger_s, self._connect, visit)
         else:
@@ -206,6 +266,7 @@ class _CheckIns:
         """Let a rank ask for its connection."""
         rank, root = self._ranks[visit.rank], self._roots[visit.check_in.iroot]
         visit.latency_s, visit.handshake_s = rank.latencies_to(root.process)
+        rank.enter("bootstrap.send", self._now)
         visit.began_s = rank.spend(self._now, self._costs.connect_s)
         self._schedule(visit.began_s + visit.handshake_s, self._handle_syn, visit)
 
@@ -220,6 +281,8 @@ class _CheckIns:
             self._schedule(self._now + visit.handshake_s, self._send_check_in, visit)
             return
         if visit.tries == len(retries_s) or (queue and queue[0] == self._now):
+            raise _NotExact
+        if root.process.cause is not None:
             raise _NotExact
         again = visit.began_s + retries_s[visit.tries]
         visit.tries += 1

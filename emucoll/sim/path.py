@@ -16,6 +16,8 @@ from typing import Literal, NamedTuple, TypeAlias
 
 What: TypeAlias = Literal["cpu", "sleep", "bytes", "latency", "syn-retry", "steps", "barrier"]
 """What passed the time of a piece."""
+Ends: TypeAlias = tuple[tuple[float, What], ...]
+"""Successive pieces, each as its end time in seconds and its activity."""
 
 
 class Piece(NamedTuple):
@@ -30,6 +32,16 @@ class Piece(NamedTuple):
     phase: str
     """The phase that the process was in."""
     what: What
+
+
+def extended(last: Piece | None, process: int, phase: str, ends: Ends) -> Piece | None:
+    """Return the chain `last`, extended by those of these pieces that have a duration."""
+    since = 0.0 if last is None else last.until
+    for until, what in ends:
+        if until > since:
+            # This is twice as fast as `Piece(...)`, and a rank has dozens of pieces.
+            last, since = tuple.__new__(Piece, (last, until, process, phase, what)), until
+    return last
 
 
 class Path:
@@ -62,20 +74,14 @@ class Path:
         since = 0.0 if last is None else last.until
         if now > since:
             cpu_s = min(now - since, busy_s - self._busy_s[process])
-            last = self._extended(last, now - cpu_s, process, "sleep")
-            last = self._last[process] = self._extended(last, now, process, "cpu")
+            ends: Ends = ((now - cpu_s, "sleep"), (now, "cpu"))
+            last = self._last[process] = extended(last, process, self._phases[process], ends)
         self._busy_s[process] = busy_s
         return last
 
-    def goes_on(
-        self, last: Piece | None, process: int, ends: tuple[tuple[float, What], ...]
-    ) -> Piece | None:
-        """Return the chain `last`, extended by one piece of `process` for each entry of `ends`. An
-        entry has the piece's end time in seconds and its activity.
-        """
-        for until, what in ends:
-            last = self._extended(last, until, process, what)
-        return last
+    def goes_on(self, last: Piece | None, process: int, ends: Ends) -> Piece | None:
+        """Return the chain `last`, `extended` by pieces of `process` in its present phase."""
+        return extended(last, process, self._phases[process], ends)
 
     def woken(self, process: int, cause: Piece | None, busy_s: float) -> None:
         """Record that a wait of a process was ended by `cause`, when its CPU had worked for
@@ -84,11 +90,9 @@ class Path:
         self._last[process] = cause
         self._busy_s[process] = busy_s
 
-    def _extended(self, last: Piece | None, until: float, process: int, what: What) -> Piece | None:
-        """Extend the chain `last` by a piece, unless that would have no duration."""
-        if until > (0.0 if last is None else last.until):
-            return Piece(last, until, process, self._phases[process], what)
-        return last
+    def last_piece(self, process: int) -> Piece | None:
+        """Return the chain of causes that was recorded for a process so far."""
+        return self._last[process]
 
     def to(self, process: int) -> list[Piece]:
         """Return the critical path of a process up to now, the earliest piece first."""

@@ -15,6 +15,7 @@ it. This module does not know how a run begins or what is done with its result.
 """
 
 from collections.abc import Awaitable, Coroutine, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any, TypeAlias
 
@@ -29,7 +30,12 @@ from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
-from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation
+from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation, path_to_ring
+from emucoll.harness.runtime.simulation.vectorized_path import (
+    ComputedStep,
+    last_rank,
+    path_through_steps,
+)
 from emucoll.harness.runtime.simulation.vectorized_peers import (
     VectorizedPeers,
     compute_lookup,
@@ -44,6 +50,7 @@ from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, Lookup
 from emucoll.rank import Job, Rank, Ring
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.naps import Nap, until
+from emucoll.sim.path import Path
 from emucoll.sim.rounds import Stretch, Times, play, stretches_of, wires
 from emucoll.spans import NO_PEER
 from emucoll.trace import Trace
@@ -121,11 +128,14 @@ class VectorizedInitialization(Initialization):
         are_hosts_alike = not (world.jitter or world.links or spec.inject)
         if any(self._is_vectorized.values()) and are_hosts_alike:
             self._barriers = VectorizedBarriers(cluster.loop, world.costs, job, self._tagged_apart)
-        # Recording the critical path (`world.path`) needs the ranks to resume after each step.
+        # The critical path (`world.path`) of a lookup or of groups needs ranks that run the steps.
+        finds_path = setting.times_only and not (self.plan.has_lookup or spec.groups)
         self._computes_all_steps = (
-            self._barriers is not None and not by_events and world.path is None
+            self._barriers is not None and not by_events and (world.path is None or finds_path)
         )
         """True if all steps after the formation are computed together, so that ranks park once."""
+        self._computed_steps: list[ComputedStep] = []
+        """The steps that were computed together, if the critical path is recorded."""
         self._bootstrap_begins_s: Times = np.zeros(spec.nranks)
         self._startup_ends_s: Times | None = None
         """When each rank has finished the framework's start-up, if that is computed beforehand."""
@@ -143,7 +153,8 @@ class VectorizedInitialization(Initialization):
         if self._computes_all_steps and needs_only_times:
             if (skew := spec.start_skew) is not None:
                 self.starts_s[:] = [start_delay_s(skew, r, spec.seed) for r in range(spec.nranks)]
-            self._startup_ends_s = self._compute_startup(job)
+            if world.path is None:  # the computation records no causes
+                self._startup_ends_s = self._compute_startup(job)
             self.formed_s = self._compute_formation(job)
 
     def _make_tables(self) -> None:
@@ -170,6 +181,8 @@ class VectorizedInitialization(Initialization):
         await self._start_framework(rank)
         # The phase is set without a span, because `compute_steps` adds the spans of all ranks.
         outer_phase, rank.phase = rank.phase, rank.trace.phase(BOOTSTRAP)
+        if rank.trace.moved is not None:
+            rank.trace.moved(rank)
         self._bootstrap_begins_s[rank.slot] = self._cluster.loop.time()
         ring = await self.plan.formation.form(rank, self.job)
         await self._finish_formation(rank, ring)
@@ -421,6 +434,8 @@ class VectorizedInitialization(Initialization):
         # If the run hangs now, the rank is reported as it would be in its first AllGather.
         rank.phase = rank.trace.phase(self._gathers[0].phase)
         rank.peer = (rank.rank - 1) % self._spec.nranks
+        if rank.trace.moved is not None:
+            rank.trace.moved(rank)
         parked, now = self._parked_at(BOOTSTRAP, self._spec.nranks), self._cluster.loop.time()
         nap = parked.add(rank.slot, now)
         if parked.is_complete():
@@ -456,7 +471,16 @@ class VectorizedInitialization(Initialization):
         except Exception as error:  # the schedule may be the user's own code
             cluster.rank_failed(cluster.ranks[int(formed_s.argmax())], error)
             return None
+        if cluster.world.path is not None:
+            self._record_critical_path(cluster.world.path, last_rank(times))
         return times
+
+    def _record_critical_path(self, path: Path, rank: int) -> None:
+        """Record the chain of causes of `rank` through the steps that were computed together."""
+        were_ranks_run = self.formed_s is None
+        formed = path.last_piece if were_ranks_run else partial(path_to_ring, self._cluster, path)
+        last = path_through_steps(self._computed_steps, rank, self._extent.host_map, formed)
+        path.woken(rank, last, self._cluster.networks[rank].cpu.busy_s)
 
     def _compute_in_order(self, steps: list[Step], times: Times) -> Times:
         """Compute these steps one after another, and return when each rank has finished the last.
@@ -480,6 +504,8 @@ class VectorizedInitialization(Initialization):
                         continue
                     times = self._compute_barriers(begins_s)
             _add_spans(self._cluster.trace, step.phase, peers, begins_s, times)
+            if self._cluster.world.path is not None:
+                self._computed_steps.append(ComputedStep(step, begins_s, times))
             if step.phase in self._coroutine_starts:
                 _divide_at_last_start(self._cluster.trace, step.phase, begins_s)
         return times

@@ -39,6 +39,7 @@ from emucoll.harness.runtime.rpc.messages import Finished, Progress, RankStacks
 from emucoll.harness.runtime.simulation.cluster import WORKER, SimulatedCluster
 from emucoll.harness.runtime.simulation.limits import LimitWatch
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
+from emucoll.harness.runtime.simulation.vectorized_path import last_rank
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
     Interruption,
@@ -192,7 +193,7 @@ class VirtualRun(SimulatedCluster):
         if (ends_s := initialization.compute_steps(formed_s)) is not None:
             await until(self.loop, float(ends_s.max()))
             np.frombuffer(self.totals)[:] = ends_s - initialization.starts_s
-            self.done, self.last_done = self.spec.nranks, int(ends_s.argmax())
+            self.done, self.last_done = self.spec.nranks, last_rank(ends_s)
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
         """Run one rank from its start to its end."""

@@ -16,9 +16,10 @@ from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.net.base import LISTEN_BACKLOG
 from emucoll.rank import Job
-from emucoll.sim.check_ins import Newcomer, check_in_all
+from emucoll.sim.check_ins import Cause, Newcomer, check_in_all
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.cost import Costs
+from emucoll.sim.path import Ends, Path, Piece, extended
 from emucoll.sim.rounds import Times
 from emucoll.wire import tcpstore
 from emucoll.wire.address import ADDRESS_BYTES
@@ -38,6 +39,9 @@ _MIN_WINDOW_BYTES = 4096
 def compute_formation(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
     """Return when each rank ends each phase of the formation, which it begins at `starts`. Return
     None if the formation must be simulated event by event.
+
+    If causes are recorded, each rank has those until it knows its successor; `path_to_ring` has the
+    rest.
     """
     costs = cluster.world.costs
     # The computation would not be exact if an operation cost nothing (it is then no event, and
@@ -45,26 +49,36 @@ def compute_formation(cluster: SimulatedCluster, job: Job, starts: Times) -> Pha
     is_any_free = 0 in (costs.send_s, costs.recv_s, costs.accept_s, costs.store_read_s)
     if is_any_free or costs.window_bytes < _MIN_WINDOW_BYTES or job.nranks < 2:
         return None
-    ends = _find_successors(cluster, job, starts)
+    networks = (*cluster.networks, *cluster.root_networks)
+    causes = []
+    if (path := cluster.world.path) is not None:
+        causes = [Cause(network.number, busy_s=network.cpu.busy_s) for network in networks]
+    ends = _find_successors(cluster, job, starts, causes)
     if ends is None:
         return None
     *_, successor_known = ends.values()  # the end of the last phase so far
     connected, accepted = _connect_ring(successor_known, cluster.wiring(PREV), costs)
     if accepted.max() >= min(job.handshake_s, job.deadline_s):  # a wait may have timed out
         return None
+    if path is not None:
+        for network, cause in zip(networks, causes, strict=True):
+            network.cpu.busy_s = cause.busy_s
+            path.woken(network.number, cause.last, cause.busy_s)
     return {**ends, "bootstrap.connect": connected, "bootstrap.accept": accepted}
 
 
-def _find_successors(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+def _find_successors(
+    cluster: SimulatedCluster, job: Job, starts: Times, causes: list[Cause]
+) -> PhaseEnds | None:
     """Return the ends of the phases in which ranks learn their successors' addresses; None if they
     cannot be computed for this formation.
     """
     formation_type = type(cluster.plan.formation)  # a subclass may do anything
     # With few ranks, simulating the store's events is faster than compiling the computation.
-    if formation_type is TcpStoreRing and job.nranks >= MIN_STORE_RANKS:
+    if formation_type is TcpStoreRing and job.nranks >= MIN_STORE_RANKS and not causes:
         return _compute_store_exchange(cluster, job, starts)
     if formation_type in (NcclRoot, NcclMultiRoot, NcclRoot222):
-        return _compute_root_check_ins(cluster, job, starts)
+        return _compute_root_check_ins(cluster, job, starts, causes)
     return None
 
 
@@ -106,7 +120,9 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job, starts: Times) 
     }
 
 
-def _compute_root_check_ins(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+def _compute_root_check_ins(
+    cluster: SimulatedCluster, job: Job, starts: Times, causes: list[Cause]
+) -> PhaseEnds | None:
     """Compute `NcclRoot.form` until each rank has its root's answer; None if that is impossible."""
     formation, nroots = cluster.plan.formation, len(job.roots)
     # A root that collects all check-ins before it answers (older NCCL) rejects its ranks if it is
@@ -128,6 +144,7 @@ def _compute_root_check_ins(cluster: SimulatedCluster, job: Job, starts: Times) 
         layout=formation.check_in,
         costs=cluster.world.costs,
         backlog=LISTEN_BACKLOG,
+        causes=causes,
     )
     if times is None:
         return None
@@ -152,3 +169,36 @@ def _connect_ring(successor_known: Times, latency_s: Times, costs: Costs) -> tup
     # written its own hello and the predecessor's ACK, the end of the handshake, has arrived.
     accepted = np.maximum(written, np.roll(connected + handshake_s, 1)) + costs.accept_s
     return connected, np.maximum(accepted, np.roll(hello_arrives, 1)) + costs.recv_s
+
+
+def path_to_ring(cluster: SimulatedCluster, path: Path, rank: int) -> Piece | None:
+    """Return the chain of causes until a rank of a computed formation has read its predecessor's
+    hello. This follows `_connect_ring`, for the one rank through which the critical path leads.
+    """
+    costs, before = cluster.world.costs, (rank - 1) % cluster.spec.nranks
+    latencies_s = cluster.wiring(PREV)
+
+    def connect(number: int) -> tuple[Piece | None, float, float]:
+        """Return the chain until a rank has connected, that time, and the handshake's latency."""
+        known, handshake_s = path.last_piece(number), costs.handshake_latency_s
+        assert known is not None
+        handshake_s = float(latencies_s[number]) if handshake_s is None else handshake_s
+        asked_s = known.until + costs.connect_s
+        connected_s = asked_s + handshake_s + handshake_s
+        ends: Ends = ((asked_s, "cpu"), (connected_s, "latency"))
+        return extended(known, number, "bootstrap.connect", ends), connected_s, handshake_s
+
+    cause, connected_s, _ = connect(rank)
+    predecessor, predecessor_connected_s, handshake_s = connect(before)
+    ready_s, established_s = connected_s + costs.send_s, predecessor_connected_s + handshake_s
+    accepted_s = max(ready_s, established_s) + costs.accept_s
+    written_s = predecessor_connected_s + costs.send_s
+    leaves_s = written_s + costs.byte_s * HELLO_BYTES
+    hello_s = leaves_s + float(latencies_s[before])
+    if hello_s > accepted_s:
+        hello: Ends = ((written_s, "cpu"), (leaves_s, "bytes"), (hello_s, "latency"))
+        cause = extended(predecessor, before, "bootstrap.connect", hello)
+    elif established_s >= ready_s:
+        cause = extended(predecessor, before, "bootstrap.connect", ((established_s, "latency"),))
+    formed_s = max(accepted_s, hello_s) + costs.recv_s
+    return extended(cause, rank, "bootstrap.accept", ((formed_s, "cpu"),))

@@ -32,7 +32,7 @@ from emucoll.wire.address import ADDRESS_BYTES
 from emucoll.wire.nccl import HELLO_BYTES
 
 _MAX_SCHEDULE_BYTES = 1 << 48
-"""The most bytes that all ranks may send in a computed schedule, whose chunks would take an hour."""
+"""The most bytes that all ranks may send in a computed schedule, which would take an hour."""
 
 
 class VectorizedPeers:

@@ -117,10 +117,13 @@ class TimeBreakdown:
 
 
 def make_simulation(
-    spec: ProfileSpec, n: int, cluster: Cluster, path: Path | None = None
+    spec: ProfileSpec, n: int, cluster: Cluster, path: Path | None = None, runs_ranks: bool = False
 ) -> VirtualRun:
-    """Return the simulation of `n` ranks on `cluster`, which has not begun."""
+    """Return the simulation of `n` ranks on `cluster`, which has not begun. With `runs_ranks`, each
+    rank goes through all phases itself, even where their times could be computed.
+    """
     setting = make_setting(cluster, sequential_hosts(n, cluster.gpus_per_host))
+    setting = replace(setting, times_only=not runs_ranks)
     return VirtualRun(resolve(spec.virtual_run_spec(n)), setting, path)
 
 
@@ -138,7 +141,7 @@ def simulate_breakdown(
     is given up.
     """
     path, start_s = Path(), process_time()
-    run = make_simulation(spec, n, cluster, path)
+    run = make_simulation(spec, n, cluster, path, runs_ranks=locations is not None)
     # The event loop calls `looks` after `looks_at` events.
     run.loop.looks_at, run.loop.looks = _EVENTS_PER_REPORT, partial(_report_events, on_events)
     if locations is not None:
