@@ -92,8 +92,10 @@ class _Delivery(NamedTuple):
     established_s: float
     hello_s: float
     frame_s: float
-    causes: tuple[Piece | None, ...] = ()
-    """The chains of causes of these three, if they are recorded."""
+    sender: Cause | None = None
+    """What has led the sender to have the connection, if causes are recorded."""
+    ways: tuple[Ends, ...] = ()
+    """What has passed the time from then until each of these three."""
 
 
 @dataclass(slots=True)
@@ -136,12 +138,13 @@ class _Process:
         if (cause := self.cause) is None:
             return _Delivery(established_s, hello_s, frame_s)
         cause.last = cause.followed_by(((asked_s, "cpu"), (now, "latency")))
-        arrivals: tuple[Ends, ...] = (
+        ways: tuple[Ends, ...] = (
             ((established_s, "latency"),),
             ((hello_written_s, "cpu"), (hello_leaves_s, "bytes"), (hello_s, "latency")),
             ((self.cpu_free_s, "cpu"), (frame_leaves_s, "bytes"), (frame_s, "latency")),
         )
-        return _Delivery(established_s, hello_s, frame_s, tuple(map(cause.followed_by, arrivals)))
+        sender = Cause(cause.process, cause.phase, cause.last)  # a copy, since the process goes on
+        return _Delivery(established_s, hello_s, frame_s, sender, ways)
 
     def _send(self, now: float, size_bytes: int) -> float:
         """Write to a connection, and return when the last byte leaves the machine."""
@@ -156,15 +159,15 @@ class _Process:
         has_hello = self.spend(delivery.hello_s, self.costs.recv_s)
         has_length = self.spend(delivery.frame_s, self.costs.recv_s)
         has_frame = self.spend(has_length, self.costs.recv_s)
-        if (cause := self.cause) is not None:
+        if (cause := self.cause) is not None and (sender := delivery.sender) is not None:
             # The last arrival that the process has had to wait for is the cause of what follows.
-            connection, hello, frame = delivery.causes
+            connection, hello, frame = delivery.ways
             if delivery.frame_s > has_hello:
-                cause.last = frame
+                cause.last = sender.followed_by(frame)
             elif delivery.hello_s > accepted:
-                cause.last = hello
+                cause.last = sender.followed_by(hello)
             elif delivery.established_s > ready_s:
-                cause.last = connection
+                cause.last = sender.followed_by(connection)
             cause.last = cause.followed_by(((has_frame, "cpu"),))
         return has_frame
 
