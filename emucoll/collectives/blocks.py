@@ -62,7 +62,7 @@ class Blocks:
             # Most AllGathers join two ranges that touch, in each of a million messages.
             (start, stop), (other_start, other_stop) = self.bounds, other.bounds
             if stop == other_start or other_stop == start:
-                union = Blocks.__new__(Blocks)
+                union = object.__new__(Blocks)
                 union.bounds = (start, other_stop) if stop == other_start else (other_start, stop)
                 return union
         return Blocks.from_bounds(_overwrite(list(self.bounds), _bounds_of(other), present=True))

@@ -110,9 +110,12 @@ class Comm:
         the blocks that were received.
         """
         self._begin_call()
-        peer = self._checked_peer(peer)
+        # A dry run makes a million calls, so the usual arguments pass without further calls.
+        if type(peer) is not int or peer == self.rank or not 0 <= peer < self.nranks:
+            peer = self._checked_peer(peer)
         source = peer if source is None else self._checked_peer(source)
-        call = self._unawaited = self._exchange(peer, self._checked_blocks(blocks), source)
+        checked = self._have if blocks is self._have else self._checked_blocks(blocks)
+        call = self._unawaited = self._exchange(peer, checked, source)
         return call
 
     # -- for subclasses

@@ -44,7 +44,7 @@ async def double_among(comm: Comm, members: Sequence[int], index: int) -> None:
     place = index // 2 if is_paired else index - pairs
     for step in range(doubling.bit_length() - 1):
         other = place ^ (1 << step)
-        await comm.sendrecv(members[other + min(other, pairs)], comm.have)
+        await comm.sendrecv(members[2 * other if other < pairs else other + pairs], comm.have)
     if is_paired:
         await comm.send(members[index + 1], comm.have - partners_blocks)
 

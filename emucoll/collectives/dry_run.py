@@ -11,10 +11,9 @@ import linecache
 import os
 import sys
 import traceback
-import types
 import warnings
 from collections import deque
-from collections.abc import Coroutine, Generator
+from collections.abc import Coroutine
 from contextlib import redirect_stdout, suppress
 from typing import Any, TypeAlias
 
@@ -41,6 +40,7 @@ MAX_SENDS_BASE, MAX_SENDS_PER_RANK = 10_000, 16
 """One of n ranks that has sent 10,000 + 16 n messages is taken to be in an endless loop."""
 STUCK_S = 5.0
 """The seconds for which a rank may run without sending, receiving or returning."""
+_MAX_NEW_BOUNDS = 1 << 12
 _MAX_RANKS_SHOWN = 6
 _USES_ASYNCIO = "uses asyncio: an AllGather awaits only comm's send, recv and sendrecv"
 _WAITING = object()
@@ -52,9 +52,13 @@ that sent it.
 """
 
 
-@types.coroutine
-def _wait() -> Generator[object, None, None]:
-    yield _WAITING
+class _Wait:
+    """An awaitable that yields `_WAITING` once. It needs no frame, as a generator would."""
+
+    __await__: Any = staticmethod((_WAITING,).__iter__)
+
+
+_WAIT = _Wait()
 
 
 class _DryComm(Comm):
@@ -66,6 +70,8 @@ class _DryComm(Comm):
         self._inbox: dict[int, list[_Message]] = {}
         """The messages that were not received yet, by sender."""
         self._waits_for: int | None = None
+        self._awaited: _Message
+        """The message that has ended its latest wait, which bypasses the inbox."""
         self._chain = 0
         self._sends_left = MAX_SENDS_BASE + MAX_SENDS_PER_RANK * run.nranks
 
@@ -77,24 +83,28 @@ class _DryComm(Comm):
             if self._sends_left < 0:
                 sent = MAX_SENDS_BASE + MAX_SENDS_PER_RANK * self.nranks
                 raise CommMisuse(f"has sent {sent:,} messages: its loop does not end", self._line)
-            message = run.script.add_send(self.rank, peer, blocks, self._chain)
-            receiver = run.comms[peer]
-            receiver._inbox.setdefault(self.rank, []).append(
-                (message, blocks, self._chain + 1, self._call_site)
-            )
-            if receiver._waits_for == self.rank:
-                receiver._waits_for = None
+            rank, bounds, number = self.rank, blocks.bounds, run.sent
+            run.sent = number + 1
+            run.new_messages += (rank, peer, self._chain, len(bounds))
+            run.new_bounds += bounds
+            run.new_order.append(number)
+            receiver, message = run.comms[peer], (number, blocks, self._chain + 1, self._call_site)
+            if receiver._waits_for == rank:
+                receiver._waits_for, receiver._awaited = None, message
                 run.ready.append(peer)
+            else:
+                receiver._inbox.setdefault(rank, []).append(message)
         if source is None:
             return NO_BLOCKS
-        if source not in self._inbox:
+        if (messages := self._inbox.get(source)) is None:
             self._waits_for = source
-            await _wait()
-        messages = self._inbox[source]
-        message, received, chain, _ = messages.pop(0)
-        if not messages:
-            del self._inbox[source]
-        run.script.order.append(~message)
+            await _WAIT
+            number, received, chain, _ = self._awaited
+        else:
+            number, received, chain, _ = messages.pop(0)
+            if not messages:
+                del self._inbox[source]
+        run.new_order.append(~number)
         if chain > self._chain:
             self._chain = chain
         self._have |= received
@@ -111,6 +121,12 @@ class DryRun:
         self._name, self._function = name, function
         self.nranks, self.ranks_per_host = nranks, ranks_per_host
         self.script = Script(nranks)
+        self.sent = 0
+        """The number of messages so far."""
+        # Lists grow faster than the script's arrays, so they collect the arguments of its `extend`.
+        self.new_messages: list[int] = []
+        self.new_bounds: list[int] = []
+        self.new_order: list[int] = []
         self.comms: list[_DryComm] = []
         self.ready = deque(range(nranks))
         """The ranks that can go on."""
@@ -146,12 +162,20 @@ class DryRun:
 
     def _run_ranks(self) -> None:
         """Resume ranks until none can go on."""
-        script, ready = self.script, self.ready
-        with interrupt_when_stuck(lambda: (len(script.order), len(ready)), STUCK_S):
+        ready, order = self.ready, self.new_order
+        with interrupt_when_stuck(lambda: (self.sent, len(order), len(ready)), STUCK_S):
             while ready:
                 self._resume(ready.popleft())
-                if len(script.senders) > MAX_MESSAGES or len(script.bounds) > 4 * MAX_MESSAGES:
-                    raise too_many_messages(self._name, self.nranks, "more than that")
+                if len(self.new_bounds) > _MAX_NEW_BOUNDS or self.sent > MAX_MESSAGES:
+                    self._extend_script()
+        self._extend_script()
+
+    def _extend_script(self) -> None:
+        """Move the new operations into the script. Raises TooManyMessages."""
+        self.script.extend(self.new_messages, self.new_bounds, self.new_order)
+        del self.new_messages[:], self.new_bounds[:], self.new_order[:]
+        if self.sent > MAX_MESSAGES or len(self.script.bounds) > 4 * MAX_MESSAGES:
+            raise too_many_messages(self._name, self.nranks, "more than that")
 
     def _resume(self, rank: int) -> None:
         """Run a rank until it waits for a message or returns."""

@@ -6,6 +6,7 @@ same however fast ranks and network are. It tells the harness whom a rank connec
 receiver which blocks come next, so that messages need no header. This module is pure.
 """
 
+import struct
 from array import array
 from collections.abc import Iterable, Iterator
 from functools import cached_property
@@ -52,16 +53,17 @@ class Script:
         """The `Blocks.bounds` of all messages, one after another."""
         self._bounds_starts = array("i", [0])
 
-    def add_send(self, sender: int, receiver: int, blocks: Blocks, step: int) -> int:
-        """Record that a message is sent, and return its number."""
-        message = len(self.senders)
-        self.senders.append(sender)
-        self.receivers.append(receiver)
-        self.steps.append(step)
-        self.bounds.extend(blocks.bounds)
-        self._bounds_starts.append(len(self.bounds))
-        self.order.append(message)
-        return message
+    def extend(self, messages: list[int], bounds: list[int], order: list[int]) -> None:
+        """Record further operations. `messages` has four numbers for each: its sender, its
+        receiver, its step, and how many of `bounds` are its own.
+        """
+        senders, receivers, steps, counts = _as_int32(messages).reshape(-1, 4).T
+        self.senders.frombytes(senders.tobytes())
+        self.receivers.frombytes(receivers.tobytes())
+        self.steps.frombytes(steps.tobytes())
+        self._bounds_starts.frombytes((counts.cumsum(dtype=np.int32) + len(self.bounds)).tobytes())
+        self.bounds.frombytes(_as_int32(bounds).tobytes())
+        self.order.frombytes(_as_int32(order).tobytes())
 
     @cached_property
     def sizes(self) -> npt.NDArray[np.int64]:
@@ -85,9 +87,14 @@ class Script:
 
     def lower_peers(self, rank: int) -> list[int]:
         """Return the ranks to which `rank` opens a connection, ascending."""
-        first = rank * self.nranks
-        start, stop = self.pairs.searchsorted((first, first + self.nranks))
-        return [pair - first for pair in self.pairs[start:stop].tolist()]
+        peers, starts = self._lower_peers
+        return peers[starts[rank] : starts[rank + 1]].tolist()
+
+    @cached_property
+    def _lower_peers(self) -> "tuple[array[int], list[int]]":
+        """The lower peers of all ranks, one after another, and where those of each rank begin."""
+        ranks, peers = np.divmod(self.pairs, self.nranks)
+        return array("q", peers.tobytes()), ranks.searchsorted(np.arange(self.nranks + 1)).tolist()
 
     def pack(self, ranks: range) -> list[bytes]:
         """Return the operations of each of `ranks`, for `unpack_operations`."""
@@ -107,6 +114,11 @@ class Script:
         return [numbers.tobytes() for numbers in packed]
 
 
+def _as_int32(numbers: list[int]) -> npt.NDArray[np.int32]:
+    """Convert a list by `struct`, which is several times as fast as `array` or NumPy."""
+    return np.frombuffer(struct.pack(f"{len(numbers)}i", *numbers), np.int32)
+
+
 def all_pairs(scripts: Iterable[Script]) -> npt.NDArray[np.int64]:
     """Return the `pairs` of several AllGathers together, which share their connections."""
     none = np.zeros(0, dtype=np.int64)
@@ -114,7 +126,7 @@ def all_pairs(scripts: Iterable[Script]) -> npt.NDArray[np.int64]:
 
 
 def _distinct(pairs: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-    """Return what `np.unique` does, which from NumPy 2.3 on hashes and takes many times as long."""
+    """Return what `np.unique` does, which in recent releases takes several times as long."""
     pairs = np.sort(pairs)
     return pairs[np.diff(pairs, prepend=-1) != 0]
 

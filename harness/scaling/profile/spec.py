@@ -178,8 +178,7 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
             # A barrier needs the peers' addresses, which an AllGather that is cut short may not
             # deliver. For the sizes to be comparable, it must be left out of all or of none.
             smallest_has_barrier, largest_has_barrier = (
-                plan.has_addresses(resolved.extent._replace(nranks=n), steps)
-                for n in extreme_sizes
+                plan.has_addresses(resolved.extent._replace(nranks=n), steps) for n in extreme_sizes
             )
             if smallest_has_barrier != largest_has_barrier:
                 # Cut the smallest size short as well, so that it loses its barrier too.
