@@ -70,7 +70,8 @@ class Script:
         """The number of blocks of each message."""
         bounds = np.asarray(self.bounds, dtype=np.int64)
         blocks_before_range = np.concatenate(([0], np.cumsum(bounds[1::2] - bounds[::2])))
-        return np.diff(blocks_before_range[np.asarray(self._bounds_starts) // 2])
+        first_ranges = np.asarray(self._bounds_starts) // 2
+        return np.diff(blocks_before_range[first_ranges]).astype(np.int64)
 
     @cached_property
     def totals(self) -> tuple[int, int]:
@@ -128,7 +129,7 @@ def all_pairs(scripts: Iterable[Script]) -> npt.NDArray[np.int64]:
 def _distinct(pairs: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     """Return what `np.unique` does, which in recent releases takes several times as long."""
     pairs = np.sort(pairs)
-    return pairs[np.diff(pairs, prepend=-1) != 0]
+    return np.extract(np.diff(pairs, prepend=-1), pairs)
 
 
 def unpack_operations(packed: bytes) -> Iterator[Operation]:

@@ -25,7 +25,7 @@ Record: TypeAlias = Any
 array itself.
 """
 
-_compiled = numba.njit
+_compiled = numba.njit(inline="never")
 _inlined = numba.njit(inline="always")
 """For functions that take arrays or lists, whose references numba would count at every call."""
 

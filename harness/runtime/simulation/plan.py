@@ -406,10 +406,10 @@ class VectorizedInitialization(Initialization):
         # `id`, since a user's schedule need not be hashable.
         key = id(gather.schedule), n, rounds
         if key not in self._stretches_cache:
-            self._stretches_cache[key] = stretches_of(gather.schedule, n, rounds)
+            self._stretches_cache[key] = stretches_of(gather.formulas, n, rounds)
         wiring = wires(cluster.setting.hosts[list(members)], costs) if members else cluster.wiring
         result = play(
-            gather.schedule,
+            gather.formulas,
             rounds,
             gather.record_bytes,
             starts,

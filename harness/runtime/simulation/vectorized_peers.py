@@ -63,7 +63,7 @@ class VectorizedPeers:
         if isinstance(gather.schedule, CoroutineAllGather):
             script = gather.schedule.script(len(starts))
             self._follow_script(simulation, script, gather.record_bytes)
-            return np.maximum(simulation.now_s, starts.max())
+            return np.maximum(simulation.now_s, float(starts.max()))
         self._run_schedule(simulation, gather)
         # With few rounds a rank may be finished before the last one comes. If it is parked at this
         # AllGather, it cannot be resumed in the past.
