@@ -26,6 +26,8 @@ imported.
 """
 _START, _CONNECT, _SYN, _SYN_ACK, _ESTABLISHED = range(5)
 """The events of a visit, which is a rank's connection to a root for one check-in."""
+CONNECTION, HELLO, FRAME = range(1, 4)
+"""The parts of a message, in the order of their arrival."""
 
 
 class Newcomers(NamedTuple):
@@ -36,6 +38,54 @@ class Newcomers(NamedTuple):
     """When it opens its two listeners."""
     staggers_s: Seconds
     """How long it waits after that."""
+
+
+class Sent(NamedTuple):
+    """The times of one message at its sender, and on its way."""
+
+    asked: float
+    """When the sender has asked for the connection."""
+    connected: float
+    established: float
+    """When the listener's machine has the connection."""
+    hello_written: float
+    hello_leaves: float
+    hello_arrives: float
+    frame_written: float
+    frame_leaves: float
+    frame_arrives: float
+
+
+class Log(NamedTuple):
+    """What has happened to each message: the check-in of each visit, then each rank's answer."""
+
+    sent: Seconds
+    """A row with the fields of `Sent`."""
+    read_s: Seconds
+    awaited: npt.NDArray[np.int64]
+    """The last part that the receiver has had to wait for, or 0."""
+    previous: npt.NDArray[np.int64]
+    """The message that the root has read or sent before this one, or -1."""
+    busy_s: Seconds
+    """Not by message, but by rank and then by root: the seconds that its CPU has worked."""
+
+
+class CheckIns(NamedTuple):
+    """The result of `check_in_all`, with what `emucoll.sim.check_in_path` needs to explain it."""
+
+    checked_in_s: Seconds
+    """When each rank has checked in."""
+    answered_s: Seconds
+    """When it has read its successor's address."""
+    ranks: Newcomers
+    listen_s: float
+    visitors: npt.NDArray[np.int64]
+    """The rank of each visit."""
+    roots: npt.NDArray[np.int64]
+    """The root of each visit."""
+    latency_s: Seconds
+    """The latency between the two."""
+    log: Log
 
 
 class _Prices(NamedTuple):
@@ -58,13 +108,15 @@ def check_in_all(
     layout: CheckInLayout,
     costs: Costs,
     backlog: int,
-) -> tuple[Seconds, Seconds] | None:
+    keeps_log: bool = False,
+) -> CheckIns | None:
     """Return when each rank has checked in, and when it has read its successor's address.
 
     Ranks that start at the same time do so in this `order`. Writes, reads and accepts must cost
     something, and each message must fit into half the window. Returns None where this simulation
     would not be exact: when a rank gives up connecting, and when a SYN meets a full queue at the
-    very moment at which the root takes a connection from it.
+    very moment at which the root takes a connection from it. The log is empty unless `keeps_log`.
+    It does not cover dropped SYNs, so with it any of those makes the result None.
     """
     n, nroots = len(ranks.hosts), len(root_hosts)
     firsts = np.array([*(root_ranks(n, nroots, iroot).start for iroot in range(nroots)), n])
@@ -88,6 +140,15 @@ def check_in_all(
         answer_s=float(costs.byte_s * (LENGTH_BYTES + layout.connect_info_bytes)),
     )
     checked_in_s, answered_s = np.zeros(n), np.zeros(n)
+    nmessages, nprocesses = (len(visitors) + n, n + nroots) if keeps_log else (0, 0)
+    log = Log(
+        sent=np.zeros((nmessages, len(Sent._fields))),
+        read_s=np.zeros(nmessages),
+        awaited=np.zeros(nmessages, dtype=np.int64),
+        previous=np.zeros(nmessages, dtype=np.int64),
+        busy_s=np.zeros(nprocesses),
+    )
+    log.busy_s[n:] = costs.listen_s
     inputs: list[Any] = [np.array(order), ranks.starts_s, ranks.staggers_s, firsts, visitors, roots]
     inputs += [latency_s, handshake_s, np.array(costs.syn_retries_s, dtype=np.float64)]
     if n >= MIN_COMPILED_RANKS:
@@ -101,8 +162,13 @@ def check_in_all(
         layout.collects,
         checked_in_s,
         answered_s,
+        log,
     )
-    return (checked_in_s, answered_s) if is_exact else None
+    if not is_exact:
+        return None
+    return CheckIns(
+        checked_in_s, answered_s, ranks, costs.listen_s, visitors, roots, latency_s, log
+    )
 
 
 def _simulate(
@@ -120,26 +186,31 @@ def _simulate(
     collects: bool,
     checked_in_s: Any,
     answered_s: Any,
+    log: Log,
 ) -> bool:
-    """Fill `checked_in_s` and `answered_s`, and return whether they are exact. `firsts` has each
-    root's first rank, and then the number of ranks. `visitors` and the next three are by visit.
+    """Fill `checked_in_s`, `answered_s` and `log`, and return whether they are exact. `firsts` has
+    each root's first rank, and then n. `visitors` and the next three are by visit.
 
     The steps are inner functions, so that the same code runs with numba and without it.
     """
     n, nroots, nvisits = len(order), len(firsts) - 1, len(visitors)
+    sent, read_s, awaited, previous, busy_s = log
+    keeps_log = len(sent) > 0
     # By process: rank r is process r, and root i is process n + i.
     cpu_free_s = [starts_s[rank] + prices.listen_s + prices.listen_s for rank in range(n)]
     cpu_free_s.extend([prices.listen_s] * nroots)
     wire_free_s = [0.0] * (n + nroots)
     # By root. It has served all connections that are established so far at `ready_s`.
     ready_s, half_open, served = [0.0] * nroots, [0] * nroots, [0] * nroots
+    last_message = [-1] * nroots
     # When each connection in a root's queue is taken from it. The queues lie in one list.
     queued_until_s = [0.0] * (n + nroots)
     heads = [firsts[root] + root for root in range(nroots)]
     tails = heads.copy()
-    # By visit. A delivery is when a connection, its hello and its only frame reach the listener.
+    # By visit.
     began_s, dropped_syns, is_served = [0.0] * nvisits, [0] * nvisits, [False] * nvisits
-    check_ins, answers = [(0.0, 0.0, 0.0)] * nvisits, [(0.0, 0.0, 0.0)] * n
+    # By message: when its connection, its hello and its only frame reach the listener.
+    arrivals = [(0.0, 0.0, 0.0)] * (nvisits + n)
     # Events at the same time happen in the order in which they were scheduled.
     events = [(starts_s[order[place]], place, _START, order[place]) for place in range(n)]
     heapq.heapify(events)
@@ -151,6 +222,8 @@ def _simulate(
 
     def spend(process: int, now: float, seconds: float) -> float:
         """Keep the CPU busy as soon as it is free, and return when that is done."""
+        if keeps_log:
+            busy_s[process] += seconds
         cpu_free_s[process] = max(cpu_free_s[process], now) + seconds
         return cpu_free_s[process]  # type: ignore[no-any-return]
 
@@ -160,26 +233,48 @@ def _simulate(
         wire_free_s[process] = max(wire_free_s[process], written) + wire_s
         return wire_free_s[process]
 
-    def deliver(process: int, now: float, visit: int, frame_s: float) -> tuple[float, float, float]:
+    def deliver(process: int, now: float, visit: int, message: int, frame_s: float) -> None:
         """Write a hello and a frame to a connection that this process has got just `now`."""
-        hello_arrives = send(process, now, prices.hello_s) + latency_s[visit]
-        frame_arrives = send(process, now, frame_s) + latency_s[visit]
-        return now + handshake_s[visit], hello_arrives, frame_arrives
+        asked, established = cpu_free_s[process], now + handshake_s[visit]
+        hello_leaves = send(process, now, prices.hello_s)
+        hello = (cpu_free_s[process], hello_leaves, hello_leaves + latency_s[visit])
+        frame_leaves = send(process, now, frame_s)
+        frame = (cpu_free_s[process], frame_leaves, frame_leaves + latency_s[visit])
+        arrivals[message] = (established, hello[2], frame[2])
+        if keeps_log:
+            for field, time in enumerate((asked, now, established) + hello + frame):  # noqa: RUF005
+                sent[message, field] = time
 
-    def receive(process: int, since: float, delivery: tuple[float, float, float]) -> float:
+    def receive(process: int, since: float, message: int) -> float:
         """Accept a connection that is awaited `since` then, and return when all of it is read."""
-        established, hello_arrives, frame_arrives = delivery
-        spend(process, max(since, established), prices.accept_s)
-        spend(process, hello_arrives, prices.recv_s)
+        established, hello_arrives, frame_arrives = arrivals[message]
+        ready = max(since, cpu_free_s[process])
+        accepted = spend(process, max(since, established), prices.accept_s)
+        has_hello = spend(process, hello_arrives, prices.recv_s)
         has_length = spend(process, frame_arrives, prices.recv_s)
-        return spend(process, has_length, prices.recv_s)
+        has_frame = spend(process, has_length, prices.recv_s)
+        if keeps_log:
+            read_s[message] = has_frame
+            if frame_arrives > has_hello:
+                awaited[message] = FRAME
+            elif hello_arrives > accepted:
+                awaited[message] = HELLO
+            elif established > ready:
+                awaited[message] = CONNECTION
+        return has_frame
+
+    def turn_to(root: int, message: int) -> None:
+        if keeps_log:
+            previous[message] = last_message[root]
+            last_message[root] = message
 
     def answer(rank: int) -> None:
         """Let a rank's root connect to it and send it its successor's address."""
         root = roots[rank]
+        turn_to(root, nvisits + rank)
         began = spend(n + root, ready_s[root], prices.connect_s)
         ready_s[root] = began + handshake_s[rank] + handshake_s[rank]
-        answers[rank] = deliver(n + root, ready_s[root], rank, prices.answer_s)
+        deliver(n + root, ready_s[root], rank, nvisits + rank, prices.answer_s)
 
     while len(events):
         now, _, what, visit = heapq.heappop(events)
@@ -196,16 +291,16 @@ def _simulate(
             if half_open[root] + tails[root] - heads[root] <= backlog:
                 half_open[root] += 1
                 schedule(now + handshake_s[visit], _SYN_ACK, visit)
-            elif dropped_syns[visit] == len(syn_retries_s) or next_taken == now:
+            elif keeps_log or dropped_syns[visit] == len(syn_retries_s) or next_taken == now:
                 return False
             else:
                 again = began_s[visit] + syn_retries_s[dropped_syns[visit]]
                 dropped_syns[visit] += 1
                 schedule(again + handshake_s[visit], _SYN, visit)
         elif what == _SYN_ACK:  # the rank checks in, and waits for the acknowledgement
-            check_ins[visit] = deliver(rank, now, visit, prices.check_in_s)
-            schedule(check_ins[visit][0], _ESTABLISHED, visit)
-            acknowledged = check_ins[visit][2] + latency_s[visit]
+            deliver(rank, now, visit, visit, prices.check_in_s)
+            schedule(arrivals[visit][0], _ESTABLISHED, visit)
+            acknowledged = arrivals[visit][2] + latency_s[visit]
             checked_in_s[rank] = acknowledged
             if nroots > 1 and visit == firsts[root]:
                 schedule(acknowledged, _CONNECT, n + (root - 1) % nroots)
@@ -214,7 +309,8 @@ def _simulate(
             if ready_s[root] >= now:
                 queued_until_s[tails[root]] = ready_s[root]
                 tails[root] += 1
-            ready_s[root] = receive(n + root, ready_s[root], check_ins[visit])
+            turn_to(root, visit)
+            ready_s[root] = receive(n + root, ready_s[root], visit)
             is_served[visit] = True
             served[root] += 1
             # The answers are those of `emucoll.servers.root_state`, in the same order.
@@ -229,7 +325,7 @@ def _simulate(
             if visit < n and is_served[n + root if is_last_of_root else (visit + 1) % n]:
                 answer(rank)
     for rank in range(n):
-        answered_s[rank] = receive(rank, checked_in_s[rank], answers[rank])
+        answered_s[rank] = receive(rank, checked_in_s[rank], nvisits + rank)
     return True
 
 

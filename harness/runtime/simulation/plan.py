@@ -1,6 +1,6 @@
 """Runs a plan in virtual time. AllGathers of many transfers are *vectorized*: computed in rounds
-for all ranks at once, instead of event by event. Those that are written as coroutines are computed
-from their scripts, with ranges of blocks in place of bytes.
+for all ranks at once, instead of event by event. Those in which ranks connect to peers are computed
+message by message, with sizes in place of bytes.
 
 Ranks that reach a vectorized AllGather park. When the last one has come, the arrival times of all
 of them are passed to the rounds as one vector, and each rank resumes when it would have finished.
@@ -14,14 +14,14 @@ framework's start-up are computed as well, and so is the formation (see
 it. This module does not know how a run begins or what is done with its result.
 """
 
-from collections.abc import Awaitable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from emucoll.collectives import CoroutineAllGather
 from emucoll.collectives.table import RecordTable
 from emucoll.harness.results.phases import AFTER_LAST, WAIT_FOR_LAST
 from emucoll.harness.runtime.ranks.coroutine_gathers import pack_scripts
@@ -30,12 +30,17 @@ from emucoll.harness.runtime.ranks.state import START_SKEW
 from emucoll.harness.runtime.rpc.messages import Setup
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.harness.runtime.simulation.vectorized_barriers import VectorizedBarriers
-from emucoll.harness.runtime.simulation.vectorized_coroutines import (
-    VectorizedCoroutines,
-    compute_lookup,
+from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation, path_to_ring
+from emucoll.harness.runtime.simulation.vectorized_path import (
+    ComputedStep,
+    last_rank,
+    path_through_steps,
 )
-from emucoll.harness.runtime.simulation.vectorized_formations import compute_formation
-from emucoll.harness.spec.faults import HostSlow, RankSlow
+from emucoll.harness.runtime.simulation.vectorized_peers import (
+    VectorizedPeers,
+    compute_lookup,
+    is_worth_computing,
+)
 from emucoll.harness.spec.profiles.clusters import Setting
 from emucoll.harness.spec.run import Spec
 from emucoll.harness.spec.start_times import start_delay_s
@@ -43,8 +48,10 @@ from emucoll.net.base import LISTEN_BACKLOG, Address
 from emucoll.net.waits import wait_readable
 from emucoll.plans.steps import REST, Barrier, Gather, HostGather, Local, Lookup, MeasuredWork, Step
 from emucoll.rank import Job, Rank, Ring
+from emucoll.sim.check_ins import CheckIns
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.naps import Nap, until
+from emucoll.sim.path import Path, Piece
 from emucoll.sim.rounds import Stretch, Times, play, stretches_of, wires
 from emucoll.spans import NO_PEER
 from emucoll.trace import Trace
@@ -111,7 +118,7 @@ class VectorizedInitialization(Initialization):
             gather.phase: np.zeros(spec.nranks) for gather in gathers if gather.is_coroutine
         }
         """When each rank has begun each AllGather that is written as a coroutine."""
-        self.vectorized_coroutines = VectorizedCoroutines(cluster, self._tagged_apart)
+        self.vectorized_peers = VectorizedPeers(cluster, self._tagged_apart)
         self.start(job, cluster.group_ids)
         self._make_tables()
         # Groups' AllGathers may be vectorized if no ranks share a CPU and no fault is injected.
@@ -122,11 +129,16 @@ class VectorizedInitialization(Initialization):
         are_hosts_alike = not (world.jitter or world.links or spec.inject)
         if any(self._is_vectorized.values()) and are_hosts_alike:
             self._barriers = VectorizedBarriers(cluster.loop, world.costs, job, self._tagged_apart)
-        # Recording the critical path (`world.path`) needs the ranks to resume after each step.
+        # The critical path (`world.path`) of a lookup or of groups needs ranks that run the steps.
+        finds_path = setting.times_only and not (self.plan.has_lookup or spec.groups)
         self._computes_all_steps = (
-            self._barriers is not None and not by_events and world.path is None
+            self._barriers is not None and not by_events and (world.path is None or finds_path)
         )
         """True if all steps after the formation are computed together, so that ranks park once."""
+        self._computed_steps: list[ComputedStep] = []
+        """The steps that were computed together, if the critical path is recorded."""
+        self._check_ins: CheckIns | None = None
+        """The check-ins with the roots, if the formation is computed beforehand."""
         self._bootstrap_begins_s: Times = np.zeros(spec.nranks)
         self._startup_ends_s: Times | None = None
         """When each rank has finished the framework's start-up, if that is computed beforehand."""
@@ -144,7 +156,8 @@ class VectorizedInitialization(Initialization):
         if self._computes_all_steps and needs_only_times:
             if (skew := spec.start_skew) is not None:
                 self.starts_s[:] = [start_delay_s(skew, r, spec.seed) for r in range(spec.nranks)]
-            self._startup_ends_s = self._compute_startup(job)
+            if world.path is None:  # the computation records no causes
+                self._startup_ends_s = self._compute_startup(job)
             self.formed_s = self._compute_formation(job)
 
     def _make_tables(self) -> None:
@@ -171,6 +184,8 @@ class VectorizedInitialization(Initialization):
         await self._start_framework(rank)
         # The phase is set without a span, because `compute_steps` adds the spans of all ranks.
         outer_phase, rank.phase = rank.phase, rank.trace.phase(BOOTSTRAP)
+        if rank.trace.moved is not None:
+            rank.trace.moved(rank)
         self._bootstrap_begins_s[rank.slot] = self._cluster.loop.time()
         ring = await self.plan.formation.form(rank, self.job)
         await self._finish_formation(rank, ring)
@@ -237,9 +252,10 @@ class VectorizedInitialization(Initialization):
             return None
         if self._spec.groups:  # they need the ring's connections and listeners
             return None
-        phase_ends = compute_formation(self._cluster, job, times)
-        if phase_ends is None:
+        computed = compute_formation(self._cluster, job, times)
+        if computed is None:
             return None
+        phase_ends, self._check_ins = computed
         self._bootstrap_begins_s = times
         trace = self._cluster.trace
         if self._spec.start_skew is not None:  # no rank will run, and record its own
@@ -386,20 +402,17 @@ class VectorizedInitialization(Initialization):
         busy. `starts` has when each rank begins. Empty `members` stand for all ranks.
         """
         cluster, n, costs = self._cluster, len(starts), self._cluster.world.costs
-        if isinstance(gather.schedule, CoroutineAllGather):
-            script = gather.schedule.script(n)
-            finish = self.vectorized_coroutines.compute(script, gather.record_bytes, starts)
-            cluster.on_rounds(script.rounds)
-            return np.maximum(finish, starts.max()), 0.0  # each rank's CPU time is booked already
+        if gather.has_peers(n):
+            return self.vectorized_peers.compute(gather, starts), 0.0  # it books the CPU time
         rounds = gather.rounds(n, self._spec.steps)
         # Stretches are runs of rounds that have the same shape. They are cached by the schedule's
         # `id`, since a user's schedule need not be hashable.
         key = id(gather.schedule), n, rounds
         if key not in self._stretches_cache:
-            self._stretches_cache[key] = stretches_of(gather.schedule, n, rounds)
+            self._stretches_cache[key] = stretches_of(gather.formulas, n, rounds)
         wiring = wires(cluster.setting.hosts[list(members)], costs) if members else cluster.wiring
         result = play(
-            gather.schedule,
+            gather.formulas,
             rounds,
             gather.record_bytes,
             starts,
@@ -431,6 +444,8 @@ class VectorizedInitialization(Initialization):
         # If the run hangs now, the rank is reported as it would be in its first AllGather.
         rank.phase = rank.trace.phase(self._gathers[0].phase)
         rank.peer = (rank.rank - 1) % self._spec.nranks
+        if rank.trace.moved is not None:
+            rank.trace.moved(rank)
         parked, now = self._parked_at(BOOTSTRAP, self._spec.nranks), self._cluster.loop.time()
         nap = parked.add(rank.slot, now)
         if parked.is_complete():
@@ -467,7 +482,17 @@ class VectorizedInitialization(Initialization):
             cluster.create_ranks()
             cluster.rank_failed(cluster.ranks[int(formed_s.argmax())], error)
             return None
+        if cluster.world.path is not None:
+            self._record_critical_path(cluster.world.path, last_rank(times))
         return times
+
+    def _record_critical_path(self, path: Path, rank: int) -> None:
+        """Record the chain of causes of `rank` through the steps that were computed together."""
+        formed: Callable[[int], Piece | None] = path.last_piece
+        if self._check_ins is not None:  # no rank has run
+            formed = partial(path_to_ring, self._cluster, self._check_ins)
+        last = path_through_steps(self._computed_steps, rank, self._extent.host_map, formed)
+        path.woken(rank, last, self._cluster.networks[rank].cpu.busy_s)
 
     def _compute_in_order(self, steps: list[Step], times: Times) -> Times:
         """Compute these steps one after another, and return when each rank has finished the last.
@@ -491,6 +516,8 @@ class VectorizedInitialization(Initialization):
                         continue
                     times = self._compute_barriers(begins_s)
             _add_spans(self._cluster.trace, step.phase, peers, begins_s, times)
+            if self._cluster.world.path is not None:
+                self._computed_steps.append(ComputedStep(step, begins_s, times))
             if step.phase in self._coroutine_starts:
                 _divide_at_last_start(self._cluster.trace, step.phase, begins_s)
         return times
@@ -574,17 +601,12 @@ def _divide_at_last_start(trace: Trace, phase: str, starts: Times) -> None:
 
 def is_vectorized(spec: Spec, setting: Setting, gather: Gather) -> bool:
     """Return whether this AllGather is large enough to be computed in rounds, instead of being
-    simulated event by event. Rounds assume that every rank has a CPU of its own, and that a
-    schedule has no `peers` beyond a rank's two neighbours in the ring.
+    simulated event by event. That assumes that every rank has a CPU of its own.
     """
     n = spec.nranks
     if setting.sharing:  # it lists ranks that share a CPU
         return False
-    if gather.is_coroutine:
-        # Faults other than slow CPUs act on connections and bytes, which only events have.
-        only_slowed = all(isinstance(fault, RankSlow | HostSlow) for fault in spec.inject)
-        return only_slowed and n * (n - 1) > setting.vectorize_above
     if gather.has_peers(n):
-        return False
+        return is_worth_computing(spec, setting, gather)
     delivered_blocks = n * gather.rounds(n, spec.steps)
     return delivered_blocks > setting.vectorize_above
