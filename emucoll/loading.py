@@ -77,6 +77,12 @@ _REQUIREMENTS = {
 
 _folder = ""
 """The folder that `look_in` added to the search path; error messages name it."""
+_has_imported_users_code = False
+
+
+def has_imported_users_code() -> bool:
+    """Return whether this process has tried to import a module that the user named."""
+    return _has_imported_users_code
 
 
 def look_in(folder: str, *more_folders: str) -> None:
@@ -272,6 +278,8 @@ def _check_object(kind: str, path: str, found: Any) -> None:
 
 def _import_module(kind: str, path: str, module_name: str) -> Any:
     """Import the module that `path` names. Raises UsageError with the cause if that fails."""
+    global _has_imported_users_code
+    _has_imported_users_code = True
     is_file = module_name.endswith(".py") and os.path.isfile(module_name)
     if is_file or not all(part.isidentifier() for part in module_name.split(".")):
         raise UsageError(

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from emucoll.errors import UsageError
 from emucoll.harness.cli.decorator import QUIET, VERBOSE, Invocation, Output, command
+from emucoll.harness.cli.forkserver import start_fork_server
 from emucoll.harness.cli.live_options import LIVE_OPTIONS, allow_watching, restore_out
 from emucoll.harness.exit_codes import OK, WRONG
 from emucoll.harness.resilience.ft.coordination.schema import CoordinationResult
@@ -176,6 +177,8 @@ def run(
     With --world virtual, replicas, spares and timeouts may be lists; then every combination is
     simulated and compared.
     """
+    if options["world"] == "loopback":
+        start_fork_server()
     # These take long to import, and --help does not need them.
     from emucoll.harness.resilience.ft.artifacts import write_job_artifacts
     from emucoll.harness.resilience.ft.report import render_ft, render_short_ft

@@ -10,12 +10,18 @@ import gc
 import os
 import signal
 import sys
-from contextlib import suppress
 from types import FrameType
-from typing import NoReturn
+from typing import TYPE_CHECKING
 
 from emucoll.harness.exit_codes import INTERRUPT_SIGNALS, INTERRUPTED
 
+if TYPE_CHECKING:
+    import socket
+
+_GC_THRESHOLD = 50_000
+"""The number of new objects at which garbage is collected. With Python's 700, a command spends a
+tenth of its later imports on collections that find nothing.
+"""
 _RETRY_S, _MAX_RETRIES = 0.01, 500
 """After a Ctrl-C during an import, the seconds between two checks whether the import is over, and
 the most checks.
@@ -25,31 +31,31 @@ the most checks.
 def main() -> None:
     """Run the command in `sys.argv`, and end by SystemExit.
 
-    An interrupted simulation may have been left in memory, because freeing it takes long. Then the
-    process ends at once, before the interpreter can free it.
+    The interpreter does not free the process's objects at the end, unless a user's code may need
+    that. An interrupted simulation is not freed even then.
     """
     try:
-        _main()
+        fork_server_socket = _run_command()
     except SystemExit as exit_request:
         from emucoll.harness.runtime.processes import skip_cleanup
 
+        exit_code = exit_request.code or 0
         if skip_cleanup.has_abandoned():
-            _end_at_once(exit_request.code if isinstance(exit_request.code, int) else 1)
+            skip_cleanup.end_at_once(exit_code if isinstance(exit_code, int) else 1)
+        if isinstance(exit_code, int) and not skip_cleanup.needs_normal_exit():
+            # As an exit handler it lets threads end, and a profiler around `main` write its file.
+            atexit.register(skip_cleanup.end_at_once, exit_code)
         raise
+    # Only the fork server that the command has forked gets here.
+    from emucoll.harness.runtime.processes.forkserver import serve
+
+    serve(fork_server_socket)
 
 
-def _end_at_once(exit_code: int) -> NoReturn:
-    """End the process without freeing its objects, which can take long."""
-    # `os._exit` neither calls exit handlers nor flushes, so both are done here.
-    atexit._run_exitfuncs()
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError):
-            stream.flush()
-    os._exit(exit_code)
-
-
-def _main() -> None:
-    """Prepare the process, import the commands, and run one of them."""
+def _run_command() -> "socket.socket":
+    """Prepare the process, import the commands, and run one of them. Ends by SystemExit, and
+    returns only in the fork server, with the socket on which that receives its requests.
+    """
     _open_standard_streams()
     for signum in INTERRUPT_SIGNALS:
         # A signal that is ignored already, as SIGHUP is under nohup, stays ignored.
@@ -61,19 +67,17 @@ def _main() -> None:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's extra threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
-    from emucoll.harness.runtime.processes.forkserver import serve
     from emucoll.harness.runtime.processes.skip_cleanup import allow_abandoning
 
     allow_abandoning()  # this process ends after an interrupt, so a simulation need not be freed
     gc.freeze()  # later collections skip all that was imported
+    gc.set_threshold(_GC_THRESHOLD)
     gc.enable()
     try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)
-        fork_server_socket = commands.run_command()
+        return commands.run_command()
     except KeyboardInterrupt:
         commands.fail("interrupted before there was a result", INTERRUPTED)
-    # A command ends by SystemExit. Only the fork server that it has forked gets here.
-    serve(fork_server_socket)
 
 
 def _handle_first_interrupt(signum: int, frame: FrameType | None) -> None:

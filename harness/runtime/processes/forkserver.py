@@ -10,7 +10,6 @@ killed when its connection ends. When no process is left that could send request
 kills all others and ends too.
 """
 
-import atexit
 import gc
 import importlib
 import json
@@ -22,6 +21,8 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
+
+from emucoll.harness.runtime.processes import skip_cleanup
 
 RUN_MODULES = {
     "worker": "emucoll.harness.runtime.tcp.worker",
@@ -73,17 +74,10 @@ def serve(control: socket.socket) -> NoReturn:
     if request is None:
         os._exit(0)  # there is no output to flush and nothing to clean up
 
-    preloaded_modules = len(sys.modules)
     importlib.import_module(request.module).main(request.endpoint, request.name)
-    if len(sys.modules) > preloaded_modules:
-        # It has imported a user's modules, PyTorch or the like, which may need a normal exit.
+    if skip_cleanup.needs_normal_exit():
         sys.exit()
-    # The interpreter's own end would free all modules, and so copy their shared pages. That takes
-    # longer than a short run.
-    atexit._run_exitfuncs()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(0)
+    skip_cleanup.end_at_once(0)
 
 
 class ForkServer:

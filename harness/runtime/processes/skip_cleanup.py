@@ -1,15 +1,40 @@
-"""Leave an interrupted simulation in memory when its process is about to end.
+"""Leave objects in memory when their process is about to end.
 
-To cancel and free a simulation of 98,304 ranks takes seconds, and half a minute on a busy machine.
-A command that ends in a moment need not wait for that.
+To cancel and free an interrupted simulation of 98,304 ranks takes seconds, and half a minute on a
+busy machine. To free all modules takes longer than a short run, above all in a forked process,
+which has to copy every page that it frees an object in.
 """
 
+import atexit
 import gc
+import os
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from typing import NoReturn
 
 _abandoned: list[object] = []
 _may_abandon = False
+
+
+def needs_normal_exit() -> bool:
+    """Return whether this process has run code that may count on the interpreter to finalize its
+    objects, such as a user's module with a file that it never closes.
+    """
+    from emucoll.loading import has_imported_users_code  # slow, if it is the first to import numpy
+
+    return has_imported_users_code() or "torch" in sys.modules
+
+
+def end_at_once(exit_code: int) -> NoReturn:
+    """End the process without freeing its objects."""
+    atexit.unregister(end_at_once)  # it may itself have been called as an exit handler
+    # `os._exit` neither calls exit handlers nor flushes, so both are done here.
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(exit_code)
 
 
 def allow_abandoning() -> None:
