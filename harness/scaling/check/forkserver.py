@@ -33,12 +33,16 @@ def serve() -> None:
     sys.path[0] = os.getcwd()  # as `python -m` has it
     old_handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the server ends when its stdin is closed
+    gc.disable()  # imports leave nothing to collect
     _start_worker_forkserver()
     for module in sys.argv[1:]:
         # This revision may lack the module. A real error is reported by the command that needs it.
         with suppress(Exception, SystemExit):
             importlib.import_module(module)
+    if "numba" in sys.modules:
+        _finish_loading_numba()
     gc.freeze()  # a command's garbage collection skips what is imported so far
+    gc.enable()
     # Move the protocol away from stdin and stdout, so that commands cannot disturb it.
     requests, answers = os.fdopen(os.dup(0), "rb", buffering=0), os.dup(1)
     os.dup2(os.open(os.devnull, os.O_RDWR), 0)  # stdin is now empty
@@ -70,6 +74,12 @@ def _start_worker_forkserver() -> None:
         if control_socket is not None:  # this is the child
             importlib.import_module(server_module).serve(control_socket)
         return
+
+
+def _finish_loading_numba() -> None:
+    """Load what numba loads when its first kernel is called, which takes longer than its import."""
+    with suppress(Exception):  # with other internals, each command does that by itself
+        importlib.import_module("numba.core.registry").cpu_target.target_context.refresh()
 
 
 def _run_command(

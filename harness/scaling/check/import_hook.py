@@ -119,19 +119,22 @@ class CheckoutFinder:
             if not self._rules.sources.get(name):
                 raise
             default_spec = None
-        spec = self._redirect(name, path, default_spec)
-        if (file := _module_file(spec)) is not None:
+        file = _module_file(default_spec)
+        spec = self._redirect(name, path, default_spec, file)
+        if spec is not default_spec:
+            file = _module_file(spec)
+        if file is not None:
             self._log("loaded", name, file)
         return spec
 
     def _redirect(
-        self, name: str, path: Sequence[str] | None, spec: ModuleSpec | None
+        self, name: str, path: Sequence[str] | None, spec: ModuleSpec | None, file: str | None
     ) -> ModuleSpec | None:
-        """Return the spec to use in place of `spec`, which Python's other finders have found, so
-        that the repository's modules come from the checkout alone. Raises ModuleNotFoundError if
-        the checkout lacks such a module, or has several of its name.
+        """Return the spec to use in place of `spec`, which Python's other finders have found in
+        `file`, so that the repository's modules come from the checkout alone. Raises
+        ModuleNotFoundError if the checkout lacks such a module, or has several of its name.
         """
-        rules, file = self._rules, _module_file(spec)
+        rules = self._rules
         # `sources` are the checkout's files for this module. None: it is not known as the
         # repository's. Empty: it is the repository's, but this checkout lacks it. Only outermost
         # modules are listed, since submodules are found through their package.

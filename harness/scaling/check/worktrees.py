@@ -31,6 +31,7 @@ from emucoll.harness.scaling.check.sources import Checkout, Repository
 from emucoll.harness.scaling.check.spec import Run
 from emucoll.harness.scaling.history.store import HISTORY_VARIABLE
 from emucoll.harness.spec.names import user_modules
+from emucoll.harness.spec.profiles.clusters import MAX_BLOCKS_BY_EVENTS
 
 _PRELOADED = (
     "emucoll.harness.cli.commands",
@@ -40,7 +41,6 @@ _PRELOADED = (
     # The same two in revisions up to 0.2.0.
     "emucoll.harness.run.loopback",
     "emucoll.harness.run.virtual",
-    "numba",
 )
 """Modules that nearly every run imports. They are imported once for all runs."""
 _PRELOADED_FOR_LIBRARIES = (*_PRELOADED[:2], "emucoll.harness.runtime.library.run")
@@ -149,6 +149,8 @@ class SideBySide:
         self._preloaded: tuple[str, ...] = (
             _PRELOADED_FOR_LIBRARIES if only_libraries else _PRELOADED
         )
+        if any(map(_may_be_vectorized, runs)):
+            self._preloaded += ("numba",)
         # Reading the runs has imported their programs, so it is known whether these need PyTorch.
         if any(run.spec.program for run in runs) and _PYTORCH in sys.modules:
             self._preloaded += (_PYTORCH,)
@@ -258,6 +260,11 @@ class SideBySide:
                     )
             chosen.append(servers[already_chosen])
         return chosen
+
+
+def _may_be_vectorized(run: Run) -> bool:
+    """Return whether a run is large enough for the simulator's kernels, which need numba."""
+    return run.spec.world == "virtual" and run.spec.nranks**2 > MAX_BLOCKS_BY_EVENTS
 
 
 def working_tree() -> Tree:
