@@ -19,10 +19,11 @@ def emulate(program: str) -> Patches:
     """
     patches = Patches()
     patches.set(sys, "argv", [program])  # the arguments of this process are emucoll's
-    patch_clocks(patches)
-    patch_threads(patches)
-    separate_global_locks(patches)
-    patch_environment(patches)
-    patch_asyncio(patches)
-    patch_pytorch(patches)
+    with patches.rebinding_together():
+        patch_clocks(patches)
+        patch_threads(patches)
+        separate_global_locks(patches)
+        patch_environment(patches)
+        patch_asyncio(patches)
+        patch_pytorch(patches)
     return patches

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -67,10 +67,25 @@ def refuse(name: str, advice: str) -> Callable[..., None]:
 class Patches(ExitStack):
     """Changes to modules and classes, which are undone when this is closed."""
 
+    _postponed: list[Redirect] | None = None
+
+    @contextmanager
+    def rebinding_together(self) -> Iterator[None]:
+        """Postpone `rebind` to the end of the block, so that all modules are searched only once."""
+        self._postponed = postponed = []
+        try:
+            yield
+        finally:
+            self._postponed = None
+        self.rebind(postponed)
+
     def rebind(self, redirects: Iterable[Redirect]) -> None:
         """Put each redirect in its original's place in every module, also where that has said
         `from time import sleep`. Modules that are imported meanwhile are restored, too.
         """
+        if self._postponed is not None:
+            self._postponed += redirects
+            return
         redirects = list(redirects)
         _rebind({id(redirect.__wrapped__): redirect for redirect in redirects})
         self.callback(_rebind, {id(redirect): redirect.__wrapped__ for redirect in redirects})
