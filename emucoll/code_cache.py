@@ -124,14 +124,7 @@ def describe_ignored_files() -> str | None:
     sources = sorted(path.parent for path in Path(__file__).parent.glob("*/__pycache__"))
     ignored: list[tuple[Path, Untrusted]] = []
     for folder in dict.fromkeys(folder for source in sources for folder in folders_for(source)):
-        for path in _files_in(folder):
-            try:
-                with _open_file(folder, path.name):
-                    pass
-            except Untrusted as reason:
-                ignored.append((path, reason))
-            except OSError:
-                continue  # it cannot be read, so it is not loaded either
+        ignored += _untrusted_files_in(folder)
     if not ignored:
         return None
     path, why = ignored[0]
@@ -140,6 +133,29 @@ def describe_ignored_files() -> str | None:
         f"the compiled code in {path}{others} is ignored, because {why}; delete it, or use a cache "
         "that only you can write (XDG_CACHE_HOME)"
     )
+
+
+def _untrusted_files_in(folder: Folder) -> Iterator[tuple[Path, Untrusted]]:
+    """Yield the files that are not trusted, each with the reason. What cannot be read is left out,
+    since it is not loaded either.
+    """
+    paths = _files_in(folder)
+    if not paths:
+        return
+    try:
+        with _open_folder(folder) as parent:
+            for path in paths:
+                try:
+                    with _open_file_in(parent, path.name):
+                        pass
+                except Untrusted as reason:
+                    yield path, reason
+                except OSError:
+                    continue
+    except Untrusted as reason:
+        yield from ((path, reason) for path in paths)
+    except OSError:
+        return
 
 
 def _files_in(folder: Folder) -> list[Path]:
@@ -158,14 +174,20 @@ def _digest(name: str, content: bytes) -> bytes:
 @contextmanager
 def _open_file(folder: Folder, name: str) -> Iterator[int]:
     """Open a trusted file for reading. Raises Untrusted, or another OSError."""
-    with _open_folder(folder) as parent:
-        try:
-            # Without O_NONBLOCK, a FIFO of this name would block the process.
-            descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
-        except OSError as error:
-            if error.errno == errno.ELOOP:
-                raise Untrusted("it is a symbolic link") from None
-            raise
+    with _open_folder(folder) as parent, _open_file_in(parent, name) as descriptor:
+        yield descriptor
+
+
+@contextmanager
+def _open_file_in(parent: int, name: str) -> Iterator[int]:
+    """Do what `_open_file` does, in a trusted folder that is open as the descriptor `parent`."""
+    try:
+        # Without O_NONBLOCK, a FIFO of this name would block the process.
+        descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
+    except OSError as error:
+        if error.errno == errno.ELOOP:
+            raise Untrusted("it is a symbolic link") from None
+        raise
     try:
         if not stat.S_ISREG(_check(descriptor, "it").st_mode):
             raise Untrusted("it is not a regular file")

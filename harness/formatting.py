@@ -7,6 +7,8 @@ def printable(text: str) -> str:
     """Return `text` with control characters, and characters that UTF-8 cannot encode, written as
     escapes.
     """
+    if text.isprintable():
+        return text
     return "".join(
         character
         if character.isprintable()

@@ -8,6 +8,7 @@ raises a UsageError that says what is accepted. This module knows no option and 
 
 import re
 from fractions import Fraction
+from functools import lru_cache
 
 from emucoll.errors import UsageError
 from emucoll.harness.spec.numbers import (
@@ -71,6 +72,7 @@ _LARGEST_SIZE = 2**63 - 1
 _LATE_RANK = re.compile(r"(?P<rank>\d{1,10})=(?P<time>.+)", re.ASCII)
 
 
+@lru_cache(maxsize=1024)  # a cluster's profile has fifty times, and is read for every run
 def parse_time(text: str) -> float:
     """Return the seconds in a text such as `50us`, `5ms`, `10s`, `5min`, `1h 30min` or `2 days`. A
     number without a unit is in seconds. Raises UsageError.

@@ -1,6 +1,7 @@
 """Fills the template of an HTML report. The templates hold all markup, style and script."""
 
-from typing import Any
+from functools import cache
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -8,16 +9,32 @@ from emucoll.errors import UsageError
 from emucoll.harness.formatting import printable_lines
 from emucoll.harness.report.model import Page
 
+if TYPE_CHECKING:
+    from jinja2 import Template
+
 
 def render_html(page: Page) -> str:
     """Return the page as HTML. Raises UsageError if plotly or jinja2 is not installed."""
     try:
-        from jinja2 import Environment, PackageLoader, StrictUndefined
         from plotly.offline import get_plotlyjs
+
+        template = _page_template()
     except ImportError as error:
         raise UsageError(
             f"a page needs plotly and jinja2 ({error}); pip install plotly jinja2"
         ) from None
+    # The template chooses each block's markup by `type_name`. It embeds all of plotly.js, so that
+    # the page needs no network.
+    return template.render(
+        page=page, type_name=lambda block: type(block).__name__, plotly=get_plotlyjs()
+    )
+
+
+@cache
+def _page_template() -> "Template":
+    """Compile the page's template, which takes longer than filling it. Raises ImportError."""
+    from jinja2 import Environment, PackageLoader, StrictUndefined
+
     templates = Environment(
         loader=PackageLoader("emucoll.harness.report.html"),
         autoescape=True,
@@ -27,11 +44,7 @@ def render_html(page: Page) -> str:
         lstrip_blocks=True,
     )
     templates.filters["json"] = _script_safe_json
-    # The template chooses each block's markup by `type_name`. It embeds all of plotly.js, so that
-    # the page needs no network.
-    return templates.get_template("page.html").render(
-        page=page, type_name=lambda block: type(block).__name__, plotly=get_plotlyjs()
-    )
+    return templates.get_template("page.html")
 
 
 def _escape_control_characters(value: Any) -> Any:

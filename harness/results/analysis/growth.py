@@ -304,11 +304,12 @@ def _chi_squared_limit(probability: float, dof: int, noise_dof: float) -> float:
     uncertain, so the F distribution applies. Noise that is known (infinity) or assumed (0) counts
     as exact.
     """
-    from scipy.stats import chi2, f  # here, since they take 60 MiB that most commands do not need
+    # scipy.stats computes its quantiles with these, and takes most of a second more to import.
+    from scipy.special import fdtri, gammaincinv
 
     if 0 < noise_dof < np.inf:
-        return float(dof * f.ppf(probability, dof, noise_dof))
-    return float(chi2.ppf(probability, dof))
+        return float(dof * fdtri(dof, noise_dof, probability))
+    return float(2 * gammaincinv(dof / 2, probability))
 
 
 def _least_squares(terms: Floats, measured: Measurements) -> tuple[Floats, Floats]:

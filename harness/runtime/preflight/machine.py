@@ -362,8 +362,9 @@ def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     """Yield every directory whose limits of this controller apply to this process, its own group
     first.
     """
+    groups = list(_process_cgroups(root))
     for mount in _cgroup_mounts(root):
-        for controllers, group in _process_cgroups(root):
+        for controllers, group in groups:
             if mount.controllers:  # cgroup v1: a hierarchy has certain controllers
                 applies = controller in mount.controllers and controller in controllers
             else:  # cgroup v2: neither the mount nor the process's group names any
