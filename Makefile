@@ -56,9 +56,9 @@ demo-nccl: $(VENV)/.installed
 	$(VENV)/bin/emucoll report out/demo-nccl
 
 # In the order of their files: those of the command take longest, and no process may have them left at the end.
+# Four processes fill two cores, since many tests wait for a deadline.
 test: $(VENV)/.compiled
-	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder -m "not scale and not interop and not cluster and not install and not waits and not alone" $(PYTEST_ARGS) || $(IF_ANY)
-	$(PYTEST) -n 5 -m "waits and not scale" tests/cli $(PYTEST_ARGS) || $(IF_ANY)
+	$(PYTEST) -n 4 --dist loadfile --no-loadscope-reorder -m "not scale and not interop and not cluster and not install and not alone" $(PYTEST_ARGS) || $(IF_ANY)
 	$(PYTEST) -m "alone and not scale" tests/cli tests/unit/net $(PYTEST_ARGS) || $(IF_ANY)
 
 # The tests in tests/scale need the whole machine, so they run one at a time.

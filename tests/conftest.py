@@ -3,9 +3,11 @@
 Nothing here starts anything.
 """
 
+import gc
 import os
 import re
 import signal
+from collections.abc import Generator
 from fnmatch import translate
 from pathlib import Path
 
@@ -31,7 +33,6 @@ os.environ.update(EMUCOLL_HISTORY="off", EMUCOLL_STATE=os.devnull)
 collect_ignore = ["released"]
 """Tests of users are among what is there: `cli/test_released.py` runs them."""
 PLACES = {
-    "waits": ("cli/",),
     "alone": ("cli/", "scale/", "unit/net/"),
     "interop": ("interop/",),
     "cluster": ("cluster/",),
@@ -109,6 +110,20 @@ BROAD = (
 test` runs the others, and `make test-scale` and `make test-all` run these.
 """
 _is_broad = re.compile("|".join(map(translate, BROAD))).match  # each process asks it of every test
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and collected tests stay to the end, so the garbage collector need not search them,
+    neither now nor during the tests. What tests leave behind is collected as usual.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()  # so that what an import has leaked is still reported
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

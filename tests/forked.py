@@ -11,6 +11,15 @@ from emucoll import harness
 from emucoll.harness.scaling.check.forkserver_client import ForkServer
 
 CHECKOUT = Path(__file__).resolve().parents[1]
+IMPORTED_ON_DEMAND = (
+    "numba",
+    "scipy.stats",
+    "jinja2",
+    "plotly.offline",
+    "numpy.ma",
+    "numpy.random",
+)
+"""What commands import only when they need it, and each would import anew."""
 
 
 @cache
@@ -18,4 +27,4 @@ def forks() -> ForkServer:
     """What forks them, one at a time. It ends with the tests."""
     modules = [each.name for each in pkgutil.walk_packages(harness.__path__, "emucoll.harness.")]
     modules.remove("emucoll.harness.plugin")  # pytest's
-    return ForkServer(CHECKOUT, os.environ, modules)
+    return ForkServer(CHECKOUT, os.environ, [*modules, *IMPORTED_ON_DEMAND])

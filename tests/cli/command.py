@@ -83,6 +83,7 @@ class Running:
         """What a condition has noted, for the next time that it is asked."""
         command = [sys.executable, "-m", "emucoll.harness.cli.main", *map(str, arguments)]
         environment = {**os.environ, "TMPDIR": str(self._tmp), **popen.pop("env", {})}
+        self._older_pids = _all_pids()
         self.process: subprocess.Popen[bytes] | ForkedCommand
         if in_fork:
             cwd = popen.get("cwd", CHECKOUT)
@@ -117,7 +118,8 @@ class Running:
         """Every process of it that is alive, itself among them."""
         mark = f"TMPDIR={self._tmp}\0".encode()
         folder = f"{self._tmp.parent}{os.sep}"
-        return [pid for pid in _all_pids() if mark in _environment(pid) or _says(pid, folder)]
+        newer_pids = sorted(_all_pids() - self._older_pids)
+        return [pid for pid in newer_pids if mark in _environment(pid) or _says(pid, folder)]
 
     def until(self, condition: Callable[[], bool]) -> None:
         """Wait for `condition`, as long as the command runs."""
@@ -202,8 +204,8 @@ def send(pid: int, number: signal.Signals) -> None:
         pass
 
 
-def _all_pids() -> list[int]:
-    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+def _all_pids() -> set[int]:
+    return {int(name) for name in os.listdir("/proc") if name.isdigit()}
 
 
 def _environment(pid: int) -> bytes:

@@ -15,7 +15,6 @@ from tests.documented import (
     with_stages,
 )
 
-pytestmark = pytest.mark.waits
 WITH_EXAMPLES = [page for page in PAGES if examples_in(page.read_text())]
 
 

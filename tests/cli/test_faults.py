@@ -9,8 +9,6 @@ import pytest
 
 from tests.cli.command import Commands, Running, send, sockets
 
-pytestmark = pytest.mark.waits
-
 FORMATIONS = [
     ("tcpstore", "store"),
     ("nccl-root", "root"),

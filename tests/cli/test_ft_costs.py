@@ -160,7 +160,6 @@ def test_a_returning_replica_ends_if_a_step_outlasts_the_quorum_timeout(emucoll:
     assert emucoll(*VIRTUAL, *job, "--join-timeout", "60s,61s").document["best"] is None
 
 
-@pytest.mark.waits
 def test_the_quorum_timeout_over_sockets(emucoll: Commands) -> None:
     job = (
         *("--replicas", 2, "--ranks-per-replica", 1, "--min-replicas", 2, "--steps", 50),

@@ -29,7 +29,6 @@ def test_a_failing_policy_is_a_violation(emucoll: Commands, name: str) -> None:
     assert place_of_mistake(name) in violation["what"]
 
 
-@pytest.mark.waits
 @pytest.mark.parametrize(("name", "seeds"), [("loops", 1000), ("sleeps", 1)])
 def test_a_policy_that_does_not_return_ends_the_fuzzing(
     emucoll: Commands, name: str, seeds: int
@@ -41,7 +40,6 @@ def test_a_policy_that_does_not_return_ends_the_fuzzing(
     assert place_of_mistake(name) in violation["what"]
 
 
-@pytest.mark.waits
 @pytest.mark.parametrize("name", ["exits", "loops"])
 def test_over_sockets_the_line_is_named_too(emucoll: Commands, name: str) -> None:
     failed = emucoll("ft", "run", *JOB, *policy(name), "--json")
@@ -49,7 +47,6 @@ def test_over_sockets_the_line_is_named_too(emucoll: Commands, name: str) -> Non
     assert place_of_mistake(name) in failed.error["what"]
 
 
-@pytest.mark.waits
 @pytest.mark.parametrize(
     "command",
     [("fuzz", "--seeds", 1), ("run", *JOB, "--world", "virtual", "--spares", "0,1")],

@@ -16,7 +16,6 @@ from emucoll.harness.results.vitals import Vitals
 from tests.browser import CHROMIUM, browser
 from tests.cli.command import Commands, Running, listeners, send
 
-pytestmark = pytest.mark.waits
 HANGING = ("-np", 16, "--inject", "rank=7:never-start")
 
 

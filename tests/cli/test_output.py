@@ -12,8 +12,6 @@ import pytest
 from emucoll.harness.results.codec import from_json
 from tests.cli.command import Commands
 
-pytestmark = pytest.mark.waits
-
 
 def closed(*descriptors: int) -> dict[str, object]:
     """For a child process: these are closed."""

@@ -9,7 +9,6 @@ from emucoll.harness.runtime.failure.deadlock import find_cycle
 from emucoll.harness.runtime.ranks.stack_dump import request_stacks, running_commands
 from tests.cli.command import CHECKOUT, Commands
 
-pytestmark = pytest.mark.waits
 VIRTUAL = ("--world", "virtual", "--cluster", "h100-roce-98k")
 in_both_worlds = pytest.mark.parametrize(
     "world", [("--deadline", "3s", "--workers", 2), VIRTUAL], ids=["loopback", "virtual"]

@@ -14,8 +14,6 @@ from emucoll.harness.runtime.rpc import messages as m
 from emucoll.wire.tcpstore import ping, validate
 from tests.cli.command import Commands, Running, listeners, send, sockets
 
-pytestmark = pytest.mark.waits
-
 TWO = ("--workers", 2, "--deadline", "60s", "--json")
 STAGGER = ("--uid-stagger-threshold", 1, "--uid-stagger-rate", 20)
 """Rank r checks in after r / 20 s, its listeners are open by then."""
