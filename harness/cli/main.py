@@ -18,10 +18,6 @@ from emucoll.harness.exit_codes import INTERRUPT_SIGNALS, INTERRUPTED
 if TYPE_CHECKING:
     import socket
 
-_GC_THRESHOLD = 50_000
-"""The number of new objects at which garbage is collected. With Python's 700, a command spends a
-tenth of its later imports on collections that find nothing.
-"""
 _RETRY_S, _MAX_RETRIES = 0.01, 500
 """After a Ctrl-C during an import, the seconds between two checks whether the import is over, and
 the most checks.
@@ -67,11 +63,12 @@ def _run_command() -> "socket.socket":
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's extra threads would only spin
     gc.disable()  # importing a thousand modules leaves nothing to collect
     from emucoll.harness.cli import commands
-    from emucoll.harness.runtime.processes.skip_cleanup import allow_abandoning
+    from emucoll.harness.runtime.processes import skip_cleanup
 
-    allow_abandoning()  # this process ends after an interrupt, so a simulation need not be freed
+    # This process ends after an interrupt, so a simulation need not be freed.
+    skip_cleanup.allow_abandoning()
     gc.freeze()  # later collections skip all that was imported
-    gc.set_threshold(_GC_THRESHOLD)
+    skip_cleanup.collect_garbage_rarely()
     gc.enable()
     try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPT_SIGNALS)

@@ -44,6 +44,27 @@ def test_they_load_nothing_for_people_and_draw_by_themselves(
     assert {line.split(maxsplit=2)[2] for line in lines} == {f"is here {tmp_path}"}
 
 
+NEVER_CLOSES = """
+import os
+from emucoll.formation.tcpstore import TcpStoreRing as Ring
+
+log = open(f"{os.getpid()}.log", "w")
+log.write("buffered")
+"""
+
+
+def test_a_file_that_a_users_module_never_closes_is_written(
+    emucoll: Commands, tmp_path: Path
+) -> None:
+    """Without a user's module, processes end before the interpreter finalizes their objects."""
+    (tmp_path / "logs.py").write_text(NEVER_CLOSES)
+    ended = emucoll("run", "-np", 4, "--formation", "logs:Ring", "--workers", 2, cwd=tmp_path)
+    assert ended.exit_code == 0, ended.err
+    written = [file.read_text() for file in tmp_path.glob("*.log")]
+    assert len(written) >= 3, "the command and both workers import it"
+    assert set(written) == {"buffered"}
+
+
 def test_they_are_known_by_name_and_hold_nothing_of_the_commands(
     emucoll: Commands, tmp_path: Path
 ) -> None:

@@ -20,6 +20,7 @@ import msgspec
 import numpy as np
 
 from emucoll.errors import AlgorithmError, EmucollError, HarnessError, UsageError
+from emucoll.harness.runtime.processes import skip_cleanup
 from emucoll.harness.runtime.processes.helper import Helper, init_helper, send_to_parent
 from emucoll.loading import look_in
 
@@ -107,6 +108,7 @@ def main(function_path: str, folder: str) -> None:
     own modules are also looked for in `folder`.
     """
     init_helper()
+    skip_cleanup.collect_garbage_rarely()
     function = pkgutil.resolve_name(function_path)
     # The function has one parameter, whose annotation says how to decode a request.
     request_type, _result_type = get_type_hints(function).values()
@@ -120,6 +122,8 @@ def main(function_path: str, folder: str) -> None:
             send_to_parent({"error": str(error), "is_usage_error": isinstance(error, UsageError)})
         else:
             send_to_parent({"result": _to_json_value(result)})
+    if not skip_cleanup.needs_normal_exit():
+        skip_cleanup.end_at_once(0)
 
 
 if __name__ == "__main__":

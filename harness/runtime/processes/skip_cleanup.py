@@ -17,6 +17,13 @@ _abandoned: list[object] = []
 _may_abandon = False
 
 
+def collect_garbage_rarely() -> None:
+    """Let the garbage collector run after 50,000 new objects instead of Python's 700. Imports make
+    many objects and hardly any garbage.
+    """
+    gc.set_threshold(50_000)
+
+
 def needs_normal_exit() -> bool:
     """Return whether this process has run code that may count on the interpreter to finalize its
     objects, such as a user's module with a file that it never closes.
