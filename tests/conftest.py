@@ -109,6 +109,8 @@ BROAD = (
 """What takes long and is much as others are. It counts as `broad`, as what is marked so does: `make
 test` runs the others, and `make test-scale` and `make test-all` run these.
 """
+FIRST_FILES = ("tests/unit/test_architecture.py", "tests/unit/test_build.py")
+"""Slow files that would come last by their names, when the other processes have nothing left."""
 _is_broad = re.compile("|".join(map(translate, BROAD))).match  # each process asks it of every test
 
 
@@ -131,6 +133,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Broad tests are scale tests, but for the bounded run. Who is somewhere else than the Makefile
     looks would never run.
     """
+    items.sort(key=lambda item: not item.nodeid.startswith(FIRST_FILES))
     for item in items:
         name = item.nodeid.removeprefix("tests/")
         for marker, folders in PLACES.items():

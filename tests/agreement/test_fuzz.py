@@ -22,7 +22,12 @@ from tests.planted.jobs import PLANTS
 
 JOB = make_fuzz_job({"replicas": 3, "ranks_per_replica": 2, "steps": 20, "policy": "strict"})
 SEEDS = range(300)
-FIRST = {"a-failed-step-is-kept": 69, "kept-before-the-verdict": 69, "healed-by-anybody": 187}
+FIRST = {
+    "a-failed-step-is-kept": 69,
+    "kept-before-the-verdict": 69,
+    "healed-by-anybody": 187,
+    "waiting-counts-as-work": 58,
+}
 """Of rare ones, the seed that was found first: all others are tried if it no longer does."""
 QUICK = "nobody-heals", "kept-before-the-verdict", "waiting-counts-as-work"
 
