@@ -72,7 +72,8 @@ class Patches(ExitStack):
     @contextmanager
     def rebinding_together(self) -> Iterator[None]:
         """Postpone `rebind` to the end of the block, so that all modules are searched only once."""
-        self._postponed = postponed = []
+        postponed: list[Redirect] = []
+        self._postponed = postponed
         try:
             yield
         finally:
