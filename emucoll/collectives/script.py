@@ -71,7 +71,7 @@ class Script:
         bounds = np.asarray(self.bounds, dtype=np.int64)
         blocks_before_range = np.concatenate(([0], np.cumsum(bounds[1::2] - bounds[::2])))
         first_ranges = np.asarray(self._bounds_starts) // 2
-        return np.diff(blocks_before_range[first_ranges]).astype(np.int64)
+        return np.asarray(np.diff(blocks_before_range[first_ranges]), dtype=np.int64)
 
     @cached_property
     def totals(self) -> tuple[int, int]:
