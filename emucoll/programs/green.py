@@ -160,4 +160,4 @@ def block(awaitable: Awaitable[T], site: CallSite, peer: str | None = None) -> T
         site.is_background = not thread.is_main
         site.wait_s += rank.clock.now() - began_s
         if span is not None:
-            span.__exit__(None)  # also after an exception, which the program may well expect
+            span.__exit__(None, None, None)  # also after an exception, which may be expected
