@@ -27,7 +27,7 @@ Progress: TypeAlias = Callable[[str, float], None]
 MAX_SIZES, MAX_REPEATS = 32, 100
 STEPS, MIN_SHARED_STEPS = 64, 16
 """The default for the most steps of an AllGather that a measured run does, and the fewest that it
-gets if it shares them with others. Starting an AllGather takes the CPU of one or two steps.
+gets if it shares them with others. Starting an AllGather takes the CPU of about three steps.
 """
 _MIN_SHARED_TRANSFERS = 1 << 17
 """The transfers of all ranks that a plan's AllGathers may always have. They take a few seconds."""
