@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from emucoll.errors import UsageError
-from emucoll.harness.scaling.profile.spec import MIN_SHARED_STEPS, STEPS, ProfileSpec
+from emucoll.harness.scaling.profile.spec import STEPS, ProfileSpec
 from emucoll.harness.spec.launch import pop_launch
 from emucoll.harness.spec.options.option import COUNT, COUNTS, SIZE, TIME, Option, OptionGroups
 from emucoll.harness.spec.options.run import (
@@ -34,12 +34,7 @@ PROFILE_OPTIONS: OptionGroups = {
     "Algorithm": [
         *options_of_run("formation", "allgather"),
         Option("--record-bytes B", "Bytes that each rank contributes [28].", SIZE),
-        Option(
-            "--steps S",
-            f"Most steps of each AllGather in the runs here [{STEPS}; down to {MIN_SHARED_STEPS} "
-            "for a plan with several, in large runs].",
-            COUNT,
-        ),
+        Option("--steps S", f"Most steps of each AllGather in the runs here [{STEPS}].", COUNT),
         *options_of_run("plan", "channels", "seed"),
     ],
     OWN_CODE: options_of_run("program", "charge_cpu"),

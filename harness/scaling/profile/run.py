@@ -108,7 +108,6 @@ def profile(
         profile_library(spec, progress, result)
         return result
     check_profile(spec)
-    result.spec = spec = spec.with_default_steps()
     for n in spec.n:  # reject a size that does not fit this machine before any is run
         lay_out_and_validate(resolve(spec.real_run_spec(n)))
     cluster = find_cluster(spec.cluster, spec.target)

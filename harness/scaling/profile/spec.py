@@ -15,22 +15,17 @@ from emucoll.harness.spec.options.option import field_defaults
 from emucoll.harness.spec.plan_file import content_of, load_plan
 from emucoll.harness.spec.profiles.clusters import find_cluster
 from emucoll.harness.spec.program import UNSUPPORTED_FIELDS, check_program
-from emucoll.harness.spec.resolved import Resolved, has_nvls, resolve
+from emucoll.harness.spec.resolved import has_nvls, resolve
 from emucoll.harness.spec.run import INT_MAX, NO_ALLGATHER, Spec, check, is_endpoint
-from emucoll.hosts import host_sizes
-from emucoll.plans.steps import Gather, Plan
+from emucoll.plans.steps import Gather
 from emucoll.programs.program import PROGRAM
 
 Progress: TypeAlias = Callable[[str, float], None]
 """A callback that receives the current stage of a profile, and the share of the work that is done.
 """
 MAX_SIZES, MAX_REPEATS = 32, 100
-STEPS, MIN_SHARED_STEPS = 64, 16
-"""The default for the most steps of an AllGather that a measured run does, and the fewest that it
-gets if it shares them with others. Starting an AllGather takes the CPU of about three steps.
-"""
-_MIN_SHARED_TRANSFERS = 1 << 17
-"""The transfers of all ranks that a plan's AllGathers may always have. They take a few seconds."""
+STEPS = 64
+"""The default for the most steps of an AllGather that a measured run does."""
 _SIZE_RATIO = 4
 """The ratio between neighbouring sizes that are simulated on the way to the target."""
 _MAX_QUICK_BYTES = 1 << 20
@@ -61,10 +56,8 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str = "h100-roce-98k"
     """The cluster on which the sizes and the target are simulated."""
     repeat: int = 3
-    steps: int | None = None
-    """The most steps of an AllGather that a run on this machine does. None stands for the default,
-    which the spec of a result has in its place.
-    """
+    steps: int = STEPS
+    """The most steps of an AllGather that a run on this machine does."""
     seed: int = 1
     deadline_s: float = 600.0
     sample: bool = True
@@ -136,54 +129,30 @@ class ProfileSpec(msgspec.Struct, frozen=True, kw_only=True):
         )
         return msgspec.structs.replace(spec, steps=self._step_limit(spec))
 
-    def with_default_steps(self) -> "ProfileSpec":
-        """Return the spec with the number that `steps` stands for."""
-        if self.library is not None or self.program is not None:  # no AllGather is cut short
-            return msgspec.structs.replace(self, steps=STEPS)
-        steps = self._most_steps(resolve(self.real_run_spec(self.n[0])))
-        return msgspec.structs.replace(self, steps=steps)
-
-    def _slow_gathers(self, plan: Plan) -> list[Gather]:
-        # `limited` marks the AllGathers to which --steps applies.
-        return [gather for gather in plan.gathers if gather.limited and not self._is_quick(gather)]
-
-    def _most_steps(self, resolved: Resolved) -> int:
-        """Return `steps` or its default.
-
-        The AllGathers of a plan count as one figure, so in large runs they share the steps that a
-        single one would have. The default is the same at all sizes, so that the cost of starting
-        them does not look like growth.
-        """
-        if self.steps is not None:
-            return self.steps
-        largest, count = max(self.n), max(1, len(self._slow_gathers(resolved.plan)))
-        shared = max(STEPS * largest, _MIN_SHARED_TRANSFERS) // (largest * count)
-        # A barrier needs as many steps as a host has ranks, to learn their addresses.
-        host_ranks = max(host_sizes(resolved.spec.ranks_per_host))
-        return min(STEPS, max(shared, MIN_SHARED_STEPS, host_ranks))
-
     def _step_limit(self, spec: Spec) -> int | None:
         """Return the number of steps after which the AllGathers of `spec` are cut short, the same
         for all sizes; None if they are short enough to run whole.
         """
         resolved = resolve(spec)
         plan, extreme_sizes = resolved.plan, (min(self.n), max(self.n))
-        slow, steps = self._slow_gathers(plan), self._most_steps(resolved)
+        # `limited` marks the AllGathers to which --steps applies.
+        slow = [gather for gather in plan.gathers if gather.limited and not self._is_quick(gather)]
         steps_at_smallest, steps_at_largest = (
             max((gather.schedule.rounds(n) for gather in slow), default=0) for n in extreme_sizes
         )
-        if steps_at_largest <= steps:
+        if steps_at_largest <= self.steps:
             return None
         if resolved.has_host_barrier:
             # A barrier needs the peers' addresses, which an AllGather that is cut short may not
             # deliver. For the sizes to be comparable, it must be left out of all or of none.
             smallest_has_barrier, largest_has_barrier = (
-                plan.has_addresses(resolved.extent._replace(nranks=n), steps) for n in extreme_sizes
+                plan.has_addresses(resolved.extent._replace(nranks=n), self.steps)
+                for n in extreme_sizes
             )
             if smallest_has_barrier != largest_has_barrier:
                 # Cut the smallest size short as well, so that it loses its barrier too.
-                return max(1, min(steps, steps_at_smallest - 1))
-        return steps
+                return max(1, min(self.steps, steps_at_smallest - 1))
+        return self.steps
 
     def _is_quick(self, gather: Gather) -> bool:
         """Return whether running all steps of the AllGather is about as fast as running only
@@ -273,8 +242,7 @@ def check_profile(spec: ProfileSpec) -> None:
             f"and {MIN_SIZES} to tell n from n², as in -np 128,256,512,1024,2048"
         )
     check_common_options(spec)
-    if spec.steps is not None:
-        check_range("--steps", spec.steps, 1, INT_MAX)
+    check_range("--steps", spec.steps, 1, INT_MAX)
     for flag, server in (("--root", spec.root), ("--store", spec.store)):
         if is_endpoint(server):  # the HOST:PORT of somebody else's process
             raise UsageError(

@@ -35,7 +35,6 @@ def profile_library(spec: ProfileSpec, progress: Progress, result: ProfileResult
     """
     assert spec.library is not None
     check_library_profile(spec)
-    result.spec = spec.with_default_steps()
     require_room(run_spec(spec, max(spec.n)), read_machine(), max(spec.n), "this machine")
     if spec.save_plan is not None:
         _check_plan_file(spec.save_plan, spec.library)

@@ -55,24 +55,6 @@ def test_a_barrier_is_left_out_at_all_sizes_or_none(
 
 
 @pytest.mark.parametrize(
-    ("what", "largest", "steps"),
-    [
-        ({"plan": "nccl-2.22.3"}, 2048, 16),  # five AllGathers
-        ({"plan": "nccl-2.30.7"}, 2048, 21),  # three
-        ({"plan": "nccl-2.30.7"}, 512, 64),
-        ({"plan": "nccl-2.22.3", "steps": 64}, 2048, 64),
-        ({"allgather": "ring"}, 8192, 64),
-    ],
-)
-def test_a_plans_allgathers_share_their_steps_in_large_runs(
-    what: dict[str, Any], largest: int, steps: int
-) -> None:
-    spec = ProfileSpec(n=(128, largest), target=8192, **what)
-    assert spec.with_default_steps().steps == steps
-    assert [spec.real_run_spec(n).steps for n in spec.n] == [steps, steps]
-
-
-@pytest.mark.parametrize(
     ("what", "steps"),
     [
         ({"allgather": "ring"}, 64),
