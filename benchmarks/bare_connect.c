@@ -26,7 +26,7 @@ int main(int argc, char **argv) {
     for (int i = 0; i < n; i++) {
         struct sockaddr_in a = address_of(prefix, i);
         int listener = listen_on(&a, BACKLOG);
-        connect_from(a, &a);
+        connect_from(tcp_socket(), a, &a);
         accept_from(listener);
     }
     wall = wall_seconds() - wall;

@@ -111,9 +111,9 @@ static int listen_on(struct sockaddr_in *a, int backlog) {
     return s;
 }
 
-/* A connection from `source`'s address, any port, to `target`. */
-static int connect_from(struct sockaddr_in source, const struct sockaddr_in *target) {
-    int one = 1, s = tcp_socket();
+/* Connects the new socket `s` from `source`'s address, any port, to `target`, and returns it. */
+static int connect_from(int s, struct sockaddr_in source, const struct sockaddr_in *target) {
+    int one = 1;
     source.sin_port = 0;
     if (setsockopt(s, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, &one, sizeof one))
         die("IP_BIND_ADDRESS_NO_PORT");

@@ -55,7 +55,7 @@ static void connect_ring(struct ring *ring) {
         struct rank *self = &ring->ranks[i], *next = &ring->ranks[(i + 1) % ring->n];
         struct sockaddr_in a = address_of(prefix, i);
         int listener = listen_on(&a, 2);
-        self->out = connect_from(a, &a);
+        self->out = connect_from(tcp_socket(), a, &a);
         next->in = accept_from(listener);
         close(listener);
         nonblocking(self->out);
