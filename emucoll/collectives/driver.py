@@ -24,7 +24,7 @@ from emucoll.collectives.schedule import (
     both_ways,
     keeps_connections,
 )
-from emucoll.collectives.table import RecordTable, WrongBlocks
+from emucoll.collectives.table import RecordTable, Rows, WrongBlocks
 from emucoll.errors import ConnectionClosed
 from emucoll.net.base import READY, Buffer, Channel, drive, drive_all
 from emucoll.rank import Rank
@@ -81,6 +81,9 @@ _START = Place()
 
 class Engine(Protocol):
     """A faster driver for the usual case."""
+
+    def allocate_stream_table(self, size: int) -> Rows:
+        """Return `size` bytes for the table of a pipelined ring, from which it sends fastest."""
 
     def take(
         self, rank: Rank, lines: dict[Line, Channel], collective: Collective

@@ -10,8 +10,9 @@ The table is sorted by descending rank. That is the order in which a ring delive
 consecutive blocks are one slice.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -69,11 +70,20 @@ class WrongBlocks:
             self.named.append(wrong)
 
 
+class Rows(Protocol):
+    """The memory of a table: a bytearray, or what has these of its methods."""
+
+    def __buffer__(self, flags: int, /) -> memoryview: ...
+
+    def startswith(self, prefix: Buffer, start: int, /) -> bool:
+        """See bytearray.startswith."""
+
+
 class RecordTable:
     """The expected record of every rank, by descending rank."""
 
     def __init__(
-        self, n: int, record_bytes: int, rows: bytearray, first: int | None = None
+        self, n: int, record_bytes: int, rows: Rows, first: int | None = None
     ) -> None:
         """`rows` has the records of the ranks `first`, `first` - 1, ... (mod n), one after another;
         `first` is n - 1 unless given.
@@ -81,8 +91,9 @@ class RecordTable:
         self.n = n
         self.record_bytes = record_bytes
         self.first = n - 1 if first is None else first
-        self._rows = rows
-        self.rows = memoryview(rows).toreadonly()
+        self.memory = rows
+        self._rows = memoryview(rows)
+        self.rows = self._rows.toreadonly()
         """The records. This view keeps them at their address."""
         self.unknown: set[int] = set()
         """Ranks whose record is not known in advance: the first content that is received counts as
@@ -100,27 +111,30 @@ class RecordTable:
         call: int,
         ranks: range,
         reach: tuple[int, int],
+        allocate: Callable[[int], Rows] = bytearray,
     ) -> "RecordTable":
         """Return a table of all records that `ranks` can receive in a schedule with this `reach`
-        (see `Schedule.reach`).
+        (see `Schedule.reach`). `allocate` returns its memory, given the number of bytes.
         """
         below, above = reach
         count = min(n, len(ranks) + below + above)
         first = (ranks.stop - 1 + above) % n if count < n else n - 1
         step = max(1, _CHUNK_BYTES // max(1, record_bytes))
-        rows = bytearray(count * record_bytes)
-        table = np.frombuffer(rows, dtype=np.uint8).reshape(count, record_bytes)
+        rows = allocate(count * record_bytes)
+        table = np.frombuffer(memoryview(rows), dtype=np.uint8).reshape(count, record_bytes)
         for start in range(0, count, step):
             stop = min(count, start + step)
             ranks_here = (first - np.arange(start, stop, dtype=np.int64)) % n
             table[start:stop] = derived_records(ranks_here, seed, call, record_bytes)
         return cls(n, record_bytes, rows, first)
 
-    def lay_over(self, columns: npt.NDArray[np.uint8], at: int) -> None:
-        """Overwrite bytes of every record, from byte `at` on: row r of `columns` has rank r's."""
+    def lay_over(self, columns: npt.NDArray[np.uint8], at: int, first_rank: int = 0) -> None:
+        """Overwrite bytes of every record, from byte `at` on. The rows of `columns` are those of
+        `first_rank`, `first_rank` + 1, ... (mod n), at least of all ranks that are in the table.
+        """
         table = np.frombuffer(self._rows, dtype=np.uint8).reshape(-1, self.record_bytes)
-        ranks = (self.first - np.arange(len(table), dtype=np.int64)) % self.n
-        table[:, at : at + columns.shape[1]] = columns[ranks]
+        rows = (self.first - first_rank - np.arange(len(table), dtype=np.int64)) % self.n
+        table[:, at : at + columns.shape[1]] = columns[rows]
 
     def put(self, rank: int, at: int, data: bytes) -> None:
         """Overwrite some bytes of one rank's record, from its byte `at` on."""
@@ -135,7 +149,7 @@ class RecordTable:
     def holds(self, block: int, data: Buffer) -> bool:
         """Return whether `data` is the record of rank `block`."""
         start = ((self.first - block) % self.n) * self.record_bytes
-        return len(data) == self.record_bytes and self._rows.startswith(data, start)
+        return len(data) == self.record_bytes and self.memory.startswith(data, start)
 
     def learn(self, block: int, data: Buffer) -> bool:
         """Store `data` as the record of rank `block` if that is still unknown. Returns whether it
@@ -171,14 +185,14 @@ class RecordTable:
             at %= size
         end = at + len(data)
         if end <= size:
-            return self._rows.startswith(data, at)
+            return self.memory.startswith(data, at)
         view = memoryview(data)
         while at + len(view) > size:
-            if not self._rows.startswith(view[: size - at], at):
+            if not self.memory.startswith(view[: size - at], at):
                 return False
             view = view[size - at :]
             at = 0
-        return self._rows.startswith(view, at)
+        return self.memory.startswith(view, at)
 
     def differences(self, at: int, data: Buffer) -> Iterator[int]:
         """Yield the blocks, in the table's order, in which `data` differs from the table's content

@@ -8,16 +8,20 @@ import math
 import os
 import types
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
 
 import numpy as np
 
 from emucoll.collectives.driver import Collective, Place
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import NEXT, PREV, Line
+from emucoll.collectives.table import Rows
 from emucoll.engine import gather_loop as loop
+from emucoll.engine import table_file
 from emucoll.engine.calling import TURN_NS, CompiledLoop, collect_counts
 from emucoll.engine.gather_loop import NO_END, Memory
 from emucoll.engine.program import translate
+from emucoll.engine.table_file import TableFile
 from emucoll.libc import EVENT, Array
 from emucoll.net.base import Channel
 from emucoll.net.tcp import TcpChannel, TcpNetwork
@@ -42,7 +46,7 @@ def allocate(count: int) -> Memory:
         transfers=np.zeros(0, loop.TRANSFER),
         spent_ns=np.zeros(0, np.int64),
         events=np.zeros(2 * loop.EVENTS_PER_POLL, EVENT),
-        buffer=np.zeros(loop.PIECE_BYTES + 1, np.uint8),
+        buffer=np.zeros(loop.READ_BYTES, np.uint8),
         scratch=np.zeros(2, np.int64),
     )
 
@@ -104,6 +108,13 @@ class Engine:
         """By the schedule's id, ranks and rounds: process groups run the same one many times."""
         self._transfer_count = 0
 
+    def allocate_stream_table(self, size: int) -> Rows:
+        """See driver.Engine.allocate_stream_table."""
+        if size >= table_file.MIN_BYTES:
+            with suppress(OSError):  # a sandbox may forbid files in memory
+                return TableFile.create(size)
+        return bytearray(size)
+
     # -- ranks come
 
     def take(
@@ -120,6 +131,8 @@ class Engine:
             return None
         if self._piece_ranks(collective) > 1:
             to_prev.delay_acknowledgements()
+        if isinstance(collective.table.memory, TableFile):
+            to_next.never_block()
         if not self.can_go_on or not self._guests:
             self.can_go_on = True
             self._network.dispatcher.lend(self)
@@ -159,6 +172,7 @@ class Engine:
             table.record_bytes,
             rows.ctypes.data,
             len(rows),
+            table.memory.descriptor if isinstance(table.memory, TableFile) else loop.NO_FILE,
             table.first,
             collective.rounds * table.record_bytes if is_stream else 0,
             len(programs),

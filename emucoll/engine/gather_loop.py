@@ -32,16 +32,21 @@ from emucoll.libc import (
     now_ns,
     recv,
     send,
+    sendfile,
     watch,
 )
 
 TO_NEXT, TO_PREV = 0, 1
 """The indices of a rank's two connections."""
 MAX_LANES = 2
-NO_BYTE = NO_END = -1
+NO_BYTE = NO_END = NO_FILE = -1
 EVENTS_PER_POLL = 1024
-PIECE_BYTES = 512 * 1024
+PIECE_BYTES = 704 * 1024
 """The most bytes of a stream that a rank takes at one visit."""
+READ_BYTES = 192 * 1024
+"""The most bytes of one read, so that the buffer fits into the processor's cache beside a piece."""
+SENDFILE_BYTES = 32 * 1024
+"""From this size on, to refer to the pages of the table's file is cheaper than to copy them."""
 WINDOW_BYTES = 32 * 1024
 """After so long a read the peer may have waited for the window, and sends more at once. To take
 that as well keeps a piece whole on its way round the ring.
@@ -61,6 +66,7 @@ COLLECTIVE = integers(
     "record_bytes",
     "table",  # the address of the records, which are sorted by descending rank
     "table_bytes",
+    "table_file",  # the descriptor of a file that has the same pages, or NO_FILE
     "first_block",  # the rank whose record is at that address
     "stream_bytes",  # what a rank sends in a cut-through ring; 0 in lockstep
     "lanes",
@@ -254,7 +260,10 @@ def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
     while lane.sent_bytes < has and rank.state == RUNNING:
         at = (own_at + lane.sent_bytes) % collective.table_bytes
         count = min(has - lane.sent_bytes, collective.table_bytes - at)
-        count = _write(memory, slot, TO_NEXT, collective.table + at, count)
+        if collective.table_file != NO_FILE and count >= SENDFILE_BYTES:
+            count = _write(memory, slot, TO_NEXT, collective.table_file, at, count)
+        else:
+            count = _write(memory, slot, TO_NEXT, NO_FILE, collective.table + at, count)
         if not count:
             break
         memory.counts[0].messages += (lane.sent_bytes + count) // size - lane.sent_bytes // size
@@ -327,7 +336,8 @@ def _send(memory: Memory, slot: int, collective: Record, lane: Record, transfer:
     """Send as much of a transfer as the socket takes. Return whether it is complete."""
     address, size = _message(memory, slot, collective, transfer.is_header, transfer.sends)
     while lane.sent_bytes < size:
-        count = _write(memory, slot, transfer.to, address + lane.sent_bytes, size - lane.sent_bytes)
+        start = address + lane.sent_bytes
+        count = _write(memory, slot, transfer.to, NO_FILE, start, size - lane.sent_bytes)
         if not count:
             return False
         lane.sent_bytes += count
@@ -386,13 +396,19 @@ def _read(memory: Memory, slot: int, connection: int, limit: int) -> int:
     return min(have, limit)
 
 
-def _write(memory: Memory, slot: int, connection: int, address: int, size: int) -> int:
-    """Write up to `size` bytes, and return their number. An error stops the rank."""
+def _write(memory: Memory, slot: int, connection: int, file: int, start: int, size: int) -> int:
+    """Write up to `size` bytes from the position `start` of a file, or with NO_FILE from that
+    address. Return their number. An error stops the rank.
+    """
     end, counts = memory.ends[slot, connection], memory.counts[0]
     if end.is_full or memory.ranks[slot].state != RUNNING:
         return 0
     counts.writes += 1
-    count = send(end.fd, address, size, MSG_DONTWAIT | MSG_NOSIGNAL)
+    if file == NO_FILE:
+        count = send(end.fd, start, size, MSG_DONTWAIT | MSG_NOSIGNAL)
+    else:  # it takes no flags: the socket does not block, and Python ignores SIGPIPE
+        memory.scratch[0] = start
+        count = sendfile(end.fd, file, address_of(memory.scratch), size)
     if count >= 0:
         counts.bytes_sent += count
         return count

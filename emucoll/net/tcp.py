@@ -324,6 +324,11 @@ class TcpChannel(Pollable):
         self._network.counters.other += 1
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
 
+    def never_block(self) -> None:
+        """Prepare for calls that cannot be given MSG_DONTWAIT. An accepted socket would block."""
+        self._network.counters.other += 1
+        self._sock.setblocking(False)
+
     def own_address(self) -> Address:
         """Return the address of this end. Raises OSError if the connection is closed."""
         return Address(*self._sock.getsockname())

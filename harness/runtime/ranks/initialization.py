@@ -16,7 +16,7 @@ import numpy as np
 
 from emucoll.collectives.driver import Collective, Engine, run
 from emucoll.collectives.schedule import NEXT, PREV, Traffic
-from emucoll.collectives.table import RecordTable, WrongBlocks
+from emucoll.collectives.table import RecordTable, Rows, WrongBlocks
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.ranks.allgather_progress import gathered_share
 from emucoll.harness.runtime.ranks.coroutine_gathers import CoroutineGathers
@@ -197,25 +197,29 @@ class Initialization:
             for listeners in self._listeners
         )
 
-    def make_tables(self, addresses: bytes | None, ranks: int) -> None:
+    def make_tables(self, addresses: bytes | None, first_rank: int, ranks: int) -> None:
         """Prepare the records against which the AllGathers are verified.
 
-        `addresses` are those that the ranks of all workers have published, or None if no record
-        holds any. `ranks` is the number of this worker's ranks that take part.
+        `addresses` are those that the ranks from `first_rank` on have published, or None if no
+        record holds any. `ranks` is the number of this worker's ranks that take part.
         """
         spec, plan, n = self._spec, self.plan, self._spec.nranks
         local_ranks = range(self._setup.first, self._setup.first + self._setup.count)
         for index, gather in enumerate(plan.gathers):
             # The table holds only the records that can reach this worker's ranks in these rounds.
             reach = gather.knows(n, spec.steps)
+            allocate: Callable[[int], Rows] = bytearray
+            is_stream = gather.schedule.flow == "cut-through"
+            if self._engine is not None and is_stream and sum(reach) >= n - 1:
+                allocate = self._engine.allocate_stream_table
             table = RecordTable.derived(
-                n, gather.record_bytes, spec.seed, index, local_ranks, reach
+                n, gather.record_bytes, spec.seed, index, local_ranks, reach, allocate
             )
             for listener, offset in gather.addresses:  # real addresses replace the derived bytes
                 assert addresses is not None, "the controller has everybody's address"
                 columns = np.frombuffer(addresses, dtype=np.uint8)
-                columns = columns.reshape(n, len(plan.published), ADDRESS_BYTES)
-                table.lay_over(columns[:, plan.published.index(listener)], offset)
+                columns = columns.reshape(-1, len(plan.published), ADDRESS_BYTES)
+                table.lay_over(columns[:, plan.published.index(listener)], offset, first_rank)
             # Other programs make their own records: the first copy that arrives counts as right.
             table.unknown.update(spec.external_ranks)
             self._gather_calls[gather.phase] = GatherCall.of(gather, table, spec.steps, ranks)

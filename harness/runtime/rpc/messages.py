@@ -21,7 +21,7 @@ from emucoll.harness.runtime.rpc.host_messages import HostMessage
 from emucoll.harness.spec.run import Spec
 from emucoll.wrong import Wrong
 
-PROTOCOL = 11
+PROTOCOL = 12
 """The version of the messages. It rises with every change that an older worker would not
 understand.
 """
@@ -238,6 +238,10 @@ class Records(Message, frozen=True, kw_only=True, tag="records"):
     """
 
     addresses: bytes | None
+    first_rank: int = 0
+    """The rank with which they begin, if a worker gets only those that can reach its ranks. Rank 0
+    follows the last one.
+    """
     file: str | None = None
     """A file on the worker's host that has the addresses instead."""
 

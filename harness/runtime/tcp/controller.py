@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from tempfile import TemporaryDirectory
 
+import numpy as np
 import zmq.asyncio
 
 from emucoll.errors import HarnessError
@@ -350,8 +351,7 @@ class Controller(Supervisor):
             case Instruction.START:
                 self._start_ranks()
             case Instruction.SEND_RECORDS:  # what workers verify the AllGathers' data against
-                records = messages.Records(addresses=self._published_addresses())
-                self._site.send_records(records, self._workers)
+                self._send_records()
             case Instruction.BEGIN:  # the AllGathers
                 self._send_to_workers(messages.Begin())
                 self._on_progress(self)  # the time left is counted from here
@@ -530,6 +530,22 @@ class Controller(Supervisor):
                 for rank in self.spec.external_ranks
             ],
         )
+
+    def _send_records(self) -> None:
+        """Send the workers the addresses that their ranks will receive in AllGathers."""
+        n, shares, addresses = self.spec.nranks, self.placement.shares, self._published_addresses()
+        gathers = [gather for gather in self._resolved.plan.gathers if gather.addresses]
+        reach = max((max(gather.knows(n, self.spec.steps)) for gather in gathers), default=0)
+        if addresses is None or reach * len(shares) >= n // 2:
+            self._site.send_records(messages.Records(addresses=addresses), self._workers)
+            return
+        # After a few steps a rank knows only its neighbours. All addresses would be a fifth of a
+        # worker's memory in a run of 262,144 ranks.
+        rows = np.frombuffer(addresses, np.uint8).reshape(n, -1)
+        for name, share in zip(self._workers, shares, strict=True):
+            ranks = np.arange(share.start - reach, share.stop + reach) % n
+            records = messages.Records(addresses=rows[ranks].tobytes(), first_rank=int(ranks[0]))
+            self._site.rpc.send(name, records)
 
     def _published_addresses(self) -> bytes | None:
         """Return the packed addresses of all ranks' listeners, in rank order; None if no AllGather

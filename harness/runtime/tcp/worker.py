@@ -204,9 +204,9 @@ class Worker:
                 self._rpc.send(self._results)
             case messages.Records(file=str(file)):
                 # On several hosts, all workers of a host read the ranks' addresses from one file.
-                self._prepare_records(Path(file).read_bytes())
+                self._prepare_records(Path(file).read_bytes(), first_rank=0)
             case messages.Records():
-                self._prepare_records(message.addresses)
+                self._prepare_records(message.addresses, message.first_rank)
             case messages.Begin():
                 self._begin_allgathers()
             case messages.DumpStacks():
@@ -380,11 +380,12 @@ class Worker:
             addresses=self._initialization.published_addresses(), seconds=self._since_start_s()
         )
 
-    def _prepare_records(self, addresses: bytes | None) -> None:
+    def _prepare_records(self, addresses: bytes | None, first_rank: int) -> None:
         """Prepare the records against which the AllGathers are verified, and report to be ready.
-        `addresses` are those of all ranks' listeners, which the records contain.
+        `addresses` are those of the listeners of the ranks from `first_rank` on, which the records
+        contain.
         """
-        self._initialization.make_tables(addresses, self._own_rank_count)
+        self._initialization.make_tables(addresses, first_rank, self._own_rank_count)
         # A pipelined ring needs ring order, so that many blocks travel in one piece.
         is_pipelined = any(gather.schedule.flow == "cut-through" for gather in self._plan.gathers)
         if self._in_ring_order or is_pipelined:
