@@ -87,9 +87,9 @@ class Engine(Protocol):
 
     def take(
         self, rank: Rank, lines: dict[Line, Channel], collective: Collective
-    ) -> Awaitable[list[Place] | None] | None:
+    ) -> Awaitable[None] | None:
         """Start a rank's part, or return None if that is not possible. The result must be awaited
-        at once, and gives None at the end, or the place of each lane if the engine has given up.
+        at once. Where the engine gives up, it goes on with `run_from`.
         """
 
 
@@ -117,28 +117,14 @@ def run(
         assert peers is not None, "this schedule needs more lines than the ring's"
         return _run_over_peers(rank, peers, collective)
     if engine is not None and rank.slow == 1 and (taken := engine.take(rank, lines, collective)):
-        return _run_compiled(rank, lines, collective, taken)
+        return taken
     shared = both_ways(schedule, collective.n, collective.rounds)
     for line in lines.values():
         line.both_ways = shared
-    return _run_from(rank, lines, collective, [_START] * schedule.lanes)
+    return run_from(rank, lines, collective, [_START] * schedule.lanes)
 
 
-async def _run_compiled(
-    rank: Rank,
-    lines: dict[Line, Channel],
-    collective: Collective,
-    engine: Awaitable[list[Place] | None],
-) -> None:
-    """Wait for the engine, and go on where it has given up, if it does."""
-    places = await engine
-    if places is None:
-        collective.compiled_ranks += 1
-    else:
-        await _run_from(rank, lines, collective, places)
-
-
-def _run_from(
+def run_from(
     rank: Rank, lines: dict[Line, Channel], collective: Collective, places: list[Place]
 ) -> Awaitable[object]:
     """Run a ring's lanes from these places on."""

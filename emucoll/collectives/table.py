@@ -20,7 +20,7 @@ import numpy.typing as npt
 from emucoll.wire.address import Buffer
 from emucoll.wrong import Wrong
 
-_CHUNK_BYTES = 256 * 1024
+_CHUNK_BYTES = 64 * 1024
 """The number of bytes of records that are computed at once, so that the table itself is the only
 large buffer.
 """

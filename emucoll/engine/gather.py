@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from emucoll.collectives.driver import Collective, Place
+from emucoll.collectives.driver import Collective, Place, run_from
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import NEXT, PREV, Line
 from emucoll.collectives.table import Rows
@@ -28,6 +28,9 @@ from emucoll.net.tcp import TcpChannel, TcpNetwork
 from emucoll.net.waits import Stepped, running_waiter
 from emucoll.rank import Rank
 from emucoll.trace import Trace
+
+_MAX_ARRIVED = 4096
+"""How many numbers of newly arrived ranks are collected. All of a worker's would take megabytes."""
 
 
 def allocate(count: int) -> Memory:
@@ -119,7 +122,7 @@ class Engine:
 
     def take(
         self, rank: Rank, lines: dict[Line, Channel], collective: Collective
-    ) -> Awaitable[list[Place] | None] | None:
+    ) -> Awaitable[None] | None:
         """See driver.Engine.take. Late channels and those with faults are of other types."""
         to_next, to_prev = lines[NEXT], lines[PREV]
         if type(to_next) is not TcpChannel or type(to_prev) is not TcpChannel or to_next is to_prev:
@@ -145,19 +148,29 @@ class Engine:
             *to_next.lend(guest),
             *to_prev.lend(guest),
         )
-        return self._stay(guest, collective)
+        if len(self._arrived) >= _MAX_ARRIVED:
+            self._admit_arrived()
+        return self._stay(guest, rank, collective)
 
     @types.coroutine
     def _stay(
-        self, guest: _Guest, collective: Collective
-    ) -> Generator[object, None, list[Place] | None]:
-        """Wait until the rank has left the loop. Return where it has stopped; None at the end."""
+        self, guest: _Guest, rank: Rank, collective: Collective
+    ) -> Generator[object, None, None]:
+        """Wait until the rank has left the loop. If it has stopped, go on in the Python driver."""
         try:
             yield guest.waiter.waits_for
         finally:
             if guest.slot in self._guests:  # it was cancelled
                 self._release([guest.slot])
-        return None if guest.stop is None else self._hand_over(guest, collective, *guest.stop)
+        if guest.stop is None:
+            collective.compiled_ranks += 1
+        else:
+            yield from self._go_on_in_python(guest, rank, collective)
+
+    async def _go_on_in_python(self, guest: _Guest, rank: Rank, collective: Collective) -> None:
+        assert guest.stop is not None
+        places = self._hand_over(guest, collective, *guest.stop)
+        await run_from(rank, {NEXT: guest.next, PREV: guest.prev}, collective, places)
 
     def _add_collective(self, collective: Collective) -> int | None:
         """Describe a collective to the loop, and return its index; None if it cannot be run."""

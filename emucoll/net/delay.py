@@ -78,6 +78,7 @@ class Alarms(Pollable):
         self._number = count()
         self._set_for = float("inf")
         self._network = network
+        network.make_room(self._timer.fd)
         network.channels[self._timer.fd] = self
         network.epoll.register(self._timer.fd, select.EPOLLIN | select.EPOLLET)
 
@@ -136,7 +137,7 @@ class LateChannel(TcpChannel):
         """Whether the stream's end is due, and whether the channel holds more than HELD_BYTES."""
         self._error: Exception | None = None
         sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-        self._mark_unreadable()
+        self._register()
         if readable:
             self._take()
 

@@ -7,7 +7,7 @@ not kept waiting by busy ranks.
 
 import asyncio
 import select
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Sequence
 from heapq import heappop, heappush
 from typing import Protocol
 
@@ -60,7 +60,7 @@ class Dispatcher:
     def __init__(
         self,
         epoll: select.epoll,
-        channels: Mapping[int, Watched],
+        channels: Sequence[Watched | None],
         counters: Counters,
         after_turn: Callable[[], None] | None,
     ) -> None:
@@ -114,7 +114,7 @@ class Dispatcher:
         if self._postponed:
             postponed, self._postponed = self._postponed, []
             # A descriptor may have been closed meanwhile, and its number given to another socket.
-            return [(fd, event) for fd, event, was in postponed if self._channels.get(fd) is was]
+            return [(fd, event) for fd, event, was in postponed if self._channels[fd] is was]
         if self._borrower is not None:
             return self._borrower.poll()
         self._counters.other += 1
@@ -129,7 +129,7 @@ class Dispatcher:
                 return
             events = iter(polled)
             for fd, event in events:
-                channel = channels.get(fd)
+                channel = channels[fd]
                 if channel is not None:  # None if an earlier event of this batch closed it
                     channel.ready(event)
                     if counters.reads > last_read:
@@ -138,8 +138,9 @@ class Dispatcher:
 
     def _postpone(self, events: Iterable[tuple[int, int]]) -> None:
         """Keep the events for the next turn."""
-        channels = self._channels
-        self._postponed += [(fd, event, channels[fd]) for fd, event in events if fd in channels]
+        for fd, event in events:
+            if (channel := self._channels[fd]) is not None:
+                self._postponed.append((fd, event, channel))
 
     def _serve_by_priority(self) -> None:
         """Serve up to ORDERED_BATCH events, the lowest `order` first, and poll before each."""
@@ -149,15 +150,15 @@ class Dispatcher:
             for fd, event in self._poll():
                 if fd in pending:
                     pending[fd] |= event
-                elif fd in channels:
+                elif (channel := channels[fd]) is not None:
                     pending[fd] = event
-                    heappush(heap, (channels[fd].order, fd))
+                    heappush(heap, (channel.order, fd))
             if not heap or self._counters.reads > last_read:
                 return
             _, fd = heappop(heap)
             event = pending.pop(fd)
-            if fd in channels:
-                channels[fd].ready(event)
+            if (channel := channels[fd]) is not None:
+                channel.ready(event)
 
     def close(self) -> None:
         """Serve nothing more."""

@@ -2,7 +2,7 @@
 
 One epoll instance per process watches all sockets. The event loop (uvloop or asyncio) sees only the
 descriptor of that instance. Sockets are edge-triggered, and are registered once, when a coroutine
-first has to wait for them. An event is dispatched through a dictionary, so that a received block
+first has to wait for them. An event is dispatched through a list, so that a received block
 costs neither an event-loop handle nor an epoll_ctl.
 
 A process binds its outgoing connections to its own source address without a port
@@ -15,6 +15,7 @@ This module must not know what the bytes mean.
 import asyncio
 import errno
 import fcntl
+import mmap
 import os
 import select
 import socket
@@ -210,7 +211,7 @@ class TcpChannel(Pollable):
                     break
                 if not self._readable:
                     if not self._registered:
-                        self._mark_unreadable()
+                        self._register()
                     waits_for = begin_read_wait(self)
                     try:
                         yield waits_for
@@ -224,7 +225,7 @@ class TcpChannel(Pollable):
                 try:
                     more = self._sock.recv(want, _DONT_WAIT)
                 except BlockingIOError:
-                    self._mark_unreadable()
+                    self._readable = False
                     continue
                 except OSError as error:
                     raise self.error_for(error) from None
@@ -232,7 +233,7 @@ class TcpChannel(Pollable):
                     if not more:
                         raise self._short_read_error(n, len(data))
                     if not self._gone:
-                        self._mark_unreadable()
+                        self._readable = False
                 data = data + more if data else more
         except BaseException:
             self._ahead = data
@@ -257,7 +258,7 @@ class TcpChannel(Pollable):
                 while have < n:
                     if not self._readable:
                         if not self._registered:
-                            self._mark_unreadable()
+                            self._register()
                         yield from wait_readable(self)
                     got = self._read_into(view[have:])
                     if got == 0:
@@ -285,7 +286,7 @@ class TcpChannel(Pollable):
         while True:
             if not self._readable:
                 if not self._registered:
-                    self._mark_unreadable()
+                    self._register()
                 waits_for = begin_read_wait(self)
                 try:
                     yield waits_for
@@ -303,21 +304,19 @@ class TcpChannel(Pollable):
         try:
             got = self._sock.recv_into(view, 0, _DONT_WAIT)
         except BlockingIOError:
-            self._mark_unreadable()
+            self._readable = False
             return -1
         except OSError as error:
             raise self.error_for(error) from None
         if got < len(view) and got and not self._gone:
-            self._mark_unreadable()
+            self._readable = False
         return got
 
-    def _mark_unreadable(self) -> None:
-        """Note that the socket is empty, so that the next read waits for an event."""
-        self._readable = False
-        if not self._registered:
-            self._network.counters.other += 1
-            self._network.epoll.register(self._fd, _IN)
-            self._registered = True
+    def _register(self) -> None:
+        """Let the next read wait for an event. Epoll also reports what has arrived already."""
+        self._network.counters.other += 1
+        self._network.epoll.register(self._fd, _IN)
+        self._readable, self._registered = False, True
 
     def delay_acknowledgements(self) -> None:
         """Let the kernel acknowledge a read, not each segment as it does after a pause."""
@@ -355,7 +354,7 @@ class TcpChannel(Pollable):
         """
         self.reader = reader
         if not self._registered:
-            self._mark_unreadable()
+            self._register()
         return self._fd, self._readable, self._gone, self._ahead[0] if self._ahead else -1
 
     def take_back(self, readable: bool, gone: bool, ahead: int) -> None:
@@ -394,7 +393,7 @@ class TcpChannel(Pollable):
             return
         if self._queue:
             self._write_queue()
-        self._network.channels.pop(self._fd, None)
+        self._network.channels[self._fd] = None
         self._fd = -1
         self._broken = self._broken or self._queue is not None
         self._queue = None
@@ -506,7 +505,7 @@ class TcpListener(Pollable):
         """See Listener.close."""
         if self._fd < 0:
             return
-        self._network.channels.pop(self._fd, None)
+        self._network.channels[self._fd] = None
         self._fd = -1
         self._sock.close()
         if self.reader is not None:
@@ -545,12 +544,12 @@ class TcpNetwork:
         """The address of this process's listeners and outgoing connections."""
         self.counters = Counters()
         self.epoll = select.epoll()
-        self.channels: dict[int, Watched] = {}
-        """The objects that handle the events of each descriptor."""
-        self.scratch = memoryview(bytearray(SCRATCH_BYTES))
+        self.channels: list[Watched | None] = []
+        """The objects that handle the events, by descriptor. A dictionary would take eight times
+        the memory.
+        """
+        self.scratch = memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # no page yet
         """The buffer into which `recv_some` of all channels reads."""
-        self.peak_descriptors = 0
-        """The highest number that a socket's descriptor has had."""
         self.receive_buffer_bytes: int | None = None
         """The receive buffer of accepted connections; None lets the kernel tune it, as
         NCCL does.
@@ -585,7 +584,7 @@ class TcpNetwork:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, self.receive_buffer_bytes)
             sock.bind((self.source, 0))
             sock.listen(backlog)
-            name = sock.getsockname()
+            host, *port_and_scope = sock.getsockname()
         except OSError as error:
             sock.close()
             why = (
@@ -594,15 +593,19 @@ class TcpNetwork:
                 else error.strerror
             )
             raise ListenFailed(f"no listener on {self.source}: {why}") from None
-        return self._listener(sock, Address(*name))
+        return self._listener(sock, Address(sys.intern(host), *port_and_scope))
 
     def _socket(self) -> tuple[socket.SocketType, int]:
         """Return a new non-blocking socket and its descriptor."""
         sock = socket.SocketType(self._family, _STREAM)
         fd = sock.fileno()
-        if fd > self.peak_descriptors:
-            self.peak_descriptors = fd
+        if fd >= len(self.channels):
+            self.make_room(fd)
         return sock, fd
+
+    def make_room(self, fd: int) -> None:
+        """Extend `channels` up to the descriptor `fd`."""
+        self.channels += [None] * (fd + 1 - len(self.channels))
 
     def _listener(self, sock: socket.SocketType, address: Address) -> TcpListener:
         """Return the Listener for a listening socket."""
@@ -614,8 +617,8 @@ class TcpNetwork:
 
     def adopt(self, fd: int) -> TcpChannel:
         """Return a Channel for an accepted connection, given its descriptor."""
-        if fd > self.peak_descriptors:
-            self.peak_descriptors = fd
+        if fd >= len(self.channels):
+            self.make_room(fd)
         sock = socket.SocketType(self._family, _STREAM, 0, fd)
         return self._channel(sock, fd, readable=True)
 
@@ -672,20 +675,25 @@ class TcpNetwork:
             raise DeadlineExceeded(f"{address} did not answer within {deadline_s:g} s") from None
         finally:
             if sock.fileno() >= 0:
-                del self.channels[fd]
+                self.channels[fd] = None
                 self.epoll.unregister(fd)
         return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
 
     @property
     def held_descriptors(self) -> int:
         """The number of open sockets."""
-        return len(self.channels)
+        return len(self.channels) - self.channels.count(None)
+
+    @property
+    def peak_descriptors(self) -> int:
+        """The highest number that a descriptor has had."""
+        return max(0, len(self.channels) - 1)
 
     def close(self) -> None:
         """Reset all connections and close all listeners and the epoll instance."""
-        for channel in list(self.channels.values()):
+        for channel in list(filter(None, self.channels)):
             channel.abort()
-        self.channels.clear()
+        self.channels[:] = [None] * len(self.channels)
         if not self.epoll.closed:
             self.dispatcher.close()
             self.epoll.close()

@@ -289,9 +289,7 @@ class DirectTask(asyncio.Future[Any]):
         except asyncio.CancelledError:
             super().cancel()
         except BaseException as error:
-            self.set_exception(error)
-            if not isinstance(error, Exception):
-                raise
+            self._fail(error)
         else:
             if waits_for is not _CHANNEL_WAIT:
                 self._wait_for(waits_for)
@@ -300,6 +298,12 @@ class DirectTask(asyncio.Future[Any]):
             _leave_task(loop, self)  # type: ignore[arg-type]
             if around is not None:
                 _enter_task(loop, around)
+
+    def _fail(self, error: BaseException) -> None:
+        """End the task with what its coroutine has raised."""
+        self.set_exception(error)
+        if not isinstance(error, Exception):
+            raise error
 
     def _wait_for(self, future: Any) -> None:
         """Wait for what the coroutine yielded, as asyncio's own Task does: for a Future, or for one

@@ -191,11 +191,13 @@ class Initialization:
 
     def published_addresses(self) -> bytes:
         """Return the addresses of all ranks' listeners, 28 bytes each; zeros for external ranks."""
-        zeros = bytes(ADDRESS_BYTES * len(self.plan.published))
-        return b"".join(
-            b"".join(pack_address(listener.address) for listener in listeners) or zeros
-            for listeners in self._listeners
-        )
+        packed, zeros = bytearray(), bytes(ADDRESS_BYTES * len(self.plan.published))
+        for listeners in self._listeners:
+            for listener in listeners:
+                packed += pack_address(listener.address)
+            if not listeners:
+                packed += zeros
+        return bytes(packed)
 
     def make_tables(self, addresses: bytes | None, first_rank: int, ranks: int) -> None:
         """Prepare the records against which the AllGathers are verified.
@@ -289,9 +291,9 @@ class Initialization:
                 parent = Parent(self.job, ring, connections, partial(self._address, listener_name))
                 await self._groups.bring_up(rank, parent)
 
-    async def _finish_formation(self, rank: Rank, ring: Ring) -> None:
-        """Complete a rank's formation: open its remaining listeners, then wait until all ranks have
-        formed.
+    def _finish_formation(self, rank: Rank, ring: Ring) -> Awaitable[None]:
+        """Complete a rank's formation: open its remaining listeners. Return what waits until all
+        ranks have formed.
         """
         if not isinstance(ring, Ring):  # the formation may be the user's own code
             name = self._resolved.formation_name
@@ -307,10 +309,11 @@ class Initialization:
             for connection in rank.kept:
                 connection.close()
             rank.kept = ()
-        await self._await_all_formed(rank)
         # `send` suspends above `bound` queued bytes. A whole record is to be queued without that.
         for channel in (ring.next, ring.prev):
-            channel.bound = max(channel.bound, self._largest_record)
+            if channel.bound < self._largest_record:
+                channel.bound = self._largest_record
+        return self._await_all_formed(rank)
 
     def _set_intra_host_delay(self, rank: int, ring: Ring) -> None:
         """Give the ring's connections to neighbours on the same emulated host their own injected

@@ -49,7 +49,6 @@ from emucoll.harness.runtime.tcp.time_series import TimeSeries
 from emucoll.harness.spec.resolved import resolve
 from emucoll.harness.spec.start_times import start_delay_s
 from emucoll.loading import look_in
-from emucoll.net.base import Channel
 from emucoll.net.clock import TcpClock
 from emucoll.net.delay import make_network
 from emucoll.net.waits import DirectTask, Gate
@@ -102,6 +101,7 @@ class Worker:
         self._clock = TcpClock()
         self._admission_phase = self._trace.phase(ADMISSION)
         self._skew_phase = self._trace.phase(START_SKEW)
+        self._idle_phase = self._trace.phase(IDLE)
         self._skew_timers: list[asyncio.TimerHandle] = []
 
         self._ranks = self._create_ranks()
@@ -328,27 +328,25 @@ class Worker:
 
     def _launch(self, rank: Rank) -> None:
         """Run a rank as a task of its own, whose CPU time is metered as that rank's."""
-        rank.phase = self._trace.phase(IDLE)
-        self._tasks[rank.slot] = DirectTask(Metered(self._run_rank(rank), rank))
+        rank.phase = self._idle_phase
+        run = self._initialization.run if self._program is None else self._run_program
+        self._tasks[rank.slot] = _RankTask(Metered(run(rank), rank), self)
 
-    async def _run_rank(self, rank: Rank) -> None:
-        """Run the whole plan on one rank. Record its total time, and report a failure. The
-        last rank to finish reports the results of all.
-        """
-        wall = self._trace.wall
+    async def _run_program(self, rank: Rank) -> None:
+        assert self._program is not None
+        await self._program.start(rank)
+
+    def rank_failed(self, slot: int, error: BaseException) -> None:
+        """Report the exception that has ended a rank."""
+        del self._tasks[slot]
+        self._report_rank_failure(self._ranks[slot], error)
+
+    def rank_returned(self, slot: int) -> None:
+        """Record a rank's total time. The last rank to finish reports the results of all."""
+        del self._tasks[slot]
+        rank, wall = self._ranks[slot], self._trace.wall
         # The rank's own time begins after its wait for admission and its start skew.
-        began = (
-            self._began_at
-            + wall[self._admission_phase][rank.slot]
-            + wall[self._skew_phase][rank.slot]
-        )
-        try:
-            await (self._initialization.run if self._program is None else self._program.start)(rank)
-        except (Exception, SystemExit, Stopped) as error:  # a user's code may call sys.exit
-            self._report_rank_failure(rank, error)
-            return
-        finally:
-            del self._tasks[rank.slot]
+        began = self._began_at + wall[self._admission_phase][slot] + wall[self._skew_phase][slot]
         # `excused_s` is how much too late this busy process woke the rank from an intended sleep.
         self._totals_s[rank.slot] = self._clock.now() - began - rank.excused_s
         self._finished_count += 1
@@ -399,12 +397,13 @@ class Worker:
         """
         # Each rank has a `Ring`: its connections to the next and the previous rank.
         rings = [ring for ring in self._initialization.rings if ring is not None]
-        priorities: list[tuple[Channel, float]] = []  # the lowest is served first
-        for position, ring in enumerate(rings):
-            priorities += [(ring.next, position), (ring.prev, position)]
-        if rings:
-            priorities.append((rings[0].prev, math.inf))  # it comes from the previous worker
-        self._network.dispatch_in_order(priorities)
+        self._network.dispatch_in_order(  # the lowest is served first
+            (channel, position)
+            for position, ring in enumerate(rings)
+            for channel in (ring.next, ring.prev)
+        )
+        if rings:  # this one comes from the previous worker
+            self._network.dispatch_in_order([(rings[0].prev, math.inf)])
 
     # -- reports to the controller
 
@@ -576,6 +575,29 @@ class Worker:
         if self._program is not None:
             self._program.close()
         self._network.close()
+
+
+class _RankTask(DirectTask):
+    """The task of one rank, which tells the worker how it has ended. A coroutine that did so would
+    cost each rank another frame.
+    """
+
+    __slots__ = ("_slot", "_worker")
+
+    def __init__(self, coroutine: Metered, worker: Worker) -> None:
+        super().__init__(coroutine)
+        self._slot, self._worker = coroutine.rank.slot, worker
+
+    def set_result(self, result: object, /) -> None:
+        super().set_result(result)
+        self._worker.rank_returned(self._slot)
+
+    def _fail(self, error: BaseException) -> None:
+        if isinstance(error, Exception | SystemExit | Stopped):  # a user's code may call sys.exit
+            super().set_result(None)
+            self._worker.rank_failed(self._slot, error)
+        else:
+            super()._fail(error)
 
 
 def _metered_task(

@@ -189,7 +189,7 @@ async def test_a_connect_counts_though_it_fails(world: World) -> None:
     with pytest.raises(ConnectFailed):
         await network.connect(listener.address, 10.0)
     assert network.counters.connects == 1
-    assert len(network.channels) == 0
+    assert not any(network.channels)
 
 
 async def test_an_address_that_is_not_ours_to_bind() -> None:
