@@ -13,6 +13,7 @@ NCCL's timing lines.
 import asyncio
 import time
 from array import array
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from functools import partial
 from time import monotonic
@@ -65,7 +66,7 @@ class Trace:
         self._index = {LOOP: 0}
         self._resumptions: dict[int, Callable[[], None]] = {}
         self._slot = 0
-        self._stretches: dict[int, float] = {}
+        self._stretches: dict[int, float] = defaultdict(float)
         """The seconds on the monotonic clock by phase, since the CPU clock was read."""
         self._switched_at, self._cpu_read = monotonic(), time.thread_time()
         self.moved: Callable[[Timed], None] | None = None
@@ -99,7 +100,7 @@ class Trace:
             if stretch_s > LONG_STRETCH_S:
                 self._settle()
             else:
-                self._stretches[self._slot] = self._stretches.get(self._slot, 0.0) + stretch_s
+                self._stretches[self._slot] += stretch_s
                 self._switched_at = now
             self._slot = phase
 

@@ -316,6 +316,8 @@ class LateNetwork(TcpNetwork):
     can be given a delay of its own.
     """
 
+    _channel_type, _listener_type = LateChannel, LateListener
+
     def __init__(
         self, source: str, delay_s: float, after_dispatch: Callable[[], None] | None = None
     ) -> None:
@@ -328,9 +330,3 @@ class LateNetwork(TcpNetwork):
     def held_descriptors(self) -> int:
         """The number of open sockets, without the timer."""
         return super().held_descriptors - 1
-
-    def _listener(self, sock: socket.SocketType, address: Address) -> TcpListener:
-        return LateListener(self, sock, address)
-
-    def _channel(self, sock: socket.SocketType, fd: int, readable: bool) -> TcpChannel:
-        return LateChannel(self, sock, fd, readable)

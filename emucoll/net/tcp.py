@@ -59,6 +59,7 @@ _IN = select.EPOLLIN | select.EPOLLRDHUP | select.EPOLLET
 _INOUT = _IN | select.EPOLLOUT
 GONE = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 """The events that say that the peer has closed the connection or that it failed."""
+_MORE_DESCRIPTORS = 1024
 _DONT_WAIT = socket.MSG_DONTWAIT
 _STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 _BACKLOG_END = 28  # struct tcp_info up to tcpi_unacked: a listener's unaccepted connections
@@ -536,6 +537,9 @@ class _Connecting(Pollable):
 class TcpNetwork:
     """All sockets of a process (implements `emucoll.net.base.Network`)."""
 
+    _channel_type: Callable[..., TcpChannel] = TcpChannel
+    _listener_type: Callable[..., TcpListener] = TcpListener
+
     def __init__(self, source: str, after_dispatch: Callable[[], None] | None = None) -> None:
         """Use the address `source`, IPv4 or IPv6, and the running event loop. `after_dispatch` is
         called after each round of events.
@@ -544,10 +548,12 @@ class TcpNetwork:
         """The address of this process's listeners and outgoing connections."""
         self.counters = Counters()
         self.epoll = select.epoll()
-        self.channels: list[Watched | None] = []
+        self.channels: list[Watched | None] = [None]
         """The objects that handle the events, by descriptor. A dictionary would take eight times
         the memory.
         """
+        self.peak_descriptors = 0
+        """The highest number that a descriptor has had."""
         self.scratch = memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # no page yet
         """The buffer into which `recv_some` of all channels reads."""
         self.receive_buffer_bytes: int | None = None
@@ -593,34 +599,28 @@ class TcpNetwork:
                 else error.strerror
             )
             raise ListenFailed(f"no listener on {self.source}: {why}") from None
-        return self._listener(sock, Address(sys.intern(host), *port_and_scope))
+        return self._listener_type(self, sock, Address(sys.intern(host), *port_and_scope))
 
     def _socket(self) -> tuple[socket.SocketType, int]:
         """Return a new non-blocking socket and its descriptor."""
         sock = socket.SocketType(self._family, _STREAM)
         fd = sock.fileno()
-        if fd >= len(self.channels):
+        if fd > self.peak_descriptors:
             self.make_room(fd)
         return sock, fd
 
     def make_room(self, fd: int) -> None:
-        """Extend `channels` up to the descriptor `fd`."""
-        self.channels += [None] * (fd + 1 - len(self.channels))
-
-    def _listener(self, sock: socket.SocketType, address: Address) -> TcpListener:
-        """Return the Listener for a listening socket."""
-        return TcpListener(self, sock, address)
-
-    def _channel(self, sock: socket.SocketType, fd: int, readable: bool) -> TcpChannel:
-        """Return the Channel for a connected socket."""
-        return TcpChannel(self, sock, fd, readable)
+        """Note a new descriptor, and let `channels` reach up to it."""
+        if fd > self.peak_descriptors:
+            self.peak_descriptors = fd
+            if fd >= len(self.channels):
+                self.channels += [None] * (fd + _MORE_DESCRIPTORS - len(self.channels))
 
     def adopt(self, fd: int) -> TcpChannel:
         """Return a Channel for an accepted connection, given its descriptor."""
-        if fd >= len(self.channels):
-            self.make_room(fd)
+        self.make_room(fd)
         sock = socket.SocketType(self._family, _STREAM, 0, fd)
-        return self._channel(sock, fd, readable=True)
+        return self._channel_type(self, sock, fd, True)
 
     async def connect(self, address: Address, deadline_s: float) -> TcpChannel:
         """See Network.connect."""
@@ -655,7 +655,7 @@ class TcpNetwork:
         except BaseException:
             sock.close()
             raise
-        return self._channel(sock, fd, readable=False)
+        return self._channel_type(self, sock, fd, False)
 
     async def _finish_connect(
         self, sock: socket.SocketType, address: Address, deadline_s: float
@@ -683,11 +683,6 @@ class TcpNetwork:
     def held_descriptors(self) -> int:
         """The number of open sockets."""
         return len(self.channels) - self.channels.count(None)
-
-    @property
-    def peak_descriptors(self) -> int:
-        """The highest number that a descriptor has had."""
-        return max(0, len(self.channels) - 1)
 
     def close(self) -> None:
         """Reset all connections and close all listeners and the epoll instance."""

@@ -8,6 +8,7 @@ the kernel.
 """
 
 import ipaddress
+from functools import lru_cache
 from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple, TypeAlias
@@ -23,8 +24,7 @@ ADDRESS_BYTES = 28
 # big-endian, so that one Struct is enough, and the family's constants are byte-swapped instead.
 _AF_INET = 2 << 8
 _AF_INET6 = 10 << 8
-_IPV4 = Struct(">HH4B20x")
-_IPV4_HEAD = Struct(">HH4B")
+_IPV4 = Struct(">HH4s20x")
 # `sin6_flowinfo` is in network order on Linux and `sin6_scope_id` in host order.
 _IPV6 = Struct(">HHI16s4s")
 _SCOPE = Struct("<I")
@@ -64,15 +64,23 @@ def pack_address(a: Address) -> bytes:
     if ":" in host:
         return _pack_ipv6(a)
     try:
-        first, second, third, fourth = host.split(".")
-        port = a[1]
-        return _IPV4.pack(
-            _AF_INET, port, _OCTETS[first], _OCTETS[second], _OCTETS[third], _OCTETS[fourth]
-        )
+        return _IPV4.pack(_AF_INET, a[1], _pack_ipv4_host(host))
     except (ValueError, KeyError):
         raise LocalProtocolError(f"host {host!r} is not a numeric IP address") from None
     except StructError as error:
         raise LocalProtocolError(f"port {a.port} of {host} is not in 0..65535") from error
+
+
+@lru_cache  # neighbouring ranks have the same host
+def _pack_ipv4_host(host: str) -> bytes:
+    first, second, third, fourth = host.split(".")
+    return bytes((_OCTETS[first], _OCTETS[second], _OCTETS[third], _OCTETS[fourth]))
+
+
+@lru_cache
+def _unpack_ipv4_host(packed: bytes) -> str:
+    first, second, third, fourth = packed
+    return f"{first}.{second}.{third}.{fourth}"
 
 
 def _pack_ipv6(a: Address) -> bytes:
@@ -100,9 +108,9 @@ def unpack_address(data: Buffer) -> Address:
     """
     if len(data) < ADDRESS_BYTES:
         raise RemoteProtocolError(f"an address has {ADDRESS_BYTES} bytes, and {len(data)} came")
-    family, port, first, second, third, fourth = _IPV4_HEAD.unpack_from(data)
+    family, port, packed_host = _IPV4.unpack_from(data)
     if family == _AF_INET:
-        return Address(f"{first}.{second}.{third}.{fourth}", port)
+        return Address(_unpack_ipv4_host(packed_host), port)
     if family == _AF_INET6:
         return _unpack_ipv6(data)
     number = int.from_bytes(data[:2], "little")

@@ -256,7 +256,8 @@ class Initialization:
         Each step is timed under the timer to which NCCL counts it. NCCL's bootstrap timer begins
         with the formation.
         """
-        await self._start_framework(rank)
+        if self.plan.front is not None:
+            await self._start_framework(rank)
         with rank.span(BOOTSTRAP):
             if self._faults.raises(rank.rank):
                 raise InjectedFault(f"injected: rank {rank.rank} raises")
