@@ -221,21 +221,23 @@ class TcpChannel(Pollable):
                 # Ask for one byte more than needed: a shorter result shows that the socket is
                 # empty, which saves a read that fails with EAGAIN. Not more, so that each message
                 # still costs a read of its own.
-                want = n - len(data) + 1
+                missing = n - len(data)
                 self._network.counters.reads += 1
                 try:
-                    more = self._sock.recv(want, _DONT_WAIT)
+                    more = self._sock.recv(missing + 1, _DONT_WAIT)
                 except BlockingIOError:
                     self._readable = False
                     continue
                 except OSError as error:
                     raise self.error_for(error) from None
-                if len(more) < want:
+                if len(more) == missing:  # the usual case
+                    self._readable, self._ahead = self._gone, b""
+                    return data + more
+                if len(more) < missing:
                     if not more:
                         raise self._short_read_error(n, len(data))
-                    if not self._gone:
-                        self._readable = False
-                data = data + more if data else more
+                    self._readable = self._gone
+                data += more
         except BaseException:
             self._ahead = data
             raise
@@ -553,7 +555,7 @@ class TcpNetwork:
         the memory.
         """
         self.peak_descriptors = 0
-        """The highest number that a descriptor has had."""
+        """The highest number that a socket's descriptor has had."""
         self.scratch = memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # no page yet
         """The buffer into which `recv_some` of all channels reads."""
         self.receive_buffer_bytes: int | None = None
@@ -606,19 +608,21 @@ class TcpNetwork:
         sock = socket.SocketType(self._family, _STREAM)
         fd = sock.fileno()
         if fd > self.peak_descriptors:
-            self.make_room(fd)
+            self.peak_descriptors = fd
+            if fd >= len(self.channels):
+                self.make_room(fd)
         return sock, fd
 
     def make_room(self, fd: int) -> None:
-        """Note a new descriptor, and let `channels` reach up to it."""
-        if fd > self.peak_descriptors:
-            self.peak_descriptors = fd
-            if fd >= len(self.channels):
-                self.channels += [None] * (fd + _MORE_DESCRIPTORS - len(self.channels))
+        """Let `channels` reach beyond the descriptor `fd`."""
+        self.channels += [None] * (fd + _MORE_DESCRIPTORS - len(self.channels))
 
     def adopt(self, fd: int) -> TcpChannel:
         """Return a Channel for an accepted connection, given its descriptor."""
-        self.make_room(fd)
+        if fd > self.peak_descriptors:
+            self.peak_descriptors = fd
+            if fd >= len(self.channels):
+                self.make_room(fd)
         sock = socket.SocketType(self._family, _STREAM, 0, fd)
         return self._channel_type(self, sock, fd, True)
 
@@ -634,10 +638,11 @@ class TcpNetwork:
             ) from None
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            target: tuple[object, ...] = address
             if self._family == socket.AF_INET:
                 sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
                 sock.bind((self.source, 0))
-            target = address if self._family == socket.AF_INET6 else address[:2]
+                target = address[:2]
             code = sock.connect_ex(target)
             if code == errno.EINPROGRESS:
                 # On loopback the peer has answered already, but the kernel could not process that
