@@ -100,7 +100,8 @@ class Engine:
         self._memory.control["epoll"] = network.epoll.fileno()
         self._memory.control["in_ring_order"] = in_ring_order
         self._serve = compiled(self._memory)
-        self._guests: dict[int, _Guest] = {}
+        self._guests: list[_Guest | None] = [None] * trace.count
+        self._guest_count = 0
         self._arrived: list[int] = []
         """For each rank that is not in the memory yet: its slot, then the first fields of its RANK
         and of both ENDs. To write many at once is faster.
@@ -136,10 +137,11 @@ class Engine:
             to_prev.delay_acknowledgements()
         if isinstance(collective.table.memory, TableFile):
             to_next.never_block()
-        if not self.can_go_on or not self._guests:
+        if not self.can_go_on or not self._guest_count:
             self.can_go_on = True
             self._network.dispatcher.lend(self)
         guest = self._guests[rank.slot] = _Guest(self, rank.slot, to_next, to_prev)
+        self._guest_count += 1
         self._arrived += (
             rank.slot,
             number,
@@ -160,7 +162,7 @@ class Engine:
         try:
             yield guest.waiter.waits_for
         finally:
-            if guest.slot in self._guests:  # it was cancelled
+            if self._guests[guest.slot] is guest:  # it was cancelled
                 self._release([guest.slot])
         if guest.stop is None:
             collective.compiled_ranks += 1
@@ -259,10 +261,11 @@ class Engine:
             memory.spent_ns[phases] = 0
         if not left:
             return
+        guests = self._release(left)
         if memory.ranks[left[-1]]["state"] == loop.STOPPED:
             connection, count, errno = memory.control[["unread_on", "unread_bytes", "errno"]].item()
-            self._guests[left[-1]].stop = connection, memory.buffer[:count].tobytes(), errno
-        for guest in self._release(left):
+            guests[-1].stop = connection, memory.buffer[:count].tobytes(), errno
+        for guest in guests:
             guest.waiter.step()
 
     def poll(self) -> list[tuple[int, int]]:
@@ -305,14 +308,16 @@ class Engine:
     def _release(self, slots: list[int]) -> list[_Guest]:
         """Take ranks out of the loop, and give their connections back to the channels."""
         self._admit_arrived()
-        memory, guests = self._memory, [self._guests.pop(slot) for slot in slots]
+        memory, guests = self._memory, list(filter(None, (self._guests[slot] for slot in slots)))
+        self._guest_count -= len(guests)
         ends = _as_integers(memory.ends)[slots]
         memory.end_of_fd[ends[..., 0]] = NO_END
         memory.is_marked[slots] = False
         for guest, (to_next, to_prev) in zip(guests, ends[..., 1:4].tolist(), strict=True):
+            self._guests[guest.slot] = None
             guest.next.take_back(*to_next)
             guest.prev.take_back(*to_prev)
-        if not self._guests:
+        if not self._guest_count:
             self._network.dispatcher.lend(None)
         return guests
 

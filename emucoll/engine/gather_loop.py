@@ -42,7 +42,9 @@ MAX_LANES = 2
 NO_BYTE = NO_END = NO_FILE = -1
 EVENTS_PER_POLL = 1024
 PIECE_BYTES = 704 * 1024
-"""The most bytes of a stream that a rank takes at one visit."""
+"""The most bytes of a stream that a rank takes at one visit, rounded up to a block if pieces are
+merged.
+"""
 READ_BYTES = 192 * 1024
 """The most bytes of one read, so that the buffer fits into the processor's cache beside a piece."""
 SENDFILE_BYTES = 32 * 1024
@@ -246,17 +248,22 @@ def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
     size, total = collective.record_bytes, collective.stream_bytes
     own_at = (collective.first_block - rank.number) % collective.n * size
     end, piece_end = memory.ends[slot, TO_PREV], min(total, lane.received_bytes + PIECE_BYTES)
+    piece_start, has_fixed_pieces = lane.received_bytes, collective.piece_ranks > 1
+    if has_fixed_pieces:
+        piece_start, piece_end = _piece_around(collective, rank.number, lane.received_bytes)
     while lane.received_bytes < piece_end and _has_input(end) and rank.state == RUNNING:
         count = _read(memory, slot, TO_PREV, piece_end - lane.received_bytes)
         if not _equals_table(memory, collective, own_at + size + lane.received_bytes, count):
             _stop(memory, slot, TO_PREV, count, 0)
             return False
         lane.received_bytes += count
-        end.is_readable |= count >= WINDOW_BYTES
+        is_whole = has_fixed_pieces and lane.received_bytes == piece_end
+        end.is_readable |= count >= WINDOW_BYTES and not is_whole
     memory.is_marked[slot] = lane.received_bytes < total and _has_input(end)
-    if not lane.received_bytes and rank.number % collective.piece_ranks:
-        return False
     has = min(total, size + lane.received_bytes)
+    if has_fixed_pieces and lane.received_bytes < piece_end:
+        # A part that went ahead would stay apart from the rest for all of the ring.
+        has = size + piece_start
     while lane.sent_bytes < has and rank.state == RUNNING:
         at = (own_at + lane.sent_bytes) % collective.table_bytes
         count = min(has - lane.sent_bytes, collective.table_bytes - at)
@@ -269,6 +276,19 @@ def _step_stream(memory: Memory, slot: int, collective: Record) -> bool:
         memory.counts[0].messages += (lane.sent_bytes + count) // size - lane.sent_bytes // size
         lane.sent_bytes += count
     return bool(lane.sent_bytes == lane.received_bytes == total)
+
+
+def _piece_around(collective: Record, rank: int, received_bytes: int) -> tuple[int, int]:
+    """Return where the piece begins and ends in a rank's incoming stream that has its next byte.
+    The rank's own block counts as lying just before that stream.
+    """
+    size, piece_ranks = collective.record_bytes, collective.piece_ranks
+    blocks = received_bytes // size
+    block = (rank - 1 - blocks) % collective.n
+    lowest = block - block % piece_ranks
+    highest = min(lowest + piece_ranks, collective.n) - 1
+    start, end = max(-1, blocks - (highest - block)), blocks + 1 + block - lowest
+    return start * size, min(end * size, collective.stream_bytes)
 
 
 def _equals_table(memory: Memory, collective: Record, start: int, count: int) -> bool:

@@ -1,6 +1,7 @@
 """The compiled engine does what the Python driver does, over real sockets in one process."""
 
 import asyncio
+import os
 import random
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
@@ -16,6 +17,7 @@ from emucoll.collectives.schedule import NEXT, PREV, Line
 from emucoll.collectives.table import RecordTable
 from emucoll.engine.gather import Engine
 from emucoll.engine.program import translate
+from emucoll.engine.table_file import TableFile
 from emucoll.errors import ConnectionClosed
 from emucoll.harness.runtime.ranks.fault_injection import _CorruptingChannel, _SentCount
 from emucoll.net.base import Channel
@@ -185,13 +187,13 @@ def test_cpu_goes_to_the_phase_that_has_used_it() -> None:
 
 
 async def in_processes_of_one(
-    n: int, pieces: int | None, flip_at: int | None
+    n: int, pieces: int | None, flip_at: int | None, size: int = 28
 ) -> tuple[int, object]:
     """Run a pipelined ring with a network and an engine for each rank. Return its writes, and what
     must not depend on them. Rank 1 flips the byte `flip_at`.
     """
     networks = [TcpNetwork("127.0.0.1") for _ in range(n)]
-    collective = collective_of("ring-pipelined", n, 28)
+    collective = collective_of("ring-pipelined", n, size)
     try:
         listeners = [network.listen() for network in networks]
         to_next = [await networks[r].connect(listeners[(r + 1) % n].address, 10) for r in range(n)]
@@ -222,6 +224,55 @@ def test_merged_pieces_change_nothing_but_the_writes(flip_at: int | None) -> Non
     )
     assert found == expected
     assert few < many / 2
+
+
+@pytest.mark.parametrize(("n", "pieces"), [(7, 2), (10, 3), (9, 1)])
+def test_a_piece_is_forwarded_only_when_it_is_whole(n: int, pieces: int) -> None:
+    """The pieces exceed a new connection's window, so that they arrive in parts."""
+    size = 70_000
+    writes, (sent, wrong) = asyncio.run(in_processes_of_one(n, pieces, None, size))
+    assert sent == [(n - 1, (n - 1) * size)] * n
+    assert not wrong
+    assert writes <= n * (pieces + 1)
+
+
+async def from_a_file(mode: str, flip_at: int | None) -> tuple[int, int, list[str]]:
+    """Run a pipelined ring whose records exceed the sockets' buffers, with accepted connections as
+    those to the next rank. Return its compiled ranks, its bytes and the wrong blocks.
+    """
+    n, size = 3, 6 << 20
+    async with ring_of(n, mode) as ring:
+        ring.lines[:] = [{NEXT: old[PREV], PREV: old[NEXT]} for old in reversed(ring.lines)]
+        for lines in ring.lines:
+            lines[NEXT].bound = 2 * size
+        if flip_at is not None:
+            ring.lines[1][NEXT] = _CorruptingChannel(ring.lines[1][NEXT], {flip_at}, _SentCount())
+        allocate = bytearray if ring.engine is None else ring.engine.allocate_stream_table
+        table = RecordTable.derived(n, size, 1, 0, range(n), (n, n), allocate)
+        assert isinstance(table.memory, TableFile) == (mode != "python")
+        collective = Collective(ALLGATHERS["ring-pipelined"], n, n - 1, table)
+        await ring.start_all(collective)
+        wrong = sorted(map(repr, collective.wrong.named))
+        return collective.compiled_ranks, ring.network.counters.bytes_sent, wrong
+
+
+def test_a_table_in_a_file_is_sent_and_compared_as_any_other() -> None:
+    assert asyncio.run(from_a_file(MODES[0], None)) == (3, 6 * (6 << 20), [])
+    (_, *expected), (_, *found) = (
+        asyncio.run(from_a_file(mode, 300_000)) for mode in ("python", MODES[0])
+    )
+    assert found == expected
+    assert found[1]
+
+
+def test_a_table_file_is_closed_with_its_table() -> None:
+    file = TableFile.create(3 << 20)
+    descriptor = file.descriptor
+    file[-3:] = b"end"
+    assert os.pread(descriptor, 3, (3 << 20) - 3) == b"end"
+    del file
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(descriptor)
 
 
 def test_schedules_that_are_left_to_python() -> None:
