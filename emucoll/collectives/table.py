@@ -82,9 +82,7 @@ class Rows(Protocol):
 class RecordTable:
     """The expected record of every rank, by descending rank."""
 
-    def __init__(
-        self, n: int, record_bytes: int, rows: Rows, first: int | None = None
-    ) -> None:
+    def __init__(self, n: int, record_bytes: int, rows: Rows, first: int | None = None) -> None:
         """`rows` has the records of the ranks `first`, `first` - 1, ... (mod n), one after another;
         `first` is n - 1 unless given.
         """

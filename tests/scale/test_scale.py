@@ -101,6 +101,18 @@ def test_all_ranks_gather_all_records(
     check_memory(result, nranks)
 
 
+def test_262144_ranks_form_their_ring(bounded_scale: bool) -> None:
+    if bounded_scale:
+        pytest.skip("it takes 10 GiB and minutes")
+    nranks = 262_144
+    result = run("-np", nranks, "--steps", 1)  # in this step each rank hears from the one before
+    (gathered,) = result.allgathers
+    assert gathered.transfers == nranks
+    assert result.descriptors.held_per_rank == 3
+    assert result.memory.rss_bytes_per_rank is not None
+    assert result.memory.rss_bytes_per_rank <= 11 * KIB
+
+
 @EACH_FORMATION
 @pytest.mark.alone
 def test_formation_takes_about_as_long_each_time(
