@@ -29,6 +29,8 @@ itself, and a rank with its neighbour in turns.
 """
 _MAX_SWEEPS = 64
 """The most passes over all ranks in the search for the longest ways."""
+_ROUNDING_OF_MEAN = 1e-6
+"""A generous bound on the relative rounding error of a mean of weights."""
 
 
 class Hop(NamedTuple):
@@ -56,7 +58,7 @@ class Band(NamedTuple):
         ranks that are all alike.
         """
         n, reach = len(self.weights), self.reach + abs(k)
-        weights = np.full((n, 2 * reach + 1), -np.inf)
+        weights = _no_effect(n, reach)
         first = reach - self.reach - k
         weights[:, first : first + 2 * self.reach + 1] = self.weights
         return Band(reach, weights)
@@ -64,12 +66,19 @@ class Band(NamedTuple):
     def then(self, other: "Band") -> "Band":
         """Return the effect of these rounds followed by those of `other`."""
         n, reach = len(self.weights), self.reach + other.reach
-        weights = np.full((n, 2 * reach + 1), -np.inf)
+        weights = _no_effect(n, reach)
         for k in range(2 * other.reach + 1):
             before = np.roll(self.weights, k - other.reach, axis=0)
             part = weights[:, k : k + 2 * self.reach + 1]
             np.maximum(part, before + other.weights[:, k, None], out=part)
         return Band(reach, weights)
+
+
+def _no_effect(n: int, reach: int) -> Floats:
+    """Return the weights of a band in which no rank affects any. They are stored by columns, since
+    numpy is slow on many short rows.
+    """
+    return np.full((n, 2 * reach + 1), -np.inf, order="F")
 
 
 def band(exchanges: Sequence[Sequence[Hop]], send_s: Floats, recv_s: Floats) -> Band | None:
@@ -81,7 +90,7 @@ def band(exchanges: Sequence[Sequence[Hop]], send_s: Floats, recv_s: Floats) -> 
     whole = Band(0, np.zeros((n, 1)))
     for hops in exchanges:
         reach = max((abs(hop.line) for hop in hops), default=0)
-        weights = np.full((n, 2 * reach + 1), -np.inf)
+        weights = _no_effect(n, reach)
         weights[:, reach] = len(hops) * send_s
         left = np.zeros(n)
         for number, hop in enumerate(hops, start=1):
@@ -123,6 +132,8 @@ def _predict_cycles(turn: Band, times: int, starts: Floats, same: float) -> Floa
     own = turn.weights[:, turn.reach]
     pace = float(own.max())
     weights = turn.weights - pace
+    if _has_simple_cycle_above(Band(turn.reach, weights), 2 * same + _ROUNDING_OF_MEAN * pace):
+        return None  # the search would only use up its sweeps
     upper, length = starts.copy(), np.zeros(len(starts), dtype=np.int64)
     if not _compiled_search()(upper, length, weights, turn.reach, same, _MAX_SWEEPS):
         return None  # a longer cycle than those tried sets the pace
@@ -133,6 +144,18 @@ def _predict_cycles(turn: Band, times: int, starts: Floats, same: float) -> Floa
     if length.max() > times or not np.all(lower >= upper - same):
         return None
     return lower + times * pace
+
+
+def _has_simple_cycle_above(turn: Band, mean_s: float) -> bool:
+    """Return whether a cycle that is quick to find has a mean weight above `mean_s`: one that goes
+    around the ring in equal steps, or back and forth between two ranks.
+    """
+    reach, weights = turn
+    for k in range(1, reach + 1):
+        forth, back = weights[:, reach + k], weights[:, reach - k]
+        if max(forth.mean(), back.mean(), np.max(forth + np.roll(back, k)) / 2) > mean_s:
+            return True
+    return False
 
 
 def _find_longest_paths(

@@ -39,6 +39,7 @@ from emucoll.harness.runtime.rpc.messages import Finished, Progress, RankStacks
 from emucoll.harness.runtime.simulation.cluster import WORKER, SimulatedCluster
 from emucoll.harness.runtime.simulation.limits import LimitWatch
 from emucoll.harness.runtime.simulation.plan import VectorizedInitialization
+from emucoll.harness.runtime.simulation.vectorized_path import last_rank
 from emucoll.harness.runtime.state_machine import (
     DeadlineMissed,
     Interruption,
@@ -133,7 +134,8 @@ class VirtualRun(SimulatedCluster):
     async def _run_all(self) -> None:
         """Start all servers and ranks, and wait for the last rank, or for a failure."""
         LimitWatch(self)  # attaches itself to the network and the loop
-        self._create_ranks()
+        if not self.may_do_without_ranks():
+            self.create_ranks()
         self._job = self._start_servers()
         initialization = VectorizedInitialization(self, self._job)
         if self.spec.program is not None:
@@ -177,7 +179,8 @@ class VirtualRun(SimulatedCluster):
         Injected faults keep a rank from starting, or schedule its crash.
         """
         crashes_s = {fault.rank: fault.at_s for fault in self.spec.faults(RankCrash)}
-        for rank in self.ranks_in_start_order():
+        self.create_ranks()
+        for rank in map(self.ranks.__getitem__, self.start_order()):
             if self.faults.never_starts(rank.rank):
                 rank.phase = self.trace.phase(NEVER_STARTED)
                 continue
@@ -195,7 +198,7 @@ class VirtualRun(SimulatedCluster):
         if (ends_s := initialization.compute_steps(formed_s)) is not None:
             await until(self.loop, float(ends_s.max()))
             np.frombuffer(self.totals)[:] = ends_s - initialization.starts_s
-            self.done, self.last_done = self.spec.nranks, int(ends_s.argmax())
+            self.done, self.last_done = self.spec.nranks, last_rank(ends_s)
 
     async def _run_rank(self, rank: Rank, initialization: VectorizedInitialization) -> None:
         """Run one rank from its start to its end."""
@@ -283,6 +286,7 @@ class VirtualRun(SimulatedCluster):
 
     def _record_who_waits(self) -> None:
         """Record which peer each rank waits for, and the store's keys that clients wait for."""
+        self.create_ranks()
         self.outcome.waiting[WORKER] = waiting_ranks(self.ranks, self.trace, self.totals)
         self.outcome.stacks = self._collect_stacks()
         if self.store is not None:
@@ -318,9 +322,11 @@ class VirtualRun(SimulatedCluster):
             ended=ended_s,
             program=None if self._program is None else self._program.report(),
             cpu_s={},
-            peak_descriptors=max(network.peak_descriptors for network in self.networks),
+            peak_descriptors=max(
+                (network.peak_descriptors for network in self.networks), default=0
+            ),
             held_descriptors=sum(network.held_descriptors for network in self.networks)
-            + initialization.vectorized_coroutines.descriptors,
+            + initialization.vectorized_peers.descriptors,
         )
 
     def _report_servers(self) -> None:

@@ -6,7 +6,7 @@ promised, there is no result. The caller sees to it that each rank has a CPU of 
 there is no jitter and no fault.
 """
 
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -16,9 +16,11 @@ from emucoll.formation.tcpstore import TcpStoreRing, address_key
 from emucoll.harness.runtime.simulation.cluster import SimulatedCluster
 from emucoll.net.base import LISTEN_BACKLOG
 from emucoll.rank import Job
-from emucoll.sim.check_ins import Newcomer, check_in_all
+from emucoll.sim.check_in_path import path_to_answer
+from emucoll.sim.check_ins import CheckIns, Newcomers, check_in_all
 from emucoll.sim.clients import Ask, ask_all
 from emucoll.sim.cost import Costs
+from emucoll.sim.path import Ends, Piece, extended
 from emucoll.sim.rounds import Times
 from emucoll.wire import tcpstore
 from emucoll.wire.address import ADDRESS_BYTES
@@ -35,7 +37,17 @@ _MIN_WINDOW_BYTES = 4096
 """A window in which no message of a formation waits for room or is read in parts."""
 
 
-def compute_formation(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+class ComputedFormation(NamedTuple):
+    """The times of a formation, or of its first phases."""
+
+    phase_ends: PhaseEnds
+    check_ins: CheckIns | None = None
+    """What `path_to_ring` needs, if ranks have checked in with roots."""
+
+
+def compute_formation(
+    cluster: SimulatedCluster, job: Job, starts: Times
+) -> ComputedFormation | None:
     """Return when each rank ends each phase of the formation, which it begins at `starts`. Return
     None if the formation must be simulated event by event.
     """
@@ -45,24 +57,35 @@ def compute_formation(cluster: SimulatedCluster, job: Job, starts: Times) -> Pha
     is_any_free = 0 in (costs.send_s, costs.recv_s, costs.accept_s, costs.store_read_s)
     if is_any_free or costs.window_bytes < _MIN_WINDOW_BYTES or job.nranks < 2:
         return None
-    ends = _find_successors(cluster, job, starts)
-    if ends is None:
+    found = _find_successors(cluster, job, starts)
+    if found is None:
         return None
+    ends, check_ins = found
     *_, successor_known = ends.values()  # the end of the last phase so far
     connected, accepted = _connect_ring(successor_known, cluster.wiring(PREV), costs)
     if accepted.max() >= min(job.handshake_s, job.deadline_s):  # a wait may have timed out
         return None
-    return {**ends, "bootstrap.connect": connected, "bootstrap.accept": accepted}
+    if check_ins is not None and cluster.world.path is not None:
+        networks = (*cluster.networks, *cluster.root_networks)
+        for network, busy_s in zip(networks, check_ins.log.busy_s.tolist(), strict=True):
+            network.cpu.busy_s = busy_s
+    ends = {**ends, "bootstrap.connect": connected, "bootstrap.accept": accepted}
+    return ComputedFormation(ends, check_ins)
 
 
-def _find_successors(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+def _find_successors(
+    cluster: SimulatedCluster, job: Job, starts: Times
+) -> ComputedFormation | None:
     """Return the ends of the phases in which ranks learn their successors' addresses; None if they
     cannot be computed for this formation.
     """
     formation_type = type(cluster.plan.formation)  # a subclass may do anything
     # With few ranks, simulating the store's events is faster than compiling the computation.
     if formation_type is TcpStoreRing and job.nranks >= MIN_STORE_RANKS:
-        return _compute_store_exchange(cluster, job, starts)
+        if cluster.world.path is not None:  # the computation records no causes
+            return None
+        ends = _compute_store_exchange(cluster, job, starts)
+        return None if ends is None else ComputedFormation(ends)
     if formation_type in (NcclRoot, NcclMultiRoot, NcclRoot222):
         return _compute_root_check_ins(cluster, job, starts)
     return None
@@ -73,20 +96,21 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job, starts: Times) 
     the store, set the rank's own address (unanswered), wait for the next rank's key, and get it.
     """
     costs = cluster.world.costs
-    keys = [address_key(job.comm, rank) for rank in range(job.nranks)]
-    next_keys, address = keys[1:] + keys[:1], bytes(ADDRESS_BYTES)
+    key_bytes = [len(address_key(job.comm, rank)) for rank in range(job.nranks)]
+    next_key_bytes = np.roll(key_bytes, -1)
+    set_bytes = len(tcpstore.set_request(b"", bytes(ADDRESS_BYTES)))  # without the key
     value_bytes = tcpstore.LENGTH_BYTES + ADDRESS_BYTES
     # Only the sizes of requests and answers matter here, not their content.
     greet = Ask(len(tcpstore.validate() + tcpstore.ping(0)), answer_bytes=tcpstore.NONCE_BYTES)
-    wait = Ask([len(tcpstore.wait_request((key,))) for key in next_keys], answer_bytes=1)
-    get_bytes = [len(tcpstore.get_request(key)) for key in next_keys]
+    wait = Ask(len(tcpstore.wait_request((b"",))) + next_key_bytes, answer_bytes=1)
+    get_bytes = len(tcpstore.get_request(b"")) + next_key_bytes
     get = Ask(get_bytes, answer_bytes=value_bytes, reads=2)  # the length, then the value
     answered = ask_all(
         [greet, wait, get],
         # Each rank sends its SET before request 1, the WAIT, which the next rank's SET answers.
-        told={rank: len(tcpstore.set_request(key, address)) for rank, key in enumerate(keys)},
+        told={rank: set_bytes + size for rank, size in enumerate(key_bytes)},
         awaiting=1,
-        order=[rank.slot for rank in cluster.ranks_in_start_order()],
+        order=cluster.start_order(),
         latency_s=cluster.store_latencies_s(),
         costs=costs,
         backlog=LISTEN_BACKLOG,
@@ -106,7 +130,9 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job, starts: Times) 
     }
 
 
-def _compute_root_check_ins(cluster: SimulatedCluster, job: Job, starts: Times) -> PhaseEnds | None:
+def _compute_root_check_ins(
+    cluster: SimulatedCluster, job: Job, starts: Times
+) -> ComputedFormation | None:
     """Compute `NcclRoot.form` until each rank has its root's answer; None if that is impossible."""
     formation, nroots = cluster.plan.formation, len(job.roots)
     # A root that collects all check-ins before it answers (older NCCL) rejects its ranks if it is
@@ -121,23 +147,24 @@ def _compute_root_check_ins(cluster: SimulatedCluster, job: Job, starts: Times) 
         for ranks_of_root in (len(root_ranks(job.nranks, nroots, iroot)) for iroot in range(nroots))
         for local_id in range(ranks_of_root)
     ]
-    times = check_in_all(
-        ranks=list(map(Newcomer, cluster.setting.hosts.tolist(), starts.tolist(), staggers_s)),
-        order=[rank.slot for rank in cluster.ranks_in_start_order()],
+    check_ins = check_in_all(
+        ranks=Newcomers(cluster.setting.hosts, starts, np.array(staggers_s)),
+        order=cluster.start_order(),
         root_hosts=[network.host for network in cluster.root_networks],
         layout=formation.check_in,
         costs=cluster.world.costs,
         backlog=LISTEN_BACKLOG,
+        keeps_log=cluster.world.path is not None,
     )
-    if times is None:
+    if check_ins is None:
         return None
-    checked_in, successor_known = times
-    return {
+    ends = {
         "bootstrap.create": starts,
         "bootstrap.delay": starts + np.array(staggers_s),
-        "bootstrap.send": checked_in,
-        "bootstrap.recv": successor_known,
+        "bootstrap.send": check_ins.checked_in_s,
+        "bootstrap.recv": check_ins.answered_s,
     }
+    return ComputedFormation(ends, check_ins)
 
 
 def _connect_ring(successor_known: Times, latency_s: Times, costs: Costs) -> tuple[Times, Times]:
@@ -152,3 +179,36 @@ def _connect_ring(successor_known: Times, latency_s: Times, costs: Costs) -> tup
     # written its own hello and the predecessor's ACK, the end of the handshake, has arrived.
     accepted = np.maximum(written, np.roll(connected + handshake_s, 1)) + costs.accept_s
     return connected, np.maximum(accepted, np.roll(hello_arrives, 1)) + costs.recv_s
+
+
+def path_to_ring(cluster: SimulatedCluster, check_ins: CheckIns, rank: int) -> Piece | None:
+    """Return the chain of causes until a rank of a computed formation has read its predecessor's
+    hello. This follows `_connect_ring`, for the one rank through which the critical path leads.
+    """
+    costs, before = cluster.world.costs, (rank - 1) % cluster.spec.nranks
+    latencies_s = cluster.wiring(PREV)
+
+    def connect(number: int) -> tuple[Piece | None, float, float]:
+        """Return the chain until a rank has connected, that time, and the handshake's latency."""
+        known, handshake_s = path_to_answer(check_ins, number), costs.handshake_latency_s
+        assert known is not None
+        handshake_s = float(latencies_s[number]) if handshake_s is None else handshake_s
+        asked_s = known.until + costs.connect_s
+        connected_s = asked_s + handshake_s + handshake_s
+        ends: Ends = ((asked_s, "cpu"), (connected_s, "latency"))
+        return extended(known, number, "bootstrap.connect", ends), connected_s, handshake_s
+
+    cause, connected_s, _ = connect(rank)
+    predecessor, predecessor_connected_s, handshake_s = connect(before)
+    ready_s, established_s = connected_s + costs.send_s, predecessor_connected_s + handshake_s
+    accepted_s = max(ready_s, established_s) + costs.accept_s
+    written_s = predecessor_connected_s + costs.send_s
+    leaves_s = written_s + costs.byte_s * HELLO_BYTES
+    hello_s = leaves_s + float(latencies_s[before])
+    if hello_s > accepted_s:
+        hello: Ends = ((written_s, "cpu"), (leaves_s, "bytes"), (hello_s, "latency"))
+        cause = extended(predecessor, before, "bootstrap.connect", hello)
+    elif established_s >= ready_s:
+        cause = extended(predecessor, before, "bootstrap.connect", ((established_s, "latency"),))
+    formed_s = max(accepted_s, hello_s) + costs.recv_s
+    return extended(cause, rank, "bootstrap.accept", ((formed_s, "cpu"),))
