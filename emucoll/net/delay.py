@@ -147,7 +147,7 @@ class LateChannel(TcpChannel):
         """
         super().ready(event & select.EPOLLOUT)
         self._gone = self._gone or bool(event & GONE)
-        if event & ~select.EPOLLOUT and self._fd >= 0:
+        if event & ~select.EPOLLOUT and self._sock.fileno() >= 0:
             self._take()
 
     def _take(self) -> None:
@@ -193,7 +193,7 @@ class LateChannel(TcpChannel):
         try:
             while len(parts) + len(self._due) < n:
                 parts += self._pop_due_bytes(n)
-                if not self._due and (self._ended or self._fd < 0):
+                if not self._due and (self._ended or self._sock.fileno() < 0):
                     raise self._error or self._short_read_error(n, len(parts))
                 yield from self._wait()
         except BaseException:
@@ -212,7 +212,7 @@ class LateChannel(TcpChannel):
                 raise self._error
             if self._ended:
                 return b""
-            if self._fd < 0:
+            if self._sock.fileno() < 0:
                 raise ConnectionClosed("the channel was closed")
             yield from self._wait()
         return self._pop_due_bytes(limit)
@@ -285,7 +285,7 @@ class LateListener(TcpListener):
                 raise error
             self._accept_all()  # needed after an error, or if TAKEN_CONNECTIONS were held
             if not self._taken and self._error is None:
-                if self._fd < 0:
+                if self._sock.fileno() < 0:
                     raise ConnectionClosed("the listener was closed")
                 await wait_readable(self)
         return self._taken.popleft()

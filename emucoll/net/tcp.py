@@ -73,7 +73,6 @@ class TcpChannel(Pollable):
     __slots__ = (
         "_ahead",
         "_broken",
-        "_fd",
         "_gone",
         "_network",
         "_queue",
@@ -94,7 +93,6 @@ class TcpChannel(Pollable):
         super().__init__()
         self._network = network
         self._sock = sock
-        self._fd = fd
         self._ahead = b""
         self._queue: bytearray | None = None
         self._readable = readable
@@ -155,7 +153,8 @@ class TcpChannel(Pollable):
         connection is lost.
         """
         self._network.counters.other += 1
-        waiting = fcntl.ioctl(self._fd, termios.TIOCOUTQ, bytes(4))  # the same number as SIOCOUTQ
+        # TIOCOUTQ is the same number as SIOCOUTQ.
+        waiting = fcntl.ioctl(self._sock.fileno(), termios.TIOCOUTQ, bytes(4))
         if waiting == bytes(4):
             return False
         code = self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -177,9 +176,9 @@ class TcpChannel(Pollable):
         """Ask epoll to report when the socket can take more bytes."""
         self._network.counters.other += 1
         if self._registered:
-            self._network.epoll.modify(self._fd, _INOUT)
+            self._network.epoll.modify(self._sock.fileno(), _INOUT)
         else:
-            self._network.epoll.register(self._fd, _INOUT)
+            self._network.epoll.register(self._sock.fileno(), _INOUT)
             self._registered = True
 
     def _write_queue(self) -> None:
@@ -318,7 +317,7 @@ class TcpChannel(Pollable):
     def _register(self) -> None:
         """Let the next read wait for an event. Epoll also reports what has arrived already."""
         self._network.counters.other += 1
-        self._network.epoll.register(self._fd, _IN)
+        self._network.epoll.register(self._sock.fileno(), _IN)
         self._readable, self._registered = False, True
 
     def delay_acknowledgements(self) -> None:
@@ -346,7 +345,7 @@ class TcpChannel(Pollable):
         at most one byte was read ahead.
         """
         return (
-            self._fd >= 0
+            self._sock.fileno() >= 0
             and len(self._ahead) < 2
             and not (self._queue or self._broken or self.reader)
         )
@@ -358,11 +357,13 @@ class TcpChannel(Pollable):
         self.reader = reader
         if not self._registered:
             self._register()
-        return self._fd, self._readable, self._gone, self._ahead[0] if self._ahead else -1
+        ahead = self._ahead[0] if self._ahead else -1
+        return self._sock.fileno(), self._readable, self._gone, ahead
 
     def take_back(self, readable: bool, gone: bool, ahead: int) -> None:
         """End the loan, with what the borrower knows by now."""
-        self.reader, self._readable, self._gone = None, readable or self._fd < 0, gone
+        self.reader, self._gone = None, gone
+        self._readable = readable or self._sock.fileno() < 0
         self._ahead = b"" if ahead < 0 else bytes((ahead,))
 
     def put_back(self, data: bytes) -> None:
@@ -386,18 +387,17 @@ class TcpChannel(Pollable):
 
     def error_for(self, error: OSError) -> Exception:
         """Return the exception for an error of the socket."""
-        if error.errno in _RESET_ERRNOS or self._fd < 0:
+        if error.errno in _RESET_ERRNOS or self._sock.fileno() < 0:
             return ConnectionClosed(f"the connection was lost: {error.strerror or error}")
         return ConnectFailed(f"the socket failed: {error.strerror or error}")
 
     def close(self) -> None:
         """See Channel.close."""
-        if self._fd < 0:
+        if self._sock.fileno() < 0:
             return
         if self._queue:
             self._write_queue()
-        self._network.channels[self._fd] = None
-        self._fd = -1
+        self._network.channels[self._sock.fileno()] = None
         self._broken = self._broken or self._queue is not None
         self._queue = None
         self._sock.close()
@@ -410,7 +410,7 @@ class TcpChannel(Pollable):
         """Close the connection with a reset, which leaves no TIME_WAIT behind. For the end of a
         run.
         """
-        if self._fd >= 0:
+        if self._sock.fileno() >= 0:
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
             self.close()
 
@@ -418,21 +418,20 @@ class TcpChannel(Pollable):
 class TcpListener(Pollable):
     """A bound, listening socket (implements `emucoll.net.base.Listener`)."""
 
-    __slots__ = ("_fd", "_network", "_registered", "_sock", "address", "hear_of")
+    __slots__ = ("_network", "_registered", "_sock", "address", "hear_of")
 
     def __init__(self, network: "TcpNetwork", sock: socket.SocketType, address: Address) -> None:
         """Take over a listening, non-blocking socket."""
         super().__init__()
         self._network = network
         self._sock = sock
-        self._fd = sock.fileno()
         self._registered = False
         self.address = address
         self.hear_of: Callable[[TcpChannel, str], None] | None = None
         """A function that is called with each accepted connection and the peer's IP address; None
         for none.
         """
-        network.channels[self._fd] = self
+        network.channels[sock.fileno()] = self
 
     async def accept(self) -> TcpChannel:
         """See Listener.accept. Skips peers that closed the connection before it was accepted."""
@@ -444,11 +443,11 @@ class TcpListener(Pollable):
 
     def fileno(self) -> int:
         """Return the descriptor, for a compiled loop that accepts while `accept` is not called."""
-        return self._fd
+        return self._sock.fileno()
 
     def waiting(self) -> int:
         """Return how many connections have not been accepted yet; 0 if the kernel does not say."""
-        if self._fd < 0:
+        if self._sock.fileno() < 0:
             return 0
         info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_END)
         return int.from_bytes(info[_BACKLOG_END - 4 :], sys.byteorder) if info else 0
@@ -469,7 +468,7 @@ class TcpListener(Pollable):
         """Ask epoll to report new peers."""
         if not self._registered:
             self._network.counters.other += 1
-            self._network.epoll.register(self._fd, select.EPOLLIN | select.EPOLLET)
+            self._network.epoll.register(self._sock.fileno(), select.EPOLLIN | select.EPOLLET)
             self._registered = True
 
     def _take(self) -> TcpChannel | None:
@@ -485,7 +484,7 @@ class TcpListener(Pollable):
             except (ConnectionAbortedError, InterruptedError):
                 continue
             except OSError as error:
-                if self._fd < 0:
+                if self._sock.fileno() < 0:
                     raise ConnectionClosed("the listener was closed") from None
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     raise ListenFailed(
@@ -506,10 +505,9 @@ class TcpListener(Pollable):
 
     def close(self) -> None:
         """See Listener.close."""
-        if self._fd < 0:
+        if self._sock.fileno() < 0:
             return
-        self._network.channels[self._fd] = None
-        self._fd = -1
+        self._network.channels[self._sock.fileno()] = None
         self._sock.close()
         if self.reader is not None:
             self.reader.step()

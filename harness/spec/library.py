@@ -8,7 +8,6 @@ from emucoll.harness.formatting import pluralize
 from emucoll.harness.spec.faults import RankNeverStart
 from emucoll.harness.spec.groups import GroupKind
 from emucoll.harness.spec.run import Spec
-from emucoll.harness.spec.topology import MAX_GPUS, VARIABLE, users_topology
 from emucoll.hosts import host_sizes
 
 FORMATION = "library"
@@ -44,6 +43,9 @@ def fill_in_library(fields: dict[str, Any]) -> None:
     """Give the fields of a spec with a library the values that the user has left open. Raises
     UsageError.
     """
+    # Imported late, so that the workers of other runs do not inherit the XML parser.
+    from emucoll.harness.spec.topology import users_topology
+
     fields["formation"] = FORMATION
     if fields["real"] is None:
         is_small = fields["nranks"] <= MAX_ALL_REAL_BY_DEFAULT
@@ -71,6 +73,8 @@ def check_library(spec: Spec) -> None:
 
 
 def _check_hosts(spec: Spec) -> None:
+    from emucoll.harness.spec.topology import MAX_GPUS, VARIABLE, users_topology
+
     sizes = host_sizes(spec.ranks_per_host)
     topology = users_topology()
     gpus = MAX_GPUS if topology is None else len(topology.gpu_bus_ids)

@@ -396,14 +396,15 @@ class Worker:
         large pieces.
         """
         # Each rank has a `Ring`: its connections to the next and the previous rank.
-        rings = [ring for ring in self._initialization.rings if ring is not None]
+        rings = self._initialization.rings
         self._network.dispatch_in_order(  # the lowest is served first
-            (channel, position)
-            for position, ring in enumerate(rings)
+            (channel, rank.slot)
+            for rank, ring in zip(self._ranks, rings, strict=True)
+            if ring is not None
             for channel in (ring.next, ring.prev)
         )
-        if rings:  # this one comes from the previous worker
-            self._network.dispatch_in_order([(rings[0].prev, math.inf)])
+        if first := next(filter(None, rings), None):  # it reads from the previous worker
+            self._network.dispatch_in_order([(first.prev, math.inf)])
 
     # -- reports to the controller
 

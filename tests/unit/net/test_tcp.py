@@ -222,7 +222,7 @@ async def test_out_of_descriptors() -> None:
     try:
         listener = network.listen()
         near = await network.connect(listener.address, 10.0)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (near._fd + 1, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (near._sock.fileno() + 1, hard))
         with pytest.raises(ListenFailed, match="descriptor"):
             await listener.accept()
         with pytest.raises(ListenFailed):
