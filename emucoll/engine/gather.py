@@ -8,22 +8,29 @@ import math
 import os
 import types
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
 
 import numpy as np
 
-from emucoll.collectives.driver import Collective, Place
+from emucoll.collectives.driver import Collective, Place, run_from
 from emucoll.collectives.rings import HEADER_BYTES
 from emucoll.collectives.schedule import NEXT, PREV, Line
+from emucoll.collectives.table import Rows
 from emucoll.engine import gather_loop as loop
+from emucoll.engine import table_file
 from emucoll.engine.calling import TURN_NS, CompiledLoop, collect_counts
 from emucoll.engine.gather_loop import NO_END, Memory
 from emucoll.engine.program import translate
+from emucoll.engine.table_file import TableFile
 from emucoll.libc import EVENT, Array
 from emucoll.net.base import Channel
 from emucoll.net.tcp import TcpChannel, TcpNetwork
 from emucoll.net.waits import Stepped, running_waiter
 from emucoll.rank import Rank
 from emucoll.trace import Trace
+
+_MAX_ARRIVED = 4096
+"""How many numbers of newly arrived ranks are collected. All of a worker's would take megabytes."""
 
 
 def allocate(count: int) -> Memory:
@@ -42,7 +49,7 @@ def allocate(count: int) -> Memory:
         transfers=np.zeros(0, loop.TRANSFER),
         spent_ns=np.zeros(0, np.int64),
         events=np.zeros(2 * loop.EVENTS_PER_POLL, EVENT),
-        buffer=np.zeros(loop.PIECE_BYTES + 1, np.uint8),
+        buffer=np.zeros(loop.READ_BYTES, np.uint8),
         scratch=np.zeros(2, np.int64),
     )
 
@@ -93,7 +100,8 @@ class Engine:
         self._memory.control["epoll"] = network.epoll.fileno()
         self._memory.control["in_ring_order"] = in_ring_order
         self._serve = compiled(self._memory)
-        self._guests: dict[int, _Guest] = {}
+        self._guests: list[_Guest | None] = [None] * trace.count
+        self._guest_count = 0
         self._arrived: list[int] = []
         """For each rank that is not in the memory yet: its slot, then the first fields of its RANK
         and of both ENDs. To write many at once is faster.
@@ -104,11 +112,18 @@ class Engine:
         """By the schedule's id, ranks and rounds: process groups run the same one many times."""
         self._transfer_count = 0
 
+    def allocate_stream_table(self, size: int) -> Rows:
+        """See driver.Engine.allocate_stream_table."""
+        if size >= table_file.MIN_BYTES:
+            with suppress(OSError):  # a sandbox may forbid files in memory
+                return TableFile.create(size)
+        return bytearray(size)
+
     # -- ranks come
 
     def take(
         self, rank: Rank, lines: dict[Line, Channel], collective: Collective
-    ) -> Awaitable[list[Place] | None] | None:
+    ) -> Awaitable[None] | None:
         """See driver.Engine.take. Late channels and those with faults are of other types."""
         to_next, to_prev = lines[NEXT], lines[PREV]
         if type(to_next) is not TcpChannel or type(to_prev) is not TcpChannel or to_next is to_prev:
@@ -120,10 +135,13 @@ class Engine:
             return None
         if self._piece_ranks(collective) > 1:
             to_prev.delay_acknowledgements()
-        if not self.can_go_on or not self._guests:
+        if isinstance(collective.table.memory, TableFile):
+            to_next.never_block()
+        if not self.can_go_on or not self._guest_count:
             self.can_go_on = True
             self._network.dispatcher.lend(self)
         guest = self._guests[rank.slot] = _Guest(self, rank.slot, to_next, to_prev)
+        self._guest_count += 1
         self._arrived += (
             rank.slot,
             number,
@@ -132,19 +150,29 @@ class Engine:
             *to_next.lend(guest),
             *to_prev.lend(guest),
         )
-        return self._stay(guest, collective)
+        if len(self._arrived) >= _MAX_ARRIVED:
+            self._admit_arrived()
+        return self._stay(guest, rank, collective)
 
     @types.coroutine
     def _stay(
-        self, guest: _Guest, collective: Collective
-    ) -> Generator[object, None, list[Place] | None]:
-        """Wait until the rank has left the loop. Return where it has stopped; None at the end."""
+        self, guest: _Guest, rank: Rank, collective: Collective
+    ) -> Generator[object, None, None]:
+        """Wait until the rank has left the loop. If it has stopped, go on in the Python driver."""
         try:
             yield guest.waiter.waits_for
         finally:
-            if guest.slot in self._guests:  # it was cancelled
+            if self._guests[guest.slot] is guest:  # it was cancelled
                 self._release([guest.slot])
-        return None if guest.stop is None else self._hand_over(guest, collective, *guest.stop)
+        if guest.stop is None:
+            collective.compiled_ranks += 1
+        else:
+            yield from self._go_on_in_python(guest, rank, collective)
+
+    async def _go_on_in_python(self, guest: _Guest, rank: Rank, collective: Collective) -> None:
+        assert guest.stop is not None
+        places = self._hand_over(guest, collective, *guest.stop)
+        await run_from(rank, {NEXT: guest.next, PREV: guest.prev}, collective, places)
 
     def _add_collective(self, collective: Collective) -> int | None:
         """Describe a collective to the loop, and return its index; None if it cannot be run."""
@@ -159,6 +187,7 @@ class Engine:
             table.record_bytes,
             rows.ctypes.data,
             len(rows),
+            table.memory.descriptor if isinstance(table.memory, TableFile) else loop.NO_FILE,
             table.first,
             collective.rounds * table.record_bytes if is_stream else 0,
             len(programs),
@@ -232,10 +261,11 @@ class Engine:
             memory.spent_ns[phases] = 0
         if not left:
             return
+        guests = self._release(left)
         if memory.ranks[left[-1]]["state"] == loop.STOPPED:
             connection, count, errno = memory.control[["unread_on", "unread_bytes", "errno"]].item()
-            self._guests[left[-1]].stop = connection, memory.buffer[:count].tobytes(), errno
-        for guest in self._release(left):
+            guests[-1].stop = connection, memory.buffer[:count].tobytes(), errno
+        for guest in guests:
             guest.waiter.step()
 
     def poll(self) -> list[tuple[int, int]]:
@@ -278,14 +308,16 @@ class Engine:
     def _release(self, slots: list[int]) -> list[_Guest]:
         """Take ranks out of the loop, and give their connections back to the channels."""
         self._admit_arrived()
-        memory, guests = self._memory, [self._guests.pop(slot) for slot in slots]
+        memory, guests = self._memory, list(filter(None, (self._guests[slot] for slot in slots)))
+        self._guest_count -= len(guests)
         ends = _as_integers(memory.ends)[slots]
         memory.end_of_fd[ends[..., 0]] = NO_END
         memory.is_marked[slots] = False
         for guest, (to_next, to_prev) in zip(guests, ends[..., 1:4].tolist(), strict=True):
+            self._guests[guest.slot] = None
             guest.next.take_back(*to_next)
             guest.prev.take_back(*to_prev)
-        if not self._guests:
+        if not self._guest_count:
             self._network.dispatcher.lend(None)
         return guests
 

@@ -78,6 +78,7 @@ class Alarms(Pollable):
         self._number = count()
         self._set_for = float("inf")
         self._network = network
+        network.make_room(self._timer.fd)
         network.channels[self._timer.fd] = self
         network.epoll.register(self._timer.fd, select.EPOLLIN | select.EPOLLET)
 
@@ -136,7 +137,7 @@ class LateChannel(TcpChannel):
         """Whether the stream's end is due, and whether the channel holds more than HELD_BYTES."""
         self._error: Exception | None = None
         sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-        self._mark_unreadable()
+        self._register()
         if readable:
             self._take()
 
@@ -146,7 +147,7 @@ class LateChannel(TcpChannel):
         """
         super().ready(event & select.EPOLLOUT)
         self._gone = self._gone or bool(event & GONE)
-        if event & ~select.EPOLLOUT and self._fd >= 0:
+        if event & ~select.EPOLLOUT and self._sock.fileno() >= 0:
             self._take()
 
     def _take(self) -> None:
@@ -192,7 +193,7 @@ class LateChannel(TcpChannel):
         try:
             while len(parts) + len(self._due) < n:
                 parts += self._pop_due_bytes(n)
-                if not self._due and (self._ended or self._fd < 0):
+                if not self._due and (self._ended or self._sock.fileno() < 0):
                     raise self._error or self._short_read_error(n, len(parts))
                 yield from self._wait()
         except BaseException:
@@ -211,7 +212,7 @@ class LateChannel(TcpChannel):
                 raise self._error
             if self._ended:
                 return b""
-            if self._fd < 0:
+            if self._sock.fileno() < 0:
                 raise ConnectionClosed("the channel was closed")
             yield from self._wait()
         return self._pop_due_bytes(limit)
@@ -284,7 +285,7 @@ class LateListener(TcpListener):
                 raise error
             self._accept_all()  # needed after an error, or if TAKEN_CONNECTIONS were held
             if not self._taken and self._error is None:
-                if self._fd < 0:
+                if self._sock.fileno() < 0:
                     raise ConnectionClosed("the listener was closed")
                 await wait_readable(self)
         return self._taken.popleft()
@@ -315,6 +316,8 @@ class LateNetwork(TcpNetwork):
     can be given a delay of its own.
     """
 
+    _channel_type, _listener_type = LateChannel, LateListener
+
     def __init__(
         self, source: str, delay_s: float, after_dispatch: Callable[[], None] | None = None
     ) -> None:
@@ -327,9 +330,3 @@ class LateNetwork(TcpNetwork):
     def held_descriptors(self) -> int:
         """The number of open sockets, without the timer."""
         return super().held_descriptors - 1
-
-    def _listener(self, sock: socket.SocketType, address: Address) -> TcpListener:
-        return LateListener(self, sock, address)
-
-    def _channel(self, sock: socket.SocketType, fd: int, readable: bool) -> TcpChannel:
-        return LateChannel(self, sock, fd, readable)

@@ -2,7 +2,7 @@
 
 One epoll instance per process watches all sockets. The event loop (uvloop or asyncio) sees only the
 descriptor of that instance. Sockets are edge-triggered, and are registered once, when a coroutine
-first has to wait for them. An event is dispatched through a dictionary, so that a received block
+first has to wait for them. An event is dispatched through a list, so that a received block
 costs neither an event-loop handle nor an epoll_ctl.
 
 A process binds its outgoing connections to its own source address without a port
@@ -15,6 +15,7 @@ This module must not know what the bytes mean.
 import asyncio
 import errno
 import fcntl
+import mmap
 import os
 import select
 import socket
@@ -58,6 +59,7 @@ _IN = select.EPOLLIN | select.EPOLLRDHUP | select.EPOLLET
 _INOUT = _IN | select.EPOLLOUT
 GONE = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 """The events that say that the peer has closed the connection or that it failed."""
+_MORE_DESCRIPTORS = 1024
 _DONT_WAIT = socket.MSG_DONTWAIT
 _STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 _BACKLOG_END = 28  # struct tcp_info up to tcpi_unacked: a listener's unaccepted connections
@@ -71,7 +73,6 @@ class TcpChannel(Pollable):
     __slots__ = (
         "_ahead",
         "_broken",
-        "_fd",
         "_gone",
         "_network",
         "_queue",
@@ -92,7 +93,6 @@ class TcpChannel(Pollable):
         super().__init__()
         self._network = network
         self._sock = sock
-        self._fd = fd
         self._ahead = b""
         self._queue: bytearray | None = None
         self._readable = readable
@@ -153,7 +153,8 @@ class TcpChannel(Pollable):
         connection is lost.
         """
         self._network.counters.other += 1
-        waiting = fcntl.ioctl(self._fd, termios.TIOCOUTQ, bytes(4))  # the same number as SIOCOUTQ
+        # TIOCOUTQ is the same number as SIOCOUTQ.
+        waiting = fcntl.ioctl(self._sock.fileno(), termios.TIOCOUTQ, bytes(4))
         if waiting == bytes(4):
             return False
         code = self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -175,9 +176,9 @@ class TcpChannel(Pollable):
         """Ask epoll to report when the socket can take more bytes."""
         self._network.counters.other += 1
         if self._registered:
-            self._network.epoll.modify(self._fd, _INOUT)
+            self._network.epoll.modify(self._sock.fileno(), _INOUT)
         else:
-            self._network.epoll.register(self._fd, _INOUT)
+            self._network.epoll.register(self._sock.fileno(), _INOUT)
             self._registered = True
 
     def _write_queue(self) -> None:
@@ -210,7 +211,7 @@ class TcpChannel(Pollable):
                     break
                 if not self._readable:
                     if not self._registered:
-                        self._mark_unreadable()
+                        self._register()
                     waits_for = begin_read_wait(self)
                     try:
                         yield waits_for
@@ -219,21 +220,23 @@ class TcpChannel(Pollable):
                 # Ask for one byte more than needed: a shorter result shows that the socket is
                 # empty, which saves a read that fails with EAGAIN. Not more, so that each message
                 # still costs a read of its own.
-                want = n - len(data) + 1
+                missing = n - len(data)
                 self._network.counters.reads += 1
                 try:
-                    more = self._sock.recv(want, _DONT_WAIT)
+                    more = self._sock.recv(missing + 1, _DONT_WAIT)
                 except BlockingIOError:
-                    self._mark_unreadable()
+                    self._readable = False
                     continue
                 except OSError as error:
                     raise self.error_for(error) from None
-                if len(more) < want:
+                if len(more) == missing:  # the usual case
+                    self._readable, self._ahead = self._gone, b""
+                    return data + more
+                if len(more) < missing:
                     if not more:
                         raise self._short_read_error(n, len(data))
-                    if not self._gone:
-                        self._mark_unreadable()
-                data = data + more if data else more
+                    self._readable = self._gone
+                data += more
         except BaseException:
             self._ahead = data
             raise
@@ -257,7 +260,7 @@ class TcpChannel(Pollable):
                 while have < n:
                     if not self._readable:
                         if not self._registered:
-                            self._mark_unreadable()
+                            self._register()
                         yield from wait_readable(self)
                     got = self._read_into(view[have:])
                     if got == 0:
@@ -285,7 +288,7 @@ class TcpChannel(Pollable):
         while True:
             if not self._readable:
                 if not self._registered:
-                    self._mark_unreadable()
+                    self._register()
                 waits_for = begin_read_wait(self)
                 try:
                     yield waits_for
@@ -303,26 +306,29 @@ class TcpChannel(Pollable):
         try:
             got = self._sock.recv_into(view, 0, _DONT_WAIT)
         except BlockingIOError:
-            self._mark_unreadable()
+            self._readable = False
             return -1
         except OSError as error:
             raise self.error_for(error) from None
         if got < len(view) and got and not self._gone:
-            self._mark_unreadable()
+            self._readable = False
         return got
 
-    def _mark_unreadable(self) -> None:
-        """Note that the socket is empty, so that the next read waits for an event."""
-        self._readable = False
-        if not self._registered:
-            self._network.counters.other += 1
-            self._network.epoll.register(self._fd, _IN)
-            self._registered = True
+    def _register(self) -> None:
+        """Let the next read wait for an event. Epoll also reports what has arrived already."""
+        self._network.counters.other += 1
+        self._network.epoll.register(self._sock.fileno(), _IN)
+        self._readable, self._registered = False, True
 
     def delay_acknowledgements(self) -> None:
         """Let the kernel acknowledge a read, not each segment as it does after a pause."""
         self._network.counters.other += 1
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+
+    def never_block(self) -> None:
+        """Prepare for calls that cannot be given MSG_DONTWAIT. An accepted socket would block."""
+        self._network.counters.other += 1
+        self._sock.setblocking(False)
 
     def own_address(self) -> Address:
         """Return the address of this end. Raises OSError if the connection is closed."""
@@ -339,7 +345,7 @@ class TcpChannel(Pollable):
         at most one byte was read ahead.
         """
         return (
-            self._fd >= 0
+            self._sock.fileno() >= 0
             and len(self._ahead) < 2
             and not (self._queue or self._broken or self.reader)
         )
@@ -350,12 +356,14 @@ class TcpChannel(Pollable):
         """
         self.reader = reader
         if not self._registered:
-            self._mark_unreadable()
-        return self._fd, self._readable, self._gone, self._ahead[0] if self._ahead else -1
+            self._register()
+        ahead = self._ahead[0] if self._ahead else -1
+        return self._sock.fileno(), self._readable, self._gone, ahead
 
     def take_back(self, readable: bool, gone: bool, ahead: int) -> None:
         """End the loan, with what the borrower knows by now."""
-        self.reader, self._readable, self._gone = None, readable or self._fd < 0, gone
+        self.reader, self._gone = None, gone
+        self._readable = readable or self._sock.fileno() < 0
         self._ahead = b"" if ahead < 0 else bytes((ahead,))
 
     def put_back(self, data: bytes) -> None:
@@ -379,18 +387,17 @@ class TcpChannel(Pollable):
 
     def error_for(self, error: OSError) -> Exception:
         """Return the exception for an error of the socket."""
-        if error.errno in _RESET_ERRNOS or self._fd < 0:
+        if error.errno in _RESET_ERRNOS or self._sock.fileno() < 0:
             return ConnectionClosed(f"the connection was lost: {error.strerror or error}")
         return ConnectFailed(f"the socket failed: {error.strerror or error}")
 
     def close(self) -> None:
         """See Channel.close."""
-        if self._fd < 0:
+        if self._sock.fileno() < 0:
             return
         if self._queue:
             self._write_queue()
-        self._network.channels.pop(self._fd, None)
-        self._fd = -1
+        self._network.channels[self._sock.fileno()] = None
         self._broken = self._broken or self._queue is not None
         self._queue = None
         self._sock.close()
@@ -403,7 +410,7 @@ class TcpChannel(Pollable):
         """Close the connection with a reset, which leaves no TIME_WAIT behind. For the end of a
         run.
         """
-        if self._fd >= 0:
+        if self._sock.fileno() >= 0:
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
             self.close()
 
@@ -411,21 +418,20 @@ class TcpChannel(Pollable):
 class TcpListener(Pollable):
     """A bound, listening socket (implements `emucoll.net.base.Listener`)."""
 
-    __slots__ = ("_fd", "_network", "_registered", "_sock", "address", "hear_of")
+    __slots__ = ("_network", "_registered", "_sock", "address", "hear_of")
 
     def __init__(self, network: "TcpNetwork", sock: socket.SocketType, address: Address) -> None:
         """Take over a listening, non-blocking socket."""
         super().__init__()
         self._network = network
         self._sock = sock
-        self._fd = sock.fileno()
         self._registered = False
         self.address = address
         self.hear_of: Callable[[TcpChannel, str], None] | None = None
         """A function that is called with each accepted connection and the peer's IP address; None
         for none.
         """
-        network.channels[self._fd] = self
+        network.channels[sock.fileno()] = self
 
     async def accept(self) -> TcpChannel:
         """See Listener.accept. Skips peers that closed the connection before it was accepted."""
@@ -437,11 +443,11 @@ class TcpListener(Pollable):
 
     def fileno(self) -> int:
         """Return the descriptor, for a compiled loop that accepts while `accept` is not called."""
-        return self._fd
+        return self._sock.fileno()
 
     def waiting(self) -> int:
         """Return how many connections have not been accepted yet; 0 if the kernel does not say."""
-        if self._fd < 0:
+        if self._sock.fileno() < 0:
             return 0
         info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_END)
         return int.from_bytes(info[_BACKLOG_END - 4 :], sys.byteorder) if info else 0
@@ -462,7 +468,7 @@ class TcpListener(Pollable):
         """Ask epoll to report new peers."""
         if not self._registered:
             self._network.counters.other += 1
-            self._network.epoll.register(self._fd, select.EPOLLIN | select.EPOLLET)
+            self._network.epoll.register(self._sock.fileno(), select.EPOLLIN | select.EPOLLET)
             self._registered = True
 
     def _take(self) -> TcpChannel | None:
@@ -478,7 +484,7 @@ class TcpListener(Pollable):
             except (ConnectionAbortedError, InterruptedError):
                 continue
             except OSError as error:
-                if self._fd < 0:
+                if self._sock.fileno() < 0:
                     raise ConnectionClosed("the listener was closed") from None
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     raise ListenFailed(
@@ -499,10 +505,9 @@ class TcpListener(Pollable):
 
     def close(self) -> None:
         """See Listener.close."""
-        if self._fd < 0:
+        if self._sock.fileno() < 0:
             return
-        self._network.channels.pop(self._fd, None)
-        self._fd = -1
+        self._network.channels[self._sock.fileno()] = None
         self._sock.close()
         if self.reader is not None:
             self.reader.step()
@@ -532,6 +537,9 @@ class _Connecting(Pollable):
 class TcpNetwork:
     """All sockets of a process (implements `emucoll.net.base.Network`)."""
 
+    _channel_type: Callable[..., TcpChannel] = TcpChannel
+    _listener_type: Callable[..., TcpListener] = TcpListener
+
     def __init__(self, source: str, after_dispatch: Callable[[], None] | None = None) -> None:
         """Use the address `source`, IPv4 or IPv6, and the running event loop. `after_dispatch` is
         called after each round of events.
@@ -540,12 +548,14 @@ class TcpNetwork:
         """The address of this process's listeners and outgoing connections."""
         self.counters = Counters()
         self.epoll = select.epoll()
-        self.channels: dict[int, Watched] = {}
-        """The objects that handle the events of each descriptor."""
-        self.scratch = memoryview(bytearray(SCRATCH_BYTES))
-        """The buffer into which `recv_some` of all channels reads."""
+        self.channels: list[Watched | None] = [None]
+        """The objects that handle the events, by descriptor. A dictionary would take eight times
+        the memory.
+        """
         self.peak_descriptors = 0
         """The highest number that a socket's descriptor has had."""
+        self.scratch = memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # no page yet
+        """The buffer into which `recv_some` of all channels reads."""
         self.receive_buffer_bytes: int | None = None
         """The receive buffer of accepted connections; None lets the kernel tune it, as
         NCCL does.
@@ -580,7 +590,7 @@ class TcpNetwork:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, self.receive_buffer_bytes)
             sock.bind((self.source, 0))
             sock.listen(backlog)
-            name = sock.getsockname()
+            host, *port_and_scope = sock.getsockname()
         except OSError as error:
             sock.close()
             why = (
@@ -589,7 +599,7 @@ class TcpNetwork:
                 else error.strerror
             )
             raise ListenFailed(f"no listener on {self.source}: {why}") from None
-        return self._listener(sock, Address(*name))
+        return self._listener_type(self, sock, Address(sys.intern(host), *port_and_scope))
 
     def _socket(self) -> tuple[socket.SocketType, int]:
         """Return a new non-blocking socket and its descriptor."""
@@ -597,22 +607,22 @@ class TcpNetwork:
         fd = sock.fileno()
         if fd > self.peak_descriptors:
             self.peak_descriptors = fd
+            if fd >= len(self.channels):
+                self.make_room(fd)
         return sock, fd
 
-    def _listener(self, sock: socket.SocketType, address: Address) -> TcpListener:
-        """Return the Listener for a listening socket."""
-        return TcpListener(self, sock, address)
-
-    def _channel(self, sock: socket.SocketType, fd: int, readable: bool) -> TcpChannel:
-        """Return the Channel for a connected socket."""
-        return TcpChannel(self, sock, fd, readable)
+    def make_room(self, fd: int) -> None:
+        """Let `channels` reach beyond the descriptor `fd`."""
+        self.channels += [None] * (fd + _MORE_DESCRIPTORS - len(self.channels))
 
     def adopt(self, fd: int) -> TcpChannel:
         """Return a Channel for an accepted connection, given its descriptor."""
         if fd > self.peak_descriptors:
             self.peak_descriptors = fd
+            if fd >= len(self.channels):
+                self.make_room(fd)
         sock = socket.SocketType(self._family, _STREAM, 0, fd)
-        return self._channel(sock, fd, readable=True)
+        return self._channel_type(self, sock, fd, True)
 
     async def connect(self, address: Address, deadline_s: float) -> TcpChannel:
         """See Network.connect."""
@@ -626,10 +636,11 @@ class TcpNetwork:
             ) from None
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            target: tuple[object, ...] = address
             if self._family == socket.AF_INET:
                 sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
                 sock.bind((self.source, 0))
-            target = address if self._family == socket.AF_INET6 else address[:2]
+                target = address[:2]
             code = sock.connect_ex(target)
             if code == errno.EINPROGRESS:
                 # On loopback the peer has answered already, but the kernel could not process that
@@ -647,7 +658,7 @@ class TcpNetwork:
         except BaseException:
             sock.close()
             raise
-        return self._channel(sock, fd, readable=False)
+        return self._channel_type(self, sock, fd, False)
 
     async def _finish_connect(
         self, sock: socket.SocketType, address: Address, deadline_s: float
@@ -667,20 +678,20 @@ class TcpNetwork:
             raise DeadlineExceeded(f"{address} did not answer within {deadline_s:g} s") from None
         finally:
             if sock.fileno() >= 0:
-                del self.channels[fd]
+                self.channels[fd] = None
                 self.epoll.unregister(fd)
         return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
 
     @property
     def held_descriptors(self) -> int:
         """The number of open sockets."""
-        return len(self.channels)
+        return len(self.channels) - self.channels.count(None)
 
     def close(self) -> None:
         """Reset all connections and close all listeners and the epoll instance."""
-        for channel in list(self.channels.values()):
+        for channel in list(filter(None, self.channels)):
             channel.abort()
-        self.channels.clear()
+        self.channels[:] = [None] * len(self.channels)
         if not self.epoll.closed:
             self.dispatcher.close()
             self.epoll.close()

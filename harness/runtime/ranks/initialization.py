@@ -16,7 +16,7 @@ import numpy as np
 
 from emucoll.collectives.driver import Collective, Engine, run
 from emucoll.collectives.schedule import NEXT, PREV, Traffic
-from emucoll.collectives.table import RecordTable, WrongBlocks
+from emucoll.collectives.table import RecordTable, Rows, WrongBlocks
 from emucoll.errors import UsageError
 from emucoll.harness.runtime.ranks.allgather_progress import gathered_share
 from emucoll.harness.runtime.ranks.coroutine_gathers import CoroutineGathers
@@ -191,31 +191,37 @@ class Initialization:
 
     def published_addresses(self) -> bytes:
         """Return the addresses of all ranks' listeners, 28 bytes each; zeros for external ranks."""
-        zeros = bytes(ADDRESS_BYTES * len(self.plan.published))
-        return b"".join(
-            b"".join(pack_address(listener.address) for listener in listeners) or zeros
-            for listeners in self._listeners
-        )
+        packed, zeros = bytearray(), bytes(ADDRESS_BYTES * len(self.plan.published))
+        for listeners in self._listeners:
+            for listener in listeners:
+                packed += pack_address(listener.address)
+            if not listeners:
+                packed += zeros
+        return bytes(packed)
 
-    def make_tables(self, addresses: bytes | None, ranks: int) -> None:
+    def make_tables(self, addresses: bytes | None, first_rank: int, ranks: int) -> None:
         """Prepare the records against which the AllGathers are verified.
 
-        `addresses` are those that the ranks of all workers have published, or None if no record
-        holds any. `ranks` is the number of this worker's ranks that take part.
+        `addresses` are those that the ranks from `first_rank` on have published, or None if no
+        record holds any. `ranks` is the number of this worker's ranks that take part.
         """
         spec, plan, n = self._spec, self.plan, self._spec.nranks
         local_ranks = range(self._setup.first, self._setup.first + self._setup.count)
         for index, gather in enumerate(plan.gathers):
             # The table holds only the records that can reach this worker's ranks in these rounds.
             reach = gather.knows(n, spec.steps)
+            allocate: Callable[[int], Rows] = bytearray
+            is_stream = gather.schedule.flow == "cut-through"
+            if self._engine is not None and is_stream and sum(reach) >= n - 1:
+                allocate = self._engine.allocate_stream_table
             table = RecordTable.derived(
-                n, gather.record_bytes, spec.seed, index, local_ranks, reach
+                n, gather.record_bytes, spec.seed, index, local_ranks, reach, allocate
             )
             for listener, offset in gather.addresses:  # real addresses replace the derived bytes
                 assert addresses is not None, "the controller has everybody's address"
                 columns = np.frombuffer(addresses, dtype=np.uint8)
-                columns = columns.reshape(n, len(plan.published), ADDRESS_BYTES)
-                table.lay_over(columns[:, plan.published.index(listener)], offset)
+                columns = columns.reshape(-1, len(plan.published), ADDRESS_BYTES)
+                table.lay_over(columns[:, plan.published.index(listener)], offset, first_rank)
             # Other programs make their own records: the first copy that arrives counts as right.
             table.unknown.update(spec.external_ranks)
             self._gather_calls[gather.phase] = GatherCall.of(gather, table, spec.steps, ranks)
@@ -250,7 +256,8 @@ class Initialization:
         Each step is timed under the timer to which NCCL counts it. NCCL's bootstrap timer begins
         with the formation.
         """
-        await self._start_framework(rank)
+        if self.plan.front is not None:
+            await self._start_framework(rank)
         with rank.span(BOOTSTRAP):
             if self._faults.raises(rank.rank):
                 raise InjectedFault(f"injected: rank {rank.rank} raises")
@@ -285,9 +292,9 @@ class Initialization:
                 parent = Parent(self.job, ring, connections, partial(self._address, listener_name))
                 await self._groups.bring_up(rank, parent)
 
-    async def _finish_formation(self, rank: Rank, ring: Ring) -> None:
-        """Complete a rank's formation: open its remaining listeners, then wait until all ranks have
-        formed.
+    def _finish_formation(self, rank: Rank, ring: Ring) -> Awaitable[None]:
+        """Complete a rank's formation: open its remaining listeners. Return what waits until all
+        ranks have formed.
         """
         if not isinstance(ring, Ring):  # the formation may be the user's own code
             name = self._resolved.formation_name
@@ -303,10 +310,11 @@ class Initialization:
             for connection in rank.kept:
                 connection.close()
             rank.kept = ()
-        await self._await_all_formed(rank)
         # `send` suspends above `bound` queued bytes. A whole record is to be queued without that.
         for channel in (ring.next, ring.prev):
-            channel.bound = max(channel.bound, self._largest_record)
+            if channel.bound < self._largest_record:
+                channel.bound = self._largest_record
+        return self._await_all_formed(rank)
 
     def _set_intra_host_delay(self, rank: int, ring: Ring) -> None:
         """Give the ring's connections to neighbours on the same emulated host their own injected

@@ -189,7 +189,7 @@ async def test_a_connect_counts_though_it_fails(world: World) -> None:
     with pytest.raises(ConnectFailed):
         await network.connect(listener.address, 10.0)
     assert network.counters.connects == 1
-    assert len(network.channels) == 0
+    assert not any(network.channels)
 
 
 async def test_an_address_that_is_not_ours_to_bind() -> None:
@@ -222,7 +222,7 @@ async def test_out_of_descriptors() -> None:
     try:
         listener = network.listen()
         near = await network.connect(listener.address, 10.0)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (near._fd + 1, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (near._sock.fileno() + 1, hard))
         with pytest.raises(ListenFailed, match="descriptor"):
             await listener.accept()
         with pytest.raises(ListenFailed):
