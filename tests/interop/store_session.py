@@ -8,6 +8,7 @@ import json
 import multiprocessing
 import os
 import sys
+from multiprocessing.queues import SimpleQueue
 from pathlib import Path
 
 import msgspec
@@ -56,22 +57,25 @@ def refusal(name: str) -> dict[str, object]:
     }
 
 
-def _real_barrier(port: int, rank: int) -> None:
-    elastic_barrier.main(dist.TCPStore("127.0.0.1", port), rank, BARRIER_RANKS)
+def _real_barrier(ports: SimpleQueue, rank: int) -> None:
+    elastic_barrier.main(dist.TCPStore("127.0.0.1", ports.get()), rank, BARRIER_RANKS)
 
 
 def barrier_requests(is_real: bool) -> list[str]:
     """Return the requests that reach a real server from real processes, or from emucoll's ranks."""
+    fork = multiprocessing.get_context("fork")
+    ports = fork.SimpleQueue()
+    ranks = range(BARRIER_RANKS if is_real else 0)
+    processes = [fork.Process(target=_real_barrier, args=(ports, rank)) for rank in ranks]
+    # They are forked before the server has a thread. That one looks up each client's name, and a
+    # process that is forked meanwhile waits for the resolver's lock for ever.
+    for process in processes:
+        process.start()
     server = dist.TCPStore("127.0.0.1", 0, is_master=True)
     with recorded_requests(server.port) as (port, requests):
         if is_real:
-            fork = multiprocessing.get_context("fork")
-            processes = [
-                fork.Process(target=_real_barrier, args=(port, rank))
-                for rank in range(BARRIER_RANKS)
-            ]
-            for process in processes:
-                process.start()
+            for _ in processes:
+                ports.put(port)
             for process in processes:
                 process.join()
                 assert process.exitcode == 0
