@@ -93,7 +93,7 @@ lint: $(VENV)/.installed-dev
 	$(VENV)/bin/mypy --strict
 	$(VENV)/bin/lint-imports --no-logo
 
-bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/bare_connect $(BUILD)/98e21c2 $(VENV)/.installed
+bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/bare_connect $(BUILD)/98e21c2 $(BUILD)/bf5692b $(VENV)/.installed
 	EMUCOLL_HISTORY=off $(VENV)/bin/python -m benchmarks.run $(BENCH_ARGS)
 
 clean:
