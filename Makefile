@@ -12,7 +12,7 @@
 #   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index (SCALE=ci: likewise)
 #   make test-all      all of the above: every test, for hours
 #   make lint          ruff (checks and format), mypy --strict, import-linter
-#   make bench         emucoll beside C programs and beside its first release, as ratios (about 15 minutes)
+#   make bench         emucoll beside C programs, SimPy and earlier commits, as ratios (most of an hour)
 #   make clean         removes .venv and everything that was built or measured here
 #
 # PYTHON names the interpreter, EMUCOLL_CACHE the one folder for wheels and big downloads.
