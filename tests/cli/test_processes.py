@@ -116,7 +116,10 @@ def test_a_sweep_goes_on_when_what_forks_its_runs_was_killed(
 
 def is_interpreter(process: psutil.Process) -> bool:
     """Is it one of its own that forks a run's processes?"""
-    return b"processes.forkserver" in Path(f"/proc/{process.pid}/cmdline").read_bytes()
+    try:
+        return b"processes.forkserver" in Path(f"/proc/{process.pid}/cmdline").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):  # it has ended since it was listed
+        return False
 
 
 def test_a_command_that_was_started_with_sigchld_ignored(emucoll: Commands) -> None:
