@@ -30,7 +30,7 @@ class Ask(NamedTuple):
 
 def ask_all(
     asks: Sequence[Ask],
-    told: Mapping[int, int],
+    published: Mapping[int, int],
     awaiting: int,
     order: Sequence[int],
     latency_s: Seconds,
@@ -44,7 +44,7 @@ def ask_all(
     """Return when each client has each answer, as `[ask, client]`, if they connect at
     `starts_s`, and at equal times in this `order`.
 
-    `told` has, by client, the bytes that it tells the server before it makes the request number
+    `published` has, by client, the bytes that it sends the server before it makes the request
     `awaiting`; the server answers that request only after it has heard all of these clients, or
     with `awaits_next` the next client in a ring. A client works for `prepare_s` before it tells.
     `latency_s` is that from each client to the server, which listens with that `backlog`. Returns
@@ -62,7 +62,7 @@ def ask_all(
     clients["latency_s"] = clients["handshake_latency_s"] = latency_s
     if costs.handshake_latency_s is not None:
         clients["handshake_latency_s"] = costs.handshake_latency_s
-    clients["tells_bytes"][list(told)] = list(told.values())
+    clients["tells_bytes"][list(published)] = list(published.values())
     store = np.zeros(1, dtype=events.STORE)
     store["cpu_free_s"] = costs.listen_s
     store["backlog"] = min(backlog, costs.somaxconn)

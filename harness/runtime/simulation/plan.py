@@ -223,7 +223,7 @@ class VectorizedInitialization(Initialization):
                 for request in requests
             ],
             # Some ranks store bytes first, for which request number `awaiting` has to wait.
-            told=script.told_bytes,
+            published=script.told_bytes,
             awaiting=script.awaiting,
             order=cluster.start_order(),
             latency_s=cluster.store_latencies_s(),

@@ -108,7 +108,7 @@ def _compute_store_exchange(cluster: SimulatedCluster, job: Job, starts: Times) 
     answered = ask_all(
         [greet, wait, get],
         # Each rank sends its SET before request 1, the WAIT, which the next rank's SET answers.
-        told={rank: set_bytes + size for rank, size in enumerate(key_bytes)},
+        published={rank: set_bytes + size for rank, size in enumerate(key_bytes)},
         awaiting=1,
         order=cluster.start_order(),
         latency_s=cluster.store_latencies_s(),

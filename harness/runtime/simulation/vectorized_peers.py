@@ -192,7 +192,7 @@ def compute_lookup(cluster: SimulatedCluster, job: Job) -> Times | None:
             Ask(request_bytes, answer_bytes=1),
             Ask(request_bytes, answer_bytes),
         ],
-        told={},  # all keys are there already
+        published={},  # all keys are there already
         awaiting=0,
         order=range(len(clients)),
         latency_s=cluster.store_latencies_s()[clients],

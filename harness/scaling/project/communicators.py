@@ -1,5 +1,5 @@
 """Simulates how long one communicator of a process group takes after its last member has arrived,
-and what it opens. Groups of a kind that are placed alike on their hosts share one simulation.
+and what it opens. Groups of a kind that have the same placement on hosts share one simulation.
 """
 
 from collections.abc import Callable, Sequence
@@ -123,7 +123,7 @@ class Communicators:
         return self._meshes.setdefault((size, mesh_s), mesh)
 
     def _for_group(self, kind: GroupKind, members: Sequence[int]) -> Communicator:
-        """Return the communicator of one group, which it shares with those placed alike."""
+        """Return the communicator of one group, shared by all with the same placement."""
         groups = self._resolved.groups
         extent = groups.group_extent(members)
         hosts = set(self._setting.hosts[list(members)].tolist())
