@@ -1,92 +1,169 @@
 """The examples of the README and the manual: commands with the output that they show.
 
-An example is a block marked `console`. Its commands begin with `$ emucoll`; the lines after a
-command are some of its output, and `…` stands for what is left out. `python -m tests.documented`
-runs all of them again and writes today's lines in their places.
+An example is a block marked `console`. Each line that begins with `$ ` is a shell command, and the
+lines after it are what a terminal of 100 columns shows. A command that fails ends with the comment
+`# exits with N`. The examples of a page run in their order, in a new folder that has copies of
+`examples/` and `profiles/`. An HTML comment on the line before a block says more about it:
+
+    <!-- file: mine.py -->           the block is saved under this name
+    <!-- example: slow -->           it takes many seconds, so only `make test-scale` runs it
+    <!-- example: varies -->         its words depend on timing, so only the first is compared
+    <!-- example: slow, varies -->   both
+
+Outside the README and the guides, a line `…` may stand for output that is left out.
+
+`python -m tests.documented [--slow] [PAGE…]` runs the examples, and writes today's output into the
+pages. Excerpts are only checked.
 """
 
+import argparse
+import os
 import re
 import shlex
-import subprocess
+import shutil
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from emucoll.harness.runtime import state_machine as lifecycle
+from tests.screen import Screen, run_on_terminal
 
 CHECKOUT = Path(__file__).resolve().parents[1]
 PAGES = sorted([CHECKOUT / "README.md", *(CHECKOUT / "docs").rglob("*.md")])
-COMMAND = "$ emucoll "
 LEFT_OUT = "…"
-_BLOCK = re.compile(r"```console\n(.*?)```", re.S)
-_NUMBER = re.compile(r"\b[0-9a-f]{8}\b|\d[\d.,]*(?:e[-+]?\d+)?")
+_BLOCK = re.compile(
+    r"^(?:<!-- (?:file: (?P<file>\S+)|example: (?P<marks>[a-z, ]+)) -->\n)?"
+    r"```(?P<language>\w*)\n(?P<body>.*?)^```$",
+    re.S | re.M,
+)
+_COMMAND = re.compile(r"^\$ (?P<command>(?:.*\\\n)*.*)\n(?P<shown>(?:(?!\$ ).*\n)*)", re.M)
+_EXIT_CODE = re.compile(r"# exits with (\d+)$")
+_NUMBER = re.compile(
+    r"\b[0-9a-f]{7,64}\b|[-+]?\d[\d.,]*(?:e[-+]?\d+)?(?:\s+(?:[mµn]?s|[KMG]iB|[kMG]B)\b)?"
+)
+_MACHINE = re.compile(r"^# emucoll \d.*\n(?:#   .*\n)*", re.M)
 _STAGES = re.compile(r"(\|stage\|waits for\|then\|\n.*\n)(?:\|.*\n)*")
 
 
-class Example(NamedTuple):
-    """A command, and the lines of its output that a page shows."""
+class File(NamedTuple):
+    """A file that a page asks its reader to save."""
 
-    arguments: list[str]
+    name: str
+    text: str
+
+
+class Example(NamedTuple):
+    """A command, and the output that a page shows for it."""
+
+    command: str
     shown: str
-    is_on_terminal: bool = False
+    is_slow: bool = False
+    varies: bool = False
+    shown_at: int = 0
+    """The offset of `shown` in the page."""
+
+    @property
+    def arguments(self) -> list[str]:
+        """The words after the program's name."""
+        return shlex.split(self.command.replace("\\\n", ""), comments=True)[1:]
+
+    @property
+    def exit_code(self) -> int:
+        stated = _EXIT_CODE.search(self.command)
+        return int(stated[1]) if stated else 0
+
+    @property
+    def is_excerpt(self) -> bool:
+        return LEFT_OUT in map(str.strip, self.shown.splitlines())
+
+
+def steps_in(text: str) -> Iterator[File | Example]:
+    """Yield the files and the examples of a page, in their order."""
+    for block in _BLOCK.finditer(text):
+        if block["file"]:
+            yield File(block["file"], block["body"])
+        elif block["language"] == "console":
+            marks = set(re.findall(r"\w+", block["marks"] or ""))
+            assert marks <= {"slow", "varies"}, marks
+            for found in _COMMAND.finditer(text, *block.span("body")):
+                yield Example(
+                    found["command"],
+                    found["shown"],
+                    is_slow="slow" in marks,
+                    varies="varies" in marks,
+                    shown_at=found.start("shown"),
+                )
 
 
 def examples_in(text: str) -> list[Example]:
-    """Return the examples of a page, in their order: later ones may need what earlier ones keep."""
-    found = []
-    for block in _BLOCK.findall(text):
-        for example in re.split(r"^(?=\$ )", block, flags=re.M):
-            command, _, shown = example.partition("\n")
-            if command.startswith(COMMAND):
-                arguments = shlex.split(command.removeprefix(COMMAND), comments=True)
-                found.append(Example(arguments, shown, command.endswith("# on a terminal")))
-    return found
+    return [step for step in steps_in(text) if isinstance(step, Example)]
+
+
+def file_in(page: str, name: str) -> str:
+    """Return the first file of this name on a page, whose path is relative to `docs/`."""
+    steps = steps_in((CHECKOUT / "docs" / page).read_text())
+    return next(step.text for step in steps if isinstance(step, File) and step.name == name)
+
+
+def follow(
+    text: str, scratch: Path, with_slow: bool, columns: int = 100
+) -> Iterator[tuple[Example, Screen]]:
+    """Do what a page says, as its reader would, and yield what each command has printed."""
+    folder = scratch / "checkout"
+    for name in ("examples", "profiles"):
+        shutil.copytree(CHECKOUT / name, folder / name, ignore=shutil.ignore_patterns("__pyc*"))
+    environment = _reader_environment(scratch)
+    for step in steps_in(text):
+        if isinstance(step, File):
+            (folder / step.name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / step.name).write_text(step.text)
+        elif re.fullmatch(r"cd \S+", step.command):
+            folder = (folder / step.arguments[0]).resolve(strict=True)
+        elif with_slow or not step.is_slow:
+            screen = run_on_terminal(["bash", "-c", step.command], columns, folder, environment)
+            yield step, screen._replace(text=screen.text.replace(f"{folder}/", ""))
+
+
+def _reader_environment(scratch: Path) -> dict[str, str]:
+    """Return variables with which emucoll has an empty history, and git needs no settings."""
+    environment = {name: value for name, value in os.environ.items() if name != "EMUCOLL_HISTORY"}
+    for role in ("AUTHOR", "COMMITTER"):
+        environment |= {f"GIT_{role}_NAME": "reader", f"GIT_{role}_EMAIL": "reader@example.org"}
+    return environment | {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "EMUCOLL_STATE": str(scratch / "state"),
+        "GIT_CONFIG_GLOBAL": os.devnull,
+        "GIT_PAGER": "cat",
+    }
 
 
 def shape_of(text: str) -> str:
-    """Return a text without what differs from run to run: numbers, alignment and line ends."""
-    words = re.sub(r"^[# ]+", "", text, flags=re.M)
+    """Return a text without what differs between runs: the machine, numbers, and line breaks."""
+    words = re.sub(r"^[# ]+", "", _MACHINE.sub("", text), flags=re.M)
     return " ".join(_NUMBER.sub("0", words).split())
 
 
-def stale_lines(example: Example, output: str) -> list[str]:
-    """Return the lines that a page shows, and the command no longer prints."""
-    printed = shape_of(output)
-    return [
-        line
-        for line in example.shown.splitlines()
-        if line.strip() != LEFT_OUT and shape_of(line) not in printed
-    ]
+def is_current(example: Example, screen: Screen) -> bool:
+    """Return whether the page shows what the command has printed, apart from the numbers."""
+    shown, printed = shape_of(example.shown), shape_of(screen.text)
+    if screen.exit_code != example.exit_code:
+        return False
+    if example.is_excerpt:
+        lines = [line for line in example.shown.splitlines() if line.strip() != LEFT_OUT]
+        return all(shape_of(line) in printed for line in lines)
+    if example.varies:
+        return shown.split()[:1] == printed.split()[:1]
+    return shown == printed
 
 
-def renewed(text: str, run: Callable[[list[str]], str]) -> str:
-    """Return the page with today's output."""
-
-    def renew(block: re.Match[str]) -> str:
-        written = ""
-        for example in re.split(r"^(?=\$ )", block[1], flags=re.M):
-            command, _, shown = example.partition("\n")
-            if not command.startswith(COMMAND):
-                written += example
-                continue
-            output = run(shlex.split(command.removeprefix(COMMAND), comments=True))
-            written += f"{command}\n{_renewed_lines(shown, output)}"
-        return f"```console\n{written}```"
-
-    return _BLOCK.sub(renew, text)
-
-
-def _renewed_lines(shown: str, output: str) -> str:
-    """Return today's lines, or the shown ones if it is not clear for each which it has become."""
-    written = ""
-    for line in shown.splitlines():
-        fitting = {each for each in output.splitlines() if shape_of(each) == shape_of(line)}
-        if line.strip() != LEFT_OUT and len(fitting) != 1:
-            return shown
-        written += f"{next(iter(fitting), line)}\n"
-    return written
+def assert_current(page: Path, scratch: Path, with_slow: bool) -> None:
+    for example, screen in follow(page.read_text(), scratch, with_slow):
+        assert is_current(example, screen), (
+            f"`{example.command}` exited with {screen.exit_code}, and printed:\n{screen.text}\n"
+            f"python -m tests.documented {page.relative_to(CHECKOUT)} renews the page"
+        )
 
 
 def with_stages(text: str) -> str:
@@ -98,27 +175,34 @@ def with_stages(text: str) -> str:
     return _STAGES.sub(lambda found: found[1] + rows, text)
 
 
+def renew(page: Path, with_slow: bool) -> bool:
+    """Write today's output into a page. Return False if something needs an editor's attention."""
+    text, is_fine = page.read_text(), True
+    with tempfile.TemporaryDirectory() as scratch:
+        printed = list(follow(text, Path(scratch), with_slow))
+    text = page.read_text()  # it may have been edited meanwhile
+    current = examples_in(text)
+    for example, screen in reversed(printed):
+        same = [other for other in current if other.command == example.command]
+        if not same:
+            continue
+        current.remove(place := same[-1])
+        if screen.exit_code == place.exit_code and not place.is_excerpt:
+            text = text[: place.shown_at] + screen.text + text[place.shown_at + len(place.shown) :]
+        elif not is_current(place, screen):
+            print(f"{page}: `{place.command}` exited with {screen.exit_code}:\n{screen.text}")
+            is_fine = False
+    page.write_text(with_stages(text))
+    return is_fine
+
+
 def main() -> None:
-    """Write today's output into every page."""
-    for page in PAGES:
-        with tempfile.TemporaryDirectory() as folder:
-            link_what_examples_use(Path(folder))
-
-            def run(arguments: list[str], folder: str = folder) -> str:
-                command = [sys.executable, "-m", "emucoll.harness.cli.main", *arguments]
-                ended = subprocess.run(command, cwd=folder, capture_output=True, text=True)
-                return ended.stderr + ended.stdout
-
-            text = page.read_text()
-            if (today := renewed(with_stages(text), run)) != text:
-                page.write_text(today)
-                print(f"renewed {page.relative_to(CHECKOUT)}")
-
-
-def link_what_examples_use(folder: Path) -> None:
-    """Give a working folder the checkout's folders that examples name."""
-    for name in ("examples", "profiles"):
-        (folder / name).symlink_to(CHECKOUT / name)
+    parser = argparse.ArgumentParser(description="Write today's output into the manual's pages.")
+    parser.add_argument("pages", nargs="*", type=Path, default=PAGES)
+    parser.add_argument("--slow", action="store_true", help="run the slow examples, too")
+    arguments = parser.parse_args()
+    results = [renew(page, arguments.slow) for page in arguments.pages]
+    sys.exit(not all(results))
 
 
 if __name__ == "__main__":
