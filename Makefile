@@ -12,6 +12,8 @@
 #   make test-install  the oldest allowed dependencies, and installing from a ZIP; needs the package index (SCALE=ci: likewise)
 #   make test-all      all of the above: every test, for hours
 #   make lint          ruff (checks and format), mypy --strict, import-linter
+#   make docs          builds the manual as a site in build/site, with MkDocs in strict mode
+#   make reference     regenerates the pages in docs/reference from the code
 #   make bench         emucoll beside C programs, SimPy and earlier commits, as ratios (most of an hour)
 #   make clean         removes .venv and everything that was built or measured here
 #
@@ -39,7 +41,7 @@ WARNINGS := -std=gnu11 -Wall -Wextra
 test test-scale test-interop test-cluster test-install bench $(VENV)/.compiled: export PYTHONDONTWRITEBYTECODE =
 
 .DELETE_ON_ERROR:
-.PHONY: help demo demo-nccl nccl test test-all test-scale test-interop test-cluster test-install lint bench clean
+.PHONY: help demo demo-nccl nccl test test-all test-scale test-interop test-cluster test-install lint docs reference bench clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -92,6 +94,12 @@ lint: $(VENV)/.installed-dev
 	$(VENV)/bin/ruff format --check --quiet .
 	$(VENV)/bin/mypy --strict
 	$(VENV)/bin/lint-imports --no-logo
+
+docs: $(VENV)/.installed-dev
+	$(VENV)/bin/mkdocs build --strict
+
+reference: $(VENV)/.installed-dev
+	$(VENV)/bin/python -m docs.tools.reference
 
 bench: $(BUILD)/ring_limit $(BUILD)/allgather_limit $(BUILD)/bare_connect $(BUILD)/98e21c2 $(BUILD)/bf5692b $(VENV)/.installed
 	EMUCOLL_HISTORY=off $(VENV)/bin/python -m benchmarks.run $(BENCH_ARGS)

@@ -1,6 +1,6 @@
 """emucoll's commands as Python functions that return their results.
 
-Options are those of the command line, with underscores for dashes. Example:
+The options have the same names as on the command line, with underscores for dashes. Example:
 
     from emucoll.api import law, run, spec, specs
 
@@ -16,7 +16,8 @@ Options are those of the command line, with underscores for dashes. Example:
 Without `world` and `cluster` the ranks use real sockets. Invalid options raise `UsageError`. A run
 that fails returns a result whose `ok` is False and whose `error` explains it.
 
-`docs/python.md` lists the functions; they are defined in `emucoll.harness.api`.
+Values are written as on the command line, for example `hop_delay="5ms"`. A notebook already runs an
+event loop, so call the functions there through `await asyncio.to_thread(run, spec)`.
 """
 
 from emucoll.harness.api import *  # noqa: F403

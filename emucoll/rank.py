@@ -58,8 +58,7 @@ class Job:
     store: Address | None = None
     """The address of the store; None without one."""
     roots: tuple[UniqueId, ...] = ()
-    """For each root, in order, the address at which it listens and the magic that opens the
-    connections to and from it.
+    """For each root, its address and the magic number that it expects in a greeting.
     """
     check_in: CheckInLayout | None = None
     """The format in which ranks check in with the roots; None without a root."""
@@ -116,7 +115,7 @@ class Closable(Protocol):
 
 
 class Ring(NamedTuple):
-    """A rank's connections in the formed ring: what a formation returns."""
+    """The result of a formation: one rank's connections in the ring."""
 
     next: Channel
     """The connection to rank + 1 (mod n), on which this rank sends."""
@@ -182,8 +181,8 @@ class Rank:
     """
 
     def span(self, name: str, peer: int | str | None = None) -> Span:
-        """Return a context manager that times a phase: `with rank.span("bootstrap.recv",
-        peer="root"):`. `peer` is the rank or server that this rank may wait for in that phase.
+        """Return a context manager that times the phase `name`. `peer` is the rank or the server
+        that this rank may wait for in that phase, such as `3` or `"store"`.
         """
         if self.members is not None and isinstance(peer, int):
             peer = self.members[peer]

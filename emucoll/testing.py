@@ -1,5 +1,4 @@
-"""The pytest plugin: it provides the fixture `emucoll` and the marker `scale` (see
-`docs/python.md`).
+"""emucoll's pytest plugin provides the fixture `emucoll` and the marker `scale`.
 
 `emucoll.run` and `emucoll.runs` take the options of `emucoll.api.specs`. A run that fails makes the
 test fail, with the reason. Example:
@@ -14,9 +13,6 @@ test fail, with the reason. Example:
         assert emucoll.law("store.requests", runs).law == "n"
 
 Saved as `mine.py`, it runs with `pytest mine.py`.
-
-pytest loads the plugin wherever emucoll is installed, so it imports almost nothing until the
-fixture is used.
 """
 
 from emucoll.harness.plugin import Emucoll, emucoll, pytest_configure

@@ -66,15 +66,15 @@ Function = Callable[..., object]
 Option = str | Path | int | float | bool | Function | Sequence[str | Path | int | Function]
 Operand = str | Path | RunResult | SweepResult
 Progress = Callable[[str, float, str], None]
-"""A function that receives the current stage, the share of it that is done (0 to 1), and a text
-that says what is being done.
+"""The type of the argument `progress`. It is a function that emucoll calls at most twice a second.
+It receives the name of the stage, the completed share from 0 to 1, and a description.
 """
 
 
 def specs(**options: Option) -> list[Spec]:
-    """Return a spec for every combination of `np`, `plan`, `formation`, `allgather`,
-    `record_bytes`, `library` and `program`, each of which may be one value or several. A program is
-    a function at the top level of a module, or its name `module:function`. Raises UsageError.
+    """Return a spec for every combination of the options. You can give several values for `np`,
+    `plan`, `formation`, `allgather`, `record_bytes`, `library` and `program`. A program is either a
+    function at the top level of a module, or a name of the form `module:function`.
 
         grid = specs(np=[64, 128], allgather=["ring", "bruck"], steps=2)
         assert len(grid) == 4
@@ -89,8 +89,8 @@ def _with_named_programs(options: Mapping[str, object]) -> dict[str, object]:
 
 
 def spec(out: str | Path | None = None, **options: Option) -> Spec:
-    """Return the spec of one run; `out` is the folder that its results are written to. Raises
-    UsageError, also if the options describe several runs.
+    """Return a spec, which is the description of one run. If you give `out`, the run saves its
+    results in that directory. Raises UsageError if the options describe several runs.
 
         delayed = spec(np=64, plan="nccl-2.27.7", hop_delay="5ms", out="out/delayed")
         assert delayed.hop_delay_s == 0.005
@@ -121,7 +121,7 @@ def _warn_of_untrusted_code_cache() -> None:
 
 def run(spec: Spec, progress: Progress | None = None) -> RunResult:
     """Run one spec, as `emucoll run` does, and return its result. Raises UsageError if the run is
-    impossible on this machine, and HarnessError.
+    impossible on this machine, and HarnessError if emucoll's own processes cannot start.
 
         result = run(spec(np=64, world="virtual", cluster="ethernet-64"))
         print(result.total_s if result.ok else result.error.what)
@@ -141,9 +141,9 @@ def sweep(
     seed: int = 1,
     progress: Progress | None = None,
 ) -> SweepResult:
-    """Run each of `specs` `repeat` times, as `emucoll sweep` does, and save every run in the folder
-    `out` as soon as it ends. With `resume`, runs that are stored there are not made again. `seed`
-    decides the order of the runs. Raises UsageError, and RunFailed if the sweep was interrupted.
+    """Run each of `specs` `repeat` times, as `emucoll sweep` does, and save every run in the
+    directory `out`. With `resume`, runs that are already stored there are skipped. `seed` decides
+    the order of the runs. Raises RunFailed if the sweep was interrupted.
 
         result = sweep(specs(np="4..64", steps=1), out="out/sizes", repeat=2)
         for growth in result.laws:
@@ -164,9 +164,8 @@ def sweep(
 
 
 def law(metric: str, results: Sequence[RunResult]) -> Law:
-    """Return how `metric` (`ranks.messages`, `store.cpu_s` …) grows with the number of ranks.
-    `results` are runs of five sizes or more, one or several of each size. Raises UsageError if the
-    runs have no such metric.
+    """Return how a metric, such as `store.requests`, grows with the number of ranks. `results`
+    must cover five sizes or more. Raises UsageError if the runs do not report the metric.
 
         results = [run(size) for size in specs(np="4..64", formation="nccl-root", steps=1)]
         assert law("root.connections", results).law == "n"
@@ -184,7 +183,7 @@ def profile(
     **options: Option | Path,
 ) -> ProfileResult:
     """Find what will dominate at `target` ranks from runs of the sizes `np`, as `emucoll profile`
-    does. If a run fails, the result has its error. Raises UsageError and HarnessError.
+    does. If a run fails, the result contains its error.
 
         result = profile(np="16..256", target=1024, formation="tcpstore", repeat=1, sample=False)
         print(result.verdict.text)
@@ -247,10 +246,10 @@ def check(
     progress: Progress | None = None,
     **hosts: Option,
 ) -> CheckResult:
-    """Run a check file, as `emucoll check` does; the result's `verdict` is pass, fail or
-    inconclusive. The code is compared with the git revision `base`, or without one with the
-    baseline that is stored beside the file. `force` compares times even with a baseline from
-    another machine. `hosts` are `launcher` and the options that go with it. Raises UsageError.
+    """Run a check file, as `emucoll check` does. The result's `verdict` is `pass`, `fail` or
+    `inconclusive`. `base` is the git revision to compare with. Without it, the stored baseline is
+    used, and its times are compared only with `force`. To use several hosts, pass `launcher` and
+    its related options.
 
         result = check("checks/mine.toml", base="main")
         failed = [gate.name for gate in result.gates if gate.verdict == "fail"]

@@ -33,6 +33,7 @@ from tests.screen import Screen, run_on_terminal
 CHECKOUT = Path(__file__).resolve().parents[1]
 PAGES = sorted([CHECKOUT / "README.md", *(CHECKOUT / "docs").rglob("*.md")])
 LEFT_OUT = "…"
+COLUMNS = 100
 _BLOCK = re.compile(
     r"^(?:<!-- (?:file: (?P<file>\S+)|example: (?P<marks>[a-z, ]+)) -->\n)?"
     r"```(?P<language>\w*)\n(?P<body>.*?)^```$",
@@ -108,13 +109,19 @@ def file_in(page: str, name: str) -> str:
 
 
 def follow(
-    text: str, scratch: Path, with_slow: bool, columns: int = 100
+    text: str, scratch: Path, with_slow: bool, installation: Path | None = None
 ) -> Iterator[tuple[Example, Screen]]:
-    """Do what a page says, as its reader would, and yield what each command has printed."""
-    folder = scratch / "checkout"
-    for name in ("examples", "profiles"):
-        shutil.copytree(CHECKOUT / name, folder / name, ignore=shutil.ignore_patterns("__pyc*"))
-    environment = _reader_environment(scratch)
+    """Do what a page says, as its reader would, and yield what each command has printed. A reader
+    who has only an `installation`, which is a virtual environment, begins in an empty folder.
+    """
+    folder = scratch / "work"
+    folder.mkdir()
+    environment = _reader_environment(scratch, installation or Path(sys.prefix))
+    if installation is None:
+        for name in ("examples", "profiles"):
+            shutil.copytree(CHECKOUT / name, folder / name, ignore=shutil.ignore_patterns("__pyc*"))
+    else:
+        environment.pop("PYTHONPATH", None)
     for step in steps_in(text):
         if isinstance(step, File):
             (folder / step.name).parent.mkdir(parents=True, exist_ok=True)
@@ -122,17 +129,17 @@ def follow(
         elif re.fullmatch(r"cd \S+", step.command):
             folder = (folder / step.arguments[0]).resolve(strict=True)
         elif with_slow or not step.is_slow:
-            screen = run_on_terminal(["bash", "-c", step.command], columns, folder, environment)
+            screen = run_on_terminal(["bash", "-c", step.command], COLUMNS, folder, environment)
             yield step, screen._replace(text=screen.text.replace(f"{folder}/", ""))
 
 
-def _reader_environment(scratch: Path) -> dict[str, str]:
+def _reader_environment(scratch: Path, installation: Path) -> dict[str, str]:
     """Return variables with which emucoll has an empty history, and git needs no settings."""
     environment = {name: value for name, value in os.environ.items() if name != "EMUCOLL_HISTORY"}
     for role in ("AUTHOR", "COMMITTER"):
         environment |= {f"GIT_{role}_NAME": "reader", f"GIT_{role}_EMAIL": "reader@example.org"}
     return environment | {
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PATH": f"{installation / 'bin'}:{os.environ['PATH']}",
         "EMUCOLL_STATE": str(scratch / "state"),
         "GIT_CONFIG_GLOBAL": os.devnull,
         "GIT_PAGER": "cat",

@@ -16,7 +16,8 @@ _MAX_RANGES_SHOWN = 6
 class Blocks:
     """An immutable set of blocks. Block `r` is what rank `r` contributes to the AllGather.
 
-    Example:
+    It supports the operators `|`, `-`, `&`, `<=` and `in`. Example:
+
         from emucoll.collectives import Blocks
 
         blocks = Blocks([range(0, 4), 7]) - range(2, 3)

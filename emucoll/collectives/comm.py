@@ -37,8 +37,8 @@ class CommMisuse(LocalProtocolError):
 
 
 class Comm:
-    """One rank's view of an AllGather. Each rank starts with its own block, whose number is its
-    rank, and must have the blocks of all ranks when its function returns.
+    """One rank's view of an AllGather. Rank r starts with block r, and must have the blocks of all
+    ranks when its function returns.
 
     Example, a ring:
 
@@ -66,7 +66,7 @@ class Comm:
         self.host = host_map.host_of(rank)
         """The index of this rank's host in `hosts` and `leaders`."""
         self.host_ranks = hosts[self.host]
-        """The ranks of this rank's host, itself among them."""
+        """The ranks of this rank's host, including this rank."""
         self._have = Blocks.from_bounds((rank, rank + 1))
         self._call_site: CallSite = None
         """Where the latest call was made."""
@@ -78,8 +78,8 @@ class Comm:
         return self._have
 
     def wrap(self, blocks: range) -> Blocks:
-        """Return the blocks of a range modulo `nranks`: of 8 ranks, `range(6, 10)` gives 6, 7, 0
-        and 1.
+        """Return the blocks of a range modulo `nranks`. With 8 ranks, `range(6, 10)` gives the
+        blocks 6, 7, 0 and 1.
         """
         n = self.nranks
         if blocks.step != 1:

@@ -36,10 +36,11 @@ PREV: Line = -1
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """Blocks, or the header of one block, that every rank sends and every rank receives.
+    """One message that every rank sends, and one that every rank receives.
 
-    A rank sends the blocks `(rank + sends + i) mod n`, i = 0 ... `blocks` - 1, on line `to`, and
-    receives the blocks `(rank + receives + i) mod n` from line `source`.
+    A message contains `blocks` consecutive blocks. The message that a rank sends goes to
+    `rank + to`, and begins with block `rank + sends`. The message that it receives comes from
+    `rank - to`, and begins with block `rank + receives`. All these numbers are taken modulo n.
     """
 
     to: Line
@@ -48,9 +49,7 @@ class Transfer:
     part: Part = Part.DATA
     blocks: int = 1
     lane: int = 0
-    """The number of the loop that runs this transfer. Transfers of different lanes do not wait for
-    each other: each lane goes through the rounds at its own pace.
-    """
+    """The lane of this transfer. Transfers in different lanes do not wait for each other."""
     source: Line = field(init=False)
     """The line from which the rank receives, which is -`to`: if every rank sends to rank + to,
     every rank receives from rank - to.
@@ -82,12 +81,14 @@ class Traffic(NamedTuple):
 
 
 class Schedule(Protocol):
-    """An AllGather to which each rank contributes one block.
+    """An AllGather in which all ranks follow the same pattern, described by formulas.
 
-    A schedule only describes the transfers; emucoll runs them, and verifies every block. Any object
-    with these attributes and methods is a schedule. Each message to one of `peers` opens a new
-    connection, unless the schedule also has the attribute `keeps_connections = True`. An AllGather
-    in which ranks differ by more than an offset is written as a coroutine (see `Comm`).
+    A schedule consists of rounds, which run in order. A round consists of exchanges, which also run
+    in order. An exchange is a tuple of transfers that run at the same time. Peers and blocks are
+    given as offsets from the rank's own number. The offset of a peer has the type `Line`.
+
+    Any object with the following attributes and methods is a schedule. Each message to one of
+    `peers` opens a new connection, unless the schedule sets `keeps_connections = True`.
 
     Example, a ring in which blocks travel backward, without their sizes:
 
@@ -128,29 +129,29 @@ class Schedule(Protocol):
 
     @property
     def frames(self) -> Literal["sized", "bare"]:
-        """How blocks are sent: each after its size ("sized"), or without it ("bare")."""
+        """With "sized", a rank sends the size of each block first. With "bare", it does not."""
 
     @property
     def flow(self) -> Literal["lockstep", "cut-through"]:
-        """How a rank forwards a block: as a whole, once it has all of it ("lockstep"), or each byte
-        as soon as it arrives ("cut-through").
+        """When a rank forwards a block. With "lockstep" it waits for the whole block. With
+        "cut-through" it forwards each byte as soon as the byte arrives.
         """
 
     @property
     def lanes(self) -> int:
-        """The number of loops that run side by side, each through all rounds."""
+        """The number of lanes, which is usually 1. Lanes go through the rounds independently."""
 
     def rounds(self, n: int) -> int:
         """Return the number of rounds of a whole collective of `n` ranks."""
 
     def peers(self, n: int) -> tuple[Line, ...]:
-        """Return the lines on which a rank sends besides the ring's two; empty for rings. Each
-        needs a new connection, so the peers' addresses have to be gathered first.
+        """Return the offsets of the peers that a rank reaches outside the ring. If there are any,
+        emucoll gathers their addresses first.
         """
 
     def reach(self, n: int, rounds: int) -> tuple[int, int]:
-        """Return how many ranks below and how many above its own a rank has blocks from after the
-        first `rounds` rounds.
+        """Return how many blocks a rank has received in the first `rounds` rounds, as a pair. The
+        first number counts blocks from the ranks before it, and the second from those after it.
         """
 
     def exchanges(self, n: int, step: int) -> tuple[Exchange, ...]:

@@ -37,7 +37,7 @@ from emucoll.wire.address import Address
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """What a replica's manager says about the replica when it asks for a view."""
+    """The state that a replica reports when it asks for a view."""
 
     replica: str
     """The replica's id. Members are ordered by this string, so "10" comes before "9"."""
@@ -53,7 +53,7 @@ class Member:
     failures: int = 0
     """The number of steps in a row that the replica failed to commit."""
     epoch: int = 0
-    """The epoch of the last view that the replica was in; 0: none."""
+    """The epoch of the last view that the replica was in, or 0 if it was in none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +94,7 @@ class Limits:
     required: int = 1
     """The fewest members that a view may have."""
     join_timeout_s: float = 60.0
-    """Seconds that the replicas that have asked wait for living ones that have not."""
+    """How many seconds to wait for a living replica that has not asked for the view yet."""
     heartbeat_timeout_s: float = 5.0
     """Seconds without a heartbeat after which a replica counts as dead."""
 
@@ -105,18 +105,18 @@ class Situation:
 
     now_s: float
     heard_s: Mapping[str, float]
-    """When each replica was last heard of."""
+    """The time of each replica's last heartbeat."""
     asks: Mapping[str, ViewRequest]
     """The requests, by replica."""
     last: View | None
-    """The view issued last. None: the coordinator does not know whether there was one, because it
-    may have been restarted.
+    """The previous view. It is None if the coordinator does not know that view, for example after a
+    restart.
     """
 
 
 Policy: TypeAlias = Callable[[Situation, Limits], View | str]
-"""A function that returns the next view, or why there is none yet, in words for a user. This
-module's docstring has an example.
+"""A function from a `Situation` and `Limits` to the next `View`. If there can be no view yet, it
+returns a string that explains why.
 """
 
 

@@ -22,8 +22,8 @@ from emucoll.wire.nccl import (
 
 
 class Formation(Protocol):
-    """A way in which ranks find each other. An instance has no state: it serves every rank. A
-    subclass inherits the values below, and must set `server` and implement `form`.
+    """A way in which ranks find each other. One instance serves all ranks, so it must not keep
+    any state. A subclass must set `server` and implement `form`.
 
     Example, in which each rank publishes its address in the store and connects to its successor:
 
@@ -63,8 +63,8 @@ class Formation(Protocol):
     listeners: int = 1
     """The number of ports that a rank binds on its own address."""
     windowable: bool = False
-    """Whether ranks may be admitted a limited number at a time, in ascending order. That is
-    impossible if the server answers no rank before all have come.
+    """Whether emucoll may start the ranks a few at a time, in ascending order, to save descriptors.
+    Leave it False if a rank cannot finish until all ranks have started.
     """
     ranks_per_root: int = 0
     """The number of ranks per root, unless `--roots` says otherwise; 0 if one server serves all
@@ -120,10 +120,9 @@ async def connect_bootstrap(
     backoff: Backoff | None = None,
     magic: int | None = None,
 ) -> Channel:
-    """Connect as NCCL's bootstrap does and send the 12-byte hello, which is not answered.
+    """Connect to another rank and send NCCL's 12-byte greeting, which contains a magic number.
 
-    Without `backoff`, connecting is tried again as in NCCL 2.24 and later. Without `magic`, the
-    hello has the job's.
+    By default the number is that of the job, and a failed connection is retried as in NCCL 2.24.
     """
     channel = await connect(rank, address, job, backoff)
     await channel.send(pack_hello(job.magic if magic is None else magic, SocketType.BOOTSTRAP))
@@ -133,11 +132,10 @@ async def connect_bootstrap(
 async def accept_bootstrap(
     rank: Rank, listener: Listener, job: Job, magic: int | None = None
 ) -> Channel:
-    """Return the next connection whose hello has the right magic: the job's, unless `magic` is
-    given.
+    """Accept the next connection that was opened by `connect_bootstrap`.
 
-    NCCL drops a peer with a wrong hello, or one that closes early, and goes on accepting. A silent
-    peer would block NCCL for ever; here it is dropped after `job.handshake_s` seconds.
+    As in NCCL, a peer is dropped if it sends the wrong magic number or closes early. A silent peer
+    would block NCCL forever, but emucoll drops it after `--handshake-timeout`.
     """
     expected = job.magic if magic is None else magic
     while True:

@@ -138,8 +138,8 @@ class StoreClient:
 
     @classmethod
     async def open(cls, rank: Rank, job: Job, pauses: Pauses = ncclx_pauses) -> "StoreClient":
-        """Connect to the job's store, send VALIDATE and PING and wait for the echo. If the network
-        fails at any point, try again after the next of `pauses`.
+        """Connect to the job's store, with the same handshake as PyTorch's client. A failed attempt
+        is repeated after a pause.
         """
         assert job.store is not None, "this needs a store"
         nonce = rank.rank & 0xFFFFFFFF
@@ -174,7 +174,7 @@ class StoreClient:
         return decode_number(await self.channel.recv(NUMBER_BYTES))
 
     async def get(self, key: bytes, limit: int) -> bytes:
-        """Wait until the key exists and return its value: two round trips. Raises
+        """Wait until the key exists and return its value. This takes two requests. Raises
         RemoteProtocolError for a value of more than `limit` bytes.
         """
         await self.wait((key,))
@@ -188,8 +188,8 @@ class StoreClient:
         return await self.channel.recv(length)
 
     async def multi_get(self, keys: tuple[bytes, ...], value_bytes: int) -> bytes:
-        """Wait until all keys exist, then return their values, one after another: two round trips.
-        Each value must have `value_bytes` bytes.
+        """Wait until all keys exist, then return their values as one byte string. This takes two
+        requests. Each value must have `value_bytes` bytes.
         """
         many, came = _prepare_multi_get(keys, value_bytes), b""
         await self.wait(many.keys)

@@ -43,7 +43,7 @@ class Channel(Protocol):
     """
 
     def send(self, data: Buffer, messages: int = 1) -> Awaitable[None]:
-        """Queue all of `data`, which counts as `messages` messages of the protocol.
+        """Queue all of `data` for sending. `messages` is the number of messages to count for it.
 
         The returned awaitable is back-pressure only: it suspends while more bytes are queued than
         the channel's `bound`. A sender that reads before it sends again need not await it. Raises
@@ -67,8 +67,8 @@ class Channel(Protocol):
         """
 
     def recv_some(self, limit: int) -> Awaitable[Buffer]:
-        """Receive 1 to `limit` bytes, or none at the end of the stream. The returned buffer is
-        valid until the next await.
+        """Receive up to `limit` bytes. An empty buffer means that the peer has closed the
+        connection. The buffer is valid until the next await.
         """
 
     def close(self) -> None:
@@ -83,8 +83,9 @@ class Listener(Protocol):
         """The address to which peers connect."""
 
     async def accept(self) -> Channel:
-        """Return the next connection, in the order in which they were established. Raises
-        DriveError inside `drive`.
+        """Return the next connection, in the order in which they were established.
+
+        Raises DriveError inside `drive`.
         """
 
     def close(self) -> None:
@@ -102,8 +103,10 @@ class Network(Protocol):
         """
 
     async def connect(self, address: Address, deadline_s: float) -> Channel:
-        """Try once to connect. Raises ConnectFailed, DeadlineExceeded after `deadline_s` seconds,
-        or DriveError inside `drive`.
+        """Try once to connect. Raises ConnectFailed if that fails, and DeadlineExceeded if it takes
+        more than `deadline_s` seconds.
+
+        Raises DriveError inside `drive`.
         """
 
 

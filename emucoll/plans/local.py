@@ -51,14 +51,14 @@ class LocalWork:
     text: str
     """A description in one line."""
     iterations: Callable[[Extent], int]
-    """Returns how many times the innermost loops run in one call, which is the call's cost."""
+    """A function that returns the number of iterations in one call. This is the call's cost."""
     data: Callable[[Extent], Data]
-    """Returns the arrays that the code works on, scratch space included. They are the same for all
-    ranks.
+    """A function that returns the arrays that the code works on, including scratch space. All ranks
+    get the same arrays.
     """
     code: Callable[..., int]
     """The loop itself, in the subset of Python that numba compiles. It is called with the arrays of
-    `data` and the rank, and returns 0, or another number for a fault that it found.
+    `data` and the rank, and returns 0 on success.
     """
     per_channel: bool = False
     """Whether the code is called once for every channel, not just once."""

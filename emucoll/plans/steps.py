@@ -31,7 +31,7 @@ MOST_COUNTED = 1 << 17
 
 
 class Published(NamedTuple):
-    """The place of a listener's address in the record that its rank contributes."""
+    """The position of one listener's address in a record."""
 
     listener: str
     """The listener's name."""
@@ -41,17 +41,17 @@ class Published(NamedTuple):
 
 @dataclass(frozen=True)
 class Gather:
-    """One AllGather among all ranks. The bytes of a record that are no address are derived from the
-    seed.
+    """One AllGather among all ranks. A record may contain addresses, and emucoll fills the rest of
+    it with bytes that are derived from the seed.
     """
 
     phase: str
     schedule: AnyAllGather
-    """A schedule, or an AllGather that is written as a coroutine: its `async def` will do."""
+    """A schedule, or the `async def` function of an AllGather."""
     record_bytes: int
     """The number of bytes that one rank contributes."""
     addresses: tuple[Published, ...] = ()
-    """The places of the real addresses in a record, which are those of its sender's listeners."""
+    """Where in its record a rank puts the addresses of its listeners."""
     limited: bool = True
     """Whether the option `--steps` applies to this AllGather. It never does to a coroutine."""
     needs_nvls: bool = False
@@ -104,7 +104,7 @@ class Gather:
 
 @dataclass(frozen=True)
 class Lookup:
-    """Each rank asks the store for the addresses of the peers to which it connects in the plan's
+    """A step in which each rank asks the store for the addresses of its peers. It prepares the
     AllGathers that are written as coroutines.
     """
 
@@ -123,8 +123,8 @@ class Local:
 
 @dataclass(frozen=True)
 class Barrier:
-    """A barrier among the ranks of each host, by dissemination, with a new connection for each
-    message.
+    """A dissemination barrier among the ranks of each host. Each message opens a new connection,
+    as in NCCL.
     """
 
     phase: str
@@ -137,8 +137,8 @@ class Barrier:
 class HostGather:
     """A ring AllGather among the ranks of each host, over a new connection for each rank.
 
-    Its records have megabytes, which thousands of ranks on one machine could not pass round. So
-    they are neither sent nor counted: every rank is charged the time of the fullest host.
+    Its records take megabytes, which is too much for thousands of ranks on one machine. They are
+    therefore neither sent nor counted. Every rank is charged the time that the largest host needs.
     """
 
     phase: str
@@ -157,8 +157,8 @@ class HostGather:
 
 @dataclass(frozen=True)
 class MeasuredWork:
-    """Work that every rank does by itself, and that is known only by the CPU time of a real
-    library. Every rank is charged that time, on any machine and any cluster.
+    """Local work whose CPU time was measured in a real library. Every rank is charged that time,
+    on any machine and any cluster.
     """
 
     phase: str
@@ -264,15 +264,13 @@ class Plan:
     formation: Formation
     steps: tuple[Step, ...]
     listeners: tuple[str, ...] = ()
-    """The names of the listeners that each rank opens once the ring has formed, besides the ring's,
-    and keeps as long as the communicator exists.
-    """
+    """The names of additional listeners, which each rank opens once the ring has formed."""
     p2p: str = RING
     """The name of the listener on which a rank accepts point-to-point connections."""
     front: Front | None = None
     """What a framework does before the formation; None for nothing."""
     channels: Callable[[HostMap], int] = two_channels
-    """Returns the number of channels of a communicator on these hosts, unless `--channels` says."""
+    """A function that returns the number of NCCL channels. `--channels` overrides it."""
 
     @property
     def servers(self) -> tuple[str, ...]:

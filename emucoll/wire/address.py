@@ -55,10 +55,9 @@ class Address(NamedTuple):
 
 
 def pack_address(a: Address) -> bytes:
-    """Return the 28 bytes of an address, with zeros where the family uses none.
+    """Return an address as 28 bytes, in the format of NCCL's `union ncclSocketAddress`.
 
-    Raises LocalProtocolError if the host is not numeric, or if the port, flow label or scope is out
-    of range. Source: `union ncclSocketAddress`, NCCL 2.22 to 2.32.
+    Raises LocalProtocolError if the host is not numeric, or if a number is out of range.
     """
     host = a[0]
     if ":" in host:
@@ -102,9 +101,8 @@ def _pack_ipv6(a: Address) -> bytes:
 def unpack_address(data: Buffer) -> Address:
     """Return the address in the first 28 bytes of `data`, which may be longer.
 
-    Bytes that the family does not use are ignored, since NCCL sends the C union with whatever its
-    memory holds. Raises RemoteProtocolError if there are fewer than 28 bytes, or if the family is
-    neither IPv4 (2) nor IPv6 (10).
+    Unused bytes are ignored, because NCCL does not initialize them. Raises RemoteProtocolError if
+    there are fewer than 28 bytes, or if the address is neither IPv4 nor IPv6.
     """
     if len(data) < ADDRESS_BYTES:
         raise RemoteProtocolError(f"an address has {ADDRESS_BYTES} bytes, and {len(data)} came")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from tests.documented import examples_in
+from tests.documented import follow, is_current
 from tests.installed import CHECKOUT, Installed, build_wheel, copy_sources, new_environment
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(900), pytest.mark.usefixtures("environment")]
@@ -69,8 +69,9 @@ def lowest_versions(requirements: Iterable[str]) -> dict[str, str]:
 
 def assert_starts(installed: Installed) -> None:
     """The README's first command, the help of every command, and a usage error."""
-    first = examples_in((CHECKOUT / "README.md").read_text())[0]
-    result = json.loads(installed("emucoll", *first.arguments, "--json"))
+    first = re.search(r"^emucoll [^#]*", (CHECKOUT / "README.md").read_text(), re.MULTILINE)
+    assert first is not None
+    result = json.loads(installed(*first[0].split(), "--json"))
     assert (result["ok"], result["wrong"]) == (True, 0)
     printed = installed("python", "-c", PRINT_ALL_HELP)
     assert all(f"Usage: emucoll {name} " in printed for name in ("run", "ft fuzz", "plans"))
@@ -131,6 +132,21 @@ def test_sources_without_links(tmp_path: Path, flags: tuple[str, ...]) -> None:
     assert "0 OK" in installed._replace(folder=sources)(
         "python", "-m", "emucoll", "run", "-np", "8"
     )
+
+
+@unbounded
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_the_readme_without_a_checkout(tmp_path: Path, source: str) -> None:
+    installed = new_environment(tmp_path, borrow_packages=True)
+    url = f"git+file://{CHECKOUT}"
+    installed.install(url if source == "git" else str(build_wheel(CHECKOUT, tmp_path)))
+    assert_starts(installed)
+    sections = (CHECKOUT / "README.md").read_text().split("\n## ")
+    text = "\n".join(section for section in sections if "# needs a checkout" not in section)
+    printed = list(follow(text, tmp_path, with_slow=True, installation=installed.environment))
+    assert len(printed) >= 3
+    for example, screen in printed:
+        assert is_current(example, screen), f"`{example.command}` printed:\n{screen.text}"
 
 
 @unbounded

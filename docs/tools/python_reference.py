@@ -1,0 +1,158 @@
+"""Generates the reference of the Python interface from its docstrings."""
+
+import importlib.util
+import re
+import textwrap
+from functools import cache
+from pathlib import Path
+
+import griffe
+
+INTRODUCTION = """\
+# Python interface
+
+<!-- Generated from docstrings by `make reference`. -->
+
+This page lists what your own code can import from emucoll. The attributes of a result have the \
+same names as the keys in its [JSON](json.md).
+"""
+SECTIONS: dict[str, dict[str, str]] = {
+    "Running emucoll": {
+        "emucoll.api": "",
+        **dict.fromkeys(
+            (
+                f"emucoll.api:{name}"
+                for name in ("spec", "specs", "run", "sweep", "law", "profile", "compare", "check")
+            ),
+            "",
+        ),
+        "emucoll.api:Progress": "",
+    },
+    "Testing with pytest": {"emucoll.testing": "", "emucoll.testing:Emucoll": "run runs law"},
+    "Formations": {
+        "emucoll.formation.base:Formation": "server windowable unformed_descriptors "
+        "formed_descriptors listeners ranks_per_root form",
+        "emucoll.rank:Rank": "rank network clock random span",
+        "emucoll.rank:Job": "nranks comm store roots deadline_s",
+        "emucoll.rank:Ring": "next prev listener",
+        "emucoll.formation.base:connect_bootstrap": "",
+        "emucoll.formation.base:accept_bootstrap": "",
+        "emucoll.formation.store_client:StoreClient": "open set add get multi_get wait close",
+        "emucoll.wire.address:ADDRESS_BYTES": "",
+        "emucoll.wire.address:pack_address": "",
+        "emucoll.wire.address:unpack_address": "",
+    },
+    "The network and the clock": {
+        "emucoll.net.base:Network": "listen connect",
+        "emucoll.net.base:Listener": "address accept close",
+        "emucoll.net.base:Channel": "send recv recv_some flush close",
+        "emucoll.net.base:Clock": "now sleep",
+    },
+    "AllGathers": {
+        "emucoll.collectives.comm:Comm": "rank nranks have host_ranks hosts leaders host send recv "
+        "sendrecv wrap",
+        "emucoll.collectives.blocks:Blocks": "ranges",
+        "emucoll.collectives.schedule:Schedule": "name text frames flow lanes rounds peers reach "
+        "exchanges traffic",
+        "emucoll.collectives.schedule:Transfer": "to sends receives blocks lane",
+    },
+    "Plans": {
+        "emucoll.plans.steps:Plan": "name text formation steps listeners p2p channels",
+        "emucoll.plans.steps:Gather": "phase schedule record_bytes addresses",
+        "emucoll.plans.steps:Published": "listener at",
+        "emucoll.plans.steps:Lookup": "phase",
+        "emucoll.plans.steps:Barrier": "phase",
+        "emucoll.plans.steps:HostGather": "phase record_bytes",
+        "emucoll.plans.steps:MeasuredWork": "phase text cpu_s",
+        "emucoll.plans.steps:Local": "phase work",
+        "emucoll.plans.local:LocalWork": "name text iterations data code per_channel",
+        "emucoll.plans.local:Extent": "nranks ranks_per_host channels hosts",
+    },
+    "Policies for fault tolerance": {
+        "emucoll.faulttolerance.views:Policy": "",
+        "emucoll.faulttolerance.views:Situation": "now_s heard_s asks last",
+        "emucoll.faulttolerance.views:Limits": "required join_timeout_s heartbeat_timeout_s",
+        "emucoll.faulttolerance.views:ViewRequest": "member since_s",
+        "emucoll.faulttolerance.views:Member": "replica step incarnation failures epoch",
+        "emucoll.faulttolerance.views:View": "epoch members",
+    },
+}
+"""By heading, the modules and names to describe. A class comes with the members that users need."""
+_DEFINED_IN = {"emucoll.api": "emucoll.harness.api", "emucoll.testing": "emucoll.harness.plugin"}
+
+
+def render() -> str:
+    """Return the page."""
+    blocks = [INTRODUCTION.rstrip()]
+    for heading, entries in SECTIONS.items():
+        blocks.append(f"## {heading}")
+        for path, members in entries.items():
+            blocks += _describe(path, members.split())
+    return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+@cache
+def _parse(module: str) -> griffe.Module:
+    spec = importlib.util.find_spec(module)
+    assert spec is not None and spec.origin is not None, module
+    path = Path(spec.origin)
+    return griffe.visit(module, path, path.read_text())
+
+
+def _describe(path: str, members: list[str]) -> list[str]:
+    """Return the Markdown blocks for `module` or `module:name`."""
+    module, _, name = path.partition(":")
+    if not name:
+        return _docstring_blocks(_parse(module))
+    described = _parse(_DEFINED_IN.get(module, module))[name]
+    declaration = f"from {module} import {name}"
+    if isinstance(described, griffe.Function):
+        declaration += f"\n\n{_signature(described)}"
+    items = [_describe_member(described[member]) for member in members]
+    return [f"### {name}", _code(declaration), *_docstring_blocks(described), "\n".join(items)]
+
+
+def _describe_member(member: griffe.Attribute | griffe.Function) -> str:
+    if isinstance(member, griffe.Function):
+        declaration = _signature(member)
+    else:
+        declaration = f"{member.name}: {member.annotation}" if member.annotation else member.name
+        is_literal = member.value is not None and not isinstance(member.value, griffe.Expr)
+        if is_literal and member.annotation:
+            declaration += f" = {member.value}"
+    summary = next(iter(_docstring_blocks(member)), None)
+    return f"- `{declaration}`" + (f"<br>{summary}" if summary else "")
+
+
+def _signature(function: griffe.Function) -> str:
+    """Return the call of a function, with the names and defaults of its parameters."""
+    parameters = []
+    for parameter in function.parameters:
+        if parameter.kind is griffe.ParameterKind.var_keyword:
+            parameters.append(f"**{parameter.name}")
+        elif parameter.name not in ("self", "cls"):
+            default = "" if parameter.default is None else f"={parameter.default}"
+            parameters.append(f"{parameter.name}{default}")
+    name, returned = function.name, str(function.returns).strip("'")
+    if "classmethod" in function.labels and function.parent is not None:
+        name = f"{function.parent.name}.{name}"
+    awaited = re.fullmatch(r"Awaitable\[(.*)\]", returned)
+    prefix = "await " if awaited or "async" in function.labels else ""
+    returned = awaited[1] if awaited else returned
+    suffix = "" if returned in ("None", "object") else f" -> {returned}"
+    return f"{prefix}{name}({', '.join(parameters)}){suffix}"
+
+
+def _docstring_blocks(documented: griffe.Object) -> list[str]:
+    """Return the paragraphs of a docstring on one line each, and its indented parts as code."""
+    if documented.docstring is None:
+        return []
+    blocks = []
+    for part in re.finditer(r"(?m)^(?: {4}.*\n+)+|^(?:\S.*\n)+", f"{documented.docstring.value}\n"):
+        is_code = part[0].startswith(" ")
+        blocks.append(_code(textwrap.dedent(part[0])) if is_code else " ".join(part[0].split()))
+    return blocks
+
+
+def _code(text: str) -> str:
+    return f"```python\n{text.strip()}\n```"

@@ -1,0 +1,25 @@
+"""The manual's slow examples run, and print what it shows."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.documented import CHECKOUT, PAGES, assert_current, examples_in
+
+pytestmark = [
+    pytest.mark.scale,
+    pytest.mark.alone,
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(os.environ.get("EMUCOLL_SCALE") == "ci", reason="they take many minutes"),
+]
+WITH_SLOW_EXAMPLES = [
+    page for page in PAGES if any(example.is_slow for example in examples_in(page.read_text()))
+]
+
+
+@pytest.mark.parametrize(
+    "page", WITH_SLOW_EXAMPLES, ids=lambda page: str(page.relative_to(CHECKOUT))
+)
+def test_all_examples_print_what_the_page_shows(page: Path, tmp_path: Path) -> None:
+    assert_current(page, tmp_path, with_slow=True)
