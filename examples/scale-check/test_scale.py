@@ -1,11 +1,11 @@
-"""The same as tests: `pytest -m scale`."""
+"""Some of the check's conditions as tests. Run them with `pytest -m scale`."""
 
 import pytest
 
 
 @pytest.mark.scale
 def test_the_store_sees_every_rank_once(emucoll):
-    """Its requests grow with the ranks, and no faster."""
+    """The store's requests grow about as fast as the number of ranks."""
     runs = emucoll.runs(
         np=[64, 128, 256, 512, 1024],
         formation="treeboot:Tree",

@@ -1,8 +1,8 @@
-"""A bootstrap over a tree: who comes next in the ring is asked of a leader, not of one server.
+"""A bootstrap in which ranks learn their ring successor from a tree of leaders.
 
-Of each 16 ranks in a row the first is their leader; of each 16 leaders in a row the first is
-theirs, and so on up to rank 0. Whoever has a leader tells it where it listens and hears who comes
-next. Leaders alone are found through the store.
+The first of every FANOUT consecutive ranks is their leader. Leaders are grouped in the same way, up
+to rank 0. Each rank sends its address to its leader, and gets the address of its successor back.
+Only the leaders publish their addresses in the store.
 
 emucoll run -np 4096 --formation treeboot:Tree
 """
@@ -20,24 +20,24 @@ RANK_BYTES = 8
 
 
 class Place(NamedTuple):
-    """What a rank has while it asks who comes next."""
+    """The state of a rank while it looks for its successor."""
 
     rank: Rank
     job: Job
     store: StoreClient
     tree: Listener
-    """Where those connect whom it leads."""
+    """The listener to which the members of this leader connect."""
     ring: Address
     came: dict[int, tuple[Channel, Address]]
-    """Who has, and where each listens in the ring."""
+    """The connection and the ring address of each member that has connected."""
 
 
 class Tree(Formation):
-    """Leaders of leaders, 16 to each."""
+    """A tree in which each leader serves FANOUT members."""
 
     server = "store"
     listeners = 2
-    unformed_descriptors = 5  # a leader has one more for each that it leads: one a rank in all
+    unformed_descriptors = 5  # includes a leader's connections, averaged over all ranks
 
     async def form(self, rank: Rank, job: Job) -> Ring:
         """Bring one rank into the ring."""
@@ -59,7 +59,7 @@ class Tree(Formation):
 
 
 async def _next(place: Place, apart: int) -> Address:
-    """Where the next one listens of the ranks that are `apart`; after the last comes rank 0."""
+    """Return the ring address of the rank `apart` places further on, or of rank 0 at the end."""
     rank, job = place.rank, place.job
     leader = rank.rank - rank.rank % (apart * FANOUT)
     if leader != rank.rank:
@@ -71,7 +71,7 @@ async def _next(place: Place, apart: int) -> Address:
         return successor
     last = min(job.nranks, leader + apart * FANOUT)
     members = range(leader + apart, last, apart)
-    while not place.came.keys() >= {*members}:  # leaders of other leaders may come before
+    while not place.came.keys() >= {*members}:  # members of higher levels may connect first
         channel = await accept_bootstrap(rank, place.tree, job)
         number = int.from_bytes(await channel.recv(RANK_BYTES), "little")
         place.came[number] = channel, unpack_address(await channel.recv(ADDRESS_BYTES))
